@@ -10,6 +10,7 @@ from typing import Any, Callable
 
 import raftkv
 from raftkv.errors import MissingExtra, NotAcquired, NotHeld
+from raftkv.integrations.shared_client import shared_client
 
 try:
     from filelock import BaseFileLock
@@ -17,14 +18,6 @@ except ImportError:
     raise MissingExtra("raftkv.FileLock needs filelock: pip install 'raftkv[filelock]'") from None
 
 CANCEL_CHECK_S = 1.0
-
-_clients: dict[object, raftkv.Client] = {}
-"""By the variables that they were made with. They also work in forked children."""
-
-
-def _client() -> raftkv.Client:
-    made_with = frozenset(item for item in os.environ.items() if item[0].startswith("RAFTKV_"))
-    return _clients.get(made_with) or _clients.setdefault(made_with, raftkv.Client())
 
 
 def lock_name(path: str) -> bytes:
@@ -59,7 +52,7 @@ class FileLock(BaseFileLock):
         return lock
 
     def _take(self, timeout: float | None) -> None:
-        lock = _client().lock(lock_name(self._lock_path), ttl=self.ttl)
+        lock = shared_client().lock(lock_name(self._lock_path), ttl=self.ttl)
         try:
             lock.acquire(timeout)
         except NotAcquired:
