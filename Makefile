@@ -158,10 +158,18 @@ test-long: $(STAMP) network-tools ## long variations of what `make test` runs, a
 	@$(MAKE) --no-print-directory test-torch ONLY=long
 
 .PHONY: test-integrations
-test-integrations: $(STAMP) ## Celery, filelock and OpenTelemetry in their newest releases, long tests included; ten minutes
+test-integrations: $(STAMP) ## Celery, filelock, OpenTelemetry, Airflow, Prefect and Dagster in their newest releases, long tests included; half an hour
 	$(PYTHON) -m venv $(VENV)/integrations
 	$(VENV)/integrations/bin/pip install --quiet --upgrade --disable-pip-version-check -e '.[dev]'
 	$(VENV)/integrations/bin/pytest -q -o faulthandler_timeout=1500 $(addprefix tests/integration/test_,celery.py filelock.py opentelemetry.py)
+	@$(MAKE) --no-print-directory test-orchestrators
+
+# Each has an environment of its own: together they pin hundreds of packages.
+.PHONY: test-orchestrators
+test-orchestrators: $(STAMP) ## the part of test-integrations for Airflow, Prefect and Dagster; fifteen minutes
+	for name in airflow prefect dagster; do $(PYTHON) -m venv $(VENV)/$$name && $(VENV)/$$name/bin/pip install --quiet \
+		--upgrade --upgrade-strategy eager --disable-pip-version-check -e ".[$$name]" || exit; done
+	$(BIN)/pytest -q -rs -o faulthandler_timeout=900 tests/orchestrators
 
 FLIPS ?= 1000
 .PHONY: test-damage

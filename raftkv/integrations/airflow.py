@@ -1,0 +1,228 @@
+"""Tasks of Airflow 3 that wait for a pool in the triggerer, and hold their grant while they run on a worker.
+
+A request belongs to a shared lease, so any process that knows the two ids can continue it: another triggerer, and then
+the worker. Nobody renews the lease between the trigger's event and the start of the task, so its TTL is the time for
+this hand-over. Whatever fails, and whatever a user does to the task, the grant ends one TTL later at the latest.
+"""
+
+import asyncio
+import os
+import secrets
+import signal
+import threading
+from contextlib import suppress
+from typing import Any, AsyncIterator, Callable, Final, Mapping, Sequence
+
+import raftkv
+from raftkv.errors import InvalidRequest, LockLost, MissingExtra, NotAcquired, RaftKVError
+from raftkv.integrations.waiting import RETRY_S, is_outage, new_request_id, report
+
+try:
+    from airflow.providers.standard.operators.python import PythonOperator
+    from airflow.sdk import BaseOperator
+    from airflow.sdk.bases.decorator import DecoratedOperator, task_decorator_factory
+    from airflow.sdk.exceptions import TaskDeferred
+    from airflow.triggers.base import BaseTrigger, TriggerEvent
+except ImportError as error:
+    raise MissingExtra(f"this needs Airflow 3 ({error}): pip install 'raftkv[airflow]'") from None
+
+TTL_S: Final = 60.0
+"""Longer than Airflow needs to replace a triggerer (30 s), or to start a task on a free worker."""
+HANDOVERS_MAX: Final = 6
+"""Each one has twice the time of the one before."""
+OPTIONS: Final = ("also", "avoid", "tenant", "priority_class", "weight", "staleness", "max_wait", "max_run", "ttl")
+
+
+class GrantTrigger(BaseTrigger):
+    """Fires when the request is granted, or with an `error` when the cluster has ended or refused it."""
+
+    def __init__(self, pool: str, arguments: dict[str, Any], lease_id: int, ttl: float) -> None:
+        """`arguments` are those of `acquire`, with a `request_id`."""
+        super().__init__()
+        self.pool, self.arguments, self.lease_id, self.ttl = pool, arguments, lease_id, ttl
+
+    def serialize(self) -> tuple[str, dict[str, Any]]:
+        state = {"pool": self.pool, "arguments": self.arguments, "lease_id": self.lease_id, "ttl": self.ttl}
+        return f"{__name__}.GrantTrigger", state
+
+    async def run(self) -> AsyncIterator[TriggerEvent]:
+        event = {}
+        while True:
+            try:
+                await self._wait()
+                break
+            except RaftKVError as error:
+                if not is_outage(error):
+                    event["error"] = str(error)
+                    break
+                self.log.warning("the request is made again: %s", error)
+                await asyncio.sleep(RETRY_S)
+        yield TriggerEvent(event)
+
+    async def _wait(self) -> None:
+        tasks: list[asyncio.Task[Any]] = []
+        try:
+            async with raftkv.connect() as kv, kv.lease(self.ttl, shared_id=self.lease_id) as lease:
+                tasks.append(asyncio.create_task(report(kv, self.pool, self.arguments["request_id"], self.log.info)))
+                tasks.append(asyncio.create_task(kv.pool(self.pool).acquire(**self.arguments, lease=lease)))
+                # A cancelled `acquire` withdraws its request, but the next triggerer is to find it at its place. So it is
+                # cancelled only after the client is closed.
+                await asyncio.shield(tasks[-1])
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def on_kill(self) -> None:
+        """A user has cleared the task, or set its state."""
+        # Only a request that waits: a second triggerer may have handed a granted one to the worker already.
+        with suppress(RaftKVError):
+            async with raftkv.connect() as kv:
+                await kv.pool(self.pool).release(self.arguments["request_id"])
+
+
+class PoolMixin(BaseOperator):
+    """Makes another operator run with a grant: `class GpuBash(PoolMixin, BashOperator)`.
+
+    `raftkv_pool`: the name of the pool. `demand`: the amounts. `pool_options`: other arguments of `Pool.acquire`, out of
+    OPTIONS. All three can be templates, or results of other tasks. The grant is `context["grant"]`.
+
+    The task fails with NotAcquired after `max_wait`. If the grant is lost, `on_kill` is called, and LockLost is raised in
+    the task. The other operator must not defer itself.
+    """
+
+    template_fields: Sequence[str] = ("raftkv_pool", "demand", "pool_options")
+    _grant: raftkv.Grant | None = None
+    """While the task runs."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if cls.execute is not PoolMixin.execute:
+            raise TypeError(
+                f"{cls.__name__} would run without its grant: put PoolMixin first, and `execute` in a base class after it"
+            )
+        fields = (field for base in (cls, *cls.__bases__) for field in getattr(base, "template_fields", ()))
+        cls.template_fields = tuple(dict.fromkeys(fields))
+
+    def __init__(
+        self,
+        *,
+        raftkv_pool: str,
+        demand: Mapping[str, int],
+        pool_options: Mapping[str, Any] | None = None,
+        **arguments: Any,
+    ) -> None:
+        super().__init__(**arguments)
+        self.raftkv_pool = raftkv_pool
+        self.demand = demand
+        self.pool_options = pool_options
+
+    def execute(self, context: Any) -> Any:
+        return self._run_or_defer(context, *self._new_request(), handovers=0)
+
+    def execute_granted(self, context: Any, event: dict[str, str], ids: Sequence[Any], handovers: int) -> Any:
+        """Airflow calls this on a worker when the trigger has fired."""
+        if "error" in event:
+            raise NotAcquired(event["error"])
+        return self._run_or_defer(context, *ids, handovers=handovers)
+
+    def _new_request(self) -> tuple[str, int]:
+        """The ids of a request and of its lease."""
+        return new_request_id("airflow", self.dag_id, self.task_id), 1 + secrets.randbits(62)
+
+    def _arguments(self) -> tuple[dict[str, Any], float]:
+        """Those of `acquire`, and the TTL. Raises InvalidRequest."""
+        options = dict(self.pool_options or {})
+        if unknown := sorted(options.keys() - OPTIONS):
+            raise InvalidRequest(f"pool_options can have {', '.join(OPTIONS)}, not {', '.join(unknown)}")
+        ttl_s = _numbers(options.pop("ttl", TTL_S))
+        for name in options.keys() & {"also", "weight", "staleness", "max_wait", "max_run"}:
+            options[name] = _numbers(options[name])
+        return {"demand": _numbers(self.demand), **options}, ttl_s
+
+    def _run_or_defer(self, context: Any, request_id: str, lease_id: int, *, handovers: int) -> Any:
+        arguments, ttl_s = self._arguments()
+        with raftkv.Client() as kv, kv.lease(ttl_s, shared_id=lease_id) as lease:
+            try:
+                # The grant that the trigger has got. Without one, a new request, for the case that the pool is free.
+                grant = kv.pool(self.raftkv_pool).acquire(**arguments, timeout=0, lease=lease, request_id=request_id)
+            except NotAcquired:
+                pass
+            else:
+                return self._run(context, grant)
+        if handovers == HANDOVERS_MAX:
+            raise NotAcquired(
+                f"{handovers} grants have ended before a worker started the task: add workers, or raise ttl or max_run"
+            )
+        if handovers:
+            self.log.warning("%s has ended before a worker started the task, so the task waits again", request_id)
+        request_id, lease_id = self._new_request()
+        trigger = GrantTrigger(
+            self.raftkv_pool, {**arguments, "request_id": request_id}, lease_id, ttl_s * 2**handovers
+        )
+        state = {"ids": [request_id, lease_id], "handovers": handovers + 1}
+        return self.defer(trigger=trigger, method_name="execute_granted", kwargs=state)
+
+    def _run(self, context: Any, grant: raftkv.Grant) -> Any:
+        with grant:
+            try:
+                context["grant"] = self._grant = grant
+                self.log.info("%s is granted, with token %d", grant.id, grant.token)
+                threading.Thread(target=self._stop_when_lost, args=(grant,), name="raftkv-lost", daemon=True).start()
+                return super().execute(context)
+            except TaskDeferred:
+                raise InvalidRequest(
+                    "an operator that defers itself would go on without its grant: set deferrable=False"
+                ) from None
+            finally:
+                self._grant = None
+
+    def _stop_when_lost(self, grant: raftkv.Grant) -> None:
+        grant.lost.wait()  # also set after the release
+        if self._grant is grant and callable(signal.getsignal(signal.SIGTERM)):
+            os.kill(os.getpid(), signal.SIGTERM)  # Airflow's handler calls `on_kill` in the thread of the task
+
+    def on_kill(self) -> None:
+        """Ends the task by an exception. Airflow would kill its process, which leaves the grant until its lease ends."""
+        grant, self._grant = self._grant, None
+        super().on_kill()
+        if grant is not None:
+            raise LockLost(f"grant {grant.id!r} was lost") if grant.lost.is_set() else SystemExit("the task was killed")
+
+
+def _numbers(value: Any) -> Any:
+    """The same number, or mapping of numbers. A template gives text. Raises InvalidRequest."""
+    if isinstance(value, Mapping):
+        return {name: _numbers(each) for name, each in value.items()}
+    if not isinstance(value, str):
+        return value
+    try:
+        return int(value) if value.strip().isdigit() else float(value)
+    except ValueError:
+        raise InvalidRequest(f"demand and pool_options need a number, not {value!r}") from None
+
+
+class PoolOperator(PoolMixin, PythonOperator):
+    """A PythonOperator with the arguments of PoolMixin. A callable with the parameter `grant` gets the grant."""
+
+
+class _DecoratedPoolOperator(PoolMixin, DecoratedOperator, PythonOperator):
+    custom_operator_name = "@pool_task"
+
+    def __init__(self, *, python_callable: Any, op_args: Any, op_kwargs: Any, **arguments: Any) -> None:
+        call = {"python_callable": python_callable, "op_args": op_args, "op_kwargs": op_kwargs}
+        super().__init__(kwargs_to_upstream=call, **call, **arguments)  # both base classes need the call
+
+
+def pool_task(
+    raftkv_pool: str, demand: Mapping[str, int], pool_options: Mapping[str, Any] | None = None, **arguments: Any
+) -> Callable[[Callable[..., Any]], Any]:
+    """As Airflow's `@task(**arguments)`, with the arguments of PoolMixin. A function with `grant=None` gets the grant."""
+    decorator: Callable[[Callable[..., Any]], Any] = task_decorator_factory(
+        decorated_operator_class=_DecoratedPoolOperator,
+        raftkv_pool=raftkv_pool,
+        demand=demand,
+        pool_options=pool_options,
+        **arguments,
+    )
+    return decorator
