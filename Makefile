@@ -160,7 +160,7 @@ test-long: $(STAMP) network-tools ## long variations of what `make test` runs, a
 .PHONY: test-integrations
 test-integrations: $(STAMP) ## Celery, filelock, OpenTelemetry, Airflow, Prefect and Dagster in their newest releases, long tests included; half an hour
 	$(PYTHON) -m venv $(VENV)/integrations
-	$(VENV)/integrations/bin/pip install --quiet --upgrade --disable-pip-version-check -e '.[dev]'
+	$(VENV)/integrations/bin/pip install --quiet --upgrade --upgrade-strategy eager --disable-pip-version-check -e '.[dev]' flower
 	$(VENV)/integrations/bin/pytest -q -o faulthandler_timeout=1500 $(addprefix tests/integration/test_,celery.py filelock.py opentelemetry.py)
 	@$(MAKE) --no-print-directory test-orchestrators
 

@@ -5,7 +5,6 @@ import os
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from time import monotonic
 from typing import Any, Final, Iterator, Mapping, NamedTuple
 
 import raftkv
@@ -172,11 +171,13 @@ async def _expire(name: str, holder: str, hold_s: float) -> None:
 
 async def _wait_for_release(kv: raftkv.AsyncClient, name: str, timeout_s: float | None) -> bool:
     """Only by the present holder: the next waiter has the lock in the same moment, so it may never be free."""
-    ends_at = monotonic() + (float("inf") if timeout_s is None else timeout_s)
     for entry in (await kv.lock(name).queue())[:1]:
-        while (left_s := ends_at - monotonic()) > 0:
-            with suppress(DeadlineExceeded):
-                await kv.wait(entry.key, until="deleted", timeout=min(left_s, WAIT_S))
-                return True
-        return False
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    with suppress(DeadlineExceeded):
+                        await kv.wait(entry.key, until="deleted", timeout=WAIT_S)
+                        break
+        except TimeoutError:
+            return False
     return True

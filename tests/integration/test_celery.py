@@ -7,12 +7,17 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import time
+from contextlib import closing, suppress
+from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
 import raftkv
+from raftkv_jepsen.machines.ports import PortReservations
 
 from .harness.process import raftkv_environment
 from .harness.waiting import wait_until
@@ -113,6 +118,63 @@ def test_results_retries_and_workflows(tasks):
     assert tasks.app.AsyncResult("unknown").state == "PENDING"
 
 
+@pytest.mark.parametrize("timeout", [0, 1e-6, 0.05])
+def test_a_short_timeout_gives_the_result_that_is_there(tasks, timeout):
+    from celery.exceptions import TimeoutError as ResultTimeout
+
+    backend, task_id = tasks.app.backend, f"short-{timeout}"
+    for state in (None, "STARTED"):
+        if state:
+            backend.store_result(task_id, None, state)
+        with pytest.raises(ResultTimeout):
+            tasks.app.AsyncResult(task_id).get(timeout=timeout)
+    backend.store_result(task_id, 7, "SUCCESS")
+    assert tasks.app.AsyncResult(task_id).get(timeout=timeout) == 7
+
+
+def test_only_results_that_nothing_relies_on_are_written_in_the_background(healthy, kv):
+    from celery import Celery
+    from celery.app.task import Context
+
+    from raftkv.integrations.celery.transport import flush
+
+    app = Celery(backend=f"raftkv://{healthy.endpoints}/unconfirmed", set_as_current=False)
+    app.conf.result_backend_transport_options = {"confirm_results": False}
+
+    @app.task(name="early", shared=False)
+    def early():
+        pass
+
+    @app.task(name="late", acks_late=True, shared=False)
+    def late():
+        pass
+
+    backend, gate = app.backend, threading.Event()
+
+    async def stop_background(_):
+        gate.wait(60)
+
+    backend.kv.start(stop_background)
+    for task_id, value, request in (
+        ("early", 1, Context(task="early")),
+        ("late", 1, Context(task="late")),
+        ("part", 1, Context(task="early", chord={"task": "late"})),
+        ("large", "x" * 100_000, Context(task="early")),
+        ("outside", 1, None),
+    ):
+        backend.store_result(task_id, value, "SUCCESS", request=request)
+        assert (kv.get(f"unconfirmed/r/celery-task-meta-{task_id}") is None) == (task_id == "early")
+    gate.set()
+    assert app.AsyncResult("early").get(timeout=20) == 1
+
+    kv.lease_revoke(kv.get_kv("unconfirmed/r/celery-task-meta-early").lease)
+    for task_id in ("lost", "next"):
+        backend.store_result(task_id, 2, "SUCCESS", request=Context(task="early"))
+        flush()
+        backend.kv.start(lambda kv: kv.ping()).result()  # the sender has heard of the failure
+    assert app.AsyncResult("next").get(timeout=20) == 2
+
+
 def test_priorities_eta_revoke_and_remote_control(tasks, kv):
     app = tasks.app
     for priority in (0, 0, 9, 9, 5, 5):
@@ -204,7 +266,7 @@ def test_a_leader_killed_under_load(tasks, kv, healthy):
 
 def test_the_documented_example(healthy, start, tmp_path, monkeypatch):
     """As a user runs it, in a program of its own that imports nothing of raftkv."""
-    example, guarded = re.findall(r"```python\n(.*?)```", PAGE.read_text().partition("## filelock")[0], re.DOTALL)
+    example, guarded = re.findall(r"```python\n(.*?)```", PAGE.read_text().partition("## One pool")[0], re.DOTALL)
     assert example.count("\n") <= 20 and "import raftkv" not in example
     example = example.replace("127.0.0.1:2379", f"{healthy.endpoints}/example")
     call, behind = example.partition("if __name__")[1:]
@@ -220,6 +282,25 @@ def test_the_documented_example(healthy, start, tmp_path, monkeypatch):
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, env=raftkv_environment()
     )
     assert done.stdout == "None b'merged'\n", done.stderr
+
+
+@pytest.mark.long
+def test_flower_shows_workers_and_tasks(tasks, start, monkeypatch):
+    pytest.importorskip("flower", reason="`make test-integrations` installs it")
+    monkeypatch.setenv("FLOWER_UNAUTHENTICATED_API", "true")
+    with closing(PortReservations()) as ports:
+        port = ports.take()
+        flower = start("flower", "--address=127.0.0.1", f"--port={port}")
+
+        def shows(path, text):
+            tasks.add.delay(20, 22).get(timeout=60)
+            with suppress(OSError), closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+                connection.request("GET", path)
+                return text in connection.getresponse().read().decode()
+
+        for page in (("/api/tasks", '"result": "42"'), ("/api/workers?refresh=1", '"active_queues"')):
+            wait_until(partial(shows, *page), page[0], deadline_s=120, seen=flower.log.read_text, interval_s=1)
+        flower.stop()
 
 
 @pytest.mark.long

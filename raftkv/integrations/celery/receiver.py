@@ -42,6 +42,7 @@ UNLIMITED: Final = 1_000  # messages that a channel without a prefetch count tak
 SPREAD_MAX: Final = 16
 PAUSE_S: Final = 0.005
 PAUSES_MAX: Final = 4
+ACK_DELAY_S: Final = 0.01
 OUTAGE_S: Final = 600.0
 """How long a transaction may take. The client repeats it meanwhile, and the cluster knows for as long whether it was done."""
 END_S: Final = 10.0
@@ -342,8 +343,18 @@ class Puller:
                     await asyncio.sleep(PAUSE_S)
             else:
                 await self._wake.wait()
+                await self._delay_acknowledgements()
                 if self._spread > 1:  # others were faster before
                     await asyncio.sleep(random() * self._spread / 1_000)
+
+    async def _delay_acknowledgements(self) -> None:
+        """If they are all there is to do, they wait a moment: the task's result goes first, and the next message may take them along."""
+        sources = self._sources.values()
+        if self._done and not self._returned and all(source.watch and not source.found for source in sources):
+            self._wake.clear()  # a new message sets it. More acknowledgements do not, because `_is_woken` stays
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ACK_DELAY_S):
+                    await self._wake.wait()
 
     async def _turn(self) -> bool:
         """Do what there is to do, in one transaction. Returns whether there was anything."""
