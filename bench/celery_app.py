@@ -1,21 +1,35 @@
 """The tasks of bench/celery_broker.py. Each notes when it ran, so that the rate does not depend on the broker's own figures."""
 
 import os
+from functools import cache
 from time import time
 
-from celery import Celery
-
-app = Celery("celery_app", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
-app.conf.broker_transport_options = {"confirm_publish": os.environ.get("CONFIRM", "1") == "1"}
-LOG = os.open(os.environ["TIMES"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+from celery import Celery, shared_task
 
 
-@app.task
+def new_app(url: str) -> Celery:
+    confirm = not url.endswith("/unconfirmed")
+    app = Celery("celery_app", broker=url, backend=url, set_as_current=False)
+    app.conf.broker_transport_options = {"confirm_publish": confirm}
+    app.conf.result_backend_transport_options = {"confirm_results": confirm}
+    return app
+
+
+app = new_app(os.environ.get("BROKER", "memory://"))
+"""That of a worker."""
+
+
+@cache
+def log() -> int:
+    return os.open(os.environ["TIMES"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+
+
+@shared_task(name="with")
 def with_result(number: int) -> int:
-    os.write(LOG, f"{time():.6f}\n".encode())
+    os.write(log(), f"{time():.6f}\n".encode())
     return number
 
 
-@app.task(ignore_result=True)
+@shared_task(name="without", ignore_result=True)
 def without_result(number: int) -> None:
-    os.write(LOG, f"{time():.6f}\n".encode())
+    os.write(log(), f"{time():.6f}\n".encode())

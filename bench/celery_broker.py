@@ -1,9 +1,10 @@
-"""Celery on three raftkv members beside Celery on Redis, in turn: A B A B. Prints medians and their ratios.
+"""Celery on three raftkv members beside Celery on Redis, in turn: A B A B. Prints medians, their ratios, and the goals.
 
-    python bench/celery_broker.py [--rounds 3] [--tasks 1500] [--processes 4,8]
+    python bench/celery_broker.py [--rounds 3] [--tasks 1000] [--processes 4,8]
 
-Needs redis-server (Debian: apt install redis-server). Redis keeps its data in memory only, raftkv on the disks of a majority. Both listen on loopback, and
-are ended with this program. Trust the ratios of one run only.
+Needs redis-server (Debian: apt install redis-server) and `pip install redis`. Redis keeps its data in memory only, raftkv on the disks of a majority. Both
+listen on loopback, and are ended with this program. Trust the ratios of one run only. "Unconfirmed" is raftkv with `confirm_publish` and
+`confirm_results` off.
 """
 
 import argparse
@@ -13,43 +14,24 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack, contextmanager
+from functools import partial
+from math import inf
 from pathlib import Path
 from statistics import median
-from time import monotonic, sleep
-from typing import Iterator
+from time import perf_counter, sleep
+from typing import Callable, Iterator
 
+from celery_app import new_app
 from processes import HOST, Cluster, die_with_parent, free_ports, wait_until
 from raftkv_cluster import RaftkvKind
 
+from raftkv.integrations.celery.transport import flush
+
 HERE = Path(__file__).parent
-CLIENT = """
-import sys
-from time import perf_counter, sleep
-from celery_app import app, with_result, without_result
-what, count = sys.argv[1], int(sys.argv[2])
-without_result.delay(0)
-if what == "latency":
-    with_result.delay(0).get(timeout=60)
-    times = []
-    for number in range(count):
-        begun = perf_counter()
-        with_result.delay(number).get(timeout=60)
-        times.append(perf_counter() - begun)
-        sleep(0.01)
-    print(sorted(times)[count // 2])
-else:
-    task = with_result if what == "with" else without_result
-    begun = perf_counter()
-    if what == "batch":
-        with app.producer_pool.acquire(block=True) as producer, producer.batch(100):
-            for number in range(count):
-                task.apply_async((number,), producer=producer)
-    else:
-        for number in range(count):
-            task.delay(number)
-    print(count / (perf_counter() - begun))
-"""
-"""Prints tasks per second, or the median latency in seconds."""
+SUBMIT_MIN = 0.6
+EXECUTE_MIN = {"with": 0.8, "without": 1.2}
+LATENCY_MAX = 1.9
+"""Goals, as ratios to Redis. The last is half of what a first, simpler adapter had: 8 to 17 ms beside 2.5 to 4."""
 
 
 @contextmanager
@@ -71,105 +53,117 @@ def redis(directory: str) -> Iterator[str]:
 
 
 class System:
-    """One broker, with its workers and clients."""
+    """One broker, with its worker and a client."""
 
-    def __init__(self, url: str, directory: str, confirm: bool = True) -> None:
-        self.times = Path(directory, f"times-{confirm}-{url.partition(':')[0]}")
-        variables = {
-            "BROKER": url,
-            "TIMES": str(self.times),
-            "PYTHONPATH": str(HERE),
-            "CONFIRM": str(int(confirm)),
-            "PYTHONWARNINGS": "ignore",
-        }
-        self.environment = {**os.environ, **variables}
-
-    def client(self, what: str, count: int) -> float:
-        command = [sys.executable, "-c", CLIENT, what, str(count)]
-        done = subprocess.run(command, env=self.environment, cwd=HERE, check=True, capture_output=True, text=True)
-        return float(done.stdout)
+    def __init__(self, url: str, directory: str) -> None:
+        self.url = url
+        self.app = new_app(url)
+        self.times = Path(directory, "times")
 
     @contextmanager
-    def worker(self, processes: int) -> Iterator[None]:
+    def worker(self, processes: int) -> Iterator[subprocess.Popen[bytes]]:
         options = ["-c", str(processes), "-l", "error", "--without-gossip", "--without-mingle", "--without-heartbeat"]
         command = [sys.executable, "-m", "celery", "-A", "celery_app", "worker", *options]
+        environment = {**os.environ, "BROKER": self.url, "TIMES": str(self.times), "PYTHONWARNINGS": "ignore"}
         process = subprocess.Popen(
-            command, env=self.environment, cwd=HERE, stdout=subprocess.DEVNULL, preexec_fn=die_with_parent
+            command, env=environment, cwd=HERE, stdout=subprocess.DEVNULL, preexec_fn=die_with_parent
         )
         try:
-            yield
+            self.app.tasks["with"].delay(0).get(timeout=120)
+            yield process
         finally:
             process.terminate()
             process.wait()
 
-    def execute(self, what: str, count: int, processes: int) -> float:
-        """The rate between the first and the last tenth of the tasks, which were all submitted before."""
+    def submit(self, count: int) -> float:
+        """Tasks per second, until the broker has them all."""
+        begun = perf_counter()
+        for number in range(count):
+            self.app.tasks["without"].delay(number)
+        flush()
+        return self._rate_and_purge(count, begun)
+
+    def submit_batches(self, count: int) -> float:
+        begun = perf_counter()
+        self._fill("without", count, "celery")
+        return self._rate_and_purge(count, begun)
+
+    def _rate_and_purge(self, count: int, begun: float) -> float:
+        rate = count / (perf_counter() - begun)
+        assert self.app.control.purge() == count
+        return rate
+
+    def _fill(self, task: str, count: int, queue: str) -> None:
+        with self.app.producer_pool.acquire(block=True) as producer, producer.batch(100):
+            for number in range(count):
+                self.app.tasks[task].apply_async((number,), producer=producer, queue=queue)
+
+    def execute(self, task: str, count: int) -> float:
+        """Tasks per second between the first and the last tenth of the tasks, which were all submitted before."""
         self.times.write_text("")
-        self.client(what, count)
-        ends_at = monotonic() + 300
-        with self.worker(processes):
-            while len(times := self.times.read_text().split()) < count and monotonic() < ends_at:
-                sleep(0.2)
-        stamps = sorted(map(float, times))
+        self._fill(task, count, "filled")
+        self.app.control.add_consumer("filled")
+        wait_until(lambda: self.times.read_text().count("\n") >= count, "all tasks", 300, poll_seconds=0.1)
+        self.app.control.cancel_consumer("filled", reply=True, limit=1, timeout=60)
+        self.app.tasks["with"].delay(0).get(timeout=60)  # so Redis' wait for the old queues is over
+        stamps = sorted(map(float, self.times.read_text().split()))
         tenth = len(stamps) // 10
         return 8 * tenth / (stamps[9 * tenth] - stamps[tenth])
 
     def latency(self) -> float:
-        with self.worker(2):
-            return self.client("latency", 100)
+        """The median, in milliseconds."""
+        times = []
+        for number in range(50):
+            begun = perf_counter()
+            self.app.tasks["with"].delay(number).get(timeout=60)
+            times.append(perf_counter() - begun)
+            sleep(0.02)
+        return 1000 * median(times)
 
-    def submit(self, what: str, count: int) -> float:
-        rate = self.client(what, count)
-        subprocess.run(
-            [sys.executable, "-m", "celery", "-A", "celery_app", "purge", "-f"],
-            env=self.environment,
-            cwd=HERE,
-            stdout=subprocess.DEVNULL,
-            check=True,
-        )
-        return rate
+
+def compare(measure: Callable[[System], float], systems: list[System], rounds: int, least: float, most: float) -> str:
+    """A row: Redis, and each other system with its ratio. That is the median of the rounds, with the lowest and the highest."""
+    theirs, *others = zip(*([measure(system) for system in systems] for _ in range(rounds)), strict=True)
+    row = f"{f'>= {least}' if least else f'<= {most}' if most < inf else '':>7}{median(theirs):8.4g}"
+    for ours in others:
+        ratios = [value / redis_value for value, redis_value in zip(ours, theirs, strict=True)]
+        verdict = "" if least <= median(ratios) <= most else "MISSED"
+        row += f"{median(ours):12.4g}{median(ratios):6.2f} ({min(ratios):.2f} to {max(ratios):.2f}) {verdict:6}"
+    return row
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--tasks", type=int, default=1500)
+    parser.add_argument("--tasks", type=int, default=1000)
     parser.add_argument("--processes", default="4,8", help="of the worker, separated by commas")
     parser.add_argument("--only", default="", help="measurements that contain this text")
     given = parser.parse_args()
-    count = given.tasks
-    measurements = {
-        "submit, one thread (tasks/s)": lambda system: system.submit("without", count),
-        "submit, in batches of 100 (tasks/s)": lambda system: system.submit("batch", count),
-        "from delay() to the result (s)": lambda system: system.latency(),
-    }
-    for processes in map(int, given.processes.split(",")):
-        for what in ("with", "without"):
-            measurements[f"execute {what} results, {processes} processes (tasks/s)"] = (
-                lambda system, what=what, processes=processes: system.execute(what, count, processes)
-            )
+
+    def row(name: str, measure: Callable[[System], float], least: float = 0, most: float = inf) -> None:
+        if given.only in name:
+            print(f"{name:48}{compare(measure, systems, given.rounds, least, most)}", flush=True)
+
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory())
         cluster = stack.enter_context(Cluster(RaftkvKind()))
         url = f"raftkv://{','.join(member.endpoint for member in cluster.members)}"
-        systems = {
-            "redis": System(stack.enter_context(redis(directory)), directory),
-            "raftkv": System(url, directory),
-            "unconfirmed": System(url, directory, confirm=False),  # publishing only
-        }
-        print(f"{'':48}{'redis':>10}{'raftkv':>10}{'ratio':>8}{'unconfirmed':>13}{'ratio':>8}")
-        for name, measure in measurements.items():
-            if given.only not in name:
-                continue
-            found: dict[str, list[float]] = {name: [] for name in systems}
-            for _ in range(given.rounds):
-                for each, system in systems.items():
-                    found[each].append(measure(system))
-            redis_value, ours, unconfirmed = (median(found[each]) for each in systems)
-            print(
-                f"{name:48}{redis_value:10.4g}{ours:10.4g}{ours / redis_value:8.2f}{unconfirmed:13.4g}{unconfirmed / redis_value:8.2f}",
-                flush=True,
-            )
+        urls = stack.enter_context(redis(directory)), url, f"{url}/unconfirmed"
+        systems = [System(each, directory) for each in urls]
+        for system in systems:
+            system.submit(10)  # connects
+        print(f"{'':48}{'goal':>7}{'redis':>8}{'raftkv':>12}{'ratio':>6}{'unconfirmed':>34}{'ratio':>6}")
+        row("submit, one thread (tasks/s)", partial(System.submit, count=given.tasks), SUBMIT_MIN)
+        row("submit, in batches of 100 (tasks/s)", partial(System.submit_batches, count=given.tasks))
+        for number, processes in enumerate(map(int, given.processes.split(","))):
+            with ExitStack() as workers:
+                for system in systems:
+                    workers.enter_context(system.worker(processes))
+                if number == 0:
+                    row("from delay() to the result (ms)", System.latency, most=LATENCY_MAX)
+                for task, least in EXECUTE_MIN.items():
+                    execute = partial(System.execute, task=task, count=given.tasks)
+                    row(f"execute {task} results, {processes} processes (tasks/s)", execute, least)
 
 
 if __name__ == "__main__":
