@@ -9,10 +9,13 @@ from typing import Final, Protocol, Sequence
 
 from raftkv.errors import RaftKVError
 from raftkv.units import Milliseconds
-from raftkv.wire.commands import Answer, Command, WriteGroupItems, failure
+from raftkv.wire.commands import LEASE_TTL, Answer, Command, WriteGroupItems, failure
 from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.protocol import KEEP_ALIVE
 
 BATCH_COMMANDS_MAX: Final = 2048  # the commands of an entry are applied in one step: about 10 ms of the event loop
+LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # the requests about leases; they are not written to the log
+NEVER_MS: Final = 1 << 62  # the deadline of a group without one
 
 
 class ResponseSink(Protocol):

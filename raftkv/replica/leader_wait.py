@@ -8,8 +8,7 @@ from typing import Callable, Final, TypeAlias
 
 from raftkv.errors import DeadlineExceeded, RaftKVError
 from raftkv.limits import Limits
-from raftkv.replica.groups import Group
-from raftkv.replica.lessor import LEADER_ONLY
+from raftkv.replica.groups import LEADER_ONLY, Group
 from raftkv.units import Milliseconds
 from raftkv.wire.commands import FAILED, READS, Answer, error_of
 

@@ -1,4 +1,4 @@
-"""Leases on the leader: `Lessor` holds their deadlines and ends them, `LeaseRequests` answers KEEP_ALIVE and LEASE_TTL.
+"""Leases on the leader: their deadlines, their end, and the answers to KEEP_ALIVE and LEASE_TTL.
 
 The store (store/leases/leases.py) replicates for each lease its TTL and the time that a new leader has to give it. The
 deadline itself is only in the leader's memory, on its monotonic clock. So keep-alives write nothing to the log, and no
@@ -10,16 +10,18 @@ lease expires without a leader. Two rules keep leases correct when the leader ch
 - A keep-alive of a lease that has a checkpoint, or for which one is proposed, is answered only after the log gives it
   the full TTL again.
 
-A leader that did not run for a while is treated like a new one, see `Lessor.on_pause`.
+Requests are answered, and leases end, only after a ReadIndex round (reads.py), so a deposed leader does neither (etcd#15247).
 """
 
 from itertools import islice
 from typing import Callable, Final, Iterable, Sequence
 
 from raftkv.errors import DeadlineExceeded, RaftKVError
-from raftkv.replica.groups import Group
+from raftkv.replica.groups import NEVER_MS, Group
 from raftkv.replica.ports import StateMachine
-from raftkv.units import Index, Milliseconds, Term
+from raftkv.replica.reads import PendingReads
+from raftkv.replica.run_queue import LEASES, READ_ROUNDS, RunQueue
+from raftkv.units import Milliseconds, Term
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,
     EXPIRE_LEASES,
@@ -40,7 +42,6 @@ CHECKPOINT_INTERVAL_MS = 300_000  # as in etcd
 LEASES_PER_STEP_MAX = 2_000  # in one log entry, and checked in one tick
 RETRY_MS: Final = 200  # after a refused proposal, as when the disk is full
 ROW_BYTES: Final = 24
-NEVER_MS: Final = 1 << 62
 
 EXPIRE, CHECKPOINT, RESET = "expire", "checkpoint", "reset"
 
@@ -53,16 +54,18 @@ class Lessor:
     """
 
     def __init__(
-        self,
-        state_machine: StateMachine,
-        propose: Callable[[Group], None],
-        on_proposal_ended: Callable[[RaftKVError | None], None],
+        self, state_machine: StateMachine, propose: Callable[[Group], None], rounds: PendingReads, run_queue: RunQueue
     ) -> None:
         self._state_machine = state_machine
         self._propose = propose
-        self._on_proposal_ended = on_proposal_ended
+        self._rounds = rounds
+        self._run_queue = run_queue
         self.takes_answers = True
         self.is_leading = False
+        self._wants_round = False  # its own keep-alive is in `rounds`
+        self._waiting: list[Group] = []  # confirmed requests that cannot be answered yet
+        self.pending_commands = 0  # of those
+        self.renewed = 0  # leases, since the start
         self._reset_state(0, 0)
 
     def _reset_state(self, term: Term, now_ms: Milliseconds) -> None:
@@ -93,12 +96,16 @@ class Lessor:
         self._reset_state(term, now_ms)
         self.is_leading = True
         self._unscheduled = list(self._state_machine.store.leases)
+        self._run_queue.schedule(LEASES)
 
-    def step_down(self) -> None:
-        """Forget all deadlines. The answer to a pending proposal is ignored."""
+    def step_down(self, error: RaftKVError) -> None:
+        """Forget all deadlines, and refuse all requests. The answer to a pending proposal is ignored."""
         if self.is_leading:
             self._reset_state(0, 0)
             self.is_leading = False
+        self._rounds.refuse_lease_requests(error)
+        for group in self._take_waiting():
+            group.refuse(error)
 
     def on_leases_changed(self, granted_or_ended: Iterable[tuple[int, bool]], now_ms: Milliseconds) -> None:
         """Leases were granted (True) or ended (False)."""
@@ -134,7 +141,76 @@ class Lessor:
                 self._deadlines[lease_id] = now_ms + lease.remaining_ms
                 self._prolonged.add(lease_id)
 
-    # For LeaseRequests.
+    # Requests.
+
+    def serve(self, groups: Sequence[Group], now_ms: Milliseconds) -> None:
+        """A round has shown that this member led after these requests arrived. So leases may end, too."""
+        self._now_ms = now_ms
+        for group in groups:
+            self._answer(group)
+        if self.due == EXPIRE:
+            self._propose_expiry()
+        self._run_queue.schedule(LEASES)
+
+    def expire(self, now_ms: Milliseconds) -> None:
+        """Refuse the waiting requests whose deadline has passed."""
+        for group in self._take_waiting():
+            if group.deadline_ms > now_ms:
+                self._wait(group)
+            else:
+                group.refuse(DeadlineExceeded("the lease could not be renewed in time", may_have_happened=False))
+
+    def _answer(self, group: Group) -> None:
+        """Answer a confirmed group, or let it wait.
+
+        It waits for one of three things: the first entry of this term to be applied, the end of an entry that is applied in
+        parts, or a proposal about one of its leases. `step` tries again after each of them.
+        """
+        store = self._state_machine.store
+        answers: list[Answer] = []
+        for command in group.commands:
+            refusal = self._refusal(group, command)
+            if refusal is not None:
+                answers.append(failure(refusal))
+            elif not self.is_leading or (command[0] == LEASE_TTL and store.is_applying):
+                self._wait(group)
+                return
+            elif command[0] == LEASE_TTL:
+                answers.append(self._time_to_live(command))
+            else:
+                ttls = [self.renew(lease_id, self._now_ms) for lease_id in command[1]]
+                if None in ttls:
+                    self._wait(group)
+                    return
+                self.renewed += sum(map(bool, ttls))
+                answers.append([OK, store.revision, ttls])
+        group.sink.on_answers(group, answers)
+
+    def _wait(self, group: Group) -> None:
+        self._waiting.append(group)
+        self.pending_commands += len(group.commands)
+
+    def _take_waiting(self) -> list[Group]:
+        waiting, self._waiting, self.pending_commands = self._waiting, [], 0
+        return waiting
+
+    def _refusal(self, group: Group, command: Command) -> RaftKVError | None:
+        access = self._state_machine.store.access
+        if access.is_on and group.sink is not self:
+            try:
+                access.check(command, *group.caller)
+            except RaftKVError as error:
+                return error
+        return None
+
+    def _time_to_live(self, command: Command) -> Answer:
+        _, flags, lease_id = command
+        revision = self._state_machine.store.revision
+        lease = self._state_machine.store.leases.get(lease_id)
+        if lease is None:
+            return [OK, revision, -1, 0, []]
+        keys = sorted(lease.keys) if flags & WITH_KEYS else []
+        return [OK, revision, self.remaining_ms(lease_id, self._now_ms), lease.ttl_ms, keys]
 
     def remaining_ms(self, lease_id: int, now_ms: Milliseconds) -> Milliseconds:
         """The remaining time of an existing lease; 0 if it has expired and is not deleted yet."""
@@ -144,7 +220,7 @@ class Lessor:
         """Renew a lease for its full TTL and return the TTL, or 0 if the lease does not exist.
 
         Call it only after leadership was confirmed. None: a proposal about this lease has to end first, because the log
-        must give it the full TTL again, or is about to end it. Call again after `on_proposal_ended`.
+        must give it the full TTL again, or is about to end it. Call again then.
         """
         assert self.is_leading, "only a leader renews"
         lease = self._state_machine.store.leases.get(lease_id)
@@ -173,11 +249,7 @@ class Lessor:
 
     @property
     def due(self) -> str:
-        """The kind of the next proposal, "" if there is none now.
-
-        This is the only place that decides what comes next. The questions whether there is work are answered here, too, so that
-        no table can be forgotten.
-        """
+        """The kind of the next proposal, "" if there is none now. This is the only place that decides it."""
         if not (self._to_reset or self._expired or self._to_checkpoint) or not self.can_propose:
             return ""
         if self._to_reset:
@@ -219,31 +291,41 @@ class Lessor:
             self._slots.pop(number, None)
             self._last_slot_done = number
 
-    def propose_next(self, now_ms: Milliseconds, renewing: Iterable[int], *, confirmed: bool) -> None:
-        """Propose what is due.
-
-        `renewing`: leases with a waiting keep-alive, which do not expire. `confirmed`: a ReadIndex round has just shown
-        that this member leads, so leases may expire.
-        """
+    def step(self, now_ms: Milliseconds) -> None:
+        """Answer the requests that have waited, and propose what is due."""
         self._now_ms = now_ms
+        # Not only when a proposal has ended: a lease may have been revoked meanwhile, and then none follows. But while one
+        # is pending, its leases would only wait again.
+        if self._waiting and self.can_propose:
+            for group in self._take_waiting():
+                self._answer(group)
         due, leases = self.due, self._state_machine.store.leases
         if due == RESET:
             rows = [
                 [lease_id, lease.ttl_ms] for lease_id in _pop_first(self._to_reset) if (lease := leases.get(lease_id))
             ]
             self._propose_command(RESET, [CHECKPOINT_LEASES, 0, self._term, rows], [row[0] for row in rows])
-        elif due == EXPIRE and confirmed:
-            spared = set(renewing)
-            chosen = list(
-                islice((lease_id for lease_id in self._expired if lease_id not in spared), LEASES_PER_STEP_MAX)
-            )
-            if chosen:
-                self._propose_command(EXPIRE, [EXPIRE_LEASES, 0, self._term, chosen], chosen)
         elif due == CHECKPOINT:
             rows = [[lease_id, self.remaining_ms(lease_id, now_ms)] for lease_id in _pop_first(self._to_checkpoint)]
             for lease_id, remaining_ms in rows:
                 self._deadlines[lease_id] = now_ms + remaining_ms
             self._propose_command(CHECKPOINT, [CHECKPOINT_LEASES, 0, self._term, rows], [row[0] for row in rows])
+        elif due == EXPIRE and not self._wants_round:
+            # Leases end in `serve`. A keep-alive without leases gets it a round, also if no client asks for one.
+            self._wants_round = True
+            self._rounds.add(Group(self, [0], [[KEEP_ALIVE, []]], deadline_ms=NEVER_MS))
+            self._run_queue.schedule(READ_ROUNDS)
+
+    def _propose_expiry(self) -> None:
+        """A lease is spared if a keep-alive for it has arrived, however late."""
+        spared: set[int] = set()
+        for group in (*self._rounds.lease_requests(), *self._waiting):
+            for command in group.commands:
+                if command[0] == KEEP_ALIVE and self._refusal(group, command) is None:
+                    spared.update(command[1])
+        chosen = list(islice((lease_id for lease_id in self._expired if lease_id not in spared), LEASES_PER_STEP_MAX))
+        if chosen:
+            self._propose_command(EXPIRE, [EXPIRE_LEASES, 0, self._term, chosen], chosen)
 
     def _propose_command(self, kind: str, command: Command, lease_ids: Sequence[int]) -> None:
         self._proposal_kind = self._last_kind = kind
@@ -256,6 +338,9 @@ class Lessor:
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         """The command was applied, or refused, or its outcome is unknown. Leases that it did not delete stay in `_expired`."""
+        if group.commands[0][0] == KEEP_ALIVE:
+            self._wants_round = False
+            return
         error = error_of(answers[0]) if answers[0][0] == FAILED else None
         if error is not None:
             self._retry_at_ms = self._now_ms + RETRY_MS
@@ -267,7 +352,13 @@ class Lessor:
             for lease_id in sorted(lease_ids):
                 if lease_id in self._state_machine.store.leases and lease_id not in self._expired:
                     self._schedule_check(lease_id)
-        self._on_proposal_ended(error)
+        # Now, not in `step`: the next proposal might be about the same leases, and the requests would wait again.
+        for waiting in self._take_waiting():
+            if error is None:
+                self._answer(waiting)
+            else:
+                waiting.refuse(error)
+        self._run_queue.schedule(LEASES)
 
     # The wheel of time slots.
 
@@ -326,207 +417,3 @@ def _pop_first(table: dict[int, None]) -> list[int]:
     for lease_id in taken:
         del table[lease_id]
     return taken
-
-
-LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})
-LEASE_CONTEXT_MIN: Final = 1 << 60  # ReadIndex contexts of PendingReads are far below
-
-
-class LeaseRequests:
-    """Requests by stage: new, in the current ReadIndex round, waiting for a proposal of the lessor or for apply.
-
-    All requests that arrive together share one confirmation of leadership (ReadIndex, 6.4), so a deposed leader renews
-    no lease (etcd#15247). Leases expire only after such a confirmation, too. Keep-alives wait neither for queued writes
-    nor for apply: a leader starts with all acknowledged entries applied. LEASE_TTL waits for the index of its round,
-    because it lists the lease's keys and a follower may have shown them already.
-    """
-
-    def __init__(
-        self,
-        state_machine: StateMachine,
-        propose: Callable[[Group], None],
-        first_read_context: int,
-        schedule: Callable[[], None],
-    ) -> None:
-        """`schedule`: ask for a call of `step`."""
-        self._schedule = schedule
-        self._lessor = Lessor(state_machine, propose, self._on_proposal_ended)
-        self._state_machine = state_machine
-        self._next_context = LEASE_CONTEXT_MIN + first_read_context
-        self._context = 0
-        self._new: list[Group] = []
-        self._in_round: list[Group] = []
-        self._awaiting_proposal: list[tuple[Index, Group]] = []
-        self._awaiting_apply: list[tuple[Index, Group]] = []
-        self._now_ms: Milliseconds = 0
-        self.pending_commands = 0
-        self.renewed = 0  # leases, since the start
-
-    @property
-    def is_idle(self) -> bool:
-        """No request is pending and no lease has expired."""
-        return not self.pending_commands and not self._lessor.due
-
-    def submit(self, group: Group) -> None:
-        """Add a group to the next ReadIndex round."""
-        self._new.append(group)
-        self.pending_commands += len(group.commands)
-        self._schedule()
-
-    # Rounds.
-
-    def step(self, now_ms: Milliseconds) -> int:
-        """Propose what needs no new round. Returns the context of a new ReadIndex round, or 0 if none is needed."""
-        self._now_ms = now_ms
-        lessor = self._lessor
-        due = lessor.due
-        if due in (RESET, CHECKPOINT) or (self._awaiting_proposal and lessor.can_propose):
-            # A request may wait although no proposal is pending: the lessor paused after a refusal, the lease ended
-            # meanwhile, or the request had to wait for apply before. So each is answered, or leads to a proposal now.
-            self._answer_waiting()
-            lessor.propose_next(now_ms, (), confirmed=False)
-        if self._context or not lessor.is_leading or not (self._new or lessor.due == EXPIRE):
-            return 0
-        self._context = self._next_context
-        self._next_context += 1
-        self._in_round, self._new = self._new, []
-        return self._context
-
-    def on_confirmed(self, context: int, index: Index) -> None:
-        """This member was the leader when the round started, with commit index `index`."""
-        if context != self._context:
-            return
-        self._context = 0
-        groups, self._in_round = self._in_round, []
-        for group in groups:
-            self._answer(group, index)
-        self._lessor.propose_next(self._now_ms, self._renewing_ids(), confirmed=True)
-        self._schedule()
-
-    def on_failed(self, context: int, error: RaftKVError) -> None:
-        """The round cannot be confirmed any more."""
-        if context == self._context:
-            self._context = 0
-            groups, self._in_round = self._in_round, []
-            self._refuse(groups, error)
-
-    # Events.
-
-    def tick(self, now_ms: Milliseconds) -> None:
-        """Let leases expire."""
-        self._now_ms = now_ms
-        self._lessor.tick(now_ms)
-
-    def on_pause(self, pause_ms: Milliseconds, now_ms: Milliseconds) -> None:
-        """This member did not run for the last `pause_ms`."""
-        self._lessor.on_pause(pause_ms, now_ms)
-
-    def on_applied(self) -> None:
-        """An entry was applied."""
-        leases = self._state_machine.store.leases
-        if leases.granted_or_ended:  # not for every entry
-            self._lessor.on_leases_changed(leases.take_granted_or_ended(), self._now_ms)
-        if self._awaiting_apply:
-            waiting, self._awaiting_apply = self._awaiting_apply, []
-            for index, group in waiting:
-                self._answer(group, index)
-            self._schedule()
-
-    def become_leader(self, term: Term) -> None:
-        """The first entry of this leader's term is applied."""
-        self._lessor.become_leader(term, self._now_ms)
-
-    def step_down(self, error: RaftKVError) -> None:
-        """Refuse all pending requests. No lease was renewed without an answer."""
-        self._lessor.step_down()
-        self._context = 0
-        groups = self._all_groups()
-        self._new, self._in_round, self._awaiting_proposal, self._awaiting_apply = [], [], [], []
-        self._refuse(groups, error)
-
-    def expire(self, now_ms: Milliseconds) -> None:
-        """Refuse the groups whose deadline has passed. The round continues for the others."""
-        if all(group.deadline_ms > now_ms for group in self._all_groups()):
-            return
-        late = [group for group in self._all_groups() if group.deadline_ms <= now_ms]
-        self._new = [group for group in self._new if group.deadline_ms > now_ms]
-        self._in_round = [group for group in self._in_round if group.deadline_ms > now_ms]
-        self._awaiting_proposal = [pair for pair in self._awaiting_proposal if pair[1].deadline_ms > now_ms]
-        self._awaiting_apply = [pair for pair in self._awaiting_apply if pair[1].deadline_ms > now_ms]
-        self._refuse(late, DeadlineExceeded("leadership was not confirmed in time", may_have_happened=False))
-
-    # Answers.
-
-    def _answer(self, group: Group, index: Index) -> None:
-        """Answer a group whose round is confirmed, or let it wait for a proposal or for apply."""
-        answers: list[Answer] = []
-        for command in group.commands:
-            refusal = self._refusal(group, command)
-            if refusal is not None:
-                answers.append(failure(refusal))
-            elif command[0] == KEEP_ALIVE:
-                ttls = [self._lessor.renew(lease_id, self._now_ms) for lease_id in command[1]]
-                if None in ttls:
-                    self._awaiting_proposal.append((index, group))
-                    return
-                self.renewed += sum(map(bool, ttls))
-                answers.append([OK, self._state_machine.store.revision, ttls])
-            elif self._state_machine.store.applied_index < index or self._state_machine.store.is_applying:
-                self._awaiting_apply.append((index, group))
-                return
-            else:
-                answers.append(self._time_to_live(command))
-        self.pending_commands -= len(group.commands)
-        group.sink.on_answers(group, answers)
-
-    def _refusal(self, group: Group, command: Command) -> RaftKVError | None:
-        access = self._state_machine.store.access
-        if access.is_on:
-            try:
-                access.check(command, *group.caller)
-            except RaftKVError as error:
-                return error
-        return None
-
-    def _time_to_live(self, command: Command) -> Answer:
-        _, flags, lease_id = command
-        revision = self._state_machine.store.revision
-        lease = self._state_machine.store.leases.get(lease_id)
-        if lease is None:
-            return [OK, revision, -1, 0, []]
-        keys = sorted(lease.keys) if flags & WITH_KEYS else []
-        return [OK, revision, self._lessor.remaining_ms(lease_id, self._now_ms), lease.ttl_ms, keys]
-
-    def _on_proposal_ended(self, error: RaftKVError | None) -> None:
-        """Answer the requests that waited for the proposal. `step` makes the next one."""
-        self._schedule()
-        if error is None:
-            self._answer_waiting()
-        else:
-            waiting, self._awaiting_proposal = self._awaiting_proposal, []
-            self._refuse([group for _, group in waiting], error)
-
-    def _answer_waiting(self) -> None:
-        """Answer what waits for a proposal, or let it wait for the next one. Leadership was confirmed for it before."""
-        waiting, self._awaiting_proposal = self._awaiting_proposal, []
-        for index, group in waiting:
-            self._answer(group, index)
-
-    def _renewing_ids(self) -> Iterable[int]:
-        for group in self._all_groups():
-            for command in group.commands:
-                if command[0] == KEEP_ALIVE and self._refusal(group, command) is None:
-                    yield from command[1]
-
-    def _all_groups(self) -> list[Group]:
-        return [
-            *self._new,
-            *self._in_round,
-            *(group for _, group in self._awaiting_proposal),
-            *(group for _, group in self._awaiting_apply),
-        ]
-
-    def _refuse(self, groups: Iterable[Group], error: RaftKVError) -> None:
-        for group in groups:
-            self.pending_commands -= len(group.commands)
-            group.refuse(error)

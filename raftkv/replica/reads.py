@@ -1,8 +1,8 @@
 """Linearizable reads: `PendingReads` has them confirmed by ReadIndex (dissertation 6.4), `ReadExecutor` answers them
-from the store.
+from the store. Requests about leases wait in the same queue, and lessor.py answers them.
 
-Reads that arrive during a ReadIndex round share the next one. So at any load at most one confirmation is in flight, and
-its cost is shared by all reads that waited for it.
+Requests that arrive during a ReadIndex round share the next one. So at any load at most one confirmation is in flight, and
+its cost is shared by all that waited for it.
 """
 
 import heapq
@@ -11,17 +11,21 @@ from itertools import islice
 from typing import Callable, Sequence
 
 from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable
-from raftkv.replica.groups import Group, ResponseSink
+from raftkv.replica.groups import LEADER_ONLY, Group, ResponseSink
 from raftkv.replica.ports import StateMachine
 from raftkv.store.store import Cursor
 from raftkv.units import Index, Milliseconds
 from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
 from raftkv.wire.pools import POOL_READS
+from raftkv.wire.protocol import KEEP_ALIVE
 from raftkv.wire.users import AUTH_READS
 
 
 class PendingReads:
-    """Reads by stage: new, in the current ReadIndex round, confirmed and waiting for apply."""
+    """Groups by stage: new, in the current ReadIndex round, confirmed and waiting for apply.
+
+    `pending_commands` counts all of them, `lease_commands` those about leases: reads must not crowd out keep-alives.
+    """
 
     __slots__ = (
         "_confirmed",
@@ -29,7 +33,7 @@ class PendingReads:
         "_in_round",
         "_new",
         "_next_context",
-        "_order",
+        "lease_commands",
         "pending_commands",
         "round_since_ms",
         "rounds_failed",
@@ -42,20 +46,21 @@ class PendingReads:
         self._context = 0
         self._new: list[Group] = []
         self._in_round: list[Group] = []
-        self._confirmed: list[tuple[Index, int, list[Group]]] = []
-        self._order = 0
+        self._confirmed: list[tuple[Index, int, list[Group]]] = []  # a heap of index, context and groups
         self.round_since_ms: Milliseconds = 0  # start of the last round
         self.rounds_slow = 0  # repeated because no answer came in time
         self.rounds_failed = 0
-        self.pending_commands = 0
+        self.pending_commands = self.lease_commands = 0
 
     def add(self, group: Group) -> None:
         """Add a group to the next round."""
         self._new.append(group)
         self.pending_commands += len(group.commands)
+        if group.commands[0][0] in LEADER_ONLY:
+            self.lease_commands += len(group.commands)
 
     def start_round(self, now_ms: Milliseconds) -> int:
-        """The context of a new round, or 0 if a round is running or no read is waiting."""
+        """The context of a new round, or 0 if a round is running or nothing is waiting."""
         if self._context or not self._new:
             return 0
         self._context = self._next_context
@@ -65,17 +70,21 @@ class PendingReads:
         return self._context
 
     def on_confirmed(self, context: int, index: Index) -> bool:
-        """The reads of the round can be answered once `index` is applied. An answer to an older context is ignored (False)."""
+        """The groups of the round can be answered once `index` is applied. An answer to an older context is ignored (False)."""
         if context != self._context:
             return False
         self._context = 0
-        self._order += 1
-        heapq.heappush(self._confirmed, (index, self._order, self._in_round))
-        self._in_round = []
+        groups, self._in_round = self._in_round, []
+        if self.lease_commands:
+            # Keep-alives need no entry but those of earlier terms, and must get through while apply is held up. LEASE_TTL
+            # lists the keys of the lease, which another member may have shown already.
+            keep_alives = _take(groups, _only_renews)
+            heapq.heappush(self._confirmed, (-1, context, keep_alives))
+        heapq.heappush(self._confirmed, (index, context, groups))
         return True
 
     def on_failed(self, context: int, error: RaftKVError) -> None:
-        """The round cannot be confirmed. Reads change nothing, so the client can always retry on another member."""
+        """The round cannot be confirmed. Nothing was changed, so the client can always retry on another member."""
         assert not error.may_have_happened, "a read changes nothing"
         if context != self._context:
             return
@@ -85,7 +94,7 @@ class PendingReads:
         self._refuse(groups, error)
 
     def fail_unconfirmed(self, error: RaftKVError) -> None:
-        """No leader is reachable: refuse all reads that are not confirmed yet."""
+        """No leader is reachable: refuse all groups that are not confirmed yet."""
         self.rounds_failed += bool(self._context)
         self._context = 0
         groups, self._in_round, self._new = [*self._in_round, *self._new], [], []
@@ -99,42 +108,59 @@ class PendingReads:
             self._new = self._in_round + self._new
             self._in_round = []
 
-    def pop_ready(self, applied_index: Index) -> list[Group]:
-        """Remove and return the groups that can be answered now."""
+    def pop_ready(self, applied_index: Index) -> tuple[list[Group], list[Group]]:
+        """Remove and return the groups that can be answered now: reads, and requests about leases."""
         ready: list[Group] = []
         while self._confirmed and self._confirmed[0][0] <= applied_index:
             ready.extend(heapq.heappop(self._confirmed)[2])
+        about_leases = _take(ready, _is_about_leases) if self.lease_commands else []
         for group in ready:
             self.pending_commands -= len(group.commands)
-        return ready
+        for group in about_leases:
+            self.pending_commands -= len(group.commands)
+            self.lease_commands -= len(group.commands)
+        return ready, about_leases
+
+    def lease_requests(self) -> list[Group]:
+        """Those in all stages."""
+        return [group for stage in self._stages() for group in stage if _is_about_leases(group)]
+
+    def refuse_lease_requests(self, error: RaftKVError) -> None:
+        """The term as leader in which they arrived is over. Reads go on: a follower answers them, too."""
+        self._refuse([group for stage in self._stages() for group in _take(stage, _is_about_leases)], error)
 
     def expire(self, now_ms: Milliseconds) -> None:
         """Refuse the groups whose deadline has passed, in all stages. The round continues for the others."""
-
-        def in_time(group: Group) -> bool:
-            return group.deadline_ms > now_ms
-
-        late: list[Group] = []
-        self._new = _split(self._new, in_time, late)
-        self._in_round = _split(self._in_round, in_time, late)
-        for _, _, groups in self._confirmed:
-            groups[:] = _split(groups, in_time, late)
+        late = [group for stage in self._stages() for group in _take(stage, lambda one: one.deadline_ms <= now_ms)]
         if late:
-            self._refuse(late, DeadlineExceeded("the read was not confirmed in time", may_have_happened=False))
+            self._refuse(late, DeadlineExceeded("the request was not confirmed in time", may_have_happened=False))
+
+    def _stages(self) -> list[list[Group]]:
+        return [self._new, self._in_round, *(groups for _, _, groups in self._confirmed)]
 
     def _refuse(self, groups: Sequence[Group], error: RaftKVError) -> None:
         for group in groups:
             self.pending_commands -= len(group.commands)
+            if _is_about_leases(group):
+                self.lease_commands -= len(group.commands)
             group.refuse(error)
-        assert self.pending_commands >= 0, "refused once"
+        assert self.pending_commands >= self.lease_commands >= 0, "refused once"
 
 
-def _split(groups: list[Group], keep: Callable[[Group], bool], rest: list[Group]) -> list[Group]:
-    """Return the groups to keep and append the others to `rest`. Usually nothing is late, and nothing is copied."""
-    if all(map(keep, groups)):
-        return groups
-    rest.extend(group for group in groups if not keep(group))
-    return [group for group in groups if keep(group)]
+def _is_about_leases(group: Group) -> bool:
+    return group.commands[0][0] in LEADER_ONLY
+
+
+def _only_renews(group: Group) -> bool:
+    return all(command[0] == KEEP_ALIVE for command in group.commands)
+
+
+def _take(groups: list[Group], is_wanted: Callable[[Group], bool]) -> list[Group]:
+    """Remove the wanted groups from the list, and return them."""
+    taken = [group for group in groups if is_wanted(group)]
+    if taken:
+        groups[:] = [group for group in groups if not is_wanted(group)]
+    return taken
 
 
 PORTION_STEPS_MAX = 2  # of a range; a step takes some milliseconds at most

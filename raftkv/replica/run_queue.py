@@ -3,10 +3,10 @@
 What creates work for a step, or removes what held the step up, schedules it. Nobody is asked whether there is work. A turn
 (`Replica.turn`) carries out the scheduled steps in this order:
 
-    LEASES      propose the end and the checkpoints of leases, confirm keep-alives: before the writes, because these commands go to
-                the front of their queue
+    LEASES      propose checkpoints of leases, ask for a round to end some: before the writes, because these commands go to the
+                front of their queue
     WRITES      propose what is queued as log entries
-    READ_ROUNDS start a ReadIndex round, and answer the reads whose index is applied
+    READ_ROUNDS start a ReadIndex round, and answer the reads and requests about leases whose index is applied
     PORTIONS    go on with reads that have large answers
     WATCHES     start watches, deliver events
     then        what the core asks for: send, save, apply, answer

@@ -6,7 +6,7 @@ A put takes these steps:
 3. replica.py saves and replicates the entry, applies it once it is committed, and calls `on_applied` with the answers.
 4. `on_applied` passes the answers on to the group's `ResponseSink`.
 
-Linearizable reads wait for a ReadIndex round (reads.py). Lease requests share a round of their own (lessor.py).
+Linearizable reads and requests about leases wait for a ReadIndex round (reads.py).
 `forward` asks the leader for clients that cannot be redirected (forwarding.py). Members' own writes: system_proposals.py.
 """
 
@@ -28,9 +28,9 @@ from raftkv.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.raft.node import Raft
 from raftkv.replica.admission import refusal_of_reads, refusal_of_writes
 from raftkv.replica.forwarding import REPORT, Forwarder, Forwarding
-from raftkv.replica.groups import Group
+from raftkv.replica.groups import LEADER_ONLY, Group
 from raftkv.replica.leader_wait import LeaderWait
-from raftkv.replica.lessor import LEADER_ONLY, LEASE_CONTEXT_MIN, LeaseRequests
+from raftkv.replica.lessor import Lessor
 from raftkv.replica.ports import StateMachine
 from raftkv.replica.reads import PendingReads, ReadExecutor
 from raftkv.replica.reconfiguration import Reconfiguration, Request
@@ -192,9 +192,7 @@ class Service:
         self._proposed_writes = ProposedWrites()
         self._pending_reads = PendingReads(first_read_context)
         self._read_executor = ReadExecutor(state_machine)
-        self._lease_requests = LeaseRequests(
-            state_machine, self._submit_lease_proposal, first_read_context, lambda: self.run_queue.schedule(LEASES)
-        )
+        self._lessor = Lessor(state_machine, self._submit_lease_proposal, self._pending_reads, self.run_queue)
         self._write_queue = WriteQueue(limits.entry_bytes_max)
         self._forwarding = Forwarding(forwarder, first_read_context, limits)
         history = AutoCompaction(age_ms_max=limits.history_ms_max, revisions_max=limits.history_revisions_max)
@@ -268,13 +266,13 @@ class Service:
 
     def submit_lease_request(self, group: Group) -> None:
         """KEEP_ALIVE and LEASE_TTL. Only the leader can answer them; other members refuse and name the leader."""
-        refusal = self._refusal_on_follower() or refusal_of_reads(
-            self._limits, self._lease_requests.pending_commands + len(group.commands)
-        )
+        pending = self._pending_reads.lease_commands + self._lessor.pending_commands
+        refusal = self._refusal_on_follower() or refusal_of_reads(self._limits, pending + len(group.commands))
         if refusal is not None:
             group.refuse(refusal)
             return
-        self._lease_requests.submit(group)
+        self._pending_reads.add(group)
+        self.run_queue.schedule(READ_ROUNDS)
 
     def submit(self, group: Group) -> None:
         """Reads are answered here, everything else by the leader, for clients that cannot be redirected."""
@@ -343,23 +341,25 @@ class Service:
         self.now_ms = now_ms
         due, self.run_queue.due = self.run_queue.due, 0
         if due & LEASES:
-            context = self._lease_requests.step(now_ms)
-            if context:
-                self._raft.read_index(context)
+            self._lessor.step(now_ms)
         if due & WRITES:
             self._propose_entries()
         if due & READ_ROUNDS:
-            reads = self._pending_reads
-            context = reads.start_round(now_ms)
+            context = self._pending_reads.start_round(now_ms)
             if context:
                 self._raft.read_index(context)
-            ready = reads.pop_ready(self._state_machine.store.applied_index)
-            if ready:
-                self._serve(ready)
+            self._serve_confirmed()
         if due & PORTIONS and self._read_executor.step() and self._read_executor.pending_commands:
             self.run_queue.schedule(PORTIONS)
         if due & WATCHES and not self._state_machine.store.is_applying:  # no watch starts within an entry
             self.watch_service.step()
+
+    def _serve_confirmed(self) -> None:
+        reads, about_leases = self._pending_reads.pop_ready(self._state_machine.store.applied_index)
+        if about_leases:
+            self._lessor.serve(about_leases, self.now_ms)
+        if reads:
+            self._serve(reads)
 
     def _serve(self, groups: Sequence[Group]) -> None:
         self._read_executor.serve(groups)
@@ -372,7 +372,7 @@ class Service:
             self._on_pause(now_ms)
         self.now_ms = now_ms
         self.run_queue.schedule()
-        self._lease_requests.tick(now_ms)
+        self._lessor.tick(now_ms)
         self.watch_service.tick(now_ms)
         self._forwarding.expire_old_leader(now_ms)
         if len(self.leader_wait) and self._raft.leader != NO_NODE:
@@ -382,7 +382,7 @@ class Service:
         self._next_sweep_ms = now_ms + SWEEP_INTERVAL_MS
         self._proposed_writes.expire(now_ms)
         self._pending_reads.expire(now_ms)
-        self._lease_requests.expire(now_ms)
+        self._lessor.expire(now_ms)
         self._write_queue.expire(now_ms)
         self.leader_wait.expire(now_ms)
         self._forwarding.expire(now_ms)
@@ -407,14 +407,14 @@ class Service:
         pause_ms = now_ms - self.now_ms
         if self._clock_base_ms is not None:
             self._leader_since_ms += pause_ms  # replicated time advances only while there is a leader that runs
-            self._lease_requests.on_pause(pause_ms, now_ms)
+            self._lessor.on_pause(pause_ms, now_ms)
 
     def begin_shutdown(self) -> None:
         """Refuse new requests; those in flight continue."""
         self.is_closing = True
         self._write_queue.refuse_all(ShuttingDown())
         error = self._redirects.shutting_down()
-        self._lease_requests.step_down(error)
+        self._lessor.step_down(error)
         self.watch_service.end_all(error)
         self.leader_wait.close(error)
 
@@ -422,9 +422,8 @@ class Service:
     def is_idle(self) -> bool:
         """No request is in flight."""
         waiting = len(self._write_queue) + len(self._proposed_writes) + self._pending_reads.pending_commands
-        return (
-            waiting + len(self._forwarding) + self._read_executor.pending_commands == 0 and self._lease_requests.is_idle
-        )
+        waiting += len(self._forwarding) + self._read_executor.pending_commands + self._lessor.pending_commands
+        return waiting == 0 and not self._lessor.due
 
     def on_store_replaced(self) -> None:
         """A snapshot replaced the store: unfinished ranges cannot continue, the client asks another member."""
@@ -439,7 +438,7 @@ class Service:
     def stats(self) -> ServiceStats:
         """Counters for metrics and status."""
         proposals, reads = self._proposed_writes, self._pending_reads
-        failed, slow, renewed = proposals.failed_commands, reads.rounds_slow, self._lease_requests.renewed
+        failed, slow, renewed = proposals.failed_commands, reads.rounds_slow, self._lessor.renewed
         return ServiceStats(proposals.pending_commands, failed, slow, reads.rounds_failed, renewed)
 
     def on_forward(self, request_id: int, source: NodeId, payload: bytes) -> None:
@@ -463,8 +462,8 @@ class Service:
     def on_applied(self, entry: Entry, answers: Sequence[Sequence[Answer]]) -> None:
         """An entry was applied: answer its writes."""
         raft, store = self._raft, self._state_machine.store
-        if store.leases.granted_or_ended or self._lease_requests.pending_commands:
-            self._lease_requests.on_applied()
+        if store.leases.granted_or_ended:
+            self._lessor.on_leases_changed(store.leases.take_granted_or_ended(), self.now_ms)
         self._proposed_writes.on_applied(entry.index, entry.term, answers, self.now_ms)
         if self._reconfiguration.job is not None:
             self._reconfiguration.on_applied(entry.index)
@@ -478,18 +477,14 @@ class Service:
             # Everything of earlier terms is applied: replicated time now follows this member's monotonic clock.
             self._clock_base_ms = store.clock_ms
             self._leader_since_ms = self.now_ms
-            self._lease_requests.become_leader(raft.term)
+            self._lessor.become_leader(raft.term, self.now_ms)
 
     def on_reads_ready(self, ready: Sequence[ReadReady]) -> None:
         """ReadIndex rounds were confirmed."""
         for read in ready:
-            if read.context >= LEASE_CONTEXT_MIN:
-                self._lease_requests.on_confirmed(read.context, read.index)
-            elif self._pending_reads.on_confirmed(read.context, read.index):
+            if self._pending_reads.on_confirmed(read.context, read.index):
                 self.on_read_confirmed((self.now_ms - self._pending_reads.round_since_ms) / 1000)
-        groups = self._pending_reads.pop_ready(self._state_machine.store.applied_index)
-        if groups:
-            self._serve(groups)
+        self._serve_confirmed()
         if self._pending_reads.pending_commands:
             self.run_queue.schedule(READ_ROUNDS)  # the next round can start
 
@@ -498,13 +493,12 @@ class Service:
         error = self.not_leader_error()
         for context in contexts:
             self._pending_reads.on_failed(context, error)
-            self._lease_requests.on_failed(context, error)
         self.run_queue.schedule(LEASES | READ_ROUNDS)
 
     def on_role_change(self, change: RoleChange) -> None:
         """The role, the term or the leader changed."""
         self._clock_base_ms = None
-        self._lease_requests.step_down(self.not_leader_error())
+        self._lessor.step_down(self.not_leader_error())
         if change.role != LEADER:
             error = self.not_leader_error()
             lost = (
@@ -566,8 +560,8 @@ class Service:
 
     def _overload_of_reads(self, group: Group) -> Overloaded | None:
         """All reads count: those that wait for a confirmation, for apply, or for their client to read its answers."""
-        pending = self._pending_reads.pending_commands + self._read_executor.pending_commands
-        commands = pending + len(group.commands)
+        confirming = self._pending_reads.pending_commands - self._pending_reads.lease_commands
+        commands = confirming + self._read_executor.pending_commands + len(group.commands)
         return refusal_of_reads(self._limits, commands) if commands > self._limits.pending_reads_max else None
 
     # Entries and answers.

@@ -5,7 +5,7 @@ from operator import attrgetter
 from typing import Callable, Final, Sequence
 
 from raftkv.errors import DeadlineExceeded, LeadershipLost, RaftKVError
-from raftkv.replica.groups import NOBODY, Group
+from raftkv.replica.groups import NEVER_MS, NOBODY, Group
 from raftkv.units import Index, Milliseconds, Term
 from raftkv.wire.commands import Answer
 
@@ -222,7 +222,7 @@ class ProposedWrites:
             return
         self._refuse(late, DeadlineExceeded("the write was not committed in time", may_have_happened=True))
         for group in late:  # it keeps its place, because answers are aligned with groups
-            group.sink, group.deadline_ms = NOBODY, _NEVER_MS
+            group.sink, group.deadline_ms = NOBODY, NEVER_MS
 
     def _refuse(self, groups: Sequence[Group], error: RaftKVError) -> None:
         for group in groups:
@@ -237,6 +237,3 @@ class ProposedWrites:
             self.pending_bytes -= group.size_bytes
             self.pending_commands -= len(group.commands)
         assert self.pending_bytes >= 0 and self.pending_commands >= 0, "released once"
-
-
-_NEVER_MS = 1 << 62

@@ -11,8 +11,7 @@ import msgpack
 from raftkv.daemon.api.native import check_lease_request
 from raftkv.daemon.api.native_watch import WATCHING, NativeWatches
 from raftkv.errors import InvalidRequest, RaftKVError
-from raftkv.replica.groups import Group
-from raftkv.replica.lessor import LEADER_ONLY
+from raftkv.replica.groups import LEADER_ONLY, Group
 from raftkv.wire.commands import (
     CLIENT_WRITES,
     LEASE_TTL,

@@ -28,8 +28,7 @@ from raftkv.errors import (
     Unsupported,
 )
 from raftkv.limits import Limits
-from raftkv.replica.groups import BATCH_COMMANDS_MAX, Group
-from raftkv.replica.lessor import LEADER_ONLY
+from raftkv.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
 from raftkv.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.replica.service import Service
 from raftkv.store.watch.waits import WaitAnswer

@@ -17,8 +17,7 @@ from raftkv.etcd.encoding import Headers
 from raftkv.etcd.long_ranges import KEYS_PER_TURN, EncodePart, LongRange, next_page, protobuf_part
 from raftkv.etcd.methods import Method
 from raftkv.etcd.statuses import Status, status_of
-from raftkv.replica.groups import BATCH_COMMANDS_MAX, Group
-from raftkv.replica.lessor import LEADER_ONLY
+from raftkv.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
 from raftkv.units import Milliseconds
 from raftkv.wire.commands import FAILED, GET, RANGE, READS, SERIALIZABLE, Answer, Command, command_bytes, error_of
 from raftkv.wire.identity import ANONYMOUS, Caller

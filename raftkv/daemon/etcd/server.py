@@ -15,8 +15,7 @@ from raftkv.errors import NotLeader, Overloaded, RaftKVError, ShuttingDown
 from raftkv.etcd.responses import HeaderIds
 from raftkv.etcd.statuses import Status, status_of
 from raftkv.limits import Limits
-from raftkv.replica.groups import Group
-from raftkv.replica.lessor import LEADER_ONLY
+from raftkv.replica.groups import LEADER_ONLY, Group
 from raftkv.replica.reconfiguration import read_request
 from raftkv.replica.service import Service
 from raftkv.units import Milliseconds

@@ -3,7 +3,9 @@
 from collections.abc import Iterator
 
 from raftkv.replica import lessor
-from raftkv.replica.lessor import LeaseRequests, Lessor
+from raftkv.replica.groups import Group
+from raftkv.replica.lessor import Lessor
+from raftkv.replica.service import Service
 from raftkv.store import store as store_module
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.leases.leases import Leases, load_leases
@@ -21,16 +23,15 @@ PROMISE = "no lease ends before its owner was told it would"
     knobs={"leases": True, "disasters": ("isolate_leader",), "check_quorum": False, "nemesis_us": 1_500_000},
 )
 def keep_alive_without_a_round() -> Iterator[None]:
-    step = LeaseRequests.step
+    submit = Service.submit_lease_request
 
-    def answer_at_once(self: LeaseRequests, now_ms: Milliseconds) -> int:
+    def answer_at_once(self: Service, group: Group) -> None:
         if self._lessor.is_leading:
-            groups, self._new = self._new, []
-            for group in groups:
-                self._answer(group, 0)
-        return step(self, now_ms)
+            self._lessor._answer(group)
+        else:
+            submit(self, group)
 
-    with swapped(LeaseRequests, "step", answer_at_once):
+    with swapped(Service, "submit_lease_request", answer_at_once):
         yield
 
 

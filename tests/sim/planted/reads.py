@@ -46,7 +46,7 @@ def stale_read_after_leadership_loss() -> Iterator[None]:
     def on_reads_failed(self: Service, contexts: Sequence[int]) -> None:
         for context in contexts:
             self._pending_reads.on_confirmed(context, self._state_machine.store.applied_index)
-        self._read_executor.serve(self._pending_reads.pop_ready(self._state_machine.store.applied_index))
+        self._serve_confirmed()
 
     with swapped(Service, "on_reads_failed", on_reads_failed):
         yield
@@ -107,7 +107,7 @@ def read_before_the_first_commit() -> Iterator[None]:
 def read_before_apply() -> Iterator[None]:
     original = PendingReads.pop_ready
 
-    def pop_ready(self: PendingReads, applied_index: int) -> list[Group]:
+    def pop_ready(self: PendingReads, applied_index: int) -> tuple[list[Group], list[Group]]:
         return original(self, 1 << 60)
 
     with swapped(PendingReads, "pop_ready", pop_ready):

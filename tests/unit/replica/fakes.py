@@ -1,120 +1,25 @@
-"""Stand-ins for what the service sees of the core, the store and the other members; scripted, without behaviour of their own."""
+"""A service on a real core and a real store. The test says what the other members do, and when entries are applied."""
 
-from collections.abc import Sequence
 from typing import Any
 
-from raftkv.errors import KeyNotFound, NotLeader
 from raftkv.limits import Limits
-from raftkv.raft.messages import ENTRY_COMMANDS, Configuration, Entry, SnapshotMeta
+from raftkv.raft.config import RaftConfig, SavedState
+from raftkv.raft.messages import Configuration, Entry
+from raftkv.raft.node import Raft
+from raftkv.replica.groups import Group
 from raftkv.replica.service import Service
 from raftkv.replica.system_proposals import BootstrapRecord
-from raftkv.store.auth.access import Access
-from raftkv.store.auth.users import Auth
-from raftkv.store.leases.leases import Leases
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.watch.delivery import WatchHub
-from raftkv.wire.commands import Answer
+from raftkv.store.mvcc.ranges import HEAD_ITEMS_PER_STEP
+from raftkv.wire.commands import PUBLISH_MEMBER, RANGE
 from raftkv.wire.settings import Settings
+from tests.unit.replica.minicluster import TICK_MS, MemoryStorage
+from tests.unit.replica.response_sinks import ResponseRecorder
+
+BOOTSTRAP = BootstrapRecord(7, "test", [(1, "n1", "n1:2380"), (2, "n2", "n2:2380")], Settings())
 
 
-class FakeRaft:
-    def __init__(self) -> None:
-        self.node_id = 1
-        self.role = "leader"
-        self.is_leader = True
-        self.configuration = Configuration(frozenset({1, 2}))
-        self.leader = 1
-        self.term = 1
-        self.has_contact = True
-        self.lacks_store = False
-        self.transfer: object = None
-        self.election_timeout_ms = 1_000
-        self.proposed: list[Entry] = []
-        self.contexts: list[int] = []
-
-    def propose(self, kind: int, data: bytes) -> tuple[int, int]:
-        if self.role != "leader":
-            raise NotLeader
-        self.proposed.append(Entry(len(self.proposed) + 1, self.term, kind, data))
-        return len(self.proposed), self.term
-
-    def has_quorum_contact(self) -> bool:
-        return self.has_contact
-
-    def read_index(self, context: int) -> None:
-        self.contexts.append(context)
-
-    def follow(self, leader: int, *, quorum_contact: bool = True) -> None:
-        self.role, self.leader, self.has_contact = "follower", leader, quorum_contact
-        self.is_leader = False
-
-
-class FakeStateMachine:
-    """It is its own store."""
-
-    def __init__(self) -> None:
-        self.store = self
-        self.keyspace = MemoryKeyspace()
-        self.applied_index = 0
-        self.durable_applied_index = 0
-        self.clock_ms = 0
-        self.revision = 1
-        self.compact_revision = -1
-        self.db_size_in_use_bytes = 0
-        self.full_members: frozenset[int] = frozenset()
-        self.watches = WatchHub(Limits())
-        self.digest = 0
-        self.has_room = True
-        self.is_applying = False
-        self.cluster_id = 7
-        self.earliest_deadline_ms: int | None = None
-        self.pool_deadline_ms: int | None = None
-        self.leases = Leases()
-        self.auth = Auth()
-        self.access = Access(self.auth, self.leases)
-        self.own_record = [1, "n1", 11, "n1:2379", "n1:2380", "1", 0]
-
-    def apply(self, entry: Entry) -> list[list[Answer]]:
-        raise AssertionError("the service applies nothing")
-
-    def read(self, command: Sequence[Any]) -> Answer:
-        if command[2] == b"missing":
-            raise KeyNotFound
-        if command[2] == b"big":
-            return [0, self.revision, [b"big", 2, 2, 1, 0, b"v" * 600_000]]
-        return [0, self.revision, None]
-
-    def read_gets(self, commands: Sequence[Any], bytes_max: int) -> tuple[list[Answer], int]:
-        return [], 0
-
-    def range_cursor(self, command: Sequence[Any]) -> "FakeCursor":
-        return FakeCursor(steps=command[4])
-
-    def members(self) -> list[dict[str, Any]]:
-        keys = ("id", "name", "incarnation", "address", "peer_address", "version", "priority")
-        other = dict(zip(keys, (2, "n2", 22, "n2:2379", "n2:2380", "1", 0), strict=True))
-        return [dict(zip(keys, self.own_record, strict=True)), other]
-
-    def begin_snapshot(self, configuration: Configuration) -> None: ...
-
-    def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
-        return 0
-
-    def begin_install(self, meta: SnapshotMeta) -> None: ...
-
-
-class FakeCursor:
-    """A range that takes as many steps as its limit says."""
-
-    def __init__(self, steps: int) -> None:
-        self.left = steps
-
-    def step(self) -> bool:
-        self.left -= 1
-        return self.left <= 0
-
-    def answer(self) -> Answer:
-        return [0, 1, [], False, 0]
+def record_of(node_id: int) -> list[Any]:
+    return [node_id, f"n{node_id}", 11 * node_id, f"n{node_id}:2379", f"n{node_id}:2380", "1", 0]
 
 
 class FakeForwarder:
@@ -133,31 +38,74 @@ class FakeForwarder:
 
 
 class Bench:
-    """A service among its fakes."""
+    """Member 1, which leads member 2. `is_new`: the store does not know the cluster yet."""
 
-    def __init__(self, limits: Limits | None = None) -> None:
-        self.raft = FakeRaft()
-        self.state_machine = FakeStateMachine()
+    def __init__(self, limits: Limits | None = None, *, election_timeout_ms: int = 1_000, is_new: bool = False) -> None:
+        limits = limits or Limits()
+        config = RaftConfig(node_id=1, limits=limits, election_timeout_ticks=election_timeout_ms // TICK_MS)
+        self.raft = raft = Raft(config, SavedState(configuration=Configuration(frozenset({1, 2}))), min)
+        raft.become_candidate()
+        raft.durable_term, raft.durable_vote = raft.term, raft.vote
+        raft.become_leader()
+        self.storage = MemoryStorage(limits)
+        self.store = self.storage.store
+        if not is_new:
+            self.store.cluster.create(BOOTSTRAP.command())
+            for node_id in (1, 2):
+                self.store.cluster.publish([PUBLISH_MEMBER, 0, *record_of(node_id)])
+        self.own_record = record_of(1)
         self.forwarder = FakeForwarder()
         self.service = Service(
-            raft=self.raft,
-            state_machine=self.state_machine,
+            raft=raft,
+            state_machine=self.storage,
             forwarder=self.forwarder,
-            limits=limits or Limits(),
-            bootstrap=BootstrapRecord(7, "test", [(1, "n1", "n1:2380"), (2, "n2", "n2:2380")], Settings()),
-            own_record=lambda: [1, "n1", 11, "n1:2379", "n1:2380", "1", 0],
+            limits=limits,
+            bootstrap=BOOTSTRAP,
+            own_record=lambda: self.own_record,
             first_read_context=100,
             draw_id=lambda: 77,
         )
 
+    @property
+    def proposed(self) -> list[Entry]:
+        return [self.raft.log.entry(index + 1) for index in range(self.raft.log.last_index)]
+
+    @property
+    def contexts(self) -> list[int]:
+        """Of all ReadIndex rounds that the service has asked for."""
+        reads = self.raft.reads
+        return [*self.raft.effects.reads_failed, *(context for _, context in reads.waiting), *reads.unasked]
+
+    def follow(self, leader: int, *, quorum_contact: bool = True) -> None:
+        """The service is not told."""
+        self.raft.become_follower(self.raft.term, leader)
+        self.raft.received_tick = {2: self.raft.ticks} if quorum_contact else {}
+
     def step(self, now_ms: int) -> None:
-        """A turn after something that the fakes do not report."""
+        """A turn with all steps."""
         self.service.run_queue.schedule()
         self.service.step(now_ms)
 
-    def apply_all(self, answers: list[list[Answer]]) -> None:
-        """The last proposed entry takes effect."""
-        entry = self.raft.proposed[-1]
-        assert entry.kind == ENTRY_COMMANDS
-        self.state_machine.store.applied_index = entry.index
-        self.service.on_applied(entry, answers)
+    def apply_next(self) -> None:
+        """The oldest proposed entry that is not applied takes effect."""
+        entry = self.raft.log.entry(self.store.applied_index + 1)
+        self.service.on_applied(entry, self.store.apply(entry))
+
+    def fill(self, values: dict[bytes, bytes]) -> "Bench":
+        """Keys that are there without an entry."""
+        self.store._mvcc.put_all([[0, 0, key, value, 0, 0] for key, value in values.items()])
+        self.store._mvcc.events.clear()
+        return self
+
+
+def with_big_value() -> Bench:
+    return Bench().fill({b"big": b"v" * 600_000})
+
+
+def with_long_range(steps: int) -> Bench:
+    """`range_group` takes this many steps."""
+    return Bench().fill({b"r%06d" % number: b"" for number in range((steps - 1) * HEAD_ITEMS_PER_STEP + 1)})
+
+
+def range_group(sink: ResponseRecorder) -> Group:
+    return Group(sink, [1], [[RANGE, 0, b"r", b"s", 0, 0, 0, 0, 0, 0, 0, 0]], deadline_ms=1_000_000)

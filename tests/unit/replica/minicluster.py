@@ -188,14 +188,12 @@ class Member:
     def _waiting(self) -> tuple[int, ...]:
         """What waits in each queue of the service."""
         service, hub = self.service, self.storage.watches
-        leases = service._lease_requests
         return (
             len(service._write_queue),
             len(service._proposed_writes),
             service._pending_reads.pending_commands,
             service._read_executor.pending_commands,
-            leases.pending_commands,
-            len(leases._awaiting_proposal),
+            service._lessor.pending_commands,
             len(service.watch_service.openings),
             len(hub.waits),
             sum(map(len, hub._progress_requests.values())),

@@ -16,7 +16,7 @@ def test_dropped_writes_are_reported_once():
     bench.service.tick(SWEEP_INTERVAL_MS)
     assert dropped == [(b"late", "deadline_exceeded")]
 
-    bench.raft.follow(2)
+    bench.follow(2)
     bench.service.on_role_change(RoleChange("follower", 2, 2))
     bench.service.submit_writes(put_group(client, "refused"))
     assert dropped[1:] == [(b"lost", "leadership_lost"), (b"queued", "not_leader"), (b"refused", "not_leader")]

@@ -1,14 +1,8 @@
 """Reads while there is no room for large answers, and ranges that are read in part."""
 
-from raftkv.replica.groups import Group
 from raftkv.replica.reads import CURSORS_MAX
-from raftkv.wire.commands import RANGE
-from tests.unit.replica.fakes import Bench
+from tests.unit.replica.fakes import Bench, range_group, with_big_value, with_long_range
 from tests.unit.replica.response_sinks import ResponseRecorder, get_group
-
-
-def range_group(sink: ResponseRecorder, steps: int) -> Group:
-    return Group(sink, [1], [[RANGE, 0, b"a", b"z", steps, 0, 0, 0, 0, 0, 0, 0]], deadline_ms=1_000_000)
 
 
 def run(bench: Bench, turns: int = 200) -> None:
@@ -19,7 +13,7 @@ def run(bench: Bench, turns: int = 200) -> None:
 
 
 def test_large_answers_wait_for_room_and_small_ones_pass_them() -> None:
-    bench, sink, other, has_room = Bench(), ResponseRecorder(), ResponseRecorder(), False
+    bench, sink, other, has_room = with_big_value(), ResponseRecorder(), ResponseRecorder(), False
     bench.service.hold_back_large_answers(lambda: has_room)
     bench.service.read_now(get_group(sink, "small", "big", "small", "big"))
     bench.service.read_now(get_group(other, "small"))
@@ -35,7 +29,7 @@ def test_large_answers_wait_for_room_and_small_ones_pass_them() -> None:
 
 
 def test_held_back_reads_of_a_client_that_is_gone_end_at_once() -> None:
-    bench, sink = Bench(), ResponseRecorder()
+    bench, sink = with_big_value(), ResponseRecorder()
     bench.service.hold_back_large_answers(lambda: False)
     bench.service.read_now(get_group(sink, "big"))
     sink.takes_answers = None
@@ -46,13 +40,13 @@ def test_held_back_reads_of_a_client_that_is_gone_end_at_once() -> None:
 
 def test_few_ranges_are_read_in_part_at_a_time() -> None:
     """Clients that do not read cannot keep the others from theirs."""
-    bench = Bench()
+    bench = with_long_range(steps=5)
     idle, reading = [[ResponseRecorder() for _ in range(2 * CURSORS_MAX)] for _ in range(2)]
     for sink in idle:
-        bench.service.read_now(range_group(sink, steps=5))
+        bench.service.read_now(range_group(sink))
         sink.takes_answers = False
     for sink in reading:
-        bench.service.read_now(range_group(sink, steps=5))
+        bench.service.read_now(range_group(sink))
     run(bench)
     assert [sink.ends for sink in reading] == [1] * len(reading)
     assert [sink.ends for sink in idle] == [0] * len(idle)

@@ -20,7 +20,7 @@ from raftkv.wire.commands import (
 )
 from raftkv.wire.protocol import KEEP_ALIVE
 from tests.unit.replica.minicluster import TICK_MS, Member, MiniCluster
-from tests.unit.replica.response_sinks import ResponseRecorder, put_group
+from tests.unit.replica.response_sinks import ResponseRecorder, get_group, put_group
 
 TTL_MS = 10_000
 LATE_MS = lessor.SLOT_MS + 3 * TICK_MS  # how long after its time a lease may end here
@@ -147,8 +147,8 @@ def test_a_revoked_lease_is_forgotten_by_the_lessor(cluster: MiniCluster, leader
     for _ in range(50):
         grant(cluster, leader)
         write(cluster, leader, [LEASE_REVOKE, 0, 7])
-    desk_books = leader.service._lease_requests._lessor
-    assert not (desk_books._slots or desk_books._slot_of or desk_books._deadlines)
+    kept = leader.service._lessor
+    assert not (kept._slots or kept._slot_of or kept._deadlines)
     assert keep_alive(cluster, leader, 7) == [0]
 
 
@@ -371,6 +371,16 @@ def test_replicated_time_stands_still_while_the_leader_is_paused(cluster: MiniCl
     assert 0 <= leader.storage.store.clock_ms - before_ms <= 2 * TICK_MS
 
 
+def test_reads_and_keep_alives_share_a_round(cluster: MiniCluster, leader: Member) -> None:
+    grant(cluster, leader)
+    rounds, reader = leader.raft.reads.last_round, ResponseRecorder()
+    sink = ask(leader, [KEEP_ALIVE, [7]])
+    leader.service.submit_reads(get_group(reader, "k"))
+    cluster.settle()
+    assert (len(sink.answers), len(reader.answers)) == (1, 1)
+    assert leader.raft.reads.last_round == rounds + 1
+
+
 def test_keep_alives_do_not_wait_for_writes_or_apply(cluster: MiniCluster, leader: Member) -> None:
     grant(cluster, leader)
     stuck = ResponseRecorder()
@@ -445,7 +455,7 @@ def test_after_a_long_stall_and_with_all_leases_in_one_slot_nothing_is_forgotten
     assert all(lives(leader, lease) for lease in range(1, 12))
     cluster.pass_time(10_000 + 20 * LATE_MS)
     assert not any(lives(leader, lease) for lease in range(1, 12))
-    assert not leader.service._lease_requests._lessor._slot_of
+    assert not leader.service._lessor._slot_of
 
 
 def test_a_full_disk_delays_the_end_and_refuses_a_keep_alive_that_needs_the_log(
@@ -512,12 +522,12 @@ def test_the_answer_to_a_proposal_of_an_earlier_term_is_ignored(cluster: MiniClu
     cluster.pass_time(TTL_MS // 2 - 100)
     cluster.cut = {leader.node_id}
     cluster.pass_time(300)
-    assert leader.service._lease_requests._lessor._proposal_kind == lessor.CHECKPOINT
+    assert leader.service._lessor._proposal_kind == lessor.CHECKPOINT
     cluster.pass_time(5000)
     cluster.cut = set()
     successor = cluster.elect()
     cluster.pass_time(500)
-    assert not leader.service._lease_requests._lessor.is_leading
+    assert not leader.service._lessor.is_leading
     lease = successor.storage.store.leases.get(7)
     assert lease is not None
     assert keep_alive(cluster, successor, 7) == [TTL_MS]
@@ -543,4 +553,4 @@ def test_a_lease_request_ends_at_its_deadline(cluster: MiniCluster, leader: Memb
     sink = ask(leader, [KEEP_ALIVE, [7]], deadline_ms=cluster.now_ms + 100)
     cluster.pass_time(600)
     assert [error.code for error in sink.errors] == ["deadline_exceeded"]
-    assert leader.service._lease_requests.pending_commands == 0
+    assert leader.service.is_idle

@@ -1,17 +1,16 @@
 """The limits on what is in progress hold for every kind of request, however it is grouped and wherever it waits."""
 
+import time
+
 import pytest
 
 from raftkv.errors import Overloaded
 from raftkv.limits import Limits
 from raftkv.raft.effects import ReadReady
 from raftkv.replica.groups import Group
-from raftkv.replica.lessor import LeaseRequests
-from raftkv.replica.reads import PendingReads
-from raftkv.replica.write_queue import ProposedWrites, WriteQueue
 from raftkv.wire.commands import PUBLISH_MEMBER
 from raftkv.wire.protocol import KEEP_ALIVE
-from tests.unit.replica.fakes import Bench, FakeStateMachine
+from tests.unit.replica.fakes import Bench
 from tests.unit.replica.response_sinks import ResponseRecorder, get_group, put_group
 
 LIMIT = 10
@@ -32,7 +31,7 @@ def submit_and_propose(bench: Bench, sink: ResponseRecorder, count: int) -> None
 
 
 def forward(bench: Bench, sink: ResponseRecorder, count: int) -> None:
-    bench.raft.follow(2)
+    bench.follow(2)
     bench.service.forward(put_group(sink, *keys(count)))
 
 
@@ -45,7 +44,7 @@ def read_and_confirm(bench: Bench, sink: ResponseRecorder, count: int) -> None:
     sink.takes_answers = False
     read(bench, sink, count)
     bench.step(1)
-    bench.service.on_reads_ready([ReadReady(context, 0) for context in bench.raft.contexts])
+    bench.service.on_reads_ready([ReadReady(context, 0) for context in bench.contexts])
 
 
 def read_now(bench: Bench, sink: ResponseRecorder, count: int) -> None:
@@ -94,7 +93,7 @@ def test_the_bytes_of_writes_are_limited() -> None:
 
 def test_the_bytes_of_forwarded_writes_are_limited_until_they_are_answered() -> None:
     bench, sink = Bench(Limits(pending_writes_bytes_max=2_500)), ResponseRecorder()
-    bench.raft.follow(2)
+    bench.follow(2)
     for _ in range(4):
         bench.service.forward(large_group(sink))
     assert ["pending_writes_bytes_max" in error.message for error in sink.errors] == [True, True]
@@ -107,52 +106,39 @@ def test_the_bytes_of_forwarded_writes_are_limited_until_they_are_answered() -> 
 def test_writes_of_members_get_through_when_clients_send_too_much() -> None:
     bench, sink, own = Bench(LIMITS), ResponseRecorder(), ResponseRecorder()
     submit_writes(bench, sink, LIMIT)
-    record = [PUBLISH_MEMBER, 0, *bench.state_machine.own_record]
+    record = [PUBLISH_MEMBER, 0, *bench.own_record]
     bench.service.submit_writes(Group(own, [0], [record], size_bytes=100, deadline_ms=1_000))
     assert own.ends == 0
 
 
-class ComparedGroup(Group):
-    """A loop over one list that looks each group up in another compares them, which takes quadratic time."""
-
-    comparisons = 0
-
-    def __eq__(self, other: object) -> bool:
-        ComparedGroup.comparisons += 1
-        return self is other
-
-    __hash__ = Group.__hash__
+def test_keep_alives_get_through_when_clients_read_too_much_and_the_other_way_round() -> None:
+    for first, second in ((read, renew), (renew, read)):
+        bench, sink = Bench(LIMITS), ResponseRecorder()
+        first(bench, sink, LIMIT)
+        second(bench, sink, LIMIT)
+        assert sink.ends == 0
 
 
-@pytest.mark.parametrize("kind", ["write_queue", "proposed_writes", "pending_reads", "lease_requests", "forwarding"])
+@pytest.mark.parametrize("kind", ["write_queue", "proposed_writes", "pending_reads", "lessor", "forwarding"])
 def test_late_requests_end_in_linear_time(kind: str) -> None:
-    sink, count = ResponseRecorder(), 50
+    """A loop over one list that looks each group up in another would take seconds for these."""
+    sink, count = ResponseRecorder(), 40_000
     groups = [
-        ComparedGroup(sink, [0], [[KEEP_ALIVE, [1]]], size_bytes=1, deadline_ms=10 + number % 2)
-        for number in range(count)
+        Group(sink, [0], [[KEEP_ALIVE, [1]]], size_bytes=1, deadline_ms=10 + number % 2) for number in range(count)
     ]
-    bench = Bench()
-    ComparedGroup.comparisons = 0
-    queue = {
-        "write_queue": WriteQueue(100),
-        "proposed_writes": ProposedWrites(),
-        "pending_reads": PendingReads(),
-        "lease_requests": LeaseRequests(FakeStateMachine(), lambda group: None, 1, lambda: None),
-        "forwarding": bench.service._forwarding,
+    queue = getattr(Bench(Limits(pending_writes_max=count)).service, f"_{kind}")
+    add = {
+        "write_queue": lambda group: queue.add(group, 0),
+        "proposed_writes": lambda group: group is groups[0] and queue.add(1, 1, groups, 0),
+        "pending_reads": lambda group: queue.add(group),
+        "lessor": lambda group: queue.serve([group], 0),
+        "forwarding": lambda group: queue.send(group, 2, 0),
     }[kind]
-    if isinstance(queue, ProposedWrites):
-        queue.add(1, 1, groups, 0)
     for group in groups:
-        if isinstance(queue, WriteQueue):
-            queue.add(group, 0)
-        elif isinstance(queue, PendingReads):
-            queue.add(group)
-        elif isinstance(queue, LeaseRequests):
-            queue.submit(group)
-        elif kind == "forwarding":
-            queue.send(group, 2, 0)
+        add(group)
+    began_s = time.thread_time()
     queue.expire(10)
     assert sink.ends == count // 2
     queue.expire(11)
     assert sink.ends == count
-    assert ComparedGroup.comparisons == 0
+    assert time.thread_time() - began_s < 2

@@ -16,8 +16,8 @@ def test_concurrent_reads_share_a_round_and_later_ones_the_next():
     assert reads.start_round(now_ms=0) == 0, "one round at a time"
     reads.on_confirmed(70, index=9)
     assert reads.start_round(now_ms=0) == 71
-    assert reads.pop_ready(applied_index=8) == []
-    assert reads.pop_ready(applied_index=9) == early
+    assert reads.pop_ready(applied_index=8)[0] == []
+    assert reads.pop_ready(applied_index=9)[0] == early
 
 
 def test_no_round_without_reads():
@@ -34,9 +34,9 @@ def test_an_answer_to_an_abandoned_round_is_not_taken_for_the_new_one() -> None:
     current = reads.start_round(now_ms=500)
     assert current != abandoned
     assert not reads.on_confirmed(abandoned, index=1)
-    assert reads.pop_ready(applied_index=100) == []
+    assert reads.pop_ready(applied_index=100)[0] == []
     assert reads.on_confirmed(current, index=2)
-    assert len(reads.pop_ready(applied_index=100)) == 1
+    assert len(reads.pop_ready(applied_index=100)[0]) == 1
 
 
 def test_a_failed_round_refuses_its_reads_and_only_those() -> None:
@@ -59,7 +59,7 @@ def test_without_a_leader_unconfirmed_reads_end_and_confirmed_ones_are_answered(
     reads.add(get_group(new, "c"))
     reads.fail_unconfirmed(NotLeader())
     assert (waiting.ends, new.ends, confirmed.ends) == (1, 1, 0)
-    assert len(reads.pop_ready(applied_index=3)) == 1
+    assert len(reads.pop_ready(applied_index=3)[0]) == 1
     assert reads.pending_commands == 0
 
 
@@ -75,5 +75,5 @@ def test_deadlines_end_reads_at_every_stage() -> None:
     reads.expire(now_ms=10)
     assert [type(error) for error in sink.errors] == [DeadlineExceeded] * 3
     assert not any(error.may_have_happened for error in sink.errors)
-    assert reads.pop_ready(applied_index=100) == []
+    assert reads.pop_ready(applied_index=100)[0] == []
     assert reads.pending_commands == 0

@@ -4,6 +4,7 @@ from typing import Any
 
 from raftkv.limits import Limits
 from raftkv.replica.system_proposals import AutoCompaction
+from raftkv.store.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import SET_ALARM, decode_batch
 from tests.unit.replica.fakes import Bench
 from tests.unit.replica.minicluster import MiniCluster
@@ -62,7 +63,7 @@ def test_the_leader_compacts_by_itself_and_so_does_the_next_one() -> None:
 
 
 def alarms(bench: Bench) -> list[list[Any]]:
-    groups = [group for entry in bench.raft.proposed for group in decode_batch(entry.data)[1]]
+    groups = [group for entry in bench.proposed for group in decode_batch(entry.data)[1]]
     return [command for group in groups for command in group[5] if command[0] == SET_ALARM]
 
 
@@ -71,20 +72,19 @@ def tick(bench: Bench, now_ms: int) -> None:
     bench.step(now_ms)
 
 
-def test_the_quota_alarm_is_raised_and_cleared():
+def test_the_quota_alarm_is_raised_and_cleared(monkeypatch):
     bench = Bench(Limits(quota_bytes=1_000))
-    store = bench.state_machine
-    store.db_size_in_use_bytes = 1_000
+    monkeypatch.setattr(MemoryKeyspace, "used_bytes", lambda self: used_bytes)
+    used_bytes = 1_000
     tick(bench, 1000)
     assert alarms(bench) == [], "the quota may be used up"
-    store.db_size_in_use_bytes = 1_001
+    used_bytes = 1_001
     tick(bench, 2000)
     assert alarms(bench) == [[SET_ALARM, 0, 1, True]]
-    store.full_members = frozenset({1})
-    bench.apply_all([[[0, 1]]])
-    store.db_size_in_use_bytes = 951
+    bench.apply_next()
+    used_bytes = 951
     tick(bench, 3000)
     assert len(alarms(bench)) == 1, "not with every page"
-    store.db_size_in_use_bytes = 950
+    used_bytes = 950
     tick(bench, 4000)
     assert alarms(bench)[1:] == [[SET_ALARM, 0, 1, False]]
