@@ -278,15 +278,11 @@ class ReplicaLoop:
     # One iteration.
 
     def _turn(self) -> None:
-        """What clients asked for comes first, so that it is sent and saved together with what peers caused.
-
-        The sync comes last, and makes all of it durable at once. It may commit entries, or leave work for the next turn.
-        """
+        """A turn may leave work for the next one, as when its sync has committed entries."""
         if self._stopped:
             return
         try:
             self._replica.turn(monotonic_ms())
-            self._journal.sync()
             if self._wants_commit:
                 self._wants_commit = False
                 self._storage.commit_if_due(self._journal.durable_index)

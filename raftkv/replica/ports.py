@@ -4,13 +4,13 @@ The daemon provides the WAL thread, the peer connections and the LMDB store (dae
 own. No call blocks: slow work is reported later through a method of Replica.
 """
 
-from typing import Any, Callable, Protocol, Sequence
+from typing import Callable, Protocol, Sequence
 
+from raftkv.errors import RaftKVError
 from raftkv.raft.messages import Configuration, Entry, HardState, Message, SnapshotMeta
-from raftkv.store.store import Cursor, Store
+from raftkv.store.store import Store
 from raftkv.store.watch.delivery import WatchHub
 from raftkv.units import Index, Term
-from raftkv.wire.commands import Answer, Command
 
 
 class Journal(Protocol):
@@ -48,10 +48,13 @@ class SnapshotReader(Protocol):
 
 
 class StateMachine(Protocol):
-    """The store, and what its owner does beside the requests: commits, snapshots, and its replacement."""
+    """The store, and what its owner does beside apply and reads: commits, snapshots, and its replacement."""
 
     store: Store
-    """Do not keep a reference: a snapshot replaces the store. `read` and the like may refuse what it would answer."""
+    """Do not keep a reference: a snapshot replaces the store."""
+
+    refusal: RaftKVError | None
+    """While it is set, the store must not be read: it is being replaced, or it may be wrong."""
 
     @property
     def durable_applied_index(self) -> Index:
@@ -60,28 +63,6 @@ class StateMachine(Protocol):
 
     watches: WatchHub
     """They remain when a snapshot replaces the store."""
-
-    def apply(self, entry: Entry) -> list[list[Answer]] | None:
-        """Apply one entry; one list of answers per write group of the entry, aligned with its commands.
-
-        None: a large entry is applied in part. Call it again with the same entry, after other work.
-        """
-        ...
-
-    def read(self, command: Sequence[Any]) -> Answer:
-        """Answer a point read at the applied state; raises a RaftKVError."""
-        ...
-
-    def read_gets(self, commands: Sequence[Command], bytes_max: int) -> tuple[list[Answer], int]:
-        """Answer the GETs at the start of `commands`, until their size reaches `bytes_max`; returns also their size.
-
-        It may stop earlier: `read` answers the next command, or raises its error.
-        """
-        ...
-
-    def range_cursor(self, command: Sequence[Any]) -> Cursor:
-        """Start a RANGE or READ_TXN at the applied state; raises a RaftKVError."""
-        ...
 
     # Snapshots. Every call returns at once; the result is reported through Replica.
 

@@ -7,7 +7,6 @@ its cost is shared by all that waited for it.
 
 import heapq
 from collections import deque
-from itertools import islice
 from typing import Callable, Sequence
 
 from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable
@@ -16,9 +15,7 @@ from raftkv.replica.ports import StateMachine
 from raftkv.store.store import Cursor
 from raftkv.units import Index, Milliseconds
 from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
-from raftkv.wire.pools import POOL_READS
 from raftkv.wire.protocol import KEEP_ALIVE
-from raftkv.wire.users import AUTH_READS
 
 
 class PendingReads:
@@ -168,7 +165,6 @@ PORTION_READS_MAX = 1024
 PORTION_BYTES = 1024 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
 CURSORS_MAX = 8  # ranges that are read in part; each holds up to 10 MiB
-_NEVER_SPLIT = AUTH_READS | POOL_READS
 
 
 class _Unfinished:
@@ -235,20 +231,20 @@ class ReadExecutor:
 
     def serve(self, groups: Sequence[Group]) -> None:
         """Answer the groups, or a first portion of each."""
-        if self._state_machine.store.is_applying:
-            for group in groups:
-                self._wait(_Unfinished(group))
-            return
-        self._state_machine.store.keyspace.notice_foreign_writes()
+        store = self._state_machine.store
+        store.keyspace.may_be_changed = True
         for group in groups:
-            self._serve_portion(_Unfinished(group), PORTION_STEPS_MAX)
+            if store.is_applying:
+                self._wait(_Unfinished(group))
+            else:
+                self._serve_portion(_Unfinished(group), PORTION_STEPS_MAX)
 
     def step(self) -> bool:
         """Answer one portion for the client whose turn it is. False: none can go on, as no client reads its answers."""
         place = None if self._state_machine.store.is_applying else self._next_place()
         if place is None:
             return False
-        self._state_machine.store.keyspace.notice_foreign_writes()
+        self._state_machine.store.keyspace.may_be_changed = True
         groups = self._waiting.pop(place)
         unfinished = groups.popleft()
         if unfinished.cursor is not None:
@@ -295,57 +291,42 @@ class ReadExecutor:
         if takes_answers is None:
             group.refuse(Unreachable("the client has closed its connection"))
             return
+        refusal = self._state_machine.refusal
+        if isinstance(refusal, Corruption):
+            raise refusal.with_traceback(None)  # no answer, as below; and many raises must not accumulate tracebacks
+        if refusal is not None:
+            group.refuse(refusal)
+            return
         if takes_answers:
-            read = self._state_machine.read
-            access = self._state_machine.store.access
-            is_guarded = access.is_on
-            if len(group.commands) > 1 and group.commands[0][0] == GET and not is_guarded:  # the hot path
-                gets = group.commands[:PORTION_READS_MAX]
-                answers, size_bytes = self._state_machine.read_gets(gets, PORTION_BYTES)
-            for command in islice(group.commands, len(answers), None) if answers else group.commands:
-                if size_bytes >= PORTION_BYTES or len(answers) >= PORTION_READS_MAX:
+            store = self._state_machine.store
+            is_guarded = store.auth.enabled
+            if not is_guarded:  # the hot path
+                answers, size_bytes = store.read_gets(group.commands[:PORTION_READS_MAX], PORTION_BYTES)
+            for command in group.commands[len(answers) : PORTION_READS_MAX]:
+                if size_bytes >= PORTION_BYTES:
                     break
                 try:
                     if is_guarded:  # for each portion of a range: it ends if the permission is revoked
-                        access.check(command, *group.caller)
-                    if command[0] == GET:
-                        answer = read(command)
-                        if answer[2] is not None:
-                            size_bytes += len(answer[2][5])
-                    elif command[0] == LEASES:
-                        answer = read(command)
-                        size_bytes += 9 * len(answer[2])
-                    elif command[0] in _NEVER_SPLIT:
-                        answer = read(command)
-                    else:
-                        while steps > 0 and not self._step_range(unfinished, command):
+                        store.access.check(command, *group.caller)
+                    if command[0] in (RANGE, READ_TXN):
+                        cursor = unfinished.cursor = unfinished.cursor or store.range_cursor(command)
+                        while steps > 0 and not cursor.step():
                             steps -= 1
                         if steps <= 0:
                             break
-                        answer = self._take_answer(unfinished)
-                        size_bytes += _size_of(command, answer)
+                        answer, unfinished.cursor = cursor.answer(), None
+                    else:
+                        answer = store.read(command)
                 except Corruption:
                     raise  # no answer: it stops this member, and the client asks another one
                 except RaftKVError as error:
-                    unfinished.cursor = None
-                    answer = failure(error)
+                    answer, unfinished.cursor = failure(error), None
+                size_bytes += _size_of(command, answer)
                 answers.append(answer)
         if size_bytes > LARGE_ANSWER_BYTES and not is_admitted and not self.has_room():
             self._deliver_small(unfinished, answers)
         else:
             self._deliver(unfinished, answers)
-
-    def _step_range(self, unfinished: _Unfinished, command: Command) -> bool:
-        """Read a step of the range; True when it is complete."""
-        if unfinished.cursor is None:
-            unfinished.cursor = self._state_machine.range_cursor(command)
-        return unfinished.cursor.step()
-
-    @staticmethod
-    def _take_answer(unfinished: _Unfinished) -> Answer:
-        cursor, unfinished.cursor = unfinished.cursor, None
-        assert cursor is not None, "a complete range has a cursor"
-        return cursor.answer()
 
     def _deliver(self, unfinished: _Unfinished, answers: list[Answer]) -> None:
         group = unfinished.group
@@ -382,6 +363,8 @@ def _size_of(command: Command, answer: Answer) -> int:
         return 0
     if command[0] == GET:
         return 0 if answer[2] is None else len(answer[2][5])
+    if command[0] == LEASES:
+        return 9 * len(answer[2])
     if command[0] == RANGE:
         return sum(len(key_value[5]) for key_value in answer[2])
     return _bytes_of(answer[3]) if command[0] == READ_TXN else 0

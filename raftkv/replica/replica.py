@@ -52,6 +52,7 @@ class Replica:
         "_limits",
         "_listener",
         "_making_snapshot",
+        "_must_sync",
         "_network",
         "_run_queue",
         "_snapshot",
@@ -86,6 +87,7 @@ class Replica:
         self._applies_in_parts = False  # the first entry of the backlog
         self._backlog: deque[Entry] = deque()  # committed, not applied
         self._unsaved: deque[tuple[int, int, list[Message]]] = deque()  # ticket, save id, messages to send then
+        self._must_sync = False  # there were saves since the last sync
         self._snapshot: SnapshotReader | None = None  # offered to the core; open while followers may need it
         self._making_snapshot = False
         self._installing: SnapshotMeta | None = None
@@ -164,7 +166,9 @@ class Replica:
                 self._apply_backlog()
                 self._carry_out_all()  # applying may cause new effects, as when a recorded member is added
             if not self._run_queue.due & REQUESTS:
-                return
+                break
+        if self._must_sync:
+            self._sync()  # last: it makes all of this durable at once, while the followers save the same entries
 
     def compare_digests(self) -> None:
         """Once per tick, before `Raft.tick`: report and compare digests. Raises Diverged: then this member must stop at once."""
@@ -212,7 +216,7 @@ class Replica:
         if effects.save_id:
             self._save(effects)
             if effects.entries and not self.raft.is_leader:
-                self._journal.sync()  # the leader waits for the acknowledgement, and nobody for what is applied here
+                self._sync()  # the leader waits for the acknowledgement, and nobody for what is applied here
         if effects.received_chunks:
             self._store_chunks(effects.received_chunks)
         if effects.snapshot_chunks:
@@ -247,6 +251,11 @@ class Replica:
             return
         ticket = self._journal.save(effects.hard_state, effects.entries, effects.restored)
         self._unsaved.append((ticket, effects.save_id, effects.send_after_save))
+        self._must_sync = True
+
+    def _sync(self) -> None:
+        self._must_sync = False
+        self._journal.sync()
 
     def _apply_backlog(self) -> None:
         """Apply committed entries, until the budget of the turn is used up.
@@ -256,23 +265,22 @@ class Replica:
         """
         if self._installing is not None:
             return
-        backlog, state_machine, listener = self._backlog, self.state_machine, self._listener
-        budget, note_digest = self._apply_budget_bytes, self.digests.note
-        while backlog and state_machine.store.has_room:
+        backlog, store, budget = self._backlog, self.state_machine.store, self._apply_budget_bytes
+        while backlog and store.has_room:
             if budget <= 0:
                 self._run_queue.schedule(APPLY)
                 return
             entry = backlog[0]
-            assert entry.index == state_machine.store.applied_index + 1, "entries are applied in order, once (3.5)"
-            answers = state_machine.apply(entry)
+            assert entry.index == store.applied_index + 1, "entries are applied in order, once (3.5)"
+            answers = store.apply_step(entry)
             if answers is None:
                 self._applies_in_parts = True
                 self._run_queue.schedule(APPLY)
                 return
             backlog.popleft()
-            note_digest(entry.index, state_machine.store.digest)
+            self.digests.note(entry.index, store.digest)
             budget -= len(entry.data) + 64
-            listener.on_applied(entry, answers)
+            self._listener.on_applied(entry, answers)
             if self._applies_in_parts:
                 self._applies_in_parts = False
                 self._run_queue.schedule()  # reads and watches have waited for the whole entry

@@ -60,6 +60,9 @@ class Window:
 class Keyspace(Protocol):
     """Keys may have any length from 1 byte. `end` None: to the end of the table."""
 
+    may_be_changed: bool
+    """Set it before the reads of a turn: the first one then looks whether another program has changed the data."""
+
     def get(self, table: int, key: bytes) -> bytes | None: ...
 
     def window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:
@@ -72,10 +75,6 @@ class Keyspace(Protocol):
 
     def floor(self, table: int, key: bytes) -> Item | None:
         """The item with the greatest key <= `key`. Only for tables whose keys are all shorter than SHARED_KEY_BYTES."""
-        ...
-
-    def notice_foreign_writes(self) -> None:
-        """Look whether another program has changed the data. Call it before the reads of a turn."""
         ...
 
     def commit(self, changes: Iterable[TableChange]) -> None:

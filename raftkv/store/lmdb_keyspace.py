@@ -87,6 +87,7 @@ class LmdbKeyspace:
         self._copy_file: int | None = None  # while a copy is written
         self._copy_lock = Lock()
         self._closed = False
+        self.may_be_changed = False
         self._sums: PageSums | None = None
         self._trees: Trees = {}  # of the transaction that reads
         self._disk_reads = 0  # major page faults of the thread that reads, when it last compared something
@@ -138,6 +139,9 @@ class LmdbKeyspace:
         return cls(path, limits.map_bytes)
 
     def get(self, table: int, key: bytes) -> bytes | None:
+        if self.may_be_changed:
+            self.may_be_changed = False
+            self._notice_foreign_writes()
         began = perf_counter()
         try:
             is_shared = len(key) >= SHARED_KEY_BYTES
@@ -148,8 +152,8 @@ class LmdbKeyspace:
             self._check_read(table, key, key, beside=0)
         return find_in_bucket(key[:SHARED_KEY_BYTES], value, key) if is_shared and value is not None else value
 
-    def notice_foreign_writes(self) -> None:
-        """Look whether another program has written to the file since the last commit. Call it before a turn's reads.
+    def _notice_foreign_writes(self) -> None:
+        """Look whether another program has written to the file since the last commit.
 
         Then no page in memory can be trusted until the scrub has compared all of them. What is written at the same time as a
         commit is left to the scrub.
@@ -173,7 +177,7 @@ class LmdbKeyspace:
         They can if the disk was read for the answer, or another program has written to the file. All others were compared
         before, and the scrub does it again. See `read_between` for the arguments.
         """
-        self.notice_foreign_writes()
+        self._notice_foreign_writes()
         disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
         is_trusted = disk_reads == self._disk_reads and self._foreign_writes == self._compared_writes
         if is_trusted or self._sums is None:
@@ -278,7 +282,7 @@ class LmdbKeyspace:
                 with self._env.begin(write=True) as transaction:
                     for change in changes:
                         _write(transaction, self._tables[change.table], change)
-                    self.notice_foreign_writes()  # the commit would hide them
+                    self._notice_foreign_writes()  # the commit would hide them
                     self._is_writing = True
             except _DAMAGED as error:
                 raise damage(self.path, str(error)) from error

@@ -53,6 +53,8 @@ class _Table:
 class MemoryKeyspace:
     """An empty keyspace, or the one that `dump` has written to bytes."""
 
+    may_be_changed = False  # never looked at: nobody else has this memory
+
     def __init__(self, dumped: bytes | None = None) -> None:
         self._tables = [_Table() for _ in TABLE_NAMES]
         self._pending: list[list[TableChange]] = []
@@ -94,9 +96,6 @@ class MemoryKeyspace:
         name = held.names[position - 1]
         assert len(name) < SHARED_KEY_BYTES, "floor does not support shared records"
         return name, held.records[name]
-
-    def notice_foreign_writes(self) -> None:
-        """Nobody else has this memory."""
 
     def commit(self, changes: Iterable[TableChange]) -> None:
         self._pending.append(list(changes))

@@ -9,7 +9,9 @@ were not committed are applied again from the log, with the same answers and the
 import struct
 import zlib
 from collections import deque
-from typing import Any, Collection, Final, Sequence, TypeAlias
+from time import perf_counter
+from typing import Any, Callable, Collection, Final, Sequence, TypeAlias
+from weakref import WeakSet
 
 from msgpack.exceptions import UnpackException
 
@@ -17,6 +19,7 @@ from raftkv.errors import Corruption, InvalidRequest
 from raftkv.limits import Limits
 from raftkv.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, ENTRY_NOOP, Entry
 from raftkv.store.apply import apply_batch
+from raftkv.store.auth.commands import read_auth
 from raftkv.store.auth.users import load_auth
 from raftkv.store.commit import CommitJob
 from raftkv.store.keyspace import Keyspace
@@ -29,22 +32,26 @@ from raftkv.store.mvcc.hashing import ContentHash, hash_piece
 from raftkv.store.mvcc.mvcc import Mvcc
 from raftkv.store.mvcc.overlay import Overlay
 from raftkv.store.mvcc.ranges import RangeCursor
+from raftkv.store.mvcc.records import key_value
 from raftkv.store.mvcc.transactions import TxnCursor
 from raftkv.store.pools.pools import load_pools
-from raftkv.store.reads import read_gets, read_small
+from raftkv.store.pools.reads import read_pools
 from raftkv.store.sessions import load_sessions
 from raftkv.store.state import State
 from raftkv.store.steps import KEYS_PER_STEP, Steps
 from raftkv.store.watch.delivery import WatchHub
 from raftkv.units import Index, Milliseconds, NodeId, Revision, Term
-from raftkv.wire.commands import RANGE, READ_TXN, Answer, decode_batch
+from raftkv.wire.commands import GET, LEASES, OK, RANGE, READ_TXN, Answer, Command, decode_batch
+from raftkv.wire.pools import POOL_READS
 from raftkv.wire.settings import settings_of
+from raftkv.wire.users import AUTH_READS
 from raftkv.wire.validate import validate
 
 Cursor: TypeAlias = RangeCursor | CreationCursor | TxnCursor
 
 _SUMMARY: Final = struct.Struct(">QQQQ")
 _RELEASED_PER_ENTRY: Final = 1024
+_UNSORTED_MAX = 4096  # keys of the overlay; sorting these takes about a millisecond
 _STEPS_AT_END: Final = 4  # reporting an event takes less time than applying it, and most entries need no second step
 _SESSION_ITEMS: Final = 64  # releasing a session with its answers costs as much as releasing this many records
 
@@ -74,7 +81,10 @@ class Store:
         self._job: CommitJob | None = None  # returned by start_commit and not finished yet
         self._retired: deque[Overlay] = deque()  # committed; their memory is released in steps
         self._steps: Steps[list[list[Answer]]] | None = None  # of an entry that is applied in part
+        self.is_applying = False  # there is such an entry. Nobody may read, because commands are atomic
+        self.on_step: Callable[[Entry, float], None] | None = None  # after each step of apply, with its seconds
         self._watches: WatchHub | None = None
+        self._cursors: WeakSet[Cursor] = WeakSet()  # of ranges that are read in part
         self._compaction = Compaction(keyspace, stored.compact_revision)
         self._freezing_compact_revision: Revision = stored.compact_revision
         self._failed: CommitJob | None = None  # found no disk space; start_commit returns it again
@@ -103,7 +113,7 @@ class Store:
     # Replacing another store.
 
     def replace(self, other: "Store") -> None:
-        """Take over from `other`, which has applied the same entries. Watches and waits continue without interruption.
+        """Take over from `other`, which has applied the same entries. Watches, waits and ranges continue without interruption.
 
         Afterwards `other` may only be closed and released.
         """
@@ -112,14 +122,13 @@ class Store:
         assert self._steps is None and other._steps is None, "no entry is applied in part"
         self._mvcc.leases.take_over(other._mvcc.leases)
         self.auth.take_over(other.auth)
+        self.on_step, self._cursors = other.on_step, other._cursors
+        for cursor in self._cursors:
+            cursor.switch_store(self._mvcc)
         watches, other._watches = other._watches, None
         if watches is not None:
             watches.switch_store(self._mvcc, self.access)
             self._watches = watches
-
-    def move_cursor(self, cursor: Cursor) -> None:
-        """Continue a range here that was started in the store that this one has replaced."""
-        cursor.switch_store(self._mvcc)
 
     def release(self, items_max: int) -> bool:
         """Free part of the memory of a closed store. Returns True when almost nothing is left.
@@ -252,27 +261,23 @@ class Store:
 
         Until then the store must not be read, see `is_applying`.
         """
-        steps = self._steps
-        if steps is None:
-            steps = self._apply_in_steps(entry)
+        began_s = perf_counter()
+        answers: list[list[Answer]] | None = None
+        steps = self._steps or self._apply_in_steps(entry)
         try:
             next(steps)
         except StopIteration as end:
-            self._steps, self._mvcc.is_applying = None, False
-            answers: list[list[Answer]] = end.value
-            return answers
-        self._steps, self._mvcc.is_applying = steps, True
-        return None
-
-    @property
-    def is_applying(self) -> bool:
-        """An entry is applied in part. Nobody may read, because commands are atomic."""
-        return self._steps is not None
+            answers = end.value
+        self._steps = steps if answers is None else None
+        self.is_applying = self._mvcc.is_applying = answers is None
+        if self.on_step is not None:
+            self.on_step(entry, perf_counter() - began_s)
+        return answers
 
     def _apply_in_steps(self, entry: Entry) -> Steps[list[list[Answer]]]:
         assert entry.index == self.applied_index + 1, "entries are applied in order, without gaps (5.3)"
         assert entry.term >= self.applied_term, "terms never decrease along the log (3.5)"
-        self.keyspace.notice_foreign_writes()
+        self.keyspace.may_be_changed = True
         state = self._state
         answers: list[list[Answer]] = []
         if entry.kind == ENTRY_COMMANDS:
@@ -287,7 +292,8 @@ class Store:
                 f"log entry {entry.index} has kind {entry.kind}, which this version does not support: upgrade this member"
             )
         yield from self._finish_entry(entry)
-        self._mvcc.active.sort_keys_if_many()
+        if len(self._mvcc.active.unsorted) >= _UNSORTED_MAX:
+            self._mvcc.active.sort_keys()  # so that no later range has to sort many at once
         if self._retired:
             self.release_committed(_RELEASED_PER_ENTRY)
         return answers
@@ -312,8 +318,9 @@ class Store:
         state.effects.clear()
 
     def _report_events(self, events: list[bytes], *, more: bool) -> None:
-        if self._watches is not None and self._watches.is_active:
-            self._watches.feed(events, more=more)
+        watches = self._watches
+        if watches is not None and (watches.watchers or watches.waits.pending):
+            watches.feed(events, more=more)
         if events:
             self._mvcc.count_events(events)
 
@@ -325,28 +332,69 @@ class Store:
 
     # Reads.
 
-    def read(self, command: Sequence[Any]) -> Answer:
-        """Answer a small read. See `read_small`."""
-        return read_small(self._state, command, self._limits)
+    def read_gets(self, commands: Sequence[Command], bytes_max: int) -> tuple[list[Answer], int]:
+        """Answer the GETs at the start of `commands`, until their size reaches `bytes_max`.
 
-    def read_gets(self, commands: Sequence[Sequence[Any]], bytes_max: int) -> tuple[list[Answer], int]:
-        """Answer the GETs at the start of `commands`. See reads.py."""
-        return read_gets(self._mvcc, commands, bytes_max)
+        Returns the answers and that size. It stops at any other command, and at a key that is not valid: `read` says why.
+        """
+        mvcc = self._mvcc
+        answers: list[Answer] = []
+        revision, size_bytes = mvcc.revision, 0
+        for command in commands:
+            if command[0] != GET or size_bytes >= bytes_max:
+                break
+            key = command[2]
+            if type(key) is not bytes or not key:
+                break
+            record = mvcc.get(key)
+            if record is None:
+                answers.append([OK, revision, None])
+            else:
+                answers.append([OK, revision, key_value(record)])
+                size_bytes += len(record)
+        mvcc.stats.ranges += len(answers)
+        return answers, size_bytes
 
-    def range_cursor(self, command: Sequence[Any]) -> Cursor:
-        """Start a RANGE or READ_TXN that may be large.
+    def read(self, command: Command) -> Answer:
+        """Answer any read in one step. A range that may be large needs `range_cursor` instead.
 
-        Call `step` between other work until it returns True, then `answer()`. Raises the same errors as `read`. The
-        cursor survives commits, but not this store.
+        Raises InvalidRequest or a subclass, FutureRevision, Compacted, UserNotFound, RoleNotFound, PoolNotFound or
+        PoolRequestNotFound.
+        """
+        state, kind = self._state, command[0]
+        if kind == GET and (answers := self.read_gets([command], 1)[0]):
+            return answers[0]
+        if kind in (RANGE, READ_TXN):
+            cursor = self.range_cursor(command)
+            while not cursor.step():
+                pass
+            return cursor.answer()
+        validate(command, self._limits)
+        if kind == LEASES:
+            return [OK, self._mvcc.revision, list(self.leases)]
+        if kind in AUTH_READS:
+            return read_auth(state, command)
+        if kind in POOL_READS:
+            return read_pools(state.pools, self._mvcc.revision, state.clock_ms, command)
+        raise InvalidRequest(f"operation {kind} is not a read")
+
+    def range_cursor(self, command: Command) -> Cursor:
+        """Start a RANGE or READ_TXN. Call `step` between other work until it returns True, then `answer()`.
+
+        Raises the same errors as `read`. The cursor survives commits and `replace`, but not the installation of a snapshot.
         """
         validate(command, self._limits)
         reply_bytes_max = self._state.cluster.settings.range_reply_bytes_max
+        cursor: Cursor
         if command[0] == READ_TXN:
-            return TxnCursor(self._mvcc, command, reply_bytes_max)
-        if command[0] != RANGE:
+            cursor = TxnCursor(self._mvcc, command, reply_bytes_max)
+        elif command[0] == RANGE:
+            self._mvcc.stats.ranges += 1
+            cursor = open_range(self._mvcc, command, reply_bytes_max)
+        else:
             raise InvalidRequest("a range cursor needs a RANGE")
-        self._mvcc.stats.ranges += 1
-        return open_range(self._mvcc, command, reply_bytes_max)
+        self._cursors.add(cursor)
+        return cursor
 
     def list_keys(self, start: bytes, items_max: int) -> tuple[Collection[bytes], bytes | None]:
         """The next keys from `start` on, in no order, and the key to continue at (None at the end)."""

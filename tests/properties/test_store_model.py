@@ -24,7 +24,7 @@ from raftkv.store.commit import CommitJob
 from raftkv.store.keyspace import HEAD, LOG, PAST, Keyspace
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.mvcc import compaction, event_pages, mvcc, overlay, ranges, version_index
+from raftkv.store.mvcc import compaction, event_pages, mvcc, ranges, version_index
 from raftkv.store.mvcc.event_pages import unpack_page
 from raftkv.store.mvcc.ranges import RangeCursor
 from raftkv.store.mvcc.records import POSITION_BYTES, key_of, revision_of
@@ -509,7 +509,7 @@ def _tiny_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc, "_SLICE_BYTES_MAX", 700)
     monkeypatch.setattr(version_index, "_POINTERS_MAX", 2)
     monkeypatch.setattr(event_pages, "PAGE_EVENTS_MAX", 3)
-    monkeypatch.setattr(overlay, "_UNSORTED_MAX", 2)
+    monkeypatch.setattr("raftkv.store.store._UNSORTED_MAX", 2)
     monkeypatch.setattr(compaction, "WALK_ITEMS", 3)
     monkeypatch.setattr(compaction, "PAGES_PER_STEP", 2)
     monkeypatch.setattr(compaction, "ROUND_EVENTS_MAX", 4)

@@ -480,8 +480,6 @@ class Checks:
         fills the ledger.
         """
         store = Store.open(MemoryKeyspace(), self._limits)
-        if ledger is not None:
-            store.attach_watch_hub(ledger)
         for index in range(1, len(self._applied)):
             term, digest = self._applied[index]
             data, kind, _ = self._entries[index, term]
@@ -491,5 +489,6 @@ class Checks:
                     f"a replay of the log has digest {store.digest:08x} at {index}, the members had {digest:08x}"
                 )
         if ledger is not None:
+            ledger.feed(store._mvcc.active.log)  # nothing was committed
             ledger.compact_revision = store.compact_revision
         return store, len(self._applied) - 1

@@ -8,20 +8,17 @@ depend on a member's watches or history.
 from bisect import bisect_left, bisect_right
 from typing import Any, Sequence
 
-from raftkv.limits import Limits
 from raftkv.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value, revision_of
-from raftkv.store.watch.delivery import WatchHub
 from raftkv.units import Revision
 
 Items = list[Any]
 """A key-value: [key, create_revision, mod_revision, version, lease, value]."""
 
 
-class Ledger(WatchHub):
-    """A hub in its place in the store, which keeps what it is fed."""
+class Ledger:
+    """Keeps the events that it is fed."""
 
-    def __init__(self, limits: Limits) -> None:
-        super().__init__(limits)
+    def __init__(self) -> None:
         self.events: dict[Revision, list[bytes]] = {}
         self.compact_revision: Revision = -1
         """The last one: below it a member may say that it is gone."""
@@ -29,11 +26,7 @@ class Ledger(WatchHub):
         self._versions: dict[bytes, tuple[list[Revision], list[Items | None]]] = {}
         self._keys: list[bytes] | None = None
 
-    @property
-    def is_active(self) -> bool:
-        return True
-
-    def feed(self, records: Sequence[bytes], *, more: bool = False) -> None:
+    def feed(self, records: Sequence[bytes]) -> None:
         for record in records:
             revision, key = revision_of(record), key_of(record)
             self.events.setdefault(revision, []).append(record)

@@ -6,7 +6,7 @@ way when the power goes is there or not, whole (LMDB's promise); an installation
 new store.
 """
 
-from typing import TYPE_CHECKING, Any, Sequence
+from typing import TYPE_CHECKING
 
 from raftkv.errors import Corruption, NoSpace, Overloaded
 from raftkv.raft.configurations import decode_configuration
@@ -14,10 +14,9 @@ from raftkv.raft.messages import Configuration, Entry, SnapshotMeta
 from raftkv.store.keyspace import TableChange
 from raftkv.store.memory_keyspace import MemoryKeyspace
 from raftkv.store.snapshot import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
-from raftkv.store.store import CommitJob, Cursor, Store
+from raftkv.store.store import CommitJob, Store
 from raftkv.store.watch.delivery import WatchHub
 from raftkv.units import Index
-from raftkv.wire.commands import Answer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -67,12 +66,22 @@ class SimStorage:
         self.snapshots_made = 0
         self.snapshots_installed = 0
         self._watches = WatchHub(self._limits, history_events_per_step=self._world.knobs.history_events_per_step)
+        self._open_store()
+        self._observed = self._machine.observed
+        self._on_applied = self._world.checks.on_applied
+
+    def _open_store(self) -> None:
         self.store = Store.open(
             self._machine.keyspace, self._limits, keys_per_step=self._world.knobs.history_events_per_step
         )
         self.store.attach_watch_hub(self._watches)
-        self._observed = self._machine.observed
-        self._on_applied = self._world.checks.on_applied
+        self.store.on_step = self._on_step
+
+    def _on_step(self, entry: Entry, seconds: float) -> None:
+        self._world.promises.on_news(self.store.leases.granted_or_ended)
+        if not self.store.is_applying:
+            self._world.pool_checks.look(self.store)
+            self._on_applied(self._observed, entry, self.store.digest)
 
     # replica.ports.StateMachine.
 
@@ -90,28 +99,9 @@ class SimStorage:
         """A received snapshot takes the store's place just now."""
         return self._replacing
 
-    def apply(self, entry: Entry) -> list[list[Answer]] | None:
-        known = len(self.store.leases.granted_or_ended)
-        answers = self.store.apply_step(entry)
-        self._world.promises.on_news(self.store.leases.granted_or_ended[known:])
-        if answers is None:
-            return None
-        self._world.pool_checks.look(self.store)
-        self._on_applied(self._observed, entry, self.store.digest)
-        return answers
-
-    def read(self, command: Sequence[Any]) -> Answer:
-        if self._replacing:
-            raise Overloaded("this member is installing a snapshot")
-        return self.store.read(command)
-
-    def read_gets(self, commands: Sequence[Sequence[Any]], bytes_max: int) -> tuple[list[Answer], int]:
-        return ([], 0) if self._replacing else self.store.read_gets(commands, bytes_max)
-
-    def range_cursor(self, command: Sequence[Any]) -> Cursor:
-        if self._replacing:
-            raise Overloaded("this member is installing a snapshot")
-        return self.store.range_cursor(command)
+    @property
+    def refusal(self) -> Overloaded | None:
+        return Overloaded("this member is installing a snapshot") if self._replacing else None
 
     # Commits.
 
@@ -212,10 +202,7 @@ class SimStorage:
         self._world.after(self._commit_us() // 4, self._machine.input, (self._process, self._on_installed, meta))
 
     def _on_installed(self, meta: SnapshotMeta) -> None:
-        self.store = Store.open(
-            self._machine.keyspace, self._limits, keys_per_step=self._world.knobs.history_events_per_step
-        )
-        self.store.attach_watch_hub(self._watches)
+        self._open_store()
         self._replacing = False
         self.snapshots_installed += 1
         self._machine.lacks_store = False

@@ -289,7 +289,7 @@ class World:
 
     def judge(self) -> None:
         """What can be said only at the end."""
-        ledger = Ledger(self.knobs.limits) if self.data is not None else None
+        ledger = Ledger() if self.data is not None else None
         store, _ = self.checks.replay(ledger)
         if store._state.pools.requests:
             self.checks.violate(f"requests of ended sessions are left: {sorted(store._state.pools.requests)}")

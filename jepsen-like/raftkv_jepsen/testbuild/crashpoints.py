@@ -35,7 +35,7 @@ _STEPS: Final[dict[str, tuple[Any, str, int]]] = {
     "log.rotate": (Wal, "_rotate", 3),
     "log-compaction.log": (Wal, "compact", 3),
     "log-compaction.replica": (Replica, "compact_log", 8),
-    "apply": (Store, "apply", 300),
+    "apply": (Store, "apply_step", 300),
     "commit.start": (Store, "start_commit", 20),
     "commit.run": (CommitJob, "run", 20),
     "commit.store": (LmdbKeyspace, "commit", 20),

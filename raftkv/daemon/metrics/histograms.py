@@ -86,3 +86,6 @@ class Timings:
         self.commit = Histogram(DISK_BUCKETS)
         self.copy = Histogram(COPY_BUCKETS)
         self.defragment = Histogram(DEFRAGMENT_BUCKETS)
+
+    def on_apply_step(self, entry: object, seconds: float) -> None:
+        self.apply.observe(seconds)

@@ -11,8 +11,7 @@ import secrets
 import struct
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Awaitable, Callable, Sequence, TypeVar
-from weakref import WeakSet
+from typing import Any, Awaitable, Callable, TypeVar
 
 from msgpack.exceptions import UnpackException
 
@@ -24,14 +23,13 @@ from raftkv.daemon.storage.snapshots import IncomingSnapshot, ThreadedReader
 from raftkv.errors import Corruption, NoSpace, Overloaded, RaftKVError
 from raftkv.limits import Limits
 from raftkv.raft.configurations import decode_configuration
-from raftkv.raft.messages import Configuration, Entry, SnapshotMeta
+from raftkv.raft.messages import Configuration, SnapshotMeta
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.page_sums import PAGES_PER_STEP, damage
 from raftkv.store.snapshot import SnapshotFile, SnapshotFileReader, install, write
-from raftkv.store.store import CommitJob, Cursor, Store
+from raftkv.store.store import CommitJob, Store
 from raftkv.store.watch.delivery import WatchHub
 from raftkv.units import Index
-from raftkv.wire.commands import Answer
 
 log = logging.getLogger("raftkv.storage")
 T = TypeVar("T")
@@ -73,7 +71,6 @@ class Storage:
         self._compaction_handle: asyncio.TimerHandle | None = None
         self._replacing = False
         self.refusal: RaftKVError | None = None  # all reads fail with it
-        self._cursors: WeakSet[Cursor] = WeakSet()  # of partly answered range reads
         self.hold_index: Index | None = None  # the log is kept from here on for a copy of the store (defrag.py)
         self.commits_paused = False  # during the last step of a defragmentation
         self.before_install: Callable[[], Awaitable[None]] | None = None
@@ -100,6 +97,7 @@ class Storage:
         except (UnpackException, struct.error, ArithmeticError, LookupError, TypeError, ValueError) as error:
             raise damage(str(self._store_path), f"{type(error).__name__}: {error}") from error
         store.attach_watch_hub(self.watches)
+        store.on_step = self.timings.on_apply_step
         return store
 
     def _open_keyspace(self) -> LmdbKeyspace:
@@ -113,28 +111,6 @@ class Storage:
         """The last entry that is on disk in the store and, during a defragmentation, in its copy."""
         durable_index = self.store.durable_applied_index
         return durable_index if self.hold_index is None else min(durable_index, self.hold_index)
-
-    def apply(self, entry: Entry) -> list[list[Answer]] | None:
-        """Apply the next entry, or a part of it (None)."""
-        return self.timings.apply.call(self.store.apply_step, entry)
-
-    def read(self, command: Sequence[Any]) -> Answer:
-        """Answer one read at the applied state. Raises RaftKVError."""
-        if self.refusal is not None:
-            raise self.refusal.with_traceback(None)  # raised many times: it must not accumulate tracebacks
-        return self.store.read(command)
-
-    def read_gets(self, commands: Sequence[Sequence[Any]], bytes_max: int) -> tuple[list[Answer], int]:
-        """Answer the GETs at the start of `commands`. No answers while reads are refused: `read` raises the error."""
-        return ([], 0) if self.refusal is not None else self.store.read_gets(commands, bytes_max)
-
-    def range_cursor(self, command: Sequence[Any]) -> Cursor:
-        """Begin a range at the applied state. Raises RaftKVError."""
-        if self.refusal is not None:
-            raise self.refusal.with_traceback(None)  # raised many times: it must not accumulate tracebacks
-        cursor = self.store.range_cursor(command)
-        self._cursors.add(cursor)
-        return cursor
 
     # Commits.
 
@@ -200,8 +176,6 @@ class Storage:
         assert self._committing is None, "no commit is running"
         old, self.store = self.store, store
         store.replace(old)
-        for cursor in self._cursors:
-            store.move_cursor(cursor)
         self._schedule_compaction()
         return old
 

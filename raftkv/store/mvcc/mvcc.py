@@ -160,10 +160,13 @@ class Mvcc:
                 if lease:
                     self.leases.detach(lease, key)
                 record = _pack_header(revision, 0, PUT_EVENT, create_revision, version + 1, 0, len(key)) + key + value
-                if key in past:
-                    active.supersede(key, old[:POINTER_BYTES])
-                else:
+                older = past.get(key)
+                if older is None:
                     past[key] = old[:POINTER_BYTES]
+                elif isinstance(older, list):
+                    older.append(old[:POINTER_BYTES])
+                else:
+                    past[key] = [older, old[:POINTER_BYTES]]
             head[key] = record
             log.append(record)
             events.append(record)

@@ -48,7 +48,6 @@ def delete_range(mvcc: Mvcc, command: Sequence[Any]) -> Steps[tuple[int, list[li
         if number:
             yield
         mvcc.delete(records)
-        mvcc.active.sort_keys_if_many()
         count += len(records)
         if flags & PREV_KV:
             previous += map(key_value, records)

@@ -13,7 +13,6 @@ from typing import Final
 from raftkv.store.mvcc.records import revision_of
 from raftkv.units import Revision
 
-_UNSORTED_MAX = 4096  # sorting these takes about a millisecond
 RECORD_OVERHEAD_BYTES: Final = 300  # dict slots and object headers of one event, measured
 
 MISSING: Final = b"\0missing"
@@ -98,11 +97,6 @@ class Overlay:
             merged += self.runs.pop()
         merged.sort()
         self.runs.append(merged)
-
-    def sort_keys_if_many(self) -> None:
-        """Sort once many keys are unsorted, so that no later range has to sort many at once."""
-        if len(self.unsorted) >= _UNSORTED_MAX:
-            self.sort_keys()
 
     def window(self, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
         """Keys with start <= key < end in order, including deleted ones, and the first one that was left out."""

@@ -65,10 +65,7 @@ class Rig:
         groups = [[session, True, 0, None, 0, list(commands)]]
         index = self.storage.store.applied_index + 1
         self.log.entries.append(Entry(index, 1, ENTRY_COMMANDS, encode_batch(index, groups)))
-        while True:
-            answers = self.storage.apply(self.log.entries[-1])
-            if answers is not None:
-                return answers[0]
+        return self.storage.store.apply(self.log.entries[-1])[0]
 
     async def commit(self) -> None:
         while self.storage.store.durable_applied_index < self.storage.store.applied_index or self.storage.is_committing:

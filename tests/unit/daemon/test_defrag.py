@@ -86,7 +86,7 @@ async def test_writes_at_every_step_are_in_the_new_store(rig: Rig) -> None:
     assert steps == list(STEPS)
     assert rig.storage.store is not old
     for step in STEPS:
-        assert rig.storage.read(get(b"%s/19" % step.encode()))[2][5] == VALUE
+        assert rig.storage.store.read(get(b"%s/19" % step.encode()))[2][5] == VALUE
     await rig.commit()
 
 
@@ -128,7 +128,7 @@ async def test_a_small_overlay_is_committed_on_the_way(tmp_path: Path) -> None:
     rig.on_step(on_step)
     assert (await rig.run())[0] == OK
     assert durable[0] > first
-    assert rig.storage.read(get(b"more/199"))[2][5] == VALUE
+    assert rig.storage.store.read(get(b"more/199"))[2][5] == VALUE
     await rig.commit()
     await rig.close()
     assert not rig.failed
@@ -142,7 +142,7 @@ async def test_watches_waits_ranges_and_leases_are_unaffected(rig: Rig) -> None:
     rig.apply(*(put(b"r/%04d" % number, VALUE) for number in range(300)))
     rig.apply(*(put(b"r/%04d" % number) for number in range(300, 5_000)))
     rig.storage.store.leases.take_granted_or_ended()
-    cursor = rig.storage.range_cursor(ranged(b"r/", b"r0"))
+    cursor = rig.storage.store.range_cursor(ranged(b"r/", b"r0"))
     assert not cursor.step()
 
     def write(step: str) -> None:
@@ -241,7 +241,7 @@ async def check_unchanged(rig: Rig, old: Store, before: Any) -> None:
     rig.apply(put(b"after", b"it"))
     await rig.commit()
     assert (await rig.run())[0] == OK
-    assert rig.storage.read(get(b"after"))[2][5] == b"it"
+    assert rig.storage.store.read(get(b"after"))[2][5] == b"it"
 
 
 def no_space(*arguments: Any, **named: Any) -> Any:
@@ -399,7 +399,7 @@ async def test_stopped_at_any_step_it_is_aborted_or_completed(rig: Rig, step: st
     else:
         assert answer[0] == OK
         assert rig.storage.store is not old
-        assert rig.storage.read(get(b"late"))[2] is not None
+        assert rig.storage.store.read(get(b"late"))[2] is not None
 
 
 async def test_a_closed_member_starts_no_attempt(rig: Rig) -> None:

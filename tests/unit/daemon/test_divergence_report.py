@@ -1,20 +1,13 @@
 """Reports of members whose stores differ, and refused reads on a member that stops."""
 
-import asyncio
 import logging
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftkv.daemon.divergence_report import DivergenceReporter
-from raftkv.daemon.metrics.histograms import Timings
-from raftkv.daemon.storage.storage import Storage
-from raftkv.errors import Diverged
-from raftkv.limits import MIB, Limits
 from raftkv.raft.effects import PeerDigest
 from raftkv.replica.digests import Digests
-from raftkv.wire.commands import GET, RANGE
 
 MEMBERS: list[dict[str, Any]] = [{"id": 1, "name": "n1"}, {"id": 2, "name": "n2"}]
 WORDS = "the store of member n2 differs: its digest at index 5 is 000000ff, that of this member is 00000007"
@@ -56,27 +49,3 @@ def test_only_the_leader_reports_differences(caplog: pytest.LogCaptureFixture) -
     made.report_changes()
     assert made.errors() == []
     assert len(caplog.messages) == 1, "it does not know whether they agree again"
-
-
-def test_a_store_that_is_refused_answers_no_read(tmp_path: Path) -> None:
-    async def run() -> None:
-        (tmp_path / "store").mkdir()
-        (tmp_path / "snapshots").mkdir()
-        storage = Storage(
-            loop=asyncio.get_running_loop(),
-            store_file=tmp_path / "store" / "store.lmdb",
-            snapshots_path=tmp_path / "snapshots",
-            limits=Limits(map_bytes=64 * MIB),
-            timings=Timings(),
-        )
-        get, everything = [GET, 0, b"a"], [RANGE, 0, b"a", b"z", 0, 0, 0, 0, 0]
-        assert storage.read(get)[0] == 0
-        storage.refusal = Diverged()
-        for _ in range(2):
-            with pytest.raises(Diverged):
-                storage.read(get)
-            with pytest.raises(Diverged):
-                storage.range_cursor(everything)
-        await storage.close(0)
-
-    asyncio.run(run())

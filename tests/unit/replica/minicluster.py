@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Callable
 
-from raftkv.errors import Diverged
+from raftkv.errors import Diverged, RaftKVError
 from raftkv.limits import Limits
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.messages import Configuration, Entry, HardState, Message, SnapshotMeta
@@ -15,9 +15,8 @@ from raftkv.replica.service import Service
 from raftkv.replica.system_proposals import BootstrapRecord
 from raftkv.store.memory_keyspace import MemoryKeyspace
 from raftkv.store.snapshot import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
-from raftkv.store.store import Cursor, Store
+from raftkv.store.store import Store
 from raftkv.store.watch.delivery import WatchHub
-from raftkv.wire.commands import Answer
 from raftkv.wire.settings import settings_of
 
 TICK_MS = 25
@@ -51,6 +50,7 @@ class MemoryStorage:
         self.watches = WatchHub(limits)
         self.store = Store.open(MemoryKeyspace(), limits)
         self.store.attach_watch_hub(self.watches)
+        self.refusal: RaftKVError | None = None
         self.member: Member | None = None
         self._receiver: SnapshotBytesReceiver | None = None
         self.later: deque[Any] = deque()
@@ -58,18 +58,6 @@ class MemoryStorage:
     @property
     def durable_applied_index(self) -> int:
         return self.store.durable_applied_index
-
-    def apply(self, entry: Entry) -> list[list[Answer]] | None:
-        return self.store.apply_step(entry)
-
-    def read(self, command: Sequence[Any]) -> Answer:
-        return self.store.read(command)
-
-    def read_gets(self, commands: Sequence[Sequence[Any]], bytes_max: int) -> tuple[list[Answer], int]:
-        return self.store.read_gets(commands, bytes_max)
-
-    def range_cursor(self, command: Sequence[Any]) -> Cursor:
-        return self.store.range_cursor(command)
 
     def commit(self) -> None:
         job = self.store.start_commit()

@@ -4,7 +4,9 @@ import msgpack
 import pytest
 
 from raftkv.errors import (
+    Corruption,
     DeadlineExceeded,
+    Diverged,
     LeadershipLost,
     NoQuorum,
     NoSpace,
@@ -344,6 +346,20 @@ def test_ranges_end_when_the_store_under_them_is_replaced() -> None:
     bench.service.on_store_replaced()
     assert [type(error) for error in sink.errors] == [Overloaded]
     assert bench.service.is_idle
+
+
+def test_a_store_that_may_be_wrong_answers_nothing() -> None:
+    bench, sink = with_long_range(steps=4), ResponseRecorder()
+    bench.service.read_now(range_group(sink))
+    bench.storage.refusal = Diverged()
+    bench.step(now_ms=1)
+    bench.service.read_now(get_group(sink, "k"))
+    bench.service.read_now(range_group(sink))
+    assert [type(error) for error in sink.errors] == [Diverged] * 3
+    bench.storage.refusal = Corruption()
+    with pytest.raises(Corruption):  # it ends the connection, and the client asks another member
+        bench.service.read_now(get_group(sink, "k"))
+    assert sink.ends == 3
 
 
 def test_shutting_down_refuses_what_is_new() -> None:

@@ -203,7 +203,7 @@ def test_what_the_disk_returns_or_others_write_is_compared_before_it_is_an_answe
             continue
         offset, bit = draw.choice(places) + draw.randrange(5), draw.randrange(8)
         flip_bit(path, offset, bit)
-        keyspace.notice_foreign_writes()
+        keyspace.may_be_changed = True
         try:
             assert read(draw.choice((key, KEYS[max(0, KEYS.index(key) - 1)]))), f"{trial}: {name} of {key}"
             outcomes.append(name)
