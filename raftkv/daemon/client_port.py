@@ -37,14 +37,9 @@ from raftkv.daemon.tls_config import client_tls, schemes
 from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
 from raftkv.limits import MIB, Limits
 from raftkv.replica.service import Service
-from raftkv.transport.addresses import (
-    bind_all_addresses,
-    inherited_socket,
-    join_address,
-    remote_host,
-    split_address,
-)
-from raftkv.transport.tls import TlsContexts, TlsServer, accept_all, names_of
+from raftkv.transport.addresses import remote_host
+from raftkv.transport.listening import accept_all, inherited_socket, listen
+from raftkv.transport.tls import TlsContexts, TlsHandshakes, names_of
 from raftkv.units import Milliseconds
 from raftkv.wire.commands import failure
 from raftkv.wire.protocol import PREFACE, new_packer
@@ -136,7 +131,15 @@ class ClientPort:
         self.tls = tls
         self.etcd_server: EtcdServer | None = None  # what the handlers of etcd's API and the console call
         self._limiter = limiter or LogLimiter()
-        self._server: asyncio.Server | TlsServer | None = None
+        self._server: asyncio.Server | None = None
+        self._factory: Callable[[], asyncio.Protocol] = lambda: ProtocolDetector(self)
+        if tls is not None:
+            self._factory = TlsHandshakes(
+                tls,
+                self._factory,
+                handshakes_max=lambda: min(HANDSHAKES_MAX, limits.client_connections_max - len(self._transports)),
+                on_refused=self.note_unrecognized,
+            )
         self._transports: set[asyncio.Transport] = set()
         self._surplus: set[asyncio.Transport] = set()  # connections above the limit
         self._accepting: set[asyncio.Task[Any]] = set()
@@ -145,29 +148,8 @@ class ClientPort:
     async def start(self, address: str) -> str:
         """Listen on HOST:PORT; port 0 takes a free one. Returns the bound address. Raises OSError or ConfigError."""
         assert self._server is None, "started once"
-        host, port = split_address(address)
-        loop = asyncio.get_running_loop()
-        sock = inherited_socket()
-        if self.tls is not None:
-            if sock is not None:
-                sock.close()
-            self._server = await self._listen_with(self.tls, host, port)
-        else:
-            sock = sock or bind_all_addresses(host, port)
-            where = {"sock": sock} if sock is not None else {"host": host, "port": port}
-            self._server = await loop.create_server(lambda: ProtocolDetector(self), **where, backlog=BACKLOG)
-        bound_host, bound_port = self._server.sockets[0].getsockname()[:2]
-        return join_address(bound_host, bound_port)
-
-    async def _listen_with(self, tls: TlsContexts, host: str, port: int) -> TlsServer:
-        server = TlsServer(
-            tls,
-            lambda: ProtocolDetector(self),
-            handshakes_max=lambda: min(HANDSHAKES_MAX, self._limits.client_connections_max - len(self._transports)),
-            on_refused=self.note_unrecognized,
-        )
-        await server.start(host, port, BACKLOG)
-        return server
+        self._server, bound = await listen(self._factory, address, BACKLOG, inherited_socket())
+        return bound
 
     async def begin_shutdown(self) -> None:
         """Accept no new connections, so that clients go to other members, and ask gRPC clients to open new calls there.
@@ -186,14 +168,12 @@ class ClientPort:
 
     def _stop_accepting(self) -> None:
         """Close the listening sockets. Connections that wait to be accepted are served, or the kernel would reset them."""
-        if isinstance(self._server, TlsServer):
-            self._server.stop_accepting()
-        elif self._server is not None:
+        if self._server is not None:
             loop = asyncio.get_running_loop()
             waiting = [sock for listening in self._server.sockets for sock in accept_all(listening.fileno())]
             self._server.close()
             for sock in waiting:
-                accepting = loop.create_task(loop.connect_accepted_socket(lambda: ProtocolDetector(self), sock))
+                accepting = loop.create_task(loop.connect_accepted_socket(self._factory, sock))
                 self._accepting.add(accepting)
                 accepting.add_done_callback(self._accepting.discard)
 
@@ -201,6 +181,8 @@ class ClientPort:
         """Stop accepting, let HTTP requests finish, then close all connections. Output that clients do not read in time is lost."""
         if self._server is not None:
             self._server.close()
+        if isinstance(self._factory, TlsHandshakes):
+            await self._factory.close()
         for _ in range(FINAL_WRITE_TURNS):
             await asyncio.sleep(0)  # tasks that see the shutdown still write their last responses
         self._http_server.pre_shutdown()
@@ -215,8 +197,6 @@ class ClientPort:
         for transport in self._transports:
             transport.abort()
         self._transports.clear()
-        if isinstance(self._server, TlsServer):
-            await self._server.wait_closed()
         await asyncio.sleep(0)  # asyncio calls connection_lost of each
 
     @property

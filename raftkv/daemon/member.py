@@ -39,7 +39,7 @@ from raftkv.daemon.storage.self_repair import free_space, has_others, on_whole
 from raftkv.daemon.storage.storage import Storage
 from raftkv.daemon.tls_config import peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
-from raftkv.errors import ConfigError, NoSpace, Overloaded, RaftKVError, ShuttingDown, TransferRefused
+from raftkv.errors import ClusterMismatch, ConfigError, NoSpace, Overloaded, ShuttingDown, TransferRefused
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.node import Raft
 from raftkv.raft.state import LEARNER
@@ -47,7 +47,7 @@ from raftkv.replica.reconfiguration import read_request
 from raftkv.replica.replica import Replica
 from raftkv.replica.service import LACKS_STORE, LEADER, Service
 from raftkv.replica.system_proposals import BootstrapRecord
-from raftkv.transport.handshake import NOT_A_MEMBER, REPLACED
+from raftkv.transport.handshake import FOUNDED, UNKNOWN, Refused
 from raftkv.transport.handshake import Identity as PeerIdentity
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.peers import PeerTransport
@@ -402,17 +402,16 @@ class Member:
         if not self._storage.store.cluster_id:
             self._peer_registry.check_refusals(self._peers)
 
-    def _on_refused(self, error: RaftKVError) -> None:
+    def _on_refused(self, refused: Refused) -> None:
         """A majority refuses this member, because it knows another incarnation of it, or none.
 
         If it has no cluster id either, it has applied nothing, and none of its votes was accepted.
         """
-        is_unknown = any(text in error.message for text in (NOT_A_MEMBER, REPLACED))
         has_data = self._storage.store.cluster_id or self._raft.lacks_store
-        if has_data or not is_unknown or not self._config.join:
-            self._replica_loop.fail(error)
+        if has_data or refused.code not in (UNKNOWN, FOUNDED) or not self._config.join:
+            self._replica_loop.fail(ClusterMismatch(refused.message))
         elif not self.rejected.done():
-            log.warning("%s. This member has no data of the cluster: it joins as a new one", error.message)
+            log.warning("%s. This member has no data of the cluster: it joins as a new one", refused.message)
             self.rejected.set_result(None)
 
     def _resources(self) -> dict[str, Any]:

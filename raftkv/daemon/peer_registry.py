@@ -2,24 +2,21 @@
 
 Addresses come from three sources, the newest first: the Hello of a connected member (it may have moved), the log, and
 the initial cluster in `member.json`. An unknown member of the same cluster is accepted: while this member was down, all
-others may have been replaced, and it can learn that only from them. Former members are refused with a text that makes
+others may have been replaced, and it can learn that only from them. Former members are refused with a code that makes
 them stop.
 """
 
 from pathlib import Path
 from typing import Callable, Collection
 
-from raftkv.daemon.storage.member_file import Incarnations, Membership, disk_replaced
+from raftkv.daemon.storage.member_file import Incarnations, Membership
 from raftkv.daemon.storage.storage import Storage
-from raftkv.errors import ClusterMismatch, RaftKVError
 from raftkv.raft.node import Raft
 from raftkv.transport.frames import Hello
-from raftkv.transport.handshake import FOUNDED, NOT_A_MEMBER, REMOVED, SAME_NAME
+from raftkv.transport.handshake import DISK_REPLACED, FOUNDED, REMOVED, SAME_NAME, UNKNOWN, WORDS, Refused
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.peers import PeerTransport
 from raftkv.units import NO_NODE, NodeId
-
-REFUSED = "refused: "  # prefix of a refusal that a peer has sent
 
 
 class PeerRegistry:
@@ -32,7 +29,7 @@ class PeerRegistry:
         storage: Storage,
         raft: Raft,
         *,
-        on_refused: Callable[[RaftKVError], None],
+        on_refused: Callable[[Refused], None],
         on_removed: Callable[[], None],
         tls: PeerTls | None = None,
     ) -> None:
@@ -58,37 +55,34 @@ class PeerRegistry:
         """The name of every member."""
         return {node_id: name for node_id, (name, _) in self.known_members().items()}
 
-    def check(self, hello: Hello) -> str | None:
-        """The reason to refuse a peer with this Hello; None to accept it. Raises Overloaded."""
-        reason = self._reason_to_refuse(hello)
-        if reason is None or hello.cluster_id or not self._storage.store.cluster_id:
-            return reason
-        return f"{reason}. {FOUNDED}"
+    def check(self, hello: Hello) -> Refused | None:
+        """The reason to refuse a peer with this Hello; None to accept it. Raises Overloaded.
 
-    def _reason_to_refuse(self, hello: Hello) -> str | None:
-        node_id = hello.node_id
-        if self._storage.store.is_removed(node_id):
-            if hello.cluster_id:  # the same one: that was compared already
-                return f"member {hello.name!r} {REMOVED}"
-            # Not "removed", which would stop it for good: it may belong to the cluster from which this one was
-            # recovered.
-            return f"member {hello.name!r} ({node_id:x}) {NOT_A_MEMBER}, and does not know its cluster id yet"
+        If the peer has a cluster id and this member has one, they were compared already.
+        """
+        store, node_id = self._storage.store, hello.node_id
         known = self.known_members()
-        if node_id in known:
-            return self._check_incarnation(node_id, known[node_id][0], hello.incarnation)
-        cluster_id = self._storage.store.cluster_id or self._membership.cluster_id
-        if cluster_id and hello.cluster_id:  # the same one: that was compared already
-            return self._check_incarnation(node_id, hello.name, hello.incarnation)
-        return f"member {hello.name!r} ({node_id:x}) {NOT_A_MEMBER}"
-
-    def _check_incarnation(self, node_id: NodeId, name: str, incarnation: int) -> str | None:
-        """Compare it with the log's record, which also a member has that never met this peer; else with the first seen."""
-        published = next((one["incarnation"] for one in self._storage.store.members() if one["id"] == node_id), None)
-        if published == incarnation:
-            return None
-        if published is not None:
-            return disk_replaced(name)
-        return self._incarnations.check(node_id, name, incarnation)
+        not_a_member = f"member {hello.name!r} ({node_id:x}) {WORDS[UNKNOWN]}"
+        if store.is_removed(node_id):
+            if hello.cluster_id:
+                return Refused(REMOVED, f"member {hello.name!r} {WORDS[REMOVED]}")
+            # REMOVED would stop it for good, and it may belong to the cluster from which this one was recovered.
+            message = f"{not_a_member}, and does not know its cluster id yet"
+        elif node_id in known or (hello.cluster_id and (store.cluster_id or self._membership.cluster_id)):
+            name = known[node_id][0] if node_id in known else hello.name
+            # The log's record comes first: a member has it even if it never met this peer.
+            expected = next((one["incarnation"] for one in store.members() if one["id"] == node_id), None)
+            if expected is None:
+                expected = self._incarnations.first_seen(node_id, name, hello.incarnation)
+            if hello.incarnation == expected:
+                return None
+            repair = f"run `raftkv member remove {name}`, delete its data directory and start it with --join"
+            message = f"member {name}: {DISK_REPLACED} (another incarnation): {repair}"
+        else:
+            message = not_a_member
+        if store.cluster_id and not hello.cluster_id:
+            return Refused(FOUNDED, f"{message}. {WORDS[FOUNDED]}")
+        return Refused(UNKNOWN, message)
 
     def sync_links(self, peers: PeerTransport) -> None:
         """Keep links to all known members, and close those to former ones."""
@@ -130,8 +124,7 @@ class PeerRegistry:
                 f" their member here, but this one belongs to id {self._storage.store.cluster_id:x}, which was restored or"
                 " recovered from the other's data: stop the members of one of the two, and delete their data directories"
             )
-        errors = [peer.last_error for peer in peers.statistics().values()]
-        found += [f"second_cluster: {error.removeprefix(REFUSED)}" for error in errors if SAME_NAME in error]
+        found += [f"second_cluster: {message}" for code, message in _refusals(peers) if code == SAME_NAME]
         if self._raft.leader == NO_NODE:
             missing = [f"{peer.address} ({peer.last_error})" for peer in peers.statistics().values() if peer.last_error]
             found += [f"no_connection: to {', '.join(missing)}"] if missing else []
@@ -149,17 +142,19 @@ class PeerRegistry:
         enough if this member is about to found a cluster that exists: when a majority has lost its disks, the members
         without data would otherwise found an empty one, and the last member with the data would be refused.
         """
-        refusals = [
-            peer.last_error.removeprefix(REFUSED)
-            for peer in peers.statistics().values()
-            if not peer.connected and peer.last_error.startswith(REFUSED)
-        ]
-        if any(refusal.endswith(REMOVED) for refusal in refusals):
+        refusals = _refusals(peers)
+        founded = [refused for refused in refusals if refused.code == FOUNDED]
+        if any(refused.code == REMOVED for refused in refusals):
             self._on_removed()
-        elif not self._storage.store.cluster_id and (founded := [text for text in refusals if text.endswith(FOUNDED)]):
-            self._on_refused(ClusterMismatch(founded[0]))
+        elif founded and not self._storage.store.cluster_id:
+            self._on_refused(founded[0])
         elif len(refusals) > len(self._raft.configuration.voters or self._membership.peers()) // 2:
-            self._on_refused(ClusterMismatch(f"a majority of the cluster refuses this member: {refusals[0]}"))
+            code, message = refusals[0]
+            self._on_refused(Refused(code, f"a majority of the cluster refuses this member: {message}"))
+
+
+def _refusals(peers: PeerTransport) -> list[Refused]:
+    return [peer.refused for peer in peers.statistics().values() if peer.refused is not None]
 
 
 __all__ = ["PeerRegistry"]

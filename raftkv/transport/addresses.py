@@ -3,14 +3,11 @@
 Names are not resolved here but at each connection attempt, because containers get new addresses when they restart.
 """
 
-import os
-import socket
-
 from raftkv.errors import ConfigError
 
 PORT_MAX = 65_535
+# The variable in which `raftkv dev` names the file descriptor of a member's client port.
 LISTENING_SOCKET = "RAFTKV_LISTENING_SOCKET"
-"""The variable in which `raftkv dev` names the file descriptor of a member's client port."""
 IPV4_IN_IPV6 = "::ffff:"  # prefix of an IPv4 address that connects to an IPv6 socket
 
 
@@ -35,37 +32,6 @@ def split_address(text: str) -> tuple[str, int]:
 def join_address(host: str, port: int) -> str:
     """The inverse of split_address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def bind_all_addresses(host: str, port: int) -> socket.socket | None:
-    """A socket for the wildcards "::" and "*", which takes IPv4 as well as IPv6. None for any other host. Raises OSError.
-
-    asyncio would open an IPv6 socket without IPv4, unlike other servers. Where there is no IPv6, "*" means IPv4.
-    """
-    if host not in ("::", "*"):
-        return None
-    try:
-        sock = socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=socket.has_dualstack_ipv6())
-    except OSError:
-        if host == "::":
-            raise
-        sock = socket.create_server(("0.0.0.0", port))
-    sock.setblocking(False)
-    return sock
-
-
-def inherited_socket() -> socket.socket | None:
-    """The listening socket that the parent process has opened for the client port, for one use.
-
-    Clients connect to it while this process starts, and wait for an answer instead of being refused.
-    """
-    descriptor = os.environ.pop(LISTENING_SOCKET, "")
-    if not descriptor:
-        return None
-    sock = socket.socket(fileno=int(descriptor))
-    sock.set_inheritable(False)
-    sock.setblocking(False)
-    return sock
 
 
 def remote_host(peername: object) -> str:

@@ -1,32 +1,61 @@
 """Checks the Hello of a peer, sans-IO, in the same way on both sides of a connection.
 
 Members of other clusters, with another protocol, or whose disk was replaced are refused, because the consensus core
-would count their votes and acknowledgements. A refusal is a text for operators that names both sides.
+would count their votes and acknowledgements. A refusal has a code, on which the refused member acts, and a
+message for operators that names both sides.
 """
 
 from dataclasses import dataclass
-from typing import Callable, Protocol, TypeAlias
+from typing import Callable, Final, NamedTuple, Protocol, TypeAlias
 
-from raftkv.transport.frames import PROTOCOL_VERSION, Hello, RoutedMessage
+from raftkv.transport.frames import PROTOCOL_VERSION, Hello, Refusal, RoutedMessage
 from raftkv.units import NO_NODE, NodeId
 
-CheckMember: TypeAlias = Callable[[Hello], str | None]
-"""The owner's check of a Hello, especially id and incarnation: None to accept it, else the reason to refuse it.
+# The codes of refusals.
+REMOVED: Final = "removed"  # a former member of this very cluster: it stops for good
+UNKNOWN: Final = "unknown_member"  # not a member, or its disk was replaced: without data, it may join as a new one
+FOUNDED: Final = "founded"  # as UNKNOWN, to a member that is about to found a cluster that has data
+SAME_NAME: Final = "same_name"  # a member of another cluster with the same name
+MISMATCH: Final = "mismatch"  # anything else, such as the protocol, the cluster's name or a certificate
 
-Raises RaftKVError if it cannot tell now: the connection is closed then, and the peer tries again.
-"""
+# Release 0.1.0 sends no code, and looks for these words in the message: for the first two, at its end. So messages keep them.
+WORDS: Final = {
+    REMOVED: "was removed from the cluster",
+    FOUNDED: "The cluster exists already, and new members need --join",
+    UNKNOWN: "is not part of this cluster",
+    SAME_NAME: "both clusters are called",
+}
+DISK_REPLACED: Final = "its disk was replaced"  # means UNKNOWN, too
 
-REMOVED = "was removed from the cluster"
-"""Every refusal of a former member ends with this text; a member that receives it stops."""
 
-NOT_A_MEMBER = "is not part of this cluster"
-REPLACED = "its disk was replaced"
-"""In refusals of a member that may join as a new one, if it has no data of the cluster."""
+class Refused(NamedTuple):
+    """Why a peer is refused."""
 
-FOUNDED = "The cluster exists already, and new members need --join"
-"""A refusal ends with this text if a member without a cluster id wants to found a cluster that has data."""
+    code: str
+    message: str
 
-SAME_NAME = "both clusters are called"
+    def frame(self) -> Refusal:
+        """The code travels in front of the message, because release 0.1.0 closes a connection at a further field."""
+        return Refusal(f"{self.code}: {self.message}")
+
+
+def read_refusal(frame: Refusal) -> Refused:
+    """The inverse of Refused.frame, also for a peer that sends no code."""
+    code, _, message = frame.reason.partition(": ")
+    if code.isidentifier():  # no message without a code begins with a single word and a colon
+        return Refused(code, message)
+    message = frame.reason
+    for code in (REMOVED, FOUNDED):
+        if message.endswith(WORDS[code]):
+            return Refused(code, message)
+    if WORDS[UNKNOWN] in message or DISK_REPLACED in message:
+        return Refused(UNKNOWN, message)
+    return Refused(SAME_NAME if WORDS[SAME_NAME] in message else MISMATCH, message)
+
+
+# The owner's check of a Hello, especially id and incarnation; None accepts it. It raises RaftKVError if it cannot tell now:
+# the connection is closed then, and the peer tries again.
+CheckMember: TypeAlias = Callable[[Hello], Refused | None]
 
 
 class PeerEvents(Protocol):
@@ -86,31 +115,28 @@ class Identity:
         )
 
 
-def is_same_name(own: Identity, other: Hello) -> bool:
-    """Whether the peer belongs to another cluster with the same name: one of the two is a copy of the other's data."""
-    ids = own.cluster_id, other.cluster_id
-    return other.cluster_name == own.cluster_name and 0 not in ids and ids[0] != ids[1]
-
-
-def find_refusal(own: Identity, other: Hello, check_member: CheckMember) -> str | None:
+def find_refusal(own: Identity, other: Hello, check_member: CheckMember) -> Refused | None:
     """The reason to refuse a connection with `other`; None to accept it."""
     if other.protocol_version != PROTOCOL_VERSION:
-        return (
+        return Refused(
+            MISMATCH,
             f"{own.name} (version {own.version}) speaks peer protocol {PROTOCOL_VERSION}, {other.name!r} (version"
-            f" {other.version!r}) speaks {other.protocol_version}"
+            f" {other.version!r}) speaks {other.protocol_version}",
         )
     if other.cluster_name != own.cluster_name:
-        return (
+        return Refused(
+            MISMATCH,
             f"{own.name} belongs to cluster {own.cluster_name!r}, {other.name!r} to cluster {other.cluster_name!r}:"
-            " correct --cluster-name, and start the new member with an empty data directory"
+            " correct --cluster-name, and start the new member with an empty data directory",
         )
-    if is_same_name(own, other):
-        return (
-            f"{SAME_NAME} {own.cluster_name!r}, but {own.name} belongs to the one with id"
-            f" {own.cluster_id:x}, {other.name!r} to {other.cluster_id:x}"
+    if own.cluster_id and other.cluster_id and own.cluster_id != other.cluster_id:
+        return Refused(
+            SAME_NAME,
+            f"{WORDS[SAME_NAME]} {own.cluster_name!r}, but {own.name} belongs to the one with id"
+            f" {own.cluster_id:x}, {other.name!r} to {other.cluster_id:x}",
         )
     if other.node_id == NO_NODE:
-        return f"{other.name!r} did not send a member id"
+        return Refused(MISMATCH, f"{other.name!r} did not send a member id")
     if other.node_id == own.node_id:
-        return f"{other.name!r} and {own.name} both claim to be member {own.node_id:x}"
+        return Refused(MISMATCH, f"{other.name!r} and {own.name} both claim to be member {own.node_id:x}")
     return check_member(other)

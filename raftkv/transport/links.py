@@ -36,7 +36,7 @@ from raftkv.transport.frames import (
     frame_of,
     frames_of,
 )
-from raftkv.transport.handshake import CheckMember, Identity, find_refusal
+from raftkv.transport.handshake import CheckMember, Identity, Refused, find_refusal, read_refusal
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.settings import LinkSettings, round_trip_seconds, tune_socket
 from raftkv.transport.socket_write import socket_of, write_now
@@ -75,6 +75,7 @@ class PeerStatistics:
     queued_bytes: int = 0
     round_trip_seconds: float | None = None
     last_error: str = ""
+    refused: Refused | None = None  # by the peer, at the last attempt to connect
 
 
 class LinkOwner(Protocol):
@@ -164,7 +165,7 @@ class Link:
     def reset_backoff(self) -> None:
         """This member's Hello has changed, so the peer may accept it now: forget its last error and connect at once."""
         if self._connection is None:
-            self.statistics.last_error = ""
+            self.statistics.last_error, self.statistics.refused = "", None
             self.wake()
 
     async def run(self) -> None:
@@ -177,7 +178,7 @@ class Link:
         backoff_ms = settings.backoff_ms_min
         try:
             while True:
-                connected_at = None
+                connected_at = refused = None
                 try:
                     connection = await self._connect()
                     connected_at = loop.time()
@@ -185,8 +186,10 @@ class Link:
                     reason = await shielded(connection.lost)
                 except (OSError, UnicodeError, RaftKVError) as error:
                     reason = describe_error(error)
+                    refused = error.details.get("refused") if isinstance(error, ClusterMismatch) else None
                 assert self._connection is None, "the connection has ended"
                 self._set_last_error(reason)
+                self.statistics.refused = refused
                 # A connection that lasted for a while resets the backoff; one that is refused at once does not.
                 if connected_at is not None and loop.time() - connected_at > settings.backoff_ms_max / 1000:
                     backoff_ms = settings.backoff_ms_min
@@ -299,7 +302,7 @@ class Link:
         self._connection = connection
         self.statistics.connected = True
         self.statistics.connects += 1
-        self.statistics.last_error = ""
+        self.statistics.last_error, self.statistics.refused = "", None
         logger.info("connected to peer %s", self._peer)
         self._owner.on_link_up(self.node_id)
 
@@ -314,7 +317,8 @@ class Link:
             is not None
         ):
             return reason
-        return find_refusal(self.identity, hello, self._owner.check_member)
+        refused = find_refusal(self.identity, hello, self._owner.check_member)
+        return None if refused is None else refused.message
 
     def on_writable(self) -> None:
         """The connection accepts data again: send the queue."""
@@ -417,7 +421,8 @@ class LinkConnection(asyncio.Protocol):
                 raise ClusterMismatch(refusal)
             self.handshake_done.set_result(None)
         elif isinstance(message, Refusal) and not self.handshake_done.done():
-            raise ClusterMismatch(f"refused: {message.reason}")
+            refused = read_refusal(message)
+            raise ClusterMismatch(f"refused: {refused.message}", details={"refused": refused})
         elif isinstance(message, Goodbye):
             self._reason = "the peer shut the connection down"
         else:

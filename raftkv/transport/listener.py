@@ -9,11 +9,12 @@ for hours. TCP keep-alive detects peers that are gone.
 import asyncio
 import logging
 import time
+from functools import partial
 from typing import Final, Protocol, cast
 
 from raftkv.errors import InvalidRequest, ProtocolError, RaftKVError
 from raftkv.limits import Limits
-from raftkv.transport.addresses import bind_all_addresses, join_address, remote_host, split_address
+from raftkv.transport.addresses import remote_host
 from raftkv.transport.conflicts import Conflicts, Origin
 from raftkv.transport.frames import (
     HELLO_FRAME_BYTES_MAX,
@@ -25,10 +26,11 @@ from raftkv.transport.frames import (
     RoutedMessage,
     encode_frame,
 )
-from raftkv.transport.handshake import CheckMember, Identity, find_refusal, is_same_name
+from raftkv.transport.handshake import MISMATCH, SAME_NAME, CheckMember, Identity, Refused, find_refusal
+from raftkv.transport.listening import listen
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.settings import LinkSettings, tune_socket
-from raftkv.transport.tls import TlsServer
+from raftkv.transport.tls import TlsHandshakes
 from raftkv.units import NO_NODE, NodeId
 from raftkv.wire.commands import failure
 from raftkv.wire.protocol import PREFACE, new_packer
@@ -68,38 +70,31 @@ class Listener:
         self.refused = 0
         self.unauthenticated: set[IncomingConnection] = set()  # before their handshake is complete
         self.established: dict[NodeId, IncomingConnection] = {}
-        self._server: asyncio.Server | TlsServer | None = None
+        self._server: asyncio.Server | None = None
+        self._handshakes: TlsHandshakes | None = None
         self._logged_refusals: dict[object, str] = {}
         self.conflicts = Conflicts(time.monotonic)
 
     async def start(self, address: str) -> str:
         """Listen on HOST:PORT; port 0 picks a free one. Returns the bound address. Raises OSError or ConfigError."""
         assert self._server is None, "started once"
-        host, port = split_address(address)
-        loop = asyncio.get_running_loop()
+        make = partial(IncomingConnection, self)
         if self.owner.tls is not None:
-            self._server = await self._listen_with(self.owner.tls, host, port)
-        else:
-            sock = bind_all_addresses(host, port)
-            where = {"sock": sock} if sock is not None else {"host": host, "port": port}
-            self._server = await loop.create_server(lambda: IncomingConnection(self), **where, backlog=BACKLOG)
-        bound_host, bound_port = self._server.sockets[0].getsockname()[:2]
-        return join_address(bound_host, bound_port)
-
-    async def _listen_with(self, tls: PeerTls, host: str, port: int) -> TlsServer:
-        server = TlsServer(
-            tls.contexts,
-            lambda: IncomingConnection(self),
-            handshakes_max=lambda: self.owner.settings.unauthenticated_connections_max - len(self.unauthenticated),
-            on_refused=lambda reason, host: self.log_refusal((host, reason), f"{reason}, from {host}"),
-        )
-        await server.start(host, port, BACKLOG)
-        return server
+            self._handshakes = TlsHandshakes(
+                self.owner.tls.contexts,
+                make,
+                handshakes_max=lambda: self.owner.settings.unauthenticated_connections_max - len(self.unauthenticated),
+                on_refused=lambda reason, host: self.log_refusal((host, reason), f"{reason}, from {host}"),
+            )
+        self._server, bound = await listen(self._handshakes or make, address, BACKLOG)
+        return bound
 
     async def close(self) -> None:
         """Stop listening and close every connection; none of them is reported as reset."""
         if self._server is not None:
             self._server.close()
+        if self._handshakes is not None:
+            await self._handshakes.close()
         for unauthenticated in tuple(self.unauthenticated):
             unauthenticated.abort()
         connections = tuple(self.established.values())
@@ -110,8 +105,6 @@ class Listener:
             await asyncio.wait([connection.lost for connection in connections], timeout=_GOODBYE_DEADLINE_S)
         for connection in connections:
             connection.abort()
-        if isinstance(self._server, TlsServer):
-            await self._server.wait_closed()
 
     def close_refused(self) -> None:
         """Close connections that would be refused now, because the cluster id became known or a member was removed."""
@@ -234,16 +227,12 @@ class IncomingConnection(asyncio.Protocol):
             raise ProtocolError("a connection must start with one Hello")
         assert self._transport is not None, "data comes from open connections"
         self._disarm()
-        reason = find_refusal(self._owner.identity, hello, self._owner.check_member)
-        if reason is None and self._owner.tls is not None:
-            reason = self._owner.tls.check_certificate(self._transport, hello.node_id, hello.name, hello.address)
-        if reason is None:
-            reason = self._check_copy(hello)
-        elif is_same_name(self._owner.identity, hello):
-            self._listener.conflicts.note_foreign(hello)
-        if reason is not None:
-            self._listener.log_refusal(hello.node_id, f"{reason} (from {self._remote_host()})")
-            self._transport.write(encode_frame([Refusal(reason)]))
+        refused = find_refusal(self._owner.identity, hello, self._owner.check_member) or self._check_sender(hello)
+        if refused is not None:
+            if refused.code == SAME_NAME:
+                self._listener.conflicts.note_foreign(hello)
+            self._listener.log_refusal(hello.node_id, f"{refused.message} (from {self._remote_host()})")
+            self._transport.write(encode_frame([refused.frame()]))
             self._transport.close()
             return
         self.hello = hello
@@ -252,10 +241,20 @@ class IncomingConnection(asyncio.Protocol):
         self._transport.write(encode_frame([self._owner.identity.hello()]))
         self._listener.establish(self, hello)
 
-    def _check_copy(self, hello: Hello) -> str | None:
-        self.origin = Origin(self._remote_host(), hello.address)
-        current = self._listener.established.get(hello.node_id)
-        return self._listener.conflicts.check_copy(hello, self.origin, None if current is None else current.origin)
+    def _check_sender(self, hello: Hello) -> Refused | None:
+        """Refuses a process that shows the certificate of another member, or that is a second copy of this one."""
+        assert self._transport is not None, "data comes from open connections"
+        tls = self._owner.tls
+        reason = (
+            None if tls is None else tls.check_certificate(self._transport, hello.node_id, hello.name, hello.address)
+        )
+        if reason is None:
+            self.origin = Origin(self._remote_host(), hello.address)
+            current = self._listener.established.get(hello.node_id)
+            reason = self._listener.conflicts.check_copy(
+                hello, self.origin, None if current is None else current.origin
+            )
+        return None if reason is None else Refused(MISMATCH, reason)
 
     def _note_goodbye(self) -> None:
         # A connection that was replaced may still bring the Goodbye of a link that its member has opened again.

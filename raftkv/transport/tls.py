@@ -1,4 +1,4 @@
-"""TLS for both ports: certificates that are reloaded when their files change, and a server that does the handshake.
+"""TLS for both ports: certificates that are reloaded when their files change, and the handshakes of incoming connections.
 
 New connections use the new certificates, open ones keep theirs. If a new file cannot be used, this is logged once and
 the previous certificates stay in use. A connection's protocol object is created after its TLS handshake.
@@ -12,10 +12,10 @@ import ssl
 import time
 from datetime import UTC, datetime
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, Callable, Final, NamedTuple, Sequence
+from typing import Any, Callable, Final, NamedTuple, Sequence, cast
 
 from raftkv.errors import ConfigError
-from raftkv.transport.addresses import bind_all_addresses
+from raftkv.transport.addresses import remote_host
 from raftkv.transport.certificate import not_after
 
 logger = logging.getLogger(__name__)
@@ -23,7 +23,6 @@ logger = logging.getLogger(__name__)
 HANDSHAKE_DEADLINE_S: Final = 5.0
 SHUTDOWN_DEADLINE_S: Final = 1.0
 CHECK_INTERVAL_S: Final = 1.0
-ACCEPT_PAUSE_S: Final = 1.0
 EXPIRY_WARNING_S: Final = 14 * 24 * 3600.0
 EXPIRY_WARNING_INTERVAL_S: Final = 24 * 3600.0
 
@@ -242,26 +241,10 @@ def abort_handshake(sock: socket.socket) -> None:
 # Incoming connections.
 
 
-def accept_all(descriptor: int) -> list[socket.socket]:
-    """The connections that wait on a non-blocking listening socket, before it is closed."""
-    accepted: list[socket.socket] = []
-    with socket.socket(fileno=os.dup(descriptor)) as listening:
-        while True:
-            try:
-                sock, _ = listening.accept()
-            except OSError:  # BlockingIOError: there are no more
-                return accepted
-            sock.setblocking(False)
-            accepted.append(sock)
+class TlsHandshakes:
+    """The protocol factory of a port with TLS, for asyncio's server. `make` creates a connection's protocol after its handshake.
 
-
-class TlsServer:
-    """A listening socket that creates a connection's protocol after the TLS handshake.
-
-    Has the needed part of asyncio.Server's interface.
-
-    It accepts connections itself. So it can limit the handshakes in progress, use the current certificates for each
-    one, and report which address failed.
+    With `ssl=` instead, asyncio would use one context for ever, start any number of handshakes, and report none that fails.
     """
 
     def __init__(
@@ -276,106 +259,52 @@ class TlsServer:
         self._make = make
         self._handshakes_max = handshakes_max
         self._on_refused = on_refused  # called with the reason and the remote address
-        self._loop = asyncio.get_running_loop()
-        self._handshakes: dict[asyncio.Task[None], socket.socket] = {}  # the oldest first
-        self._aborted: set[asyncio.Task[None]] = set()  # ended by this server, so not logged as failures
-        self.sockets: list[socket.socket] = []
+        self.running: dict[asyncio.Task[None], socket.socket] = {}  # the oldest first
+        self._aborted: set[asyncio.Task[None]] = set()  # ended here, so not logged as failures
 
-    @property
-    def handshakes(self) -> int:
-        """The number of handshakes in progress."""
-        return len(self._handshakes)
+    def __call__(self) -> asyncio.Protocol:
+        return _Accepted(self)
 
-    async def start(self, host: str, port: int, backlog: int) -> None:
-        """Listen. Raises OSError."""
-        if (sock := bind_all_addresses(host, port)) is not None:
-            self.sockets.append(sock)
-            sock.listen(backlog)
-            self._loop.add_reader(sock, self._accept, sock, backlog)
+    def start(self, transport: asyncio.Transport) -> None:
+        """Take the socket from a transport that has read nothing yet. `start_tls` could come after its first read."""
+        host = remote_host(transport.get_extra_info("peername"))
+        try:
+            sock = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
+        except OSError as error:
+            self._on_refused(f"cannot accept a connection: {error.strerror}", host)
             return
-        infos = await self._loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        for family, kind, protocol, _, address in dict.fromkeys(infos):
-            sock = socket.socket(family, kind, protocol)
-            self.sockets.append(sock)
-            try:
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                if family == socket.AF_INET6:
-                    sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                sock.setblocking(False)
-                sock.bind(address)
-                sock.listen(backlog)
-            except OSError:
-                self.close()
-                raise
-        for sock in self.sockets:
-            self._loop.add_reader(sock, self._accept, sock, backlog)
+        finally:
+            transport.abort()
+        if len(self.running) >= max(1, self._handshakes_max()):
+            # Abort the oldest: if new ones were refused, a few handshakes that never end could block the port.
+            self._on_refused("too many TLS handshakes at once", host)
+            self._abort_oldest()
+        sock.setblocking(False)
+        task = asyncio.get_running_loop().create_task(self._encrypt(sock, host))
+        self.running[task] = sock
+        task.add_done_callback(self._on_ended)
 
-    def stop_accepting(self) -> None:
-        """Close the listening sockets. Connections that were made before continue."""
-        for sock in self.sockets:
-            self._loop.remove_reader(sock)
-            for accepted in accept_all(sock.fileno()):
-                self._start_handshake(accepted, accepted.getpeername()[0])
-            sock.close()
-        self.sockets = []
-
-    def close(self) -> None:
-        """Stop accepting and abort the handshakes in progress."""
-        for sock in self.sockets:
-            self._loop.remove_reader(sock)
-            sock.close()
-        self.sockets = []
-        while self._handshakes:
-            self._abort_oldest_handshake()
-
-    async def wait_closed(self) -> None:
-        """Wait until the aborted handshakes have ended."""
+    async def close(self) -> None:
+        """Abort the handshakes in progress, and wait until they have ended."""
+        while self.running:
+            self._abort_oldest()
         if self._aborted:
             await asyncio.wait(tuple(self._aborted))
 
-    def _abort_oldest_handshake(self) -> None:
-        task = next(iter(self._handshakes))
+    def _abort_oldest(self) -> None:
+        task = next(iter(self.running))
         self._aborted.add(task)
-        abort_handshake(self._handshakes.pop(task))
-
-    def _accept(self, listening: socket.socket, count: int) -> None:
-        for _ in range(count):
-            try:
-                sock, address = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-                return
-            except (
-                OSError
-            ) as error:  # out of file descriptors: open connections continue, and accepting resumes after a pause
-                self._on_refused(f"cannot accept a connection: {error.strerror}", "any address")
-                self._loop.remove_reader(listening)
-                self._loop.call_later(ACCEPT_PAUSE_S, self._listen_again, listening, count)
-                return
-            self._start_handshake(sock, str(address[0]))
-
-    def _start_handshake(self, sock: socket.socket, host: str) -> None:
-        if len(self._handshakes) >= max(1, self._handshakes_max()):
-            # Abort the oldest: if new ones were refused, a few handshakes that never end could block the port.
-            self._on_refused("too many TLS handshakes at once", host)
-            self._abort_oldest_handshake()
-        sock.setblocking(False)
-        task = self._loop.create_task(self._encrypt(sock, host))
-        self._handshakes[task] = sock
-        task.add_done_callback(self._on_ended)
+        abort_handshake(self.running.pop(task))
 
     def _on_ended(self, task: asyncio.Task[None]) -> None:
-        self._handshakes.pop(task, None)
+        self.running.pop(task, None)
         self._aborted.discard(task)
-
-    def _listen_again(self, listening: socket.socket, count: int) -> None:
-        if listening in self.sockets:
-            self._loop.add_reader(listening, self._accept, listening, count)
 
     async def _encrypt(self, sock: socket.socket, host: str) -> None:
         # The event loop closes its socket when a handshake fails, and the alert that tells the client why would be lost.
         for_alert = sock.dup()
         try:
-            await self._loop.connect_accepted_socket(
+            await asyncio.get_running_loop().connect_accepted_socket(
                 self._make,
                 sock,
                 ssl=self._contexts.server(),
@@ -392,6 +321,14 @@ class TlsServer:
             raise
         finally:
             for_alert.close()
+
+
+class _Accepted(asyncio.Protocol):
+    def __init__(self, handshakes: TlsHandshakes) -> None:
+        self._handshakes = handshakes
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._handshakes.start(cast(asyncio.Transport, transport))
 
 
 class _ServerSide(ssl.SSLObject):
@@ -428,9 +365,8 @@ def send_alert(sock: socket.socket, error: Exception) -> None:
 __all__ = [
     "TlsContexts",
     "TlsFiles",
-    "TlsServer",
+    "TlsHandshakes",
     "abort_handshake",
-    "accept_all",
     "describe_tls_error",
     "matches_host",
     "names_of",

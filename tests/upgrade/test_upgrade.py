@@ -207,6 +207,23 @@ def test_a_member_takes_a_snapshot_from_the_other_version(make_cluster, old, new
     wait_equal(cluster)
 
 
+@pytest.mark.parametrize("refused_version", ["old", "new"])
+def test_a_member_that_was_removed_while_it_was_down_is_told_by_the_other_version(
+    make_cluster, old, new, refused_version
+):
+    cluster = make_cluster()
+    gone, *others = cluster.nodes
+    refused, refusing = (old, new) if refused_version == "old" else (new, old)
+    refusing.start(*cluster.nodes)
+    refused.replace(gone)
+    assert gone.terminate(DEADLINE_S) == 0
+    cluster.leader(others)
+    with connect(cluster) as kv:
+        kv.member_remove(gone.name)
+    assert gone.start().wait_exit(DEADLINE_S) == 0
+    assert "this member was removed from the cluster: stopping" in gone.daemon.log_text()
+
+
 def test_the_console_shows_members_of_both_versions(cluster, new):
     """Members of the old version refuse the question for their figures, and nothing happens to them."""
     leader = cluster.leader()

@@ -14,7 +14,6 @@ from raftkv.daemon.storage import json_files
 from raftkv.errors import Corruption, Overloaded
 from raftkv.raft.messages import Configuration
 from raftkv.repairs import REPLACE_MEMBER
-from raftkv.transport.handshake import REPLACED
 from raftkv.units import NodeId
 
 _POSITIVE_63_BITS = (1 << 63) - 1
@@ -37,9 +36,8 @@ class Membership:
     initial_cluster: dict[str, str]  # member name -> peer address
     format: int = 1
     cluster_id: int = 0  # of the joined cluster; initial members learn it from the log
-    ids: dict[str, NodeId] = field(
-        default_factory=dict
-    )  # by name, of the members at the time of joining; empty for initial members
+    # By name, of the members at the time of joining; empty for initial members.
+    ids: dict[str, NodeId] = field(default_factory=dict)
     removed: bool = False  # from the cluster; final
 
     @classmethod
@@ -80,12 +78,6 @@ def save_membership(directory: Path, membership: Membership) -> None:
     json_files.write(directory / "member.json", asdict(membership))
 
 
-def disk_replaced(name: str) -> str:
-    """Why a member that has lost its data is refused, and the repair."""
-    repair = f"run `raftkv member remove {name}`, delete its data directory and start it with --join"
-    return f"member {name}: {REPLACED} (another incarnation): {repair}"
-
-
 class Incarnations:
     """The first incarnation seen of every other member. Saved before a peer is accepted."""
 
@@ -104,19 +96,16 @@ class Incarnations:
         """Whether another member was ever seen."""
         return bool(self._seen)
 
-    def check(self, node_id: NodeId, name: str, incarnation: int) -> str | None:
-        """The reason to refuse a peer, or None. Saves the incarnation of a new peer.
+    def first_seen(self, node_id: NodeId, name: str, incarnation: int) -> int:
+        """The incarnation that a peer had at its first connection. That of a new peer is saved.
 
         Raises Overloaded if it cannot be saved: the peer is not accepted then, but may try again.
         """
-        known = self._seen.get(str(node_id))
-        if known is None:
+        if str(node_id) not in self._seen:
             seen = {**self._seen, str(node_id): incarnation}
             try:
                 json_files.write(self._path, seen)
             except OSError as error:
                 raise Overloaded(f"the incarnation of member {name} cannot be saved: {error}") from error
             self._seen = seen
-        elif known != incarnation:
-            return disk_replaced(name)
-        return None
+        return self._seen[str(node_id)]

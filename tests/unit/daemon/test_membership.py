@@ -36,14 +36,10 @@ def test_a_membership_that_cannot_be_read_says_what_to_do(tmp_path: Path, conten
         load_membership(tmp_path)
 
 
-def test_another_incarnation_than_the_first_is_refused(tmp_path: Path) -> None:
-    assert Incarnations(tmp_path).check(5, "n5", 111) is None
+def test_the_first_incarnation_is_kept(tmp_path: Path) -> None:
+    assert Incarnations(tmp_path).first_seen(5, "n5", 111) == 111
     again = Incarnations(tmp_path)
-    assert again.check(5, "n5", 111) is None
-    refusal = again.check(5, "n5", 222)
-    assert refusal is not None
-    assert "n5" in refusal
-    assert "its disk was replaced" in refusal
+    assert [again.first_seen(5, "n5", incarnation) for incarnation in (222, 111)] == [111, 111]
 
 
 def test_a_damaged_list_of_incarnations_is_an_error(tmp_path: Path) -> None:
@@ -58,11 +54,11 @@ def test_an_incarnation_is_believed_only_once_it_is_saved(tmp_path: Path, monkey
     monkeypatch.setattr(os, "fsync", failing_sync)
     for _ in range(2):
         with pytest.raises(Overloaded, match="cannot be saved"):
-            incarnations.check(5, "n5", 111)
+            incarnations.first_seen(5, "n5", 111)
     monkeypatch.undo()
     assert not list(tmp_path.iterdir()), "no half of a file stays"
-    assert incarnations.check(5, "n5", 222) is None
-    assert Incarnations(tmp_path).check(5, "n5", 111) is not None
+    assert incarnations.first_seen(5, "n5", 222) == 222
+    assert Incarnations(tmp_path).first_seen(5, "n5", 111) == 222
 
 
 def failing_sync(_file: int) -> None:

@@ -1,30 +1,64 @@
 """Refusals of former members. "Removed" stops a member for good, so only a member of this very cluster may get it."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raftkv.daemon.peer_registry import REFUSED, PeerRegistry
-from raftkv.transport.handshake import FOUNDED, NOT_A_MEMBER, REMOVED, Identity
+import pytest
+
+from raftkv.daemon.peer_registry import PeerRegistry
+from raftkv.transport.frames import Refusal
+from raftkv.transport.handshake import (
+    FOUNDED,
+    MISMATCH,
+    REMOVED,
+    SAME_NAME,
+    UNKNOWN,
+    Identity,
+    Refused,
+    find_refusal,
+    read_refusal,
+)
+
+OWN = Identity(node_id=1, name="n1", cluster_name="prod", cluster_id=7, incarnation=1, version="0.1.0")
 
 
-def refusal(cluster_id: int) -> str:
-    """The refusal of member 3, which was removed from this cluster."""
-    storage: Any = SimpleNamespace(store=SimpleNamespace(is_removed={3}.__contains__, cluster_id=7))
+def refusal(**hello: Any) -> Refused:
+    """What member 1 answers. Member 2 has the incarnation 5, and member 3 was removed."""
+    members = [{"id": 2, "name": "n2", "peer_address": "a:2", "incarnation": 5}]
+    store = SimpleNamespace(is_removed={3}.__contains__, cluster_id=7, members=lambda: members)
     registry = object.__new__(PeerRegistry)
-    registry._storage = storage
-    hello = Identity(
-        node_id=3, name="n3", cluster_name="prod", cluster_id=cluster_id, incarnation=1, version="0.1.0"
-    ).hello()
-    return cast(str, registry.check(hello))
+    registry._storage = cast(Any, SimpleNamespace(store=store))
+    registry._membership = cast(Any, SimpleNamespace(peers=dict))
+    return cast(
+        Refused, find_refusal(OWN, replace(OWN, **{"node_id": 3, "name": "n3", **hello}).hello(), registry.check)
+    )
 
 
-def test_a_removed_member_is_told_that_it_was_removed() -> None:
-    assert refusal(cluster_id=7).endswith(REMOVED)
+@pytest.mark.parametrize(
+    ("hello", "code"),
+    [
+        ({}, REMOVED),
+        ({"cluster_id": 0}, FOUNDED),  # it may belong to the cluster from which this one was recovered
+        ({"node_id": 2}, UNKNOWN),  # another incarnation
+        ({"node_id": 2, "cluster_id": 0}, FOUNDED),
+        ({"node_id": 4, "cluster_id": 0}, FOUNDED),
+        ({"cluster_id": 8}, SAME_NAME),
+        ({"cluster_name": "test"}, MISMATCH),
+        ({"node_id": 1}, MISMATCH),
+    ],
+)
+def test_a_refusal_means_the_same_with_its_code_and_without(hello: dict[str, Any], code: str) -> None:
+    """Members of release 0.1.0 send the message alone, and look for its words."""
+    refused = refusal(**hello)
+    assert refused.code == code
+    assert read_refusal(refused.frame()) == read_refusal(Refusal(refused.message)) == refused
+    assert refused.frame().reason.endswith(refused.message)
 
 
-def test_a_member_without_a_cluster_id_is_not_told_that_it_was_removed() -> None:
-    """It may belong to the cluster from which this one was recovered, and must keep running there."""
-    assert REMOVED not in refusal(cluster_id=0)
+def test_the_code_counts_whatever_the_message_says() -> None:
+    for code in (MISMATCH, "of_a_later_release"):
+        assert read_refusal(Refused(code, refusal().message).frame()).code == code
 
 
 def addresses(*, joined: bool) -> dict[int, str]:
@@ -42,14 +76,14 @@ def test_each_address_has_one_link_and_the_own_address_none() -> None:
     assert addresses(joined=True) == {2: "a:2"}, "the log of a member that joins begins with former members"
 
 
-def refused_by(text: str, *, cluster_id: int) -> list[str]:
+def refused_by(refused: Refused, *, cluster_id: int) -> list[Refused]:
     """Why this member stops if one of its two peers refuses it."""
-    stopped: list[str] = []
+    stopped: list[Refused] = []
     registry = object.__new__(PeerRegistry)
     registry._storage = cast(Any, SimpleNamespace(store=SimpleNamespace(cluster_id=cluster_id)))
     registry._raft = cast(Any, SimpleNamespace(configuration=SimpleNamespace(voters={1, 2, 3})))
-    registry._on_refused = lambda error: stopped.append(error.message)
-    peers = {2: SimpleNamespace(connected=True, last_error=""), 3: SimpleNamespace(connected=False, last_error=text)}
+    registry._on_refused = stopped.append
+    peers = {2: SimpleNamespace(refused=None), 3: SimpleNamespace(refused=refused)}
     registry.check_refusals(cast(Any, SimpleNamespace(statistics=lambda: peers)))
     return stopped
 
@@ -57,7 +91,6 @@ def refused_by(text: str, *, cluster_id: int) -> list[str]:
 def test_a_cluster_that_exists_is_not_founded_again() -> None:
     """Two of three members have lost their disks: together they are a majority, and the third has the data."""
     told = refusal(cluster_id=0)
-    assert told.endswith(FOUNDED)
-    assert refused_by(REFUSED + told, cluster_id=0) == [told]
-    assert refused_by(REFUSED + told, cluster_id=7) == [], "a member with data needs a majority against it"
-    assert refused_by(f"{REFUSED}member 'n1' (1) {NOT_A_MEMBER}", cluster_id=0) == [], "the peer has no data either"
+    assert refused_by(told, cluster_id=0) == [told]
+    assert refused_by(told, cluster_id=7) == [], "a member with data needs a majority against it"
+    assert refused_by(Refused(UNKNOWN, "not a member"), cluster_id=0) == [], "the peer has no data either"

@@ -24,7 +24,7 @@ from raftkv.transport.frames import (
     RoutedMessage,
     encode_frame,
 )
-from raftkv.transport.handshake import Identity
+from raftkv.transport.handshake import UNKNOWN, Identity, Refused
 from raftkv.transport.peers import PeerTransport
 from raftkv.transport.settings import LinkSettings
 
@@ -81,7 +81,7 @@ class Member:
         self, node_id: int, settings: LinkSettings = FAST, limits: Limits = DEFAULT_LIMITS, **who: Any
     ) -> None:
         self.events = Recorder()
-        self.refuse: dict[int, str] = {}
+        self.refuse: dict[int, Refused] = {}
         defaults: dict[str, Any] = {"cluster_id": 7, "cluster_name": "prod", "incarnation": 100 + node_id}
         self.identity = Identity(node_id=node_id, name=f"n{node_id}", version="0.1.0", **{**defaults, **who})
         self.transport = PeerTransport(
@@ -382,12 +382,13 @@ def test_a_refusal_is_forgotten_when_the_cluster_id_becomes_known(run: Run) -> N
 
     async def scenario() -> None:
         one, two = Member(1, cluster_id=0), Member(2)
-        two.refuse[1] = "not part of this cluster, and does not know yet of which"
+        two.refuse[1] = Refused(UNKNOWN, "not part of this cluster, and does not know yet of which")
         async with members(one, two, connect=False):
             one.transport.set_peers({2: two.address})
             await until(lambda: "does not know yet" in one.transport.statistics()[2].last_error)
-            two.refuse.clear()
+            assert one.transport.statistics()[2].refused == two.refuse.pop(1)
             one.transport.set_cluster_id(7)
+            assert one.transport.statistics()[2].refused is None
             assert one.transport.statistics()[2].last_error == ""
             await until(lambda: one.transport.is_connected(2))
 
@@ -413,7 +414,7 @@ def test_learning_another_cluster_id_ends_the_connection(run: Run) -> None:
 def test_a_replaced_disk_is_refused_in_both_directions(run: Run) -> None:
     async def scenario() -> None:
         one, two = Member(1), Member(2)
-        two.refuse[1] = "its disk was replaced: member remove, then add"
+        two.refuse[1] = Refused(UNKNOWN, "its disk was replaced: member remove, then add")
         async with members(one, two, connect=False):
             one.transport.set_peers({2: two.address})
             two.transport.set_peers({1: one.address})

@@ -16,8 +16,9 @@ from cryptography.hazmat.primitives import serialization
 from raftkv.client.tls import Tls, make_context
 from raftkv.errors import ConfigError
 from raftkv.transport import tls
+from raftkv.transport.listening import accept_all, listen
 from raftkv.transport.peer_tls import PeerTls
-from raftkv.transport.tls import TlsContexts, TlsFiles, TlsServer, matches_host
+from raftkv.transport.tls import TlsContexts, TlsFiles, TlsHandshakes, matches_host
 from tests.unit.conftest import Run
 
 
@@ -75,13 +76,13 @@ class Port:
         self.port = 0
 
     async def __aenter__(self) -> "Port":
-        self.server = TlsServer(
+        self.handshakes = TlsHandshakes(
             self.contexts,
             lambda: Echo(self.made),
             handshakes_max=lambda: self.handshakes_max,
             on_refused=lambda reason, host: self.refused.append(f"{host}: {reason}"),
         )
-        await self.server.start("127.0.0.1", 0, 10)
+        self.server, _ = await listen(self.handshakes, "127.0.0.1:0", 10)
         self.port = self.server.sockets[0].getsockname()[1]
         return self
 
@@ -89,8 +90,8 @@ class Port:
         self.server.close()
         for echo in self.made:
             echo.transport.abort()
-        await self.server.wait_closed()
-        assert self.server.handshakes == 0
+        await self.handshakes.close()
+        assert not self.handshakes.running
 
     async def ask(self, context: ssl.SSLContext, name: str = "localhost") -> bytes:
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port, ssl=context, server_hostname=name)
@@ -164,13 +165,13 @@ def test_clients_without_certificate_or_tls_and_hanging_ones_are_distinguished(r
             await until(lambda: len(port.refused) == 2)
             assert "http request" in port.refused[1]
             reader, hanging = await asyncio.open_connection("127.0.0.1", port.port)
-            await until(lambda: port.server.handshakes == 1)
+            await until(lambda: len(port.handshakes.running) == 1)
             assert await port.ask(contexts.client()) == b"hello", "later clients can connect"
             assert "too many" in port.refused[2]
             assert await read_to_end(reader) == b"", "the oldest handshake is aborted"
             hanging.transport.abort()
-            await port.server.wait_closed()
-            assert (port.server.handshakes, len(port.made), len(port.refused)) == (0, 1, 3), "it is counted once"
+            await until(lambda: not port.handshakes._aborted)
+            assert (len(port.handshakes.running), len(port.made), len(port.refused)) == (0, 1, 3), "it is counted once"
 
     run(scenario())
 
@@ -180,7 +181,9 @@ def test_connections_that_were_made_before_the_end_are_served(run: Run, authorit
         contexts = TlsContexts(authority.files("localhost"))
         async with Port(contexts) as port:
             with socket.create_connection(("127.0.0.1", port.port)) as sock:  # accepted by the kernel only
-                port.server.stop_accepting()
+                (waiting,) = accept_all(port.server.sockets[0].fileno())
+                port.server.close()
+                await asyncio.get_running_loop().connect_accepted_socket(port.handshakes, waiting)
                 with pytest.raises(ConnectionRefusedError):
                     socket.create_connection(("127.0.0.1", port.port))
                 reader, writer = await asyncio.open_connection(
