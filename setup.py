@@ -19,10 +19,10 @@ from setuptools.command.build_ext import build_ext
 
 MODULES = {
     "raft": "*",
-    "replica": "digests forwarding lessor reads replica run_queue watch_service write_queue",
-    "wal": "disk frame record wal",
+    "replica": "digests forwarding lessor reads replica watch_service write_queue",
+    "wal": "disk frame wal",
     "wire": "commands protocol validate",
-    "transport": "frames links listener peers socket_write",
+    "transport": "frames listener peers socket_write",
     "store": "apply sessions state",
     "store/mvcc": "mvcc operations overlay",
     "store/pools": "requests",

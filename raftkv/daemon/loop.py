@@ -1,6 +1,6 @@
 """Runs one member's Replica in the asyncio event loop: ticks, events and errors.
 
-Events (messages, requests, completed saves and commits, ticks) only schedule work (replica/run_queue.py). One turn per
+Events (messages, requests, completed saves and commits, ticks) only schedule work (RunQueue). One turn per
 iteration of the event loop does it, so that everything that arrived together forms one batch. An error in the core stops the
 member, because a replica that broke an invariant must not vote.
 """

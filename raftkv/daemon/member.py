@@ -53,7 +53,7 @@ from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.peers import PeerTransport
 from raftkv.transport.tls import TlsContexts
 from raftkv.units import NO_NODE, Index
-from raftkv.wal.record import Identity
+from raftkv.wal.frame import Identity
 from raftkv.wal.wal import Wal
 from raftkv.wire.commands import Answer, failure
 from raftkv.wire.settings import settings_of

@@ -18,7 +18,7 @@ from raftkv.errors import Internal, NotLeader, RaftKVError, Unsupported, UserEmp
 from raftkv.replica.forwarding import REPORT
 from raftkv.replica.groups import Group
 from raftkv.replica.service import Service
-from raftkv.transport.links import PeerStatistics
+from raftkv.transport.peers import PeerStatistics
 from raftkv.units import Milliseconds, NodeId, Revision
 from raftkv.wire.commands import OK, Answer, Command, failure
 

@@ -38,24 +38,3 @@ def mounts_in(mountinfo: str) -> Iterator[Mount]:
 def _unescaped(field: str) -> str:
     """Spaces, tabs, line breaks and backslashes are written as octal numbers."""
     return _ESCAPED.sub(lambda found: chr(int(found[1], 8)), field)
-
-
-class ProcessorWait:
-    """How long the thread that created it has been ready to run and has waited for a processor, in seconds."""
-
-    __slots__ = ("_file",)
-
-    def __init__(self) -> None:
-        try:
-            self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:  # the kernel does not measure it
-            self._file = -1
-
-    def seconds(self) -> float:
-        """Since the thread began; 0 if the kernel does not measure it."""
-        return int(os.pread(self._file, 64, 0).split()[1]) / 1e9 if self._file >= 0 else 0.0
-
-    def close(self) -> None:
-        if self._file >= 0:
-            os.close(self._file)
-            self._file = -1

@@ -20,7 +20,7 @@ from raftkv.errors import DeadlineExceeded, RaftKVError
 from raftkv.replica.groups import NEVER_MS, Group
 from raftkv.replica.ports import StateMachine
 from raftkv.replica.reads import PendingReads
-from raftkv.replica.run_queue import LEASES, READ_ROUNDS, RunQueue
+from raftkv.replica.replica import LEASES, READ_ROUNDS, RunQueue
 from raftkv.units import Milliseconds, Term
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,

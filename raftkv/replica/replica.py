@@ -1,13 +1,13 @@
-"""Executes what the consensus core asks for (`Effects`, etcd's Ready), in the order that Raft's safety needs.
+"""One turn of a member: the steps that have work (`RunQueue`), then what the consensus core asks for (`Effects`, etcd's Ready).
 
-That order is: send, save, send what had to wait for the save, apply, answer (see raft/effects.py). Slow work is behind
-a port (ports.py) and reports back, so this file runs unchanged in the daemon's event loop and in the simulator. Client
-requests are handled in service.py.
+Effects are executed in the order that Raft's safety needs: send, save, send what had to wait for the save, apply, answer
+(raft/effects.py). Slow work is behind a port (ports.py) and reports back, so this file runs unchanged in the daemon's event
+loop and in the simulator. Client requests are handled in service.py.
 """
 
 from collections import deque
 from functools import partial
-from typing import Protocol, Sequence
+from typing import Callable, Final, Protocol, Sequence
 
 from raftkv.limits import Limits
 from raftkv.raft.effects import Effects, ReadReady, RoleChange, SendSnapshotChunk
@@ -15,9 +15,50 @@ from raftkv.raft.messages import Entry, InstallSnapshot, Message, SnapshotMeta
 from raftkv.raft.node import Raft
 from raftkv.replica.digests import Digests
 from raftkv.replica.ports import Journal, Network, SnapshotReader, StateMachine
-from raftkv.replica.run_queue import APPLY, REQUESTS, RunQueue
 from raftkv.units import Milliseconds
 from raftkv.wire.commands import Answer
+
+LEASES: Final = 1
+WRITES: Final = 2
+READ_ROUNDS: Final = 4
+PORTIONS: Final = 8
+WATCHES: Final = 16
+APPLY: Final = 32  # committed entries are left for the next turn
+ALL: Final = 63
+REQUESTS: Final = LEASES | WRITES | READ_ROUNDS
+
+
+class RunQueue:
+    """Which steps have work in the next turn (`due`).
+
+    What creates work for a step, or removes what held the step up, schedules it. Nobody is asked whether there is work.
+    `Replica.turn` carries out the scheduled steps in this order:
+
+        LEASES      propose checkpoints of leases, ask for a round to end some: before the writes, because these commands go
+                    to the front of their queue
+        WRITES      propose what is queued as log entries
+        READ_ROUNDS start a ReadIndex round, and answer the reads and requests about leases whose index is applied
+        PORTIONS    go on with reads that have large answers
+        WATCHES     start watches, deliver events
+        then        what the core asks for: send, save, apply, answer; last, the sync of the journal
+
+    Applied entries let the next entry and the next round start, so a turn goes through the steps once more if they were
+    scheduled meanwhile. Each tick schedules all steps: this ends waits that end by time alone, like the pause after a
+    refused proposal.
+    """
+
+    __slots__ = ("due", "is_awake", "wake")
+
+    def __init__(self) -> None:
+        self.due = 0
+        self.is_awake = False  # set by the owner while a turn is scheduled or runs
+        self.wake: Callable[[], None] = lambda: None  # asks the owner for a turn soon
+
+    def schedule(self, steps: int = ALL) -> None:
+        """Without an argument all steps: a client reads its answers again, the disk has room, the role has changed."""
+        if not self.is_awake:
+            self.wake()
+        self.due |= steps
 
 
 class ReplicaListener(Protocol):
@@ -39,7 +80,7 @@ class ReplicaListener(Protocol):
 class Replica:
     """Drives a Raft core with a journal, a network and a state machine. One owner; nothing here blocks.
 
-    Inputs (`receive`, `on_*`) ask for a turn if there is something to do, see run_queue.py. After other calls on `raft` the owner does.
+    Inputs (`receive`, `on_*`) ask for a turn if there is something to do. After other calls on `raft` the owner does.
     """
 
     __slots__ = (
@@ -155,7 +196,7 @@ class Replica:
         return len(self._unsaved)
 
     def turn(self, now_ms: Milliseconds) -> None:
-        """Carry out the steps that have work, and what the core asks for, in the order of run_queue.py. Then sync the journal.
+        """Carry out the steps that have work, and what the core asks for, in the order that RunQueue explains.
 
         Writes and reads that this completes are answered before it returns.
         """

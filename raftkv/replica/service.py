@@ -34,7 +34,7 @@ from raftkv.replica.lessor import Lessor
 from raftkv.replica.ports import StateMachine
 from raftkv.replica.reads import PendingReads, ReadExecutor
 from raftkv.replica.reconfiguration import Reconfiguration, Request
-from raftkv.replica.run_queue import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
+from raftkv.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
 from raftkv.replica.system_proposals import AutoCompaction, BootstrapRecord, SystemProposals
 from raftkv.replica.watch_service import WatchService
 from raftkv.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
@@ -335,7 +335,7 @@ class Service:
         self._proposed_writes.on_latency = listener
 
     def step(self, now_ms: Milliseconds) -> None:
-        """Carry out the scheduled steps, in the order of run_queue.py."""
+        """Carry out the scheduled steps, in the order that RunQueue explains."""
         if now_ms - self.now_ms >= PAUSE_MS_MIN:
             self._on_pause(now_ms)
         self.now_ms = now_ms

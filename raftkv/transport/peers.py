@@ -1,25 +1,472 @@
-"""The peer transport: links to all other members, and the listener for their connections.
+"""The peer transport: one outgoing link per member, and the listener for their connections (listener.py).
 
-The owner (daemon/loop.py) gets batches of messages and three other events. It is never called back from within its own
-calls. Messages of one loop iteration share one frame and one write per peer, and log entries are encoded once for all
-peers.
+The owner (daemon/loop.py) gets batches of messages, and events of connections. It is never called back from within its own
+calls. Messages of one loop iteration share one frame and one write per peer, and log entries are encoded once for all peers.
+
+After the handshake a connection carries messages in one direction only, like etcd's streams; the peer answers through its
+own link. So a link reads only a Hello, a Refusal or a Goodbye. Sending never blocks. Messages that cannot be sent, or whose
+connection is lost, are dropped and reported: Raft tolerates loss, and the core decides what to send again.
+
+If the peer accepts no data, because the network drops packets or its process is suspended, the connection is aborted; the
+next connection attempt shows whether the peer is reachable.
 """
 
 import asyncio
+import logging
+import os
 import random
-from typing import Callable, Mapping, Sequence
+import socket
+import ssl
+from dataclasses import dataclass
+from typing import Any, Awaitable, Callable, Mapping, Sequence, TypeAlias, cast
 
+from raftkv.errors import ClusterMismatch, ProtocolError, RaftKVError, Unreachable
 from raftkv.limits import Limits
+from raftkv.shielded import retrieve_error, shielded
+from raftkv.transport.addresses import split_address
 from raftkv.transport.conflicts import Conflicts
-from raftkv.transport.frames import PackedEntries, RoutedMessage
-from raftkv.transport.handshake import CheckMember, Identity, PeerEvents
-from raftkv.transport.links import Link, PeerStatistics
+from raftkv.transport.frames import (
+    FRAME_OVERHEAD_BYTES,
+    HELLO_FRAME_BYTES_MAX,
+    FrameReader,
+    Goodbye,
+    Hello,
+    PackedEntries,
+    PeerMessage,
+    Refusal,
+    RoutedMessage,
+    encode_frame,
+    encode_message,
+    frame_of,
+    frames_of,
+)
+from raftkv.transport.handshake import CheckMember, Identity, PeerEvents, Refused, find_refusal, read_refusal
 from raftkv.transport.listener import Listener
 from raftkv.transport.peer_tls import PeerTls
-from raftkv.transport.settings import LinkSettings
+from raftkv.transport.settings import LinkSettings, round_trip_seconds, tune_socket
+from raftkv.transport.socket_write import socket_of, write_now
+from raftkv.transport.tls import abort_handshake, describe_tls_error
 from raftkv.units import NodeId
 
+logger = logging.getLogger("raftkv.transport.links")
+
+_GOODBYE_DEADLINE_S = 0.5
 _CLOSE_DEADLINE_S = 1.0
+
+_AddressInfos: TypeAlias = Sequence[tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]]
+
+
+@dataclass(slots=True)
+class PeerStatistics:
+    """Counters and state of one peer, for /metrics and status."""
+
+    address: str
+    connected: bool = False  # the link to the peer
+    accepted: bool = False  # a connection from the peer
+    connects: int = 0
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    messages_sent: int = 0
+    messages_received: int = 0
+    messages_dropped: int = 0
+    queued_bytes: int = 0
+    round_trip_seconds: float | None = None
+    last_error: str = ""
+    refused: Refused | None = None  # by the peer, at the last attempt to connect
+
+
+class Link:
+    """Keeps a connection to one peer at one address."""
+
+    def __init__(self, node_id: NodeId, address: str, owner: "PeerTransport") -> None:
+        self.node_id = node_id
+        self.name = ""  # of the peer; empty until it is known
+        self.statistics = PeerStatistics(address)
+        self._owner = owner
+        self.identity = owner.identity
+        self.settings = owner.settings
+        self._connection: LinkConnection | None = None
+        self._queue: list[bytes] = []  # encoded messages
+        self._message_bytes_max = owner.limits.peer_frame_bytes_max - FRAME_OVERHEAD_BYTES
+        self.queued_bytes = 0
+        self._lookup: asyncio.Future[_AddressInfos] | None = None
+        self._wake = asyncio.Event()
+
+    @property
+    def _peer(self) -> str:
+        """The peer in a log line."""
+        return f"{self.name} at {self.statistics.address}" if self.name else self.statistics.address
+
+    # Sending.
+
+    def queue(self, message: RoutedMessage, entries: PackedEntries) -> bool:
+        """Queue the message for the next flush. False: it was dropped."""
+        limits, statistics = self._owner.limits, self.statistics
+        if self._connection is None:
+            statistics.messages_dropped += 1
+            return False
+        packed = encode_message(message, entries)
+        if self.queued_bytes + len(packed) > limits.peer_send_queue_bytes_max or len(packed) > self._message_bytes_max:
+            if len(packed) > self._message_bytes_max:
+                logger.error("dropped a message to %s: larger than peer_frame_bytes_max", self._peer)
+            statistics.messages_dropped += 1
+            return False
+        self._queue.append(packed)
+        self.queued_bytes += len(packed)
+        return True
+
+    def flush(self) -> None:
+        """Write all queued messages, unless the peer does not keep up."""
+        connection = self._connection
+        if not self._queue or connection is None or connection.writing_paused:
+            return
+        fits = self.queued_bytes <= self._message_bytes_max
+        queue, self._queue, self.queued_bytes = self._queue, [], 0
+        statistics = self.statistics
+        statistics.messages_sent += len(queue)
+        for frame in (frame_of(queue),) if fits else frames_of(queue, self._owner.limits.peer_frame_bytes_max):
+            statistics.bytes_sent += len(frame)
+            connection.write(frame)
+
+    def _clear_queue(self) -> None:
+        self._queue = []
+        self.queued_bytes = 0
+
+    def announce_stop(self) -> None:
+        """Send a Goodbye, and keep the connection."""
+        if self._connection is not None:
+            self.flush()
+            self._connection.write(encode_frame([Goodbye(self.identity.node_id)]))
+
+    # Connecting.
+
+    def wake(self) -> None:
+        """The peer has connected to this member, so it is reachable: end the backoff."""
+        self._wake.set()
+
+    def reset_backoff(self) -> None:
+        """This member's Hello has changed, so the peer may accept it now: forget its last error and connect at once."""
+        if self._connection is None:
+            self.statistics.last_error, self.statistics.refused = "", None
+            self.wake()
+
+    async def run(self) -> None:
+        """Connect, and reconnect after errors, until cancelled.
+
+        An error is logged when it differs from the last one.
+        """
+        loop = asyncio.get_running_loop()
+        settings = self.settings
+        backoff_ms = settings.backoff_ms_min
+        try:
+            while True:
+                connected_at = refused = None
+                try:
+                    connection = await self._connect()
+                    connected_at = loop.time()
+                    self._on_up(connection)
+                    reason = await shielded(connection.lost)
+                except (OSError, UnicodeError, RaftKVError) as error:
+                    reason = describe_error(error)
+                    refused = error.details.get("refused") if isinstance(error, ClusterMismatch) else None
+                assert self._connection is None, "the connection has ended"
+                self._set_last_error(reason)
+                self.statistics.refused = refused
+                # A connection that lasted for a while resets the backoff; one that is refused at once does not.
+                if connected_at is not None and loop.time() - connected_at > settings.backoff_ms_max / 1000:
+                    backoff_ms = settings.backoff_ms_min
+                await self._wait_for_retry(backoff_ms * (1.0 - 0.5 * self._owner.draw()) / 1000)
+                backoff_ms = min(2 * backoff_ms, settings.backoff_ms_max)
+        finally:
+            await self._end()
+
+    async def _wait_for_retry(self, seconds: float) -> None:
+        self._wake.clear()
+        try:
+            async with asyncio.timeout(seconds):
+                await self._wake.wait()
+        except TimeoutError:
+            pass
+
+    async def _connect(self) -> "LinkConnection":
+        """A connection after its handshake. Raises OSError, TimeoutError, UnicodeError or RaftKVError."""
+        sock = await self._dial()
+        connection = LinkConnection(self)
+        starting = asyncio.ensure_future(self._start(connection, sock))
+        try:
+            await shielded(starting)
+        except asyncio.CancelledError:
+            abort_handshake(sock)  # instead of cancelling it: see there
+            await asyncio.wait([starting])
+            if starting.cancelled() or starting.exception() is not None:
+                sock.close()
+            connection.abort()
+            raise
+        except ConnectionError as error:
+            sock.close()
+            raise Unreachable(
+                f"the peer ended the TLS handshake: {describe_error(error)} (does it speak TLS?)"
+            ) from None
+        except BaseException:
+            sock.close()
+            raise
+        try:
+            async with asyncio.timeout(self.settings.handshake_deadline_ms / 1000):
+                await shielded(connection.handshake_done)
+        except TimeoutError:
+            connection.abort()
+            raise Unreachable("the peer accepted the connection but did not answer the handshake") from None
+        except BaseException:
+            connection.abort()
+            raise
+        return connection
+
+    async def _start(self, connection: "LinkConnection", sock: socket.socket) -> None:
+        loop, tls = asyncio.get_running_loop(), self._owner.tls
+        if tls is None:
+            await loop.create_connection(lambda: connection, sock=sock)
+            return
+        context = tls.contexts.client()
+        context.check_hostname = tls.allowed_common_name is None
+        await loop.create_connection(
+            lambda: connection,
+            sock=sock,
+            ssl=context,
+            server_hostname=tls.server_name(self.statistics.address),
+            ssl_handshake_timeout=self.settings.handshake_deadline_ms / 1000,
+        )
+
+    async def _dial(self) -> socket.socket:
+        loop = asyncio.get_running_loop()
+        timeout_s = self.settings.connect_timeout_ms / 1000
+        last_error: OSError | None = None
+        async with asyncio.timeout(timeout_s):
+            addresses = await self._resolve()
+        for family, kind, protocol, _, address in addresses:
+            sock = socket.socket(family, kind, protocol)
+            try:
+                sock.setblocking(False)
+                tune_socket(sock, self.settings.stall_timeout_ms)
+                async with asyncio.timeout(timeout_s):
+                    await loop.sock_connect(sock, address)
+            except OSError as error:
+                sock.close()
+                last_error = error
+            except BaseException:
+                sock.close()
+                raise
+            else:
+                return sock
+        raise last_error or OSError("the name has no address")
+
+    async def _resolve(self) -> _AddressInfos:
+        """The peer's current addresses. Only one lookup runs at a time, because each one occupies a thread.
+
+        A lookup that outlasts its connection attempt is used by the next attempt, so a slow resolver still works.
+        """
+        if self._lookup is None:
+            host, port = split_address(self.statistics.address)
+            lookup: Awaitable[_AddressInfos] = asyncio.get_running_loop().getaddrinfo(
+                host, port, type=socket.SOCK_STREAM
+            )
+            self._lookup = asyncio.ensure_future(lookup)
+            self._lookup.add_done_callback(retrieve_error)
+        try:
+            return await shielded(self._lookup)
+        finally:
+            if self._lookup.done():
+                self._lookup = None
+
+    def _on_up(self, connection: "LinkConnection") -> None:
+        assert self._connection is None, "one connection at a time"
+        if connection.lost.done():
+            return
+        self._connection = connection
+        self.statistics.connected = True
+        self.statistics.connects += 1
+        self.statistics.last_error, self.statistics.refused = "", None
+        logger.info("connected to peer %s", self._peer)
+        self._owner.on_link_up(self.node_id)
+
+    def check_hello(self, hello: Hello, transport: asyncio.BaseTransport) -> str | None:
+        """The reason to reject the member that answered; None if it is the expected one."""
+        if hello.node_id != self.node_id:
+            return f"member {hello.name!r} ({hello.node_id:x}) answers there, not member {self.node_id:x}"
+        tls = self._owner.tls
+        if (
+            tls is not None
+            and (reason := tls.check_certificate(transport, hello.node_id, hello.name, self.statistics.address))
+            is not None
+        ):
+            return reason
+        refused = find_refusal(self.identity, hello, self._owner.check_member)
+        return None if refused is None else refused.message
+
+    def on_writable(self) -> None:
+        """The connection accepts data again: send the queue."""
+        self.flush()
+
+    def on_connection_lost(self, connection: "LinkConnection") -> None:
+        """Called at once, so that nothing more is written to this connection."""
+        if connection is self._connection:
+            self._connection = None
+            self.statistics.connected = False
+            self.statistics.messages_dropped += len(self._queue)
+            self._clear_queue()
+            self._owner.on_link_down(self.node_id)
+
+    def _set_last_error(self, reason: str) -> None:
+        if reason != self.statistics.last_error:
+            logger.warning("peer %s: %s", self._peer, reason)
+        self.statistics.last_error = reason
+
+    async def _end(self) -> None:
+        if self._lookup is not None:
+            self._lookup.cancel()
+        self.statistics.connected = False
+        self._clear_queue()
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.send_close(self.identity.node_id)
+            await asyncio.wait([connection.lost], timeout=_GOODBYE_DEADLINE_S)
+            connection.abort()
+
+    def snapshot_statistics(self) -> PeerStatistics:
+        """The statistics, with queue length and round trip time updated."""
+        self.statistics.queued_bytes = self.queued_bytes
+        self.statistics.round_trip_seconds = None if self._connection is None else self._connection.round_trip_seconds()
+        return self.statistics
+
+
+class LinkConnection(asyncio.Protocol):
+    """One connection of a link.
+
+    `handshake_done` is resolved after the handshake, `lost` (with the reason) when the connection ends.
+    """
+
+    def __init__(self, link: Link) -> None:
+        loop = asyncio.get_running_loop()
+        self.handshake_done: asyncio.Future[None] = loop.create_future()
+        self.handshake_done.add_done_callback(retrieve_error)
+        self.lost: asyncio.Future[str] = loop.create_future()
+        self.writing_paused = False
+        self._link = link
+        self._reader = FrameReader(HELLO_FRAME_BYTES_MAX)
+        self._transport: asyncio.Transport | None = None
+        self._descriptor = -1
+        self._is_encrypted = False
+        self._stall_check: asyncio.TimerHandle | None = None
+        self._reason = "the peer closed the connection"
+
+    def write(self, data: bytes) -> None:
+        assert self._transport is not None, "only an open connection is written to"
+        assert self.handshake_done.done(), "messages are written after the handshake"
+        if not self._transport.is_closing():
+            write_now(self._transport, self._descriptor, data)
+
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def send_close(self, node_id: NodeId) -> None:
+        """Send a Goodbye and close, so that the peer does not take it for a crash."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(encode_frame([Goodbye(node_id)]))
+            self._transport.close()
+
+    def round_trip_seconds(self) -> float | None:
+        sock = self._transport.get_extra_info("socket") if self._transport is not None else None
+        return None if sock is None else round_trip_seconds(sock)
+
+    # asyncio.Protocol.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # Not checked by type: the transports of uvloop do not derive from asyncio.Transport.
+        self._transport = stream = cast(asyncio.Transport, transport)
+        self._descriptor = socket_of(stream)
+        self._is_encrypted = stream.get_extra_info("sslcontext") is not None
+        stream.set_write_buffer_limits(high=self._link.settings.write_buffer_bytes_high)
+        stream.write(encode_frame([self._link.identity.hello()]))
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            for message in self._reader.feed(data):
+                self._receive(message)
+        except RaftKVError as error:
+            self._fail(error)
+
+    def _receive(self, message: PeerMessage) -> None:
+        if isinstance(message, Hello) and not self.handshake_done.done():
+            assert self._transport is not None, "data comes from open connections"
+            refusal = self._link.check_hello(message, self._transport)
+            if refusal is not None:
+                raise ClusterMismatch(refusal)
+            self.handshake_done.set_result(None)
+        elif isinstance(message, Refusal) and not self.handshake_done.done():
+            refused = read_refusal(message)
+            raise ClusterMismatch(f"refused: {refused.message}", details={"refused": refused})
+        elif isinstance(message, Goodbye):
+            self._reason = "the peer shut the connection down"
+        else:
+            raise ProtocolError(f"the peer sent an unexpected {type(message).__name__}")
+
+    def _fail(self, error: RaftKVError) -> None:
+        self._reason = error.message
+        if not self.handshake_done.done():
+            self.handshake_done.set_exception(error)
+        self.abort()
+
+    def pause_writing(self) -> None:
+        self.writing_paused = True
+        self._arm_stall_check()
+
+    def resume_writing(self) -> None:
+        self.writing_paused = False
+        self._disarm_stall_check()
+        self._link.on_writable()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._disarm_stall_check()
+        self._transport = None
+        if exc is not None:
+            self._reason = describe_error(exc)
+        if not self.handshake_done.done():
+            hint = "" if self._is_encrypted else " (does it speak TLS?)"
+            self.handshake_done.set_exception(Unreachable(f"{self._reason} during the handshake{hint}"))
+        self.lost.set_result(self._reason)
+        self._link.on_connection_lost(self)
+
+    def _arm_stall_check(self) -> None:
+        assert self._transport is not None, "only an open connection pauses"
+        delay = self._link.settings.stall_timeout_ms / 1000
+        size = self._transport.get_write_buffer_size()
+        self._stall_check = asyncio.get_running_loop().call_later(delay, self._check_stalled, size)
+
+    def _disarm_stall_check(self) -> None:
+        if self._stall_check is not None:
+            self._stall_check.cancel()
+            self._stall_check = None
+
+    def _check_stalled(self, size_before: int) -> None:
+        assert self._transport is not None, "disarmed with the connection"
+        assert self.writing_paused, "disarmed when writing resumes"
+        if self._transport.get_write_buffer_size() < size_before:
+            self._arm_stall_check()
+            return
+        self._reason = f"the peer accepted no data for {self._link.settings.stall_timeout_ms} ms"
+        self._transport.abort()
+
+
+def describe_error(error: BaseException) -> str:
+    if isinstance(error, RaftKVError):
+        return error.message
+    if isinstance(error, TimeoutError) and not error.args:
+        return "no answer to the connection attempt"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS failed: {describe_tls_error(error)}"
+    if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
+        return os.strerror(error.errno)  # asyncio replaces "Connection refused" with its own text
+    return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
 class PeerTransport:
@@ -221,6 +668,3 @@ def _report_failure(task: "asyncio.Task[None]") -> None:
     if not task.cancelled() and task.exception() is not None:
         context = {"message": f"{task.get_name()} failed", "exception": task.exception(), "task": task}
         task.get_loop().call_exception_handler(context)
-
-
-__all__ = ["PeerTransport"]

@@ -12,7 +12,7 @@ from raftkv.errors import Corruption
 from raftkv.units import NO_NODE
 from raftkv.wal import frame, vote
 from raftkv.wal.disk import Disk
-from raftkv.wal.record import SegmentHeader, decode_records
+from raftkv.wal.frame import SegmentHeader, decode_records
 from raftkv.wal.recovery import recover
 from raftkv.wal.segment import NEWEST_NAME, parse_name
 from raftkv.wal.vote import Vote

@@ -12,8 +12,8 @@ from os.path import join
 from raftkv.raft.messages import Entry, HardState
 from raftkv.units import Index, Term
 from raftkv.wal.disk import Disk, File
+from raftkv.wal.frame import Identity, LogState
 from raftkv.wal.preallocation import is_full
-from raftkv.wal.record import Identity, LogState
 from raftkv.wal.replay import Replay, SegmentEnd
 from raftkv.wal.segment import NEWEST_NAME, NEXT_NAME, Segment, corruption, parse_name
 

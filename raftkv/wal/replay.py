@@ -11,7 +11,7 @@ from typing import Final
 from raftkv.raft.messages import Entry, HardState
 from raftkv.units import Index
 from raftkv.wal import flipped_bit, frame
-from raftkv.wal.record import Identity, LogStart, LogState, Record, SegmentHeader, SnapshotMark, decode_records
+from raftkv.wal.frame import Identity, LogStart, LogState, Record, SegmentHeader, SnapshotMark, decode_records
 from raftkv.wal.segment import Segment, corruption
 
 _FIRST_BATCH: Final = 1

@@ -16,8 +16,7 @@ from typing import Final
 from raftkv.errors import Corruption
 from raftkv.repairs import REPLACE_MEMBER
 from raftkv.units import Index
-from raftkv.wal.frame import padded
-from raftkv.wal.record import MARK_BYTES
+from raftkv.wal.frame import MARK_BYTES, padded
 
 NEXT_NAME: Final = "next.tmp"
 PROBE_NAME: Final = "probe.tmp"  # made and deleted at once, to learn whether there is room

@@ -19,10 +19,10 @@ from raftkv.raft.configurations import encode_configuration
 from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, HardState, SnapshotMeta
 from raftkv.repairs import DISK_FULL, with_repair
 from raftkv.units import NO_NODE, Index, Term
-from raftkv.wal import frame, record, vote
+from raftkv.wal import frame, vote
 from raftkv.wal.disk import Disk, File
+from raftkv.wal.frame import Identity, LogStart, LogState, SegmentHeader, SnapshotMark
 from raftkv.wal.preallocation import NextSegment, is_full
-from raftkv.wal.record import Identity, LogStart, LogState, SegmentHeader, SnapshotMark
 from raftkv.wal.recovery import Recovered, Tail, list_segments, record_newest, recover
 from raftkv.wal.segment import NEXT_NAME, RESERVE_BYTES, Segment, segment_name
 from raftkv.wal.vote import Vote
@@ -119,9 +119,9 @@ class Wal:
         assert identity.node_id > 0, "0 means no member"
         assert 0 <= identity.incarnation < 2**63, "an incarnation has 63 bits"
         state = LogState()
-        encoded = record.encode_segment(SegmentHeader(identity, 1, 0, state))
+        encoded = frame.encode_segment(SegmentHeader(identity, 1, 0, state))
         size_bytes = max(limits.wal_segment_bytes, frame.padded(len(encoded)) + RESERVE_BYTES)
-        encoded = record.encode_segment(SegmentHeader(identity, 1, size_bytes, state))
+        encoded = frame.encode_segment(SegmentHeader(identity, 1, size_bytes, state))
         header, body, checksum = frame.encode((encoded,), batch=1, offset=0, seed=0)
         active = Segment(segment_name(1, 1), 1, size_bytes, 0)
         path = join(directory, NEXT_NAME)
@@ -169,7 +169,7 @@ class Wal:
             # The log gets it with the next frame. Until then its state is what its frames say, also in a new segment's header.
             batch = self._pending
             batch.state.term, batch.state.vote = newest.term, newest.vote
-            batch.records.append(record.encode_hard_state(newest.term, newest.vote, state.commit))
+            batch.records.append(frame.encode_hard_state(newest.term, newest.vote, state.commit))
             batch.size_bytes += len(batch.records[-1])
         self._vote = newest
         self._vote_file = vote.open_file(self._disk, self._directory)
@@ -222,7 +222,7 @@ class Wal:
         records: list[bytes] = []
         if snapshot is not None:
             assert snapshot.index > state.start_index, "a snapshot never takes a log back (chapter 5)"
-            records.append(record.encode_snapshot(SnapshotMark(snapshot.index, snapshot.term)))
+            records.append(frame.encode_snapshot(SnapshotMark(snapshot.index, snapshot.term)))
             state.start_index = state.last_index = snapshot.index
             state.start_term = snapshot.term
             batch.replaced_from = 1
@@ -231,14 +231,14 @@ class Wal:
             assert hard_state.term >= state.term, "a term never goes back (3.3)"
             assert hard_state.term > state.term or state.vote in (NO_NODE, hard_state.vote), "one vote per term (3.4)"
             state.term, state.vote, state.commit = hard_state.term, hard_state.vote, hard_state.commit
-            records.append(record.encode_hard_state(state.term, state.vote, state.commit))
+            records.append(frame.encode_hard_state(state.term, state.vote, state.commit))
         if entries:
             first_index = entries[0].index
             assert first_index > state.start_index, "what is compacted is committed, and is never replaced (3.6)"
             assert first_index <= state.last_index + 1, f"entry {first_index} leaves a gap behind {state.last_index}"
             if first_index <= state.last_index:
                 batch.replaced_from = min(first_index, batch.replaced_from or first_index)
-            records += record.encode_entries(entries)
+            records += frame.encode_entries(entries)
             state.last_index = entries[-1].index
             self._note_configurations(entries)
         batch.records += records
@@ -393,7 +393,7 @@ class Wal:
         """Write the batch as the first frame of the next segment. Until then NoSpace leaves all as it was."""
         assert self._incomplete is None, "the old segment ends with a whole frame"
         sequence, state = self._active.sequence + 1, self._synced
-        header_bytes = len(record.encode_segment(SegmentHeader(self._identity, sequence, 0, state)))
+        header_bytes = len(frame.encode_segment(SegmentHeader(self._identity, sequence, 0, state)))
         self._prepare(frame.padded(header_bytes + batch.size_bytes) + RESERVE_BYTES)
         file, size_bytes = self._next.file, self._next.size_bytes
         if file is None:
@@ -401,7 +401,7 @@ class Wal:
             raise NoSpace(
                 f"there is no room for the next log file in {self._directory} ({self._next.refusal}): free space on its disk"
             )
-        encoded = record.encode_segment(SegmentHeader(self._identity, sequence, size_bytes, state))
+        encoded = frame.encode_segment(SegmentHeader(self._identity, sequence, size_bytes, state))
         header, body, checksum = frame.encode(
             (encoded, *batch.records), batch=self._batch_number + 1, offset=0, seed=self._seed
         )
@@ -446,7 +446,7 @@ class Wal:
         state = self._synced.copy()
         state.start_index, state.start_term = mark.index, mark.term
         self._copy_configuration(mark.index)
-        encoded = record.encode_log_start(mark)
+        encoded = frame.encode_log_start(mark)
         batch = _Batch(state, [encoded], len(encoded))
         frees = bool(self._closed) and self._closed[0].last_index <= mark.index
         if not self._fits(batch, RESERVE_BYTES):
@@ -481,7 +481,7 @@ class Wal:
 
     def _seal(self) -> None:
         state = self._synced.copy()
-        encoded = record.encode_hard_state(state.term, state.vote, state.commit)
+        encoded = frame.encode_hard_state(state.term, state.vote, state.commit)
         batch = _Batch(state, [encoded], len(encoded))
         if self._fits(batch, 0):
             self._start_frame(batch)

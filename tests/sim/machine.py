@@ -14,7 +14,7 @@ from raftkv.errors import Corruption, DiskFailure, NoSpace
 from raftkv.units import NodeId
 from raftkv.wal import frame
 from raftkv.wal.damage import can_cut, cut
-from raftkv.wal.record import Identity
+from raftkv.wal.frame import Identity
 from raftkv.wal.recovery import Recovered
 from raftkv.wal.wal import Wal
 from tests.fakedisk import FakeDisk

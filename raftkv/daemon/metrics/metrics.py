@@ -13,7 +13,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftkv.daemon.metrics.histograms import DISK_BUCKETS, ROUND_TRIP_BUCKETS, Histogram, RecentMaximum, Timings
-from raftkv.transport.links import PeerStatistics
+from raftkv.transport.peers import PeerStatistics
 
 
 class Counters:

@@ -26,8 +26,8 @@ from raftkv.repairs import with_repair
 from raftkv.units import NodeId
 from raftkv.wal.damage import is_cut
 from raftkv.wal.disk import Disk, RealDisk
+from raftkv.wal.frame import Identity
 from raftkv.wal.preallocation import is_full
-from raftkv.wal.record import Identity
 from raftkv.wal.recovery import Recovered
 from raftkv.wal.segment import ADVICE
 from raftkv.wal.wal import Wal

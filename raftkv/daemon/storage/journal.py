@@ -15,13 +15,13 @@ cache can no longer be trusted. If the disk is full, the saves are kept, and the
 import asyncio
 import enum
 import logging
+import os
 import queue
 import threading
 import time
 from collections import deque
 from typing import Callable, Sequence
 
-from raftkv.daemon.proc_files import ProcessorWait
 from raftkv.errors import NoSpace
 from raftkv.raft.messages import Entry, HardState, SnapshotMeta
 from raftkv.units import Index, Term
@@ -72,6 +72,27 @@ class _ThreadCommand(enum.Enum):
 
     STOP = enum.auto()
     SYNC = enum.auto()  # sync what the loop has written
+
+
+class ProcessorWait:
+    """How long the thread that created it has been ready to run and has waited for a processor, in seconds."""
+
+    __slots__ = ("_file",)
+
+    def __init__(self) -> None:
+        try:
+            self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
+        except OSError:  # the kernel does not measure it
+            self._file = -1
+
+    def seconds(self) -> float:
+        """Since the thread began; 0 if the kernel does not measure it."""
+        return int(os.pread(self._file, 64, 0).split()[1]) / 1e9 if self._file >= 0 else 0.0
+
+    def close(self) -> None:
+        if self._file >= 0:
+            os.close(self._file)
+            self._file = -1
 
 
 class StallTimer:

@@ -34,7 +34,7 @@ from raftkv.store.snapshot import write
 from raftkv.store.store import Store
 from raftkv.units import Index, Revision, Term
 from raftkv.wal.disk import RealDisk
-from raftkv.wal.record import Identity
+from raftkv.wal.frame import Identity
 from raftkv.wal.recovery import Recovered
 from raftkv.wal.wal import Wal
 from raftkv.wire.settings import settings_of

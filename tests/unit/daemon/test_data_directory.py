@@ -11,7 +11,7 @@ from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, WrongDataDirectory
 from raftkv.limits import Limits
 from raftkv.wal.disk import RealDisk
-from raftkv.wal.record import Identity
+from raftkv.wal.frame import Identity
 from raftkv.wal.wal import Wal
 
 STORED = Identity(cluster_name="prod", node_id=7, name="n1", incarnation=5)

@@ -14,7 +14,7 @@ from raftkv.errors import DiskFailure, NoSpace
 from raftkv.limits import KIB, Limits
 from raftkv.raft.messages import Configuration, Entry, HardState, SnapshotMeta
 from raftkv.wal.disk import Disk
-from raftkv.wal.record import Identity
+from raftkv.wal.frame import Identity
 from raftkv.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.unit.conftest import Run

@@ -7,7 +7,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.daemon.metrics.histograms import DISK_BUCKETS, Histogram, RecentMaximum
 from raftkv.daemon.metrics.metrics import COUNTERS, GAUGES, Counters, Gauges, Metrics
-from raftkv.transport.links import PeerStatistics
+from raftkv.transport.peers import PeerStatistics
 
 PEERS = {
     0xB: PeerStatistics(

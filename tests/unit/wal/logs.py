@@ -4,7 +4,7 @@ from typing import Sequence
 
 from raftkv.limits import Limits
 from raftkv.raft.messages import Configuration, Entry, HardState, SnapshotMeta
-from raftkv.wal.record import Identity
+from raftkv.wal.frame import Identity
 from raftkv.wal.recovery import Recovered
 from raftkv.wal.wal import Wal
 from tests.fakedisk import FakeDisk

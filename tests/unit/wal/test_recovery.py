@@ -7,8 +7,8 @@ import pytest
 
 from raftkv.errors import Corruption, DiskFailure, NoSpace
 from raftkv.raft.messages import HardState
-from raftkv.wal import frame, record
-from raftkv.wal.record import SegmentHeader
+from raftkv.wal import frame
+from raftkv.wal.frame import SegmentHeader
 from raftkv.wal.recovery import list_segments
 from raftkv.wal.segment import NEWEST_NAME
 from raftkv.wal.wal import Wal
@@ -184,7 +184,7 @@ def test_a_log_start_that_contradicts_its_entry_is_corruption() -> None:
     disk, path, offsets = log_of_three()
     last = frame.decode(memoryview(disk.contents(path)), offsets[3])
     assert last is not None
-    mark = record.encode_log_start(record.LogStart(2, 9))
+    mark = frame.encode_log_start(frame.LogStart(2, 9))
     header, body, _ = frame.encode([mark], batch=5, offset=offsets[4], seed=last.checksum)
     disk.damage(path, offsets[4], header + body)
     assert "log start 2 has term 9, its entry 1" in refusal(disk).message
@@ -275,8 +275,8 @@ def test_a_segment_of_another_log_is_corruption() -> None:
 
 def test_a_segment_of_another_member_is_corruption() -> None:
     disk, paths = many_segments()
-    header = SegmentHeader(record.Identity("prod", 8, "n2", 1), 3, SEGMENT_BYTES)
-    prefix, body, _ = frame.encode([record.encode_segment(header)], batch=99, offset=0, seed=0)
+    header = SegmentHeader(frame.Identity("prod", 8, "n2", 1), 3, SEGMENT_BYTES)
+    prefix, body, _ = frame.encode([frame.encode_segment(header)], batch=99, offset=0, seed=0)
     disk.damage(paths[2], 0, prefix + body)
     assert "it belongs to Identity(cluster_name='prod', node_id=8" in refusal(disk).message
 
