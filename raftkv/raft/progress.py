@@ -41,11 +41,6 @@ class Inflight:
         self.messages.append((last_index, size_bytes))
         self.size_bytes += size_bytes
 
-    def free_to(self, index: Index) -> None:
-        """An acknowledgement covers everything before it, too."""
-        while self.messages and self.messages[0][0] <= index:
-            self.size_bytes -= self.messages.popleft()[1]
-
     def clear(self) -> None:
         self.messages.clear()
         self.size_bytes = 0
@@ -149,7 +144,9 @@ class Progress:
         if index >= self.catch_up_index:
             self.catch_up_index = 0
         self.next_index = max(self.next_index, index + 1)
-        self.inflight.free_to(index)
+        inflight = self.inflight
+        while inflight.messages and inflight.messages[0][0] <= index:  # it covers everything before it, too
+            inflight.size_bytes -= inflight.messages.popleft()[1]
         return True
 
     def is_unknown(self) -> bool:

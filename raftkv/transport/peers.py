@@ -118,7 +118,7 @@ class Link:
     def flush(self) -> None:
         """Write all queued messages, unless the peer does not keep up."""
         connection = self._connection
-        if not self._queue or connection is None or connection.writing_paused:
+        if not self._queue or connection is None or connection.transport is None or connection.writing_paused:
             return
         fits = self.queued_bytes <= self._message_bytes_max
         queue, self._queue, self.queued_bytes = self._queue, [], 0
@@ -126,7 +126,7 @@ class Link:
         statistics.messages_sent += len(queue)
         for frame in (frame_of(queue),) if fits else frames_of(queue, self._owner.limits.peer_frame_bytes_max):
             statistics.bytes_sent += len(frame)
-            connection.write(frame)
+            write_now(connection.transport, connection.descriptor, frame)
 
     def _clear_queue(self) -> None:
         self._queue = []
@@ -134,9 +134,10 @@ class Link:
 
     def announce_stop(self) -> None:
         """Send a Goodbye, and keep the connection."""
-        if self._connection is not None:
+        connection = self._connection
+        if connection is not None and connection.transport is not None:
             self.flush()
-            self._connection.write(encode_frame([Goodbye(self.identity.node_id)]))
+            write_now(connection.transport, connection.descriptor, encode_frame([Goodbye(self.identity.node_id)]))
 
     # Connecting.
 
@@ -352,38 +353,32 @@ class LinkConnection(asyncio.Protocol):
         self.writing_paused = False
         self._link = link
         self._reader = FrameReader(HELLO_FRAME_BYTES_MAX)
-        self._transport: asyncio.Transport | None = None
-        self._descriptor = -1
+        self.transport: asyncio.Transport | None = None
+        self.descriptor = -1
         self._is_encrypted = False
         self._stall_check: asyncio.TimerHandle | None = None
         self._reason = "the peer closed the connection"
 
-    def write(self, data: bytes) -> None:
-        assert self._transport is not None, "only an open connection is written to"
-        assert self.handshake_done.done(), "messages are written after the handshake"
-        if not self._transport.is_closing():
-            write_now(self._transport, self._descriptor, data)
-
     def abort(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
+        if self.transport is not None:
+            self.transport.abort()
 
     def send_close(self, node_id: NodeId) -> None:
         """Send a Goodbye and close, so that the peer does not take it for a crash."""
-        if self._transport is not None and not self._transport.is_closing():
-            self._transport.write(encode_frame([Goodbye(node_id)]))
-            self._transport.close()
+        if self.transport is not None and not self.transport.is_closing():
+            self.transport.write(encode_frame([Goodbye(node_id)]))
+            self.transport.close()
 
     def round_trip_seconds(self) -> float | None:
-        sock = self._transport.get_extra_info("socket") if self._transport is not None else None
+        sock = self.transport.get_extra_info("socket") if self.transport is not None else None
         return None if sock is None else round_trip_seconds(sock)
 
     # asyncio.Protocol.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Not checked by type: the transports of uvloop do not derive from asyncio.Transport.
-        self._transport = stream = cast(asyncio.Transport, transport)
-        self._descriptor = socket_of(stream)
+        self.transport = stream = cast(asyncio.Transport, transport)
+        self.descriptor = socket_of(stream)
         self._is_encrypted = stream.get_extra_info("sslcontext") is not None
         stream.set_write_buffer_limits(high=self._link.settings.write_buffer_bytes_high)
         stream.write(encode_frame([self._link.identity.hello()]))
@@ -397,8 +392,8 @@ class LinkConnection(asyncio.Protocol):
 
     def _receive(self, message: PeerMessage) -> None:
         if isinstance(message, Hello) and not self.handshake_done.done():
-            assert self._transport is not None, "data comes from open connections"
-            refusal = self._link.check_hello(message, self._transport)
+            assert self.transport is not None, "data comes from open connections"
+            refusal = self._link.check_hello(message, self.transport)
             if refusal is not None:
                 raise ClusterMismatch(refusal)
             self.handshake_done.set_result(None)
@@ -427,7 +422,7 @@ class LinkConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._disarm_stall_check()
-        self._transport = None
+        self.transport = None
         if exc is not None:
             self._reason = describe_error(exc)
         if not self.handshake_done.done():
@@ -437,9 +432,9 @@ class LinkConnection(asyncio.Protocol):
         self._link.on_connection_lost(self)
 
     def _arm_stall_check(self) -> None:
-        assert self._transport is not None, "only an open connection pauses"
+        assert self.transport is not None, "only an open connection pauses"
         delay = self._link.settings.stall_timeout_ms / 1000
-        size = self._transport.get_write_buffer_size()
+        size = self.transport.get_write_buffer_size()
         self._stall_check = asyncio.get_running_loop().call_later(delay, self._check_stalled, size)
 
     def _disarm_stall_check(self) -> None:
@@ -448,13 +443,13 @@ class LinkConnection(asyncio.Protocol):
             self._stall_check = None
 
     def _check_stalled(self, size_before: int) -> None:
-        assert self._transport is not None, "disarmed with the connection"
+        assert self.transport is not None, "disarmed with the connection"
         assert self.writing_paused, "disarmed when writing resumes"
-        if self._transport.get_write_buffer_size() < size_before:
+        if self.transport.get_write_buffer_size() < size_before:
             self._arm_stall_check()
             return
         self._reason = f"the peer accepted no data for {self._link.settings.stall_timeout_ms} ms"
-        self._transport.abort()
+        self.transport.abort()
 
 
 def describe_error(error: BaseException) -> str:

@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.limits import Limits
-from raftkv.raft.progress import PROBE, REPLICATE, SNAPSHOT, Inflight, Progress
+from raftkv.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 
 LIMITS = Limits(
     append_messages_in_flight_max=3,
@@ -15,31 +15,34 @@ LIMITS = Limits(
 
 
 def test_the_window_is_bounded_by_count() -> None:
-    inflight = Inflight()
+    progress = Progress(2, 1, 0)
+    inflight = progress.inflight
     for last_index in (1, 2, 3):
         assert inflight.budget_bytes(LIMITS) == 400
         inflight.add(last_index, 10)
     assert inflight.budget_bytes(LIMITS) == 0
-    inflight.free_to(1)
+    progress.acknowledge(1)
     assert inflight.budget_bytes(LIMITS) == 400
 
 
 def test_the_window_is_bounded_by_bytes() -> None:
-    inflight = Inflight()
+    progress = Progress(2, 1, 0)
+    inflight = progress.inflight
     inflight.add(1, 400)
     inflight.add(2, 400)
     assert inflight.budget_bytes(LIMITS) == 200
-    inflight.free_to(2)
+    progress.acknowledge(2)
     assert (inflight.size_bytes, len(inflight.messages)) == (0, 0)
     inflight.add(3, 5_000)  # an entry larger than the bound went alone
     assert inflight.budget_bytes(LIMITS) == 0
 
 
 def test_an_acknowledgement_frees_what_comes_before_it() -> None:
-    inflight = Inflight()
+    progress = Progress(2, 1, 0)
+    inflight = progress.inflight
     for last_index in (5, 10, 15):
         inflight.add(last_index, 1)
-    inflight.free_to(12)
+    progress.acknowledge(12)
     assert len(inflight.messages) == 1
     with pytest.raises(AssertionError, match="sent in order"):
         inflight.add(15, 1)
