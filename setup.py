@@ -19,15 +19,21 @@ from setuptools.command.build_ext import build_ext
 
 MODULES = {
     "raft": "*",
-    "replica": "digests forwarding lessor reads replica watch_service write_queue",
+    "replica": "digests forwarding groups lessor reads replica service watch_service write_queue",
     "wal": "disk frame wal",
     "wire": "commands protocol validate",
     "transport": "frames listener peers socket_write",
-    "store": "apply sessions state",
-    "store/mvcc": "mvcc operations overlay",
+    "store": "apply commit sessions state store",
+    "store/mvcc": "event_pages mvcc operations overlay records version_index",
     "store/pools": "requests",
+    "store/watch": "delivery",
+    "http2": "connection flood_guard frames grpc headers streams",
+    "etcd": "encoding requests responses",
     "daemon": "loop",
     "daemon/api": "native",
+    "daemon/etcd": "command_batcher handlers",
+    "daemon/etcd/grpc": "connection",
+    "daemon/metrics": "histograms",
     "daemon/storage": "journal storage",
 }
 

@@ -309,8 +309,8 @@ class Connection(Generic[Head]):
     def _on_block(self, stream_id: int, flags: int, block: bytes) -> None:
         try:
             head = self._decoder.decode(block)
-        except HeaderListTooLarge as error:
-            raise Http2Error(frames.ENHANCE_YOUR_CALM, str(error)) from error
+        except HeaderListTooLarge as too_large:
+            raise Http2Error(frames.ENHANCE_YOUR_CALM, str(too_large)) from too_large
         except HeaderError as error:
             raise Http2Error(frames.COMPRESSION_ERROR, str(error)) from error
         if stream_id <= self.last_stream_id:

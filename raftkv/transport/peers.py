@@ -118,15 +118,18 @@ class Link:
     def flush(self) -> None:
         """Write all queued messages, unless the peer does not keep up."""
         connection = self._connection
-        if not self._queue or connection is None or connection.transport is None or connection.writing_paused:
+        if not self._queue or connection is None or connection.writing_paused:
             return
+        transport = connection.transport
+        if transport is None or transport.is_closing():
+            return  # `on_connection_lost` follows, and drops the queue
         fits = self.queued_bytes <= self._message_bytes_max
         queue, self._queue, self.queued_bytes = self._queue, [], 0
         statistics = self.statistics
         statistics.messages_sent += len(queue)
         for frame in (frame_of(queue),) if fits else frames_of(queue, self._owner.limits.peer_frame_bytes_max):
             statistics.bytes_sent += len(frame)
-            write_now(connection.transport, connection.descriptor, frame)
+            write_now(transport, connection.descriptor, frame)
 
     def _clear_queue(self) -> None:
         self._queue = []
@@ -135,7 +138,7 @@ class Link:
     def announce_stop(self) -> None:
         """Send a Goodbye, and keep the connection."""
         connection = self._connection
-        if connection is not None and connection.transport is not None:
+        if connection is not None and connection.transport is not None and not connection.transport.is_closing():
             self.flush()
             write_now(connection.transport, connection.descriptor, encode_frame([Goodbye(self.identity.node_id)]))
 

@@ -20,10 +20,8 @@ def socket_of(transport: asyncio.Transport) -> int:
 
 
 def write_now(transport: asyncio.Transport, descriptor: int, data: bytes) -> None:
-    """Write after the data that the transport still buffers, unless it is closing. The transport reports errors."""
-    if transport.is_closing():
-        return
-    if descriptor >= 0 and not transport.get_write_buffer_size():
+    """Write to an open transport, after the data that it still buffers. The transport reports errors."""
+    if descriptor >= 0 and not transport.is_closing() and not transport.get_write_buffer_size():
         try:
             sent = os.write(descriptor, data)
         except OSError:  # would block, or failed: the transport handles both

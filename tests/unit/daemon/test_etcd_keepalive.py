@@ -9,6 +9,7 @@ import pytest
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
 from raftkv.daemon.etcd.handlers import RpcError
 from raftkv.daemon.etcd.keepalive import KeepAliveStream
+from raftkv.daemon.etcd.keepalive_batcher import _Batch
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import DeadlineExceeded, LeadershipLost, NoQuorum, NotLeader, OutcomeUnknown, ShuttingDown
 from raftkv.etcd.methods import BY_PATH
@@ -86,13 +87,18 @@ def test_a_member_that_stops_answers_and_ends_the_stream(run: Run) -> None:
     run(scenario())
 
 
-def test_streams_of_one_turn_share_a_request_to_the_leader(run: Run) -> None:
+def test_streams_of_one_turn_share_a_request_to_the_leader(run: Run, monkeypatch) -> None:
     async def scenario() -> None:
         rig = ServerRig(Limits(keep_alive_leases_max=3))
         grant(rig, *range(1, 6))
         asked: list[Any] = []
-        forward = rig.leader.service.forward
-        rig.leader.service.forward = lambda group: (asked.append(group.commands), forward(group))[1]
+        on_answers = _Batch.on_answers
+
+        def recording(batcher: _Batch, group: Any, answers: Any) -> None:
+            asked.append(group.commands)
+            on_answers(batcher, group, answers)
+
+        monkeypatch.setattr(_Batch, "on_answers", recording)
         calls = [RecordingCall() for _ in range(5)]
         for lease, call in enumerate(calls, 1):
             keep(KeepAliveStream(rig.server, call), lease)

@@ -126,7 +126,7 @@ def test_what_does_not_unpack_is_refused() -> None:
 
 def test_unpacking_is_charged_before_it_is_done() -> None:
     asked: list[int] = []
-    reader = MessageReader(100, may_inflate=asked.append)  # None: it may not
+    reader = MessageReader(100, may_inflate=lambda size: bool(asked.append(size)))  # it may not
     with pytest.raises(MessageError) as error:
         reader.feed(compressed(gzip.compress(b"x" * 60)))
     assert error.value.failure == (8, "etcdserver: too many requests")

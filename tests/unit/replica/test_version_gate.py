@@ -1,10 +1,9 @@
 """Members of several versions: what not all of them know does not get into the log, and who meets it all the same stops."""
 
-from typing import Any
-
 import pytest
 
 from raftkv.errors import Corruption, Unsupported
+from raftkv.limits import Limits
 from raftkv.replica.groups import Group
 from raftkv.replica.service import VersionGate
 from raftkv.store import apply
@@ -12,19 +11,17 @@ from raftkv.wire.commands import PUT
 from raftkv.wire.versions import SINCE
 from tests.unit.replica.response_sinks import ResponseRecorder
 
-from .minicluster import Member, MiniCluster
+from .minicluster import Member, MemoryStorage, MiniCluster
 
 NEXT = 31
 NEXT_VERSION = (0, 2, 0)
 
 
-class Members:
-    def __init__(self, *versions: str) -> None:
-        self.versions = versions
-        self.store = self
-
-    def members(self) -> list[dict[str, Any]]:
-        return [{"name": f"n{number}", "version": text} for number, text in enumerate(self.versions, 1)]
+def with_versions(*versions: str) -> MemoryStorage:
+    storage = MemoryStorage(Limits())
+    for number, text in enumerate(versions, 1):
+        storage.store.cluster.members[number] = {"name": f"n{number}", "version": text}
+    return storage
 
 
 @pytest.mark.parametrize(
@@ -37,7 +34,7 @@ class Members:
     ],
 )
 def test_the_oldest_member_decides(versions: tuple[str, ...], behind: str | None) -> None:
-    gate = VersionGate(Members(*versions), {PUT: (0, 1, 0), NEXT: NEXT_VERSION})
+    gate = VersionGate(with_versions(*versions), {PUT: (0, 1, 0), NEXT: NEXT_VERSION})
     assert gate.refusal([[PUT, 0, b"k", b"v", 0, 0]]) is None
     refusal = gate.refusal([[PUT, 0, b"k", b"v", 0, 0], [NEXT, 0, b"k", b"v", 0, 0]])
     if behind is None:

@@ -1,19 +1,20 @@
 """Watches on a cluster: on every member, behind a barrier, and sent away by a member that is cut off."""
 
+from types import SimpleNamespace
 from typing import Any
-
-import pytest
 
 from raftkv.errors import RaftKVError
 from raftkv.limits import Limits
 from raftkv.replica.watch_service import Waiter
-from raftkv.store.store import Store
 from raftkv.wire.commands import Answer
 from raftkv.wire.protocol import WAIT, WATCH_CREATE
 from raftkv.wire.watching import UNTIL_EXISTS
 from tests.unit.replica.minicluster import Member, MiniCluster
 from tests.unit.replica.response_sinks import ResponseRecorder, put_group
 from tests.unit.store.watching import RecordingSink
+
+NO_ROOM = SimpleNamespace(overlay_bytes_max=-1, overlay_records_max=-1)
+"""Limits with which a store applies nothing."""
 
 
 class Sink(RecordingSink):
@@ -107,7 +108,7 @@ def test_after_a_snapshot_a_watch_continues_from_history():
     assert sink.keys(1) == [b"k0", b"k1", b"k2", b"k3", b"k4", b"k5"]
 
 
-def test_a_member_that_applies_nothing_ends_its_watches_and_waits(monkeypatch: pytest.MonkeyPatch):
+def test_a_member_that_applies_nothing_ends_its_watches_and_waits():
     """Its store takes no more, for a full disk perhaps: it hears the leader, and would keep its watches waiting for ever."""
     cluster = MiniCluster()
     leader = cluster.elect()
@@ -121,7 +122,7 @@ def test_a_member_that_applies_nothing_ends_its_watches_and_waits(monkeypatch: p
     cluster.pass_time(20_000)
     assert not sink.canceled, "nothing happens, and it could confirm that"
     stuck = follower.storage
-    monkeypatch.setattr(Store, "has_room", property(lambda self: self is not stuck.store))
+    stuck.store._limits = NO_ROOM
     write(cluster, leader, "a")
     cluster.pass_time(12_000)
     assert stuck.store.revision < leader.storage.store.revision
@@ -131,13 +132,13 @@ def test_a_member_that_applies_nothing_ends_its_watches_and_waits(monkeypatch: p
     assert elsewhere.keys(1) == [b"a"]
 
 
-def test_a_wait_without_a_deadline_does_not_delay_the_end_of_others(monkeypatch: pytest.MonkeyPatch):
+def test_a_wait_without_a_deadline_does_not_delay_the_end_of_others():
     """Its barrier is not confirmed for as long as it is willing to wait."""
     cluster = MiniCluster()
     leader = cluster.elect()
     cluster.pass_time(500)
     stuck = cluster.followers()[0]
-    monkeypatch.setattr(Store, "has_room", property(lambda self: self is not stuck.storage.store))
+    stuck.storage.store._limits = NO_ROOM
     write(cluster, leader, "a")
     answers, sink = list[Answer](), Sink()
     stuck.service.watch_service.wait([WAIT, UNTIL_EXISTS, True, [b"k"], 0], Waiter(answers.append), 1 << 40)

@@ -138,8 +138,8 @@ def test_batches_in_order_however_large(run: Run, authority: Authority, asks: bo
             assert other.owner.messages == sent
             link = one.transport._links[2]._connection
             assert link is not None
-            assert link._transport is not None
-            assert socket_of(link._transport) == -1
+            assert link.transport is not None
+            assert socket_of(link.transport) == -1
 
     run(scenario())
 
@@ -168,8 +168,8 @@ def test_a_killed_process_is_a_reset_although_tls_was_not_closed(run: Run, autho
             await connected(one, other)
             link = one.transport._links[2]._connection
             assert link is not None
-            assert link._transport is not None
-            descriptor = os.dup(link._transport.get_extra_info("socket").fileno())
+            assert link.transport is not None
+            descriptor = os.dup(link.transport.get_extra_info("socket").fileno())
             with socket.socket(fileno=descriptor) as line:
                 line.shutdown(socket.SHUT_RDWR)
             await until(lambda: other.owner.resets == [1])
