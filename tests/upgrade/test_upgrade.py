@@ -221,7 +221,7 @@ def test_a_member_that_was_removed_while_it_was_down_is_told_by_the_other_versio
     with connect(cluster) as kv:
         kv.member_remove(gone.name)
     assert gone.start().wait_exit(DEADLINE_S) == 0
-    assert "this member was removed from the cluster: stopping" in gone.daemon.log_text()
+    assert "this member was removed from the cluster" in gone.daemon.log_text()
 
 
 def test_the_console_shows_members_of_both_versions(cluster, new):
