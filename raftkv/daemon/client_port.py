@@ -32,7 +32,7 @@ from raftkv.daemon.config import DaemonConfig
 from raftkv.daemon.logs import LogLimiter
 from raftkv.daemon.member_reports import MemberReports
 from raftkv.daemon.member_status import MemberStatusView
-from raftkv.daemon.memory_limits import answer_bytes_max, read_limits
+from raftkv.daemon.memory_limits import answer_bytes_max
 from raftkv.daemon.tls_config import client_tls, schemes
 from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
 from raftkv.limits import MIB, Limits
@@ -402,7 +402,7 @@ def build_client_port(
 ) -> ClientPort:
     """The client port with the handlers of all protocols. It does not listen yet."""
     view.client_scheme, view.peer_scheme = schemes(config)
-    answer_budget = AnswerBudget(answer_bytes_max(read_limits()))
+    answer_budget = AnswerBudget(answer_bytes_max())
     service.hold_back_large_answers(answer_budget.has_room)
     server = build_etcd_server(service, member, view, config, answer_budget)
     gateway = build_gateway(server) if server is not None else None

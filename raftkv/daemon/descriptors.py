@@ -26,17 +26,15 @@ def raise_open_files_limit() -> None:
             log.warning("cannot raise the limit of open files from %d to %d: %s", soft, hard, error)
 
 
-def open_files_max() -> int | None:
-    """The soft limit of open files; None if there is none."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+def soft_limit(which: int) -> int | None:
+    """One of the limits of this process (getrlimit(2)); None if there is none."""
+    soft, _ = resource.getrlimit(which)
     return None if soft == resource.RLIM_INFINITY else soft
 
 
-def with_fitting_connections(limits: Limits, open_files: int | None) -> Limits:
+def with_fitting_connections(limits: Limits) -> Limits:
     """The limits with as many client connections as the open files allow."""
+    open_files = soft_limit(resource.RLIMIT_NOFILE)
     if open_files is None or open_files >= limits.client_connections_max + RESERVED:
         return limits
     return replace(limits, client_connections_max=max(1, open_files - RESERVED))
-
-
-__all__ = ["RESERVED", "open_files_max", "raise_open_files_limit", "with_fitting_connections"]

@@ -26,11 +26,12 @@ import uvloop
 from raftkv import __version__
 from raftkv.daemon.build import BUILD
 from raftkv.daemon.config import DaemonConfig
-from raftkv.daemon.descriptors import open_files_max, raise_open_files_limit, with_fitting_connections
+from raftkv.daemon.control_group import read_memory, read_memory_used
+from raftkv.daemon.descriptors import raise_open_files_limit, with_fitting_connections
 from raftkv.daemon.joining import forget_membership, found, prepare_membership
 from raftkv.daemon.logs import cycle_level, set_up_logging
 from raftkv.daemon.member import Member
-from raftkv.daemon.memory_limits import read_limits, read_usage, with_fitting_buffers
+from raftkv.daemon.memory_limits import with_fitting_buffers
 from raftkv.daemon.preflight import run_preflight
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import Membership, load_membership
@@ -72,9 +73,10 @@ def run(config: DaemonConfig) -> int:
             found(config)  # raises ConfigError before any file is created
         with contextlib.closing(DataDirectory(Path(config.data_dir))) as directory:
             run_preflight(directory.path, config.limits)
-            limits = with_fitting_connections(config.limits, open_files_max())
-            memory = read_limits()
-            config = replace(config, limits=with_fitting_buffers(limits, memory, read_usage(memory)))
+            limits = with_fitting_connections(config.limits)
+            if (memory := read_memory()) is not None:
+                limits = with_fitting_buffers(limits, memory.limit_bytes - read_memory_used(memory.folder))
+            config = replace(config, limits=limits)
             try:
                 with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
                     return runner.run(_serve(config, directory))

@@ -17,8 +17,7 @@ from pathlib import Path
 from typing import Callable, Final, Sequence
 
 from raftkv.daemon.control_group import read_memory
-from raftkv.daemon.descriptors import RESERVED, open_files_max
-from raftkv.daemon.memory_limits import STACKS_BYTES, soft_limit
+from raftkv.daemon.descriptors import RESERVED, soft_limit
 from raftkv.daemon.proc_files import mounts_in, read_text
 from raftkv.errors import ConfigError
 from raftkv.limits import GIB, MIB, Limits
@@ -34,7 +33,8 @@ _DISK_FREE_BYTES_MIN: Final = 2 * GIB
 _MEMORY_BYTES_MIN: Final = 512 * MIB
 _GROUP_BYTES_MIN: Final = 64 * MIB  # with less, memory would always be short
 _START_BYTES: Final = 36 * MIB  # at a start, besides what is read from the log
-_PRIVATE_BYTES_MIN: Final = STACKS_BYTES + 64 * MIB  # less is not even enough to start
+_STACKS_BYTES: Final = 80 * MIB  # of the threads; ulimit -d counts them in full, although hardly any of it is used
+_PRIVATE_BYTES_MIN: Final = _STACKS_BYTES + 64 * MIB  # less is not even enough to start
 THREADS: Final = 12
 """Of a member: log, commits, snapshots (two, and one of LMDB), logins, four for name lookups. The rest is spare."""
 _FSYNC_MS_MAX: Final = 10.0
@@ -51,17 +51,16 @@ _NETWORK: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check. `advice` is empty if `ok`."""
+    """The result of one check. It has failed if there is `advice`."""
 
     name: str
-    ok: bool
     figure: str
     advice: str = ""
     fatal: bool = False
 
-    def __post_init__(self) -> None:
-        assert self.ok == (not self.advice), "there is advice exactly if the check failed"
-        assert not (self.ok and self.fatal), "a fatal finding is not ok"
+    @property
+    def ok(self) -> bool:
+        return not self.advice
 
     def line(self) -> str:
         """The text for the log."""
@@ -113,16 +112,16 @@ def check(facts: Facts, limits: Limits) -> list[Finding]:
 def check_open_files(open_files: int | None, limits: Limits) -> Finding:
     name = "open files"
     if open_files is None:
-        return Finding(name, True, "no limit")
+        return Finding(name, "no limit")
     needed = limits.client_connections_max + RESERVED
     if open_files >= needed:
-        return Finding(name, True, str(open_files))
+        return Finding(name, str(open_files))
     fitting = max(0, open_files - RESERVED)
     advice = (
         f"enough for {fitting} clients, more are refused: raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=, docker"
         " --ulimit nofile=)"
     )
-    return Finding(name, False, str(open_files), advice, fatal=fitting == 0)
+    return Finding(name, str(open_files), advice, fatal=fitting == 0)
 
 
 def check_address_space(address_space_bytes: int | None, can_map: bool, limits: Limits) -> Finding:
@@ -130,36 +129,36 @@ def check_address_space(address_space_bytes: int | None, can_map: bool, limits: 
     needed = limits.map_bytes + _ADDRESS_SPACE_RESERVED_BYTES
     advice = f"the store reserves {_size(limits.map_bytes)} of address space: allow {_size(needed)} (ulimit -v unlimited, LimitAS=infinity)"
     if address_space_bytes is not None and address_space_bytes < needed:
-        return Finding(name, False, _size(address_space_bytes), advice, fatal=True)
+        return Finding(name, _size(address_space_bytes), advice, fatal=True)
     if not can_map:
-        return Finding(name, False, f"{_size(limits.map_bytes)} cannot be mapped", advice, fatal=True)
-    return Finding(name, True, "no limit" if address_space_bytes is None else _size(address_space_bytes))
+        return Finding(name, f"{_size(limits.map_bytes)} cannot be mapped", advice, fatal=True)
+    return Finding(name, "no limit" if address_space_bytes is None else _size(address_space_bytes))
 
 
 def check_disk_free(free_bytes: int, limits: Limits) -> Finding:
     name = "free disk"
     if free_bytes >= max(_DISK_FREE_BYTES_MIN, 2 * limits.wal_segment_bytes):
-        return Finding(name, True, _size(free_bytes))
+        return Finding(name, _size(free_bytes))
     # Never fatal: a member with a full disk still serves reads and transfers leadership.
     advice = f"writes are refused when it is full; the store may grow to {_size(limits.quota_bytes)}, and the log needs additional space"
-    return Finding(name, False, _size(free_bytes), advice)
+    return Finding(name, _size(free_bytes), advice)
 
 
 def check_fsync(fsync_ms: Sequence[float]) -> Finding:
     if not fsync_ms:
-        return Finding("fdatasync", False, "not measured", "the disk has no room for it")
+        return Finding("fdatasync", "not measured", "the disk has no room for it")
     median_ms = statistics.median(fsync_ms)
     figure = f"median {median_ms:.2f} ms, worst {max(fsync_ms):.2f} ms of {len(fsync_ms)}"
     if median_ms <= _FSYNC_MS_MAX:
-        return Finding("fdatasync", True, figure)
+        return Finding("fdatasync", figure)
     advice = f"every write waits for it; above {_FSYNC_MS_MAX:.0f} ms the cluster is slow: use a local SSD for the data directory"
-    return Finding("fdatasync", False, figure, advice)
+    return Finding("fdatasync", figure, advice)
 
 
 def check_file_system(file_system: str | None) -> Finding:
     name = "file system"
     if file_system is None:
-        return Finding(name, True, "not known")
+        return Finding(name, "not known")
     advice = ""
     if file_system in _FORGETFUL:
         advice = "its content is lost at a restart, and a member that loses its data can lose acknowledged writes of the cluster: use a disk"
@@ -167,43 +166,43 @@ def check_file_system(file_system: str | None) -> Finding:
         advice = "this is the container's own layer, which is deleted with the container: mount a volume for the data directory"
     elif file_system in _NETWORK or file_system.startswith("fuse"):
         advice = "file locks, fsync and memory maps are unreliable over a network or FUSE: use a local disk"
-    return Finding(name, not advice, file_system, advice)
+    return Finding(name, file_system, advice)
 
 
 def check_memory(memory_bytes: int | None, swap_bytes: int | None, limits: Limits, log_bytes: int = 0) -> Finding:
     name = "memory limit"
     if memory_bytes is None:
-        return Finding(name, True, "none")
+        return Finding(name, "none")
     swapless = swap_bytes == 0
     figure = _size(memory_bytes) + (", no swap" if swapless else "")
     start_bytes = _START_BYTES + log_bytes
     if memory_bytes >= max(_MEMORY_BYTES_MIN, start_bytes):
-        return Finding(name, True, figure)
+        return Finding(name, figure)
     consequence = "is killed at the limit" if swapless else "starts to swap at the limit and misses heartbeats"
     if memory_bytes < start_bytes:
         consequence += f", perhaps now, while it reads {_size(log_bytes)} of log"
     advice = f"the member {consequence}: allow {_size(max(_MEMORY_BYTES_MIN, start_bytes))} or more"
     # The first segment is read whole. Without swap, the kernel would kill the member at each start.
     certain_bytes = _START_BYTES + limits.wal_segment_bytes if swapless else 0
-    return Finding(name, False, figure, advice, fatal=memory_bytes < max(_GROUP_BYTES_MIN, certain_bytes))
+    return Finding(name, figure, advice, fatal=memory_bytes < max(_GROUP_BYTES_MIN, certain_bytes))
 
 
 def check_private_memory(private_bytes: int | None) -> Finding:
     name = "private memory"
     if private_bytes is None:
-        return Finding(name, True, "no limit")
-    if private_bytes >= STACKS_BYTES + _MEMORY_BYTES_MIN:
-        return Finding(name, True, _size(private_bytes))
-    advice = f"allow {_size(STACKS_BYTES + _MEMORY_BYTES_MIN)} or more (ulimit -d unlimited, LimitDATA=infinity)"
-    return Finding(name, False, _size(private_bytes), advice, fatal=private_bytes < _PRIVATE_BYTES_MIN)
+        return Finding(name, "no limit")
+    if private_bytes >= _STACKS_BYTES + _MEMORY_BYTES_MIN:
+        return Finding(name, _size(private_bytes))
+    advice = f"allow {_size(_STACKS_BYTES + _MEMORY_BYTES_MIN)} or more (ulimit -d unlimited, LimitDATA=infinity)"
+    return Finding(name, _size(private_bytes), advice, fatal=private_bytes < _PRIVATE_BYTES_MIN)
 
 
 def check_threads(startable: int) -> Finding:
     name = "threads"
     if startable >= THREADS:
-        return Finding(name, True, f"{THREADS} can be started")
+        return Finding(name, f"{THREADS} can be started")
     advice = f"the member needs {THREADS}: allow more processes (ulimit -u, TasksMax=, docker --pids-limit)"
-    return Finding(name, False, f"only {startable} can be started", advice, fatal=True)
+    return Finding(name, f"only {startable} can be started", advice, fatal=True)
 
 
 def measure(data_path: str | os.PathLike[str], limits: Limits) -> Facts:
@@ -219,7 +218,7 @@ def measure(data_path: str | os.PathLike[str], limits: Limits) -> Facts:
         raise ConfigError(f"the data directory {path} cannot be written: {with_repair(error)}") from error
     memory = read_memory()
     return Facts(
-        open_files=open_files_max(),
+        open_files=soft_limit(resource.RLIMIT_NOFILE),
         address_space_bytes=soft_limit(resource.RLIMIT_AS),
         can_map=can_map(limits.map_bytes),
         disk_free_bytes=free_bytes,

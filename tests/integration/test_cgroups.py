@@ -4,21 +4,25 @@ import contextlib
 import os
 import secrets
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
+import msgpack
 import pytest
 
 import raftkv
 from raftkv.daemon.control_group import THROTTLED_PERCENT_MAX, read_memory_used
 from raftkv.limits import MIB
+from raftkv.wire import commands
 
 from .conftest import StartCluster
 from .harness.cluster import Cluster
 from .harness.large_lists import LISTERS, ask_without_reading, fill, list_at_once
 from .harness.process import RAFTKV, Process
 from .harness.waiting import wait_until
+from .test_scarce_resources import GREETING
 
 pytestmark = pytest.mark.integration
 
@@ -37,6 +41,9 @@ else:
 
 AS_IN_A_CONTAINER = ("unshare", "--cgroup", "--mount", "sh", "-ec", f'{MOUNT}; exec "$@"', "sh")
 """Starts a command that sees its own group as the root."""
+
+# So small that it is never refused for the sake of others: the member keeps it until the rest arrives.
+START_OF_A_REQUEST = msgpack.packb([2, 0, [commands.PUT, 0, b"key", bytes(15_000), 0, 0]])[:-1]
 
 HOG = """
 import sys
@@ -135,6 +142,57 @@ def start_with_memory(make_cluster: StartCluster, make_group, *, size: int, limi
     for node in cluster.nodes:
         node.launcher = make_group("memory", MEMORY | {next(iter(MEMORY)): limit_bytes}).launcher
     return cluster.start()
+
+
+def test_more_clients_than_memory(make_cluster: StartCluster, make_group) -> None:
+    """Another member leads while the leader is short of memory, which ends at the latest when the clients have left."""
+    cluster = start_with_memory(make_cluster, make_group, size=3, limit_bytes=112 * MIB)
+    leader = cluster.leader()
+    host, port = leader.client_endpoint.split(":")
+    with contextlib.ExitStack() as clients, leader.connect() as connection:
+        for _ in range(200):
+            if "short of memory" in leader.daemon.log_text():
+                break
+            for _ in range(50):
+                client = clients.enter_context(socket.create_connection((host, int(port))))
+                client.sendall(GREETING + START_OF_A_REQUEST)
+            connection.status()
+        assert "writes are refused, reads go on: this member is short of memory" in leader.daemon.log_text()
+        wait_until(lambda: cluster.current_leader() not in (None, leader), "another leader", seen=cluster.statuses)
+        clients.close()
+        wait_until(lambda: connection.status()["errors"] == [], "the shortage to end", seen=connection.status)
+    with raftkv.Client(cluster.endpoints, timeout=15) as kv:
+        kv.put("more", "1")
+    cluster.wait_applied_equal()
+
+
+def test_more_large_requests_at_once_than_memory(make_cluster: StartCluster, make_group) -> None:
+    """Each arrives in part. Some clients are told to try again, and the member serves the others."""
+    (node,) = start_with_memory(make_cluster, make_group, size=1, limit_bytes=MEMORY_BYTES).nodes
+    request = msgpack.packb([2, 0, [commands.PUT, 0, b"large", bytes(MIB), 0, 0]])
+    host, port = node.client_endpoint.split(":")
+    with contextlib.ExitStack() as stack, node.connect() as connection:
+        clients = [stack.enter_context(socket.create_connection((host, int(port)), timeout=20)) for _ in range(200)]
+        for client in clients:
+            with contextlib.suppress(OSError):  # it is refused already
+                client.sendall(GREETING + request[:-1000])
+        wait_until(lambda: sum(map(is_closed, clients)) > 100, "most of them to be refused")
+        connection.put(b"small", b"1")
+        assert connection.get(b"small") == b"1"
+    assert node.running
+
+
+def is_closed(client: socket.socket) -> bool:
+    """Whether the member has closed the connection. Drops what it has sent."""
+    client.setblocking(False)
+    try:
+        while client.recv(65536):
+            pass
+    except BlockingIOError:
+        return False
+    except OSError:
+        pass
+    return True
 
 
 def test_large_lists_at_once_fit_into_the_memory(make_cluster: StartCluster, make_group) -> None:

@@ -13,8 +13,6 @@ import pytest
 
 import raftkv
 from raftkv.errors import Unreachable
-from raftkv.limits import MIB
-from raftkv.wire import commands
 from raftkv.wire.protocol import HELLO, PREFACE, hello_options
 
 from .conftest import StartCluster
@@ -27,8 +25,6 @@ pytestmark = pytest.mark.integration
 
 OPEN_FILES = 320
 GREETING = PREFACE + msgpack.packb([1, 0, [HELLO, hello_options(cluster_name=None, session=None, client="idle")]])
-
-START_OF_A_REQUEST = b"\x93"  # an array of three: the member keeps 50 KB until the rest arrives
 
 
 def test_more_clients_than_open_files(make_cluster: StartCluster) -> None:
@@ -54,63 +50,6 @@ def test_more_clients_than_open_files(make_cluster: StartCluster) -> None:
             kv.get("key/1")
     shown = run_raftkv("--endpoints", cluster.endpoints, "status", "-o", "json")
     assert [row["errors"] for row in json.loads(shown.stdout)] == [[], [], []]
-
-
-def test_more_clients_than_memory(make_cluster: StartCluster) -> None:
-    """Another member leads while the leader is short of memory, which ends at the latest when the clients have left."""
-    cluster = make_cluster()
-    for node in cluster.nodes:
-        node.launcher = ("prlimit", f"--data={156 * MIB}")
-    cluster.start()
-    leader = cluster.leader()
-    host, port = leader.client_endpoint.split(":")
-    with contextlib.ExitStack() as clients, leader.connect() as connection:
-        for _ in range(200):
-            if "short of memory" in leader.daemon.log_text():
-                break
-            for _ in range(50):
-                client = clients.enter_context(socket.create_connection((host, int(port))))
-                client.sendall(GREETING + START_OF_A_REQUEST)
-            connection.status()
-        assert "writes are refused, reads go on: this member is short of memory" in leader.daemon.log_text()
-        wait_until(lambda: cluster.current_leader() not in (None, leader), "another leader", seen=cluster.statuses)
-        clients.close()
-        wait_until(lambda: connection.status()["errors"] == [], "the shortage to end", seen=connection.status)
-    with raftkv.Client(cluster.endpoints, timeout=15) as kv:
-        kv.put("more", "1")
-    cluster.wait_applied_equal()
-
-
-def test_more_large_requests_at_once_than_memory(make_cluster: StartCluster) -> None:
-    """Each arrives in part. Some clients are told to try again, and the member serves the others."""
-    (node,) = make_cluster(size=1).nodes
-    node.launcher = ("prlimit", f"--data={200 * MIB}")
-    node.start()
-    node.wait_ready()
-    request = msgpack.packb([2, 0, [commands.PUT, 0, b"large", bytes(MIB), 0, 0]])
-    host, port = node.client_endpoint.split(":")
-    with contextlib.ExitStack() as stack, node.connect() as connection:
-        clients = [stack.enter_context(socket.create_connection((host, int(port)), timeout=20)) for _ in range(200)]
-        for client in clients:
-            with contextlib.suppress(OSError):  # it is refused already
-                client.sendall(GREETING + request[:-1000])
-        wait_until(lambda: sum(map(is_closed, clients)) > 100, "most of them to be refused")
-        connection.put(b"small", b"1")
-        assert connection.get(b"small") == b"1"
-    assert node.running
-
-
-def is_closed(client: socket.socket) -> bool:
-    """Whether the member has closed the connection. Drops what it has sent."""
-    client.setblocking(False)
-    try:
-        while client.recv(65536):
-            pass
-    except BlockingIOError:
-        return False
-    except OSError:
-        pass
-    return True
 
 
 HOG = """

@@ -166,15 +166,6 @@ def test_the_bounds_follow_the_limits() -> None:
     assert all(found.ok for found in preflight.check(facts, limits))
 
 
-def test_a_finding_has_advice_exactly_when_something_is_wrong() -> None:
-    with pytest.raises(AssertionError, match="advice exactly if the check failed"):
-        Finding("x", False, "1")
-    with pytest.raises(AssertionError, match="advice exactly if the check failed"):
-        Finding("x", True, "1", "do this")
-    with pytest.raises(AssertionError, match="a fatal finding is not ok"):
-        Finding("x", True, "1", fatal=True)
-
-
 # Measuring.
 
 
