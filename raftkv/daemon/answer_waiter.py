@@ -1,10 +1,12 @@
 """Lets a coroutine await the answer to one command."""
 
 import asyncio
-from typing import Sequence
+from typing import Callable, Sequence
 
 from raftkv.replica.groups import Group
-from raftkv.wire.commands import FAILED, Answer, error_of
+from raftkv.units import Milliseconds
+from raftkv.wire.commands import FAILED, Answer, Command, error_of
+from raftkv.wire.identity import MEMBER
 
 
 class AnswerWaiter:
@@ -22,6 +24,9 @@ class AnswerWaiter:
             raise error_of(answer)
         return answer
 
+    async def answer_or_failure(self) -> Answer:
+        return await self._answered
+
     @property
     def is_done(self) -> bool:
         """Whether the answer is known, or the coroutine was cancelled."""
@@ -33,3 +38,12 @@ class AnswerWaiter:
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         self.set_answer(answers[0])
+
+
+async def ask(
+    submit: Callable[[Group], None], command: Command, deadline_ms: Milliseconds, size_bytes: int = 0
+) -> Answer:
+    """The answer to a command in the member's own name. `submit`: a method of Service. Raises RaftKVError."""
+    waiter = AnswerWaiter()
+    submit(Group(waiter, [0], [command], size_bytes=size_bytes, deadline_ms=deadline_ms, caller=MEMBER))
+    return await waiter.answer()

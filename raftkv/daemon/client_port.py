@@ -12,14 +12,14 @@ The hand-over is transport.set_protocol in the same process: no pipe and no copy
 import asyncio
 import logging
 from dataclasses import replace
+from http import HTTPMethod
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Callable, Final, cast
 
-from raftkv.daemon.api.admin import MemberAdmin
+from raftkv.daemon.answer_waiter import AnswerWaiter
 from raftkv.daemon.api.answer_budget import AnswerBudget
 from raftkv.daemon.api.buffer_budget import SMALL_BYTES, BufferBudget, BufferingConnection
 from raftkv.daemon.api.http import (
-    ChangeMembers,
     HttpServer,
     LoadConsole,
     build_health_server,
@@ -28,27 +28,26 @@ from raftkv.daemon.api.http import (
 )
 from raftkv.daemon.api.http_auth import make_authorizer
 from raftkv.daemon.api.native import NativeConnection, RequestBuffers
-from raftkv.daemon.config import DaemonConfig
 from raftkv.daemon.logs import LogLimiter
 from raftkv.daemon.member_reports import MemberReports
 from raftkv.daemon.member_status import MemberStatusView
 from raftkv.daemon.memory_limits import answer_bytes_max
-from raftkv.daemon.tls_config import client_tls, schemes
 from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
+from raftkv.http2 import frames
 from raftkv.limits import MIB, Limits
-from raftkv.replica.service import Service
+from raftkv.replica.reconfiguration import read_request
 from raftkv.transport.addresses import remote_host
 from raftkv.transport.listening import accept_all, inherited_socket, listen
-from raftkv.transport.tls import TlsContexts, TlsHandshakes, names_of
+from raftkv.transport.tls import TlsContexts, TlsHandshakes
 from raftkv.units import Milliseconds
-from raftkv.wire.commands import failure
+from raftkv.wire.commands import Answer, failure
 from raftkv.wire.protocol import PREFACE, new_packer
 
 if TYPE_CHECKING:
     from raftkv.daemon.console.server import Console
-    from raftkv.daemon.etcd.gateway.gateway import Gateway
     from raftkv.daemon.etcd.grpc.server import GrpcServer
     from raftkv.daemon.etcd.server import EtcdServer
+    from raftkv.daemon.member import Member
 
 
 __all__ = ["ClientPort", "build_client_port", "build_health_port", "detect_protocol"]
@@ -57,35 +56,27 @@ logger = logging.getLogger(__name__)
 
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"
 TLS_HANDSHAKE: Final = b"\x16\x03"
-HTTP_METHODS: Final = (
-    b"GET ",
-    b"HEAD ",
-    b"POST ",
-    b"PUT ",
-    b"DELETE ",
-    b"PATCH ",
-    b"OPTIONS ",
-    b"TRACE ",
-    b"CONNECT ",
-)
 HTTP_HEAD_BYTES_MAX: Final = 64 * 1024  # a longer head is handed over incomplete, and the HTTP handler refuses it
 BACKLOG: Final = 1024
 HANDSHAKES_MAX: Final = 512  # concurrent TLS handshakes
 FIRST_BYTES_DEADLINE_MS: Final = 5_000
 CLOSE_DEADLINE_S: Final = 0.5
 FINAL_WRITE_TURNS: Final = 5  # turns of the event loop
-SURPLUS_CONNECTIONS_MAX: Final = (
-    64  # above client_connections_max: for health checks, and to tell clients why they are refused
-)
+# Above client_connections_max: for health checks, and to tell clients why they are refused.
+SURPLUS_CONNECTIONS_MAX: Final = 64
 HEALTH_PATHS: Final = (b"/livez", b"/readyz", b"/health", b"/metrics")
 HEALTH_CONNECTIONS_MAX: Final = 64  # on the port for health checks alone
 STALL_S: Final = 1.0  # a client that sends nothing for so long in the middle of a request must make room for others
 _SWEEP_MIN: Final = 64
-ENHANCE_YOUR_CALM: Final = 11  # error codes of HTTP/2
-HTTP_1_1_REQUIRED: Final = 13
+CHANGE_TIMEOUT_MS: Final = 10_000  # of a membership change over HTTP
+LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3  # then streams that require a leader end, as in etcd
+ETCD_REQUEST_TIMEOUT_MS: Final = 5_000  # plus two election timeouts, as in etcd
+_NO_HTTP2: Final = frames.settings({}) + frames.goaway(
+    0, frames.HTTP_1_1_REQUIRED, b"HTTP/2 (gRPC, the etcd v3 API) is not served by this member"
+)
 
 NATIVE, HTTP1, HTTP2 = "native", "http/1.1", "http/2"
-_TOKENS: Final = ((PREFACE, NATIVE), (HTTP2_PREFACE, HTTP2), *((method, HTTP1) for method in HTTP_METHODS))
+_TOKENS: Final = ((PREFACE, NATIVE), (HTTP2_PREFACE, HTTP2), *((f"{method} ".encode(), HTTP1) for method in HTTPMethod))
 
 
 def detect_protocol(first_bytes: bytes) -> str | None:
@@ -107,7 +98,6 @@ class ClientPort:
         *,
         http2_server: "GrpcServer | None" = None,
         first_bytes_deadline_ms: Milliseconds = FIRST_BYTES_DEADLINE_MS,
-        limiter: LogLimiter | None = None,
         tls: TlsContexts | None = None,
         budget: BufferBudget | None = None,
     ) -> None:
@@ -122,15 +112,14 @@ class ClientPort:
         self.factories: Final[dict[str, Callable[[], asyncio.Protocol]]] = {
             NATIVE: native_factory,
             HTTP1: http_server,
-            HTTP2: refuse_http2 if http2_server is None else http2_server,
+            HTTP2: (lambda: Refusal(_NO_HTTP2)) if http2_server is None else http2_server,
         }
         self._http_server = http_server
         self._http2_server = http2_server
         self._limits = limits
         self.shortage: Callable[[], Overloaded | None] = lambda: None  # of memory: no new connections meanwhile
         self.tls = tls
-        self.etcd_server: EtcdServer | None = None  # what the handlers of etcd's API and the console call
-        self._limiter = limiter or LogLimiter()
+        self._limiter = LogLimiter()
         self._server: asyncio.Server | None = None
         self._factory: Callable[[], asyncio.Protocol] = lambda: ProtocolDetector(self)
         if tls is not None:
@@ -347,12 +336,10 @@ class Refusal(asyncio.Protocol):
 
     def __init__(self, reason: bytes) -> None:
         self._reason = reason
-        self._transport: asyncio.Transport | None = None
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         stream = cast(asyncio.Transport, transport)
-        self._transport = stream
         stream.write(self._reason)
         # Closing a socket with unread input sends a reset, which can overtake the refusal. So the client closes first.
         if stream.can_write_eof():
@@ -369,60 +356,48 @@ def refuse(protocol: str, error: RaftKVError) -> Refusal:
     if protocol == NATIVE:
         return Refusal(new_packer().pack((0, failure(error))))  # id 0: about the connection
     if protocol == HTTP2:
-        return Refusal(_goaway(ENHANCE_YOUR_CALM, error.message.encode()))
+        return Refusal(frames.settings({}) + frames.goaway(0, frames.ENHANCE_YOUR_CALM, error.message.encode()))
     return Refusal(refusal_bytes(error))
 
 
-def refuse_http2() -> Refusal:
-    """Refuses HTTP/2 where the API of etcd is not installed."""
-    return Refusal(_goaway(HTTP_1_1_REQUIRED, b"HTTP/2 (gRPC, the etcd v3 API) is not served by this member"))
-
-
-def _goaway(code: int, reason: bytes) -> bytes:
-    """SETTINGS and a GOAWAY (RFC 9113, 6.8 and 7)."""
-    return _http2_frame(4, b"") + _http2_frame(7, (0).to_bytes(4, "big") + code.to_bytes(4, "big") + reason)
-
-
-def _http2_frame(kind: int, payload: bytes) -> bytes:
-    """A frame of stream 0 without flags."""
-    return len(payload).to_bytes(3, "big") + bytes((kind, 0)) + (0).to_bytes(4, "big") + payload
-
-
-LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3  # then streams that require a leader end, as in etcd
-ETCD_REQUEST_TIMEOUT_MS: Final = 5_000  # plus two election timeouts, as in etcd
-
-
-def build_client_port(
-    service: Service,
-    member: MemberAdmin,
-    view: MemberStatusView,
-    config: DaemonConfig,
-    change_members: ChangeMembers,
-    reports: MemberReports,
-) -> ClientPort:
+def build_client_port(member: "Member") -> ClientPort:
     """The client port with the handlers of all protocols. It does not listen yet."""
-    view.client_scheme, view.peer_scheme = schemes(config)
-    answer_budget = AnswerBudget(answer_bytes_max())
+    config, service, server = member.config, member.service, member.etcd_server
+    answer_budget = AnswerBudget(answer_bytes_max()) if server is None else server.answer_budget
+    answer_budget.shortage = lambda: member.memory.shortage
     service.hold_back_large_answers(answer_budget.has_room)
-    server = build_etcd_server(service, member, view, config, answer_budget)
-    gateway = build_gateway(server) if server is not None else None
-    console = build_console(server, reports) if server is not None else None
     buffers = RequestBuffers(config.limits, answer_budget=answer_budget)
+    gateway = console = grpc_server = None
+    if server is not None:
+        from raftkv.daemon.etcd.gateway.gateway import Gateway
+        from raftkv.daemon.etcd.grpc.keepalive import KeepaliveParams
+        from raftkv.daemon.etcd.grpc.server import GrpcServer
+        from raftkv.daemon.etcd.services import GATEWAY
+
+        gateway, console = Gateway(server, GATEWAY), _console_loader(server, member.reports)
+        keepalive = KeepaliveParams(
+            config.grpc_keepalive_interval_ms, config.grpc_keepalive_timeout_ms, config.grpc_keepalive_ms_min
+        )
+        leader_wait_ms = LEADER_WAIT_ELECTION_TIMEOUTS * config.election_timeout_ms
+        grpc_server = GrpcServer(server, leader_wait_ms, keepalive, buffers.budget, buffers.turns)
+
+    async def change_members(wanted: Any) -> Answer:
+        waiter = AnswerWaiter()
+        service.change_members(read_request(wanted), waiter.set_answer, CHANGE_TIMEOUT_MS)
+        return await waiter.answer_or_failure()
+
     authorizer = make_authorizer(member.authenticator, service)
     body_bytes_max = 2 * (config.limits.request_bytes_max + MIB)  # in JSON, base64 turns three bytes into four
-    http = build_http_server(
-        view, change_members, authorizer, gateway, console, budget=buffers.budget, request_bytes_max=body_bytes_max
-    )
+    http = build_http_server(member.view, change_members, authorizer, gateway, console, buffers.budget, body_bytes_max)
     port = ClientPort(
         lambda: NativeConnection(service, member, config.limits, buffers),
         http,
         config.limits,
-        http2_server=None if server is None else build_grpc_server(server, config, buffers),
-        tls=client_tls(config),
+        http2_server=grpc_server,
+        tls=member.tls.get("client"),
         budget=buffers.budget,
     )
-    port.etcd_server = server
-    answer_budget.shortage = lambda: port.shortage()
+    port.shortage = answer_budget.shortage
     return port
 
 
@@ -433,62 +408,25 @@ def build_health_port(view: MemberStatusView, limits: Limits) -> ClientPort:
     return ClientPort(lambda: refuse(NATIVE, refusal), build_health_server(view), few)
 
 
-def build_grpc_server(server: "EtcdServer", config: DaemonConfig, buffers: RequestBuffers) -> "GrpcServer":
-    """The gRPC API of etcd."""
-    from raftkv.daemon.etcd.grpc.keepalive import KeepaliveParams
-    from raftkv.daemon.etcd.grpc.server import GrpcServer
-
-    keepalive = KeepaliveParams(
-        config.grpc_keepalive_interval_ms, config.grpc_keepalive_timeout_ms, config.grpc_keepalive_ms_min
-    )
-    return GrpcServer(
-        server,
-        LEADER_WAIT_ELECTION_TIMEOUTS * config.election_timeout_ms,
-        lambda transport: names_of(transport)[0],
-        keepalive,
-        buffers.budget,
-        buffers.turns,
-    )
-
-
-def build_etcd_server(
-    service: Service,
-    member: MemberAdmin,
-    view: MemberStatusView,
-    config: DaemonConfig,
-    answer_budget: AnswerBudget | None = None,
-) -> "EtcdServer | None":
+def build_etcd_server(member: "Member") -> "EtcdServer | None":
     """What the handlers of the etcd API call; None if a package of raftkv[server] is missing."""
     try:
-        import hpack  # noqa: F401 - build_grpc_server needs it
+        import hpack  # noqa: F401 - gRPC needs it
 
-        from raftkv.daemon.etcd.authentication import authenticate_with
         from raftkv.daemon.etcd.rpc_stats import CallCounts
         from raftkv.daemon.etcd.server import EtcdServer
-        from raftkv.daemon.etcd.services import KINDS, PROCEDURES
+        from raftkv.daemon.etcd.services import KINDS
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("raftkv"):
             raise
         logger.warning("etcd's API is not served: %s is not installed; pip install 'raftkv[server]'", error.name)
         return None
-    timeout_ms = ETCD_REQUEST_TIMEOUT_MS + 2 * config.election_timeout_ms
-    limits, counts = config.limits.with_etcd_values(), CallCounts(PROCEDURES)
-    server = EtcdServer(service, member, view, limits, timeout_ms, counts, answer_budget)
-    server.calls.kinds = KINDS
-    view.calls = server.calls
-    server.authenticate = authenticate_with(member.authenticator, lambda: view.is_founded)
-    return server
+    timeout_ms = ETCD_REQUEST_TIMEOUT_MS + 2 * member.config.election_timeout_ms
+    limits, answer_budget = member.config.limits.with_etcd_values(), AnswerBudget(answer_bytes_max())
+    return EtcdServer(member.service, member, member.view, limits, timeout_ms, CallCounts(KINDS), answer_budget)
 
 
-def build_gateway(server: "EtcdServer") -> "Gateway":
-    """The JSON gateway of the etcd API."""
-    from raftkv.daemon.etcd.gateway.gateway import Gateway
-    from raftkv.daemon.etcd.services import GATEWAY
-
-    return Gateway(server, GATEWAY)
-
-
-def build_console(server: "EtcdServer", reports: MemberReports) -> LoadConsole:
+def _console_loader(server: "EtcdServer", reports: MemberReports) -> LoadConsole:
     """The pages for a browser, and their JSON routes. Most members are never asked for them, so they are loaded then."""
     loaded: list[Console] = []
 

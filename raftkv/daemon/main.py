@@ -141,13 +141,13 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
         gc.set_threshold(*GC_THRESHOLDS)
         await member.start()
         notify("READY=1")
-        ends: list[asyncio.Future[Any]] = [stopped, member.failed, member.removed, member.rejected]
+        ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        if member.failed.done():
+        if member.replica_loop.failed.done():
             # The state in memory may be damaged, so nothing more is saved. The log has everything that was acknowledged.
-            error = member.failed.result()
+            error = member.replica_loop.failed.result()
             try:
-                error = member.cause_of(error)
+                error = member.storage.cause_of(error)
                 _repair(error, config, directory)
             except (OSError, RaftKVError) as refusal:
                 log.error("the damaged data cannot be replaced: %s", refusal)

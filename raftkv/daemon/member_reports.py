@@ -8,19 +8,19 @@ and so shows that it runs. Members also compare their stores in this way (storag
 import asyncio
 import logging
 from dataclasses import dataclass
-from typing import Any, Callable, Final, Mapping
+from typing import TYPE_CHECKING, Any, Final, Mapping
 
 from raftkv.daemon.answer_waiter import AnswerWaiter
-from raftkv.daemon.member_status import MemberStatusView
-from raftkv.daemon.metrics.recent import RecentSamples, RevisionTimes
+from raftkv.daemon.metrics.recent import RevisionTimes
 from raftkv.daemon.storage.comparison import Piece
 from raftkv.errors import Internal, NotLeader, RaftKVError, Unsupported, UserEmpty
 from raftkv.replica.forwarding import REPORT
 from raftkv.replica.groups import Group
-from raftkv.replica.service import Service
-from raftkv.transport.links import PeerStatistics
 from raftkv.units import Milliseconds, NodeId, Revision
 from raftkv.wire.commands import OK, Answer, Command, failure
+
+if TYPE_CHECKING:
+    from raftkv.daemon.member import Member
 
 log = logging.getLogger("raftkv.reports")
 
@@ -60,29 +60,17 @@ class _Peer:
 class MemberReports:
     """The reports of all members, as one of them gets them."""
 
-    def __init__(
-        self,
-        view: MemberStatusView,
-        service: Service,
-        recent: RecentSamples,
-        *,
-        loop: asyncio.AbstractEventLoop,
-    ) -> None:
-        self._view = view
-        self._service = service
-        self._recent = recent
+    def __init__(self, member: "Member") -> None:
+        self._member, self._view, self._service = member, member.view, member.service
         self._revision_times = RevisionTimes()
-        self._loop = loop
+        self._loop = asyncio.get_running_loop()
         self._peers: dict[NodeId, _Peer] = {}
         self._reading_times: asyncio.Task[None] | None = None
-        self.count_clients: Callable[[], int] = int
-        self.peer_statistics: Callable[[], Mapping[NodeId, PeerStatistics]] = dict
-        self.answer_piece: Callable[[Revision, bytes], Piece] = lambda revision, place: (0, b"")
-        service.answer_report = self._answer
+        member.service.answer_report = self._answer
 
     def tick(self, now: float) -> None:
         """`now`: Unix time. Call it several times a second."""
-        self._recent.tick(now)
+        self._member.recent.tick(now)
         self._revision_times.tick(now, self._view.revision)
         if self._reading_times is None and self._view.knows_leader:
             self._reading_times = self._loop.create_task(self._read_times())
@@ -121,7 +109,7 @@ class MemberReports:
             peer.figures, peer.error = {}, ""
             peer.heard_at = self._loop.time()
         except RaftKVError as error:
-            statistics = self.peer_statistics().get(member)
+            statistics = self._member.peers.statistics().get(member)
             is_connected = statistics is not None and statistics.connected
             last_error = "" if statistics is None else statistics.last_error
             peer.error = last_error or (_SILENT if is_connected else "there is no connection to it")
@@ -157,7 +145,7 @@ class MemberReports:
         """Answer another member. A bug in a report is no reason for this one to stop."""
         try:
             if command[1] == PIECE:
-                return [OK, list(self.answer_piece(*command[2:]))]
+                return [OK, list(self._member.comparison.answer(*command[2:]))]
             return [OK, self._revision_times.rows() if TIMES in command else self._figures()]
         except RaftKVError as error:
             return failure(error)
@@ -166,7 +154,11 @@ class MemberReports:
             return failure(Internal())
 
     def _figures(self) -> Mapping[str, Any]:
-        return {"status": self._view.status(), "clients": self.count_clients(), "samples": self._recent.rows()}
+        return {
+            "status": self._view.status(),
+            "clients": self._member.client_port.connections_open,
+            "samples": self._member.recent.rows(),
+        }
 
     async def close(self) -> None:
         """End the questions that nobody waits for any more."""

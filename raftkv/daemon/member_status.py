@@ -1,25 +1,26 @@
 """This member's status, readiness, errors and Hello, the same for all client protocols."""
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Callable, Collection, NamedTuple, Sequence
+import time
+from typing import TYPE_CHECKING, Any, Collection, NamedTuple, Sequence
 
 import raftkv
+from raftkv.daemon.answer_waiter import ask
 from raftkv.daemon.build import BUILD
-from raftkv.daemon.health_probe import HealthCheckStats, read
+from raftkv.daemon.metrics.metrics import Metrics
+from raftkv.daemon.storage import damage_notes
 from raftkv.daemon.storage.hashing import Hashing
-from raftkv.daemon.storage.storage import Storage
-from raftkv.limits import Limits
-from raftkv.raft.node import Raft
 from raftkv.raft.state import LEARNER
-from raftkv.replica.service import LACKS_ENTRIES, LACKS_STORE, LEADER, NO_WHOLE_STORE, Service
+from raftkv.replica.service import LACKS_ENTRIES, LACKS_STORE, LEADER, NO_WHOLE_STORE
 from raftkv.store.leases.leases import Leases
 from raftkv.store.mvcc.hashing import ContentHash
 from raftkv.units import NO_NODE, Index, NodeId, Revision, Term
 from raftkv.wire.alarms import CORRUPT
+from raftkv.wire.commands import GET, SERIALIZABLE
 from raftkv.wire.protocol import PROTOCOL_VERSION
 
 if TYPE_CHECKING:
-    from raftkv.daemon.etcd.rpc_stats import CallCounts
+    from raftkv.daemon.member import Member
 
 
 class MemberStatus(NamedTuple):
@@ -29,7 +30,6 @@ class MemberStatus(NamedTuple):
     """
 
     cluster_id: int
-    node_id: NodeId
     leader: NodeId
     term: Term
     commit_index: Index
@@ -38,7 +38,6 @@ class MemberStatus(NamedTuple):
     compact_revision: Revision
     is_leader: bool
     is_learner: bool
-    is_closing: bool
     takes_writes: bool
     digest: int
     db_size_bytes: int
@@ -49,21 +48,21 @@ class MemberStatus(NamedTuple):
     errors: Sequence[str]
 
 
-class MemberInfo(NamedTuple):
-    """One member as the etcd API shows it.
+class HealthCheckStats:
+    """Results of health checks, for /metrics. The names of the checks are a fixed set."""
 
-    A member that is being promoted automatically does not count as a learner: in etcd, a learner stays one until it is
-    promoted.
-    """
+    def __init__(self) -> None:
+        self.healthy = 0  # answers of /health
+        self.unhealthy = 0
+        self.results: dict[tuple[str, str], bool] = {}  # the latest result by kind and name
+        self.counts: dict[tuple[str, str, bool], int] = {}  # by kind, name and result
 
-    node_id: NodeId
-    name: str
-    peer_address: str
-    client_address: str
-    is_learner: bool
-    has_started: bool
+    def note(self, kind: str, name: str, good: bool) -> None:
+        self.results[kind, name] = good
+        self.counts[kind, name, good] = self.counts.get((kind, name, good), 0) + 1
 
 
+READ_TIMEOUT_MS = 5_000
 KEYS_LISTED_MAX = 2_048
 READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return outdated data
 
@@ -71,40 +70,18 @@ READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return 
 class MemberStatusView:
     """Read-only. Every call is answered from memory, except the hash of all data."""
 
-    def __init__(
-        self,
-        *,
-        name: str,
-        cluster_name: str,
-        incarnation: int,
-        endpoint: str,
-        priority: int,
-        raft: Raft,
-        service: Service,
-        storage: Storage,
-        limits: Limits,
-    ) -> None:
-        self._name = name
-        self._cluster_name = cluster_name
-        self._incarnation = incarnation
-        self._endpoint = endpoint
-        self._priority = priority
-        self._raft = raft
-        self._service = service
-        self._storage = storage
-        self._limits = limits
-        self._hashing = Hashing(storage)
+    def __init__(self, member: "Member") -> None:
+        self._member = member
+        self._raft, self._service, self._storage = member.raft, member.service, member.storage
+        self._limits = member.config.limits
+        self._hashing = Hashing(member.storage)
         self.health_checks = HealthCheckStats()
-        self.calls: CallCounts | None = None  # None without the etcd API
-        self.client_scheme = self.peer_scheme = "http"
+        self.metrics_text = Metrics(member).text
+        # Clients of etcd connect to the URLs in the member list.
+        self.client_scheme, self.peer_scheme = (
+            "https" if port in member.tls else "http" for port in ("client", "peer")
+        )
         self.closing = asyncio.Event()
-        self.stalled_seconds: Callable[[], float] = lambda: 0.0
-        self.agreed_index: Callable[[], int] = lambda: 0
-        self.loop_errors: Callable[[], list[str]] = list
-        self.conflicts: Callable[[], list[str]] = list
-        self.is_outnumbered: Callable[[], bool] = bool  # by members of another cluster with the same name
-        self.resources: Callable[[], dict[str, Any]] = dict  # further fields of the status
-        self.metrics_text: Callable[[], bytes] = lambda: b""
 
     @property
     def is_closing(self) -> bool:
@@ -162,10 +139,10 @@ class MemberStatusView:
         raft, store = self._raft, self._storage.store
         hint = self._service.leader_hint()
         return {
-            "name": self._name,
+            "name": self._member.membership.name,
             "id": raft.node_id,
-            "endpoint": self._endpoint,
-            "role": _public_role(raft.shown_role),
+            "endpoint": self._member.config.advertise,
+            "role": "candidate" if raft.shown_role == "pre_candidate" else raft.shown_role,
             "term": raft.term,
             "leader": (hint["name"] or str(hint["id"])) if hint else "",
             "leader_id": raft.leader,
@@ -175,25 +152,49 @@ class MemberStatusView:
             "lacks": "store" if raft.lacks_store else "entries" if raft.lacks_before else "",
             "revision": store.revision,
             "digest": store.digest,
-            "digest_agreed_index": self.agreed_index(),
+            "digest_agreed_index": self._member.replica.digests.agreed_index,
             "db_size_bytes": store.db_size_bytes,
             "db_size_in_use_bytes": store.db_size_in_use_bytes,
             "quota_bytes": self._limits.quota_bytes,
-            **self.resources(),
+            **self._resources(),
             "version": raftkv.__version__,
             "build": BUILD,
-            "priority": self._priority,
+            "priority": self._member.config.priority,
             "cluster_id": f"{store.cluster_id:x}",
-            "cluster_name": self._cluster_name,
+            "cluster_name": self._member.cluster_name,
             "errors": self.errors(),
         }
+
+    def space_bytes(self) -> tuple[int, int] | None:
+        """Free space and size of the disk. None if it does not answer: the log reports that, and the rest is needed all the more."""
+        try:
+            return self._member.directory.space_bytes()
+        except OSError:
+            return None
+
+    def _resources(self) -> dict[str, Any]:
+        """What can run out."""
+        member = self._member
+        space = self.space_bytes()
+        ends = [port.not_after for port in member.tls.values() if port.not_after is not None]
+        return {
+            **({} if space is None else {"disk_free_bytes": space[0], "disk_size_bytes": space[1]}),
+            "certificate_days_left": round((min(ends) - time.time()) / 86_400, 1) if ends else None,
+            "cpu_throttled_percent": member.cpu_quota.throttled_percent,
+            "fsync_ms": member.recent.fsync_ms(),
+            "damage_found": damage_notes.read(member.directory.path),
+        }
+
+    def member_records(self) -> list[dict[str, Any]]:
+        """The members as in the answer to CHANGE_MEMBERS."""
+        voters = self._raft.configuration.voters
+        return [record | {"voter": record["id"] in voters} for record in self._storage.store.members()]
 
     def facts(self) -> MemberStatus:
         """This member's status for the etcd API."""
         raft, store = self._raft, self._storage.store
         return MemberStatus(
             cluster_id=store.cluster_id,
-            node_id=raft.node_id,
             leader=raft.leader,
             term=raft.term,
             commit_index=raft.commit_index,
@@ -202,7 +203,6 @@ class MemberStatusView:
             compact_revision=store.compact_revision,
             is_leader=raft.role == LEADER,
             is_learner=raft.shown_role == LEARNER,
-            is_closing=self.is_closing,
             takes_writes=self._service.write_block is None,
             digest=store.digest,
             db_size_bytes=store.db_size_bytes,
@@ -213,24 +213,10 @@ class MemberStatusView:
             errors=self._own_errors(),
         )
 
-    def member_facts(self) -> list[MemberInfo]:
-        """Every member as the etcd API shows it."""
-        voters = self._raft.configuration.voters
-        return [
-            MemberInfo(
-                node_id=member["id"],
-                name=member["name"],
-                peer_address=member["peer_address"],
-                client_address=member["address"],
-                is_learner=member["id"] not in voters and not member["wants_vote"],
-                has_started=bool(member["version"]),
-            )
-            for member in self._storage.store.members()
-        ]
-
     async def read(self, *, serializable: bool) -> None:
         """Read one key as a client would. Raises the RaftKVError that the client would get."""
-        await read(self._service, serializable=serializable)
+        command = [GET, SERIALIZABLE if serializable else 0, b"\0"]
+        await ask(self._service.submit, command, self._service.deadline(READ_TIMEOUT_MS))
 
     async def hash_content(self, revision: Revision) -> ContentHash:
         """The hash of all data at a revision; 0: the current one. Raises RaftKVError."""
@@ -253,7 +239,7 @@ class MemberStatusView:
 
     def _own_errors(self) -> list[str]:
         """Errors of this member itself, without alarms and the lack of a leader."""
-        found = self.loop_errors() + self.conflicts()
+        found = self._member.replica_loop.errors() + self._member.peer_registry.conflicts(self._member.peers)
         if self._raft.lacks_store:
             found.append(f"repairing: {NO_WHOLE_STORE if self._raft.is_leader else LACKS_STORE}")
         if self._raft.lacks_before:
@@ -263,7 +249,7 @@ class MemberStatusView:
                 found.append(f"{refusal.code}: {refusal.message}")
         if failure := self._storage.snapshot_failure:
             found.append(f"no_snapshot: a member that catches up waits for a snapshot: {failure}")
-        stalled_seconds = self.stalled_seconds()
+        stalled_seconds = self._member.replica_loop.leadership.stalled_seconds
         if stalled_seconds:
             found.append(f"disk_stalled: an fsync of the log has not returned for {stalled_seconds:.1f} s")
         return found
@@ -273,7 +259,7 @@ class MemberStatusView:
         raft = self._raft
         if self.is_closing:
             return False, "shutting down"
-        if self.is_outnumbered():
+        if self._member.peer_registry.is_outnumbered(self._member.peers):
             return False, "members of another cluster with this name expect their member here"
         if raft.leader == NO_NODE:
             return False, "no leader" if raft.has_quorum_contact() else "no quorum"
@@ -297,10 +283,10 @@ class MemberStatusView:
             "protocol": PROTOCOL_VERSION,
             "version": raftkv.__version__,
             "cluster_id": self._storage.store.cluster_id,
-            "cluster_name": self._cluster_name,
+            "cluster_name": self._member.cluster_name,
             "member_id": self._raft.node_id,
-            "member_name": self._name,
-            "incarnation": self._incarnation,
+            "member_name": self._member.membership.name,
+            "incarnation": self._member.membership.incarnation,
             "leader": self._service.leader_hint(),
             "members": self._service.member_hints(),
             "limits": {
@@ -332,8 +318,3 @@ class MemberStatusView:
             }
             for member in self._storage.store.members()
         ]
-
-
-def _public_role(role: str) -> str:
-    """Clients know the roles leader, follower, learner and candidate."""
-    return "candidate" if role == "pre_candidate" else role

@@ -30,10 +30,3 @@ def peer_tls(config: DaemonConfig) -> PeerTls | None:
     asks = config.peer_client_cert_auth or config.peer_trusted_ca_file is not None
     files = TlsFiles(config.peer_cert_file, config.peer_key_file, config.peer_trusted_ca_file, asks)
     return PeerTls(files, config.peer_cert_allowed_cn)
-
-
-def schemes(config: DaemonConfig) -> tuple[str, str]:
-    """The URL schemes of client port and peer port. etcd clients connect to the URLs in the member list."""
-    secure = (config.cert_file is not None, config.peer_cert_file is not None)
-    client, peer = ("https" if is_secure else "http" for is_secure in secure)
-    return client, peer

@@ -33,7 +33,6 @@ MAX_HEADER_LIST_SIZE: Final = 6
 # Error codes.
 NO_ERROR: Final = 0
 PROTOCOL_ERROR: Final = 1
-INTERNAL_ERROR: Final = 2
 FLOW_CONTROL_ERROR: Final = 3
 STREAM_CLOSED: Final = 5
 FRAME_SIZE_ERROR: Final = 6
@@ -41,6 +40,7 @@ REFUSED_STREAM: Final = 7
 CANCEL: Final = 8
 COMPRESSION_ERROR: Final = 9
 ENHANCE_YOUR_CALM: Final = 11
+HTTP_1_1_REQUIRED: Final = 13
 
 FRAME_BYTES_MAX: Final = 16_384  # the default limit, which we leave as it is
 WINDOW_BYTES_DEFAULT: Final = 65_535

@@ -206,6 +206,11 @@ def names_of(transport: asyncio.BaseTransport) -> tuple[str, list[str]]:
     ]
 
 
+def common_name_of(transport: asyncio.BaseTransport | None) -> str:
+    """The user that a client's certificate names; "" if it has shown none, or the connection is closed."""
+    return "" if transport is None else names_of(transport)[0]
+
+
 def matches_host(host: str, names: Sequence[str]) -> bool:
     """Whether one of the names matches the host; `*.` matches one label (RFC 6125, 6.4.3)."""
     address = _address(host)

@@ -33,7 +33,7 @@ from raftkv.daemon.api.received_bytes import ReceivedBytes, received_by
 from raftkv.daemon.member_status import MemberStatusView
 from raftkv.errors import InvalidRequest, Overloaded, PermissionDenied, RaftKVError
 from raftkv.limits import DEFAULT_LIMITS, KIB
-from raftkv.transport.tls import names_of
+from raftkv.transport.tls import common_name_of
 from raftkv.wire.commands import OK, Answer, Command, error_of
 from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS, STATUS
 
@@ -110,7 +110,7 @@ def build_http_server(
             return response
         if page in AUTHORIZED_AS:
             command = [CHANGE_MEMBERS, {}] if request.method == "POST" else AUTHORIZED_AS[page]
-            certificate_name = names_of(request.transport)[0] if request.transport is not None else ""
+            certificate_name = common_name_of(request.transport)
             refusal = await authorize(command, request.headers.get("Authorization"), certificate_name)
             if refusal is not None:
                 return _login_response(refusal)

@@ -3,11 +3,11 @@
 Each page names a request of the native protocol (AUTHORIZED_AS in http.py) and needs the same permission.
 """
 
-import asyncio
 from base64 import b64decode
+from functools import partial
 from typing import Awaitable, Callable, TypeAlias
 
-from raftkv.daemon.auth.authenticator import Authenticator
+from raftkv.daemon.auth.authenticator import Authenticator, caller_from
 from raftkv.errors import AuthNotEnabled, InvalidAuthToken, RaftKVError
 from raftkv.replica.service import Service
 from raftkv.wire.commands import Command
@@ -24,11 +24,7 @@ def make_authorizer(authenticator: Authenticator, service: Service) -> Authorize
         if not service.access.is_on:
             return None
         try:
-            if authorization is None and certificate_name:
-                caller = authenticator.caller_of_certificate(certificate_name)
-            else:
-                caller = await caller_of(authenticator, authorization)
-            service.access.check(command, *caller)
+            service.access.check(command, *await caller_of(authenticator, authorization, certificate_name))
         except RaftKVError as error:
             return error
         return None
@@ -36,9 +32,11 @@ def make_authorizer(authenticator: Authenticator, service: Service) -> Authorize
     return authorize
 
 
-async def caller_of(authenticator: Authenticator, authorization: str | None) -> Caller:
-    """The user of an Authorization header. Raises RaftKVError if the password or the token is refused."""
-    scheme, _, rest = (authorization or "").strip().partition(" ")
+async def caller_of(authenticator: Authenticator, authorization: str | None, certificate_name: str = "") -> Caller:
+    """The user of an Authorization header, else of the certificate. Raises RaftKVError if password or token is refused."""
+    if authorization is None:
+        return authenticator.caller_of_certificate(certificate_name)
+    scheme, _, rest = authorization.strip().partition(" ")
     if scheme.lower() == "basic":
         try:
             name, _, password = b64decode(rest.strip(), validate=True).decode().partition(":")
@@ -49,18 +47,4 @@ async def caller_of(authenticator: Authenticator, authorization: str | None) -> 
         except AuthNotEnabled:
             return ANONYMOUS
     token = rest.strip() if scheme.lower() == "bearer" else authorization
-    found: asyncio.Future[Caller] = asyncio.get_running_loop().create_future()
-
-    def done(result: Caller | RaftKVError) -> None:
-        if found.done():
-            return
-        if isinstance(result, RaftKVError):
-            found.set_exception(result)
-        else:
-            found.set_result(result)
-
-    authenticator.look_up(token, done)
-    return await found
-
-
-__all__ = ["Authorizer", "caller_of", "make_authorizer"]
+    return await caller_from(partial(authenticator.look_up, token))

@@ -8,9 +8,9 @@ the users it knows: such a login can only read data that is as old, and its writ
 
 import asyncio
 import logging
-from typing import Any, Callable, Final, Protocol
+from typing import Callable, Final, Protocol
 
-from raftkv.daemon.answer_waiter import AnswerWaiter
+from raftkv.daemon.answer_waiter import ask
 from raftkv.daemon.auth.password_verifier import PasswordVerifier
 from raftkv.daemon.auth.tokens import Tokens, digest_of, draw_token, index_of
 from raftkv.errors import (
@@ -23,12 +23,11 @@ from raftkv.errors import (
     RaftKVError,
 )
 from raftkv.limits import Limits
-from raftkv.replica.groups import Group
 from raftkv.replica.service import Service
 from raftkv.replica.watch_service import BARRIER
 from raftkv.store.store import Store
 from raftkv.units import Milliseconds
-from raftkv.wire.identity import ANONYMOUS, MEMBER, NEVER_OUTDATED, Caller
+from raftkv.wire.identity import ANONYMOUS, NEVER_OUTDATED, Caller
 from raftkv.wire.passwords import PASSWORD_BYTES_MAX, hash_password
 from raftkv.wire.users import ISSUE_TOKEN
 
@@ -44,6 +43,16 @@ TOKEN_WAIT_SECONDS_MAX: Final = 2.0
 WAITING_LOOKUPS_MAX: Final = 1_024
 
 OnCaller = Callable[[Caller | RaftKVError], None]
+
+
+async def caller_from(look_up: Callable[[OnCaller], None]) -> Caller:
+    """Await a look-up that has a callback. Raises RaftKVError."""
+    found: asyncio.Future[Caller | RaftKVError] = asyncio.get_running_loop().create_future()
+    look_up(lambda result: None if found.done() else found.set_result(result))
+    caller = await found
+    if isinstance(caller, RaftKVError):
+        raise caller
+    return caller
 
 
 class HasStore(Protocol):
@@ -139,7 +148,8 @@ class Authenticator:
         """Verify a password and issue a token that is valid on every member. Raises like `log_in`."""
         caller = await self.log_in(name, password)
         token = draw_token()
-        await self._propose([ISSUE_TOKEN, 0, caller.user, caller.auth_revision, digest_of(token)])
+        command = [ISSUE_TOKEN, 0, caller.user, caller.auth_revision, digest_of(token)]
+        await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)
         await self._catch_up()
         return f"{token}.{self._holder.store.applied_index}"
 
@@ -187,35 +197,27 @@ class Authenticator:
             return ANONYMOUS
         return self.tokens.use(token)
 
-    def look_up(self, token: str | None, found: OnCaller) -> None:
+    def look_up(self, token: str | None, found: OnCaller, deadline: float = 0.0) -> None:
         """Like `caller`, but wait for a token that this member may not have applied yet.
 
         `found` is called once, usually before this returns.
         """
+        caller: Caller | RaftKVError
         try:
             caller = self.caller(token)
         except InvalidAuthToken as error:
-            assert token is not None, "only a given token can be invalid"
-            if index_of(token) <= self._holder.store.applied_index or self._waiting_lookups >= WAITING_LOOKUPS_MAX:
-                found(error)
-            else:
+            deadline = deadline or self._loop.time() + TOKEN_WAIT_SECONDS_MAX
+            is_ahead = index_of(token or "") > self._holder.store.applied_index
+            if is_ahead and self._loop.time() < deadline and self._waiting_lookups < WAITING_LOOKUPS_MAX:
                 self._waiting_lookups += 1
-                self._loop.call_later(TOKEN_POLL_SECONDS, self._retry_lookup, token, found, self._loop.time())
-        else:
-            found(caller)
+                self._loop.call_later(TOKEN_POLL_SECONDS, self._look_up_again, token, found, deadline)
+                return
+            caller = error
+        found(caller)
 
-    def _retry_lookup(self, token: str, found: OnCaller, since: float) -> None:
-        is_late = self._loop.time() - since > TOKEN_WAIT_SECONDS_MAX
-        if index_of(token) > self._holder.store.applied_index and not is_late:
-            self._loop.call_later(TOKEN_POLL_SECONDS, self._retry_lookup, token, found, since)
-            return
+    def _look_up_again(self, token: str | None, found: OnCaller, deadline: float) -> None:
         self._waiting_lookups -= 1
-        try:
-            caller = self.caller(token)
-        except InvalidAuthToken as error:
-            found(error)
-        else:
-            found(caller)
+        self.look_up(token, found, deadline)
 
     def caller_of_certificate(self, common_name: str) -> Caller:
         """The user named by a client certificate; used if there is no token.
@@ -239,21 +241,9 @@ class Authenticator:
                 " mutual TLS, or set allow_insecure_peers if only members can reach the peer ports"
             )
 
-    # Through the service.
-
     async def _catch_up(self) -> None:
         """Apply everything that was acknowledged so far. Raises RaftKVError."""
-        waiting = AnswerWaiter()
-        deadline_ms = self._service.deadline(STEP_TIMEOUT_MS)
-        self._service.submit_reads(Group(waiting, [0], [BARRIER], deadline_ms=deadline_ms, caller=MEMBER))
-        await waiting.answer()
-
-    async def _propose(self, command: list[Any]) -> None:
-        waiting = AnswerWaiter()
-        deadline_ms = self._service.deadline(STEP_TIMEOUT_MS)
-        group = Group(waiting, [0], [command], size_bytes=512, deadline_ms=deadline_ms, caller=MEMBER)
-        self._service.forward(group)
-        await waiting.answer()
+        await ask(self._service.submit_reads, BARRIER, self._service.deadline(STEP_TIMEOUT_MS))
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)

@@ -17,7 +17,7 @@ import raftkv
 from raftkv.daemon.api.http_auth import caller_of
 from raftkv.daemon.console.call import Json
 from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
-from raftkv.transport.tls import names_of
+from raftkv.transport.tls import common_name_of
 from raftkv.wire.identity import ANONYMOUS, Caller
 
 if TYPE_CHECKING:
@@ -53,22 +53,13 @@ class Session:
 
     async def _check(self, authorization: str | None) -> Caller:
         server = self._console.server
-        authenticator = server.member.authenticator
-        if authorization is None and self._certificate_name:
-            found = authenticator.caller_of_certificate(self._certificate_name)
-        else:
-            found = await caller_of(authenticator, authorization)
+        found = await caller_of(server.member.authenticator, authorization, common_name_of(self._request.transport))
         server.service.access.check_caller(*found)
         return found
 
     @property
     def _has_login(self) -> bool:
         return "." in self._cookie  # only a token has a dot
-
-    @property
-    def _certificate_name(self) -> str:
-        transport = self._request.transport
-        return names_of(transport)[0] if transport is not None else ""
 
     def check_change(self) -> None:
         """Raises PermissionDenied if a page of another origin may have sent the request."""
@@ -92,7 +83,7 @@ class Session:
         """The answer of /api/v1/session."""
         view, access = self._console.server.view, self._console.server.service.access
         user = await self._user()
-        if user is None and self._has_login and self._certificate_name:
+        if user is None and self._has_login and common_name_of(self._request.transport):
             # That login has ended. Without its cookie, the certificate counts again.
             self._set_cookie(secrets.token_urlsafe(24))
             user = await self._user()

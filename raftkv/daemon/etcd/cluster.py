@@ -11,7 +11,7 @@ from raftkv.daemon.etcd.admin_requests import authorize, barrier, change_members
 from raftkv.daemon.etcd.coroutine_handlers import unary
 from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.daemon.member_status import MemberInfo, MemberStatusView
+from raftkv.daemon.member_status import MemberStatusView
 from raftkv.errors import Internal, MemberNotFound, NotALearner, PeerAddressTaken, RaftKVError
 from raftkv.etcd.statuses import FAILED_PRECONDITION, INVALID_ARGUMENT, Status
 from raftkv.etcdpb import rpc_pb2 as rpc
@@ -46,39 +46,23 @@ def urls(scheme: str, address: str) -> list[str]:
     return [f"{scheme}://{address}"] if address else []
 
 
-def member_message(member: MemberInfo, view: MemberStatusView) -> rpc.Member:
-    """A member without a name is one that has not started yet."""
-    return rpc.Member(
-        ID=member.node_id,
-        name=member.name if member.has_started else "",
-        peerURLs=urls(view.peer_scheme, member.peer_address),
-        clientURLs=urls(view.client_scheme, member.client_address) if member.has_started else [],
-        isLearner=member.is_learner,
-    )
+def is_learner(row: Mapping[str, Any]) -> bool:
+    """A member that is being promoted automatically is none: in etcd, a learner stays one until it is promoted."""
+    return not row["voter"] and not row["wants_vote"]
 
 
-def member_messages(members: Iterable[MemberInfo], view: MemberStatusView) -> list[rpc.Member]:
-    """Sorted by member id."""
-    return [member_message(member, view) for member in sorted(members, key=lambda member: member.node_id)]
-
-
-def changed_members(answer: Mapping[str, Any], view: MemberStatusView) -> list[rpc.Member]:
-    """All members after a change, from the answer to CHANGE_MEMBERS."""
+def member_messages(rows: Iterable[Mapping[str, Any]], view: MemberStatusView) -> list[rpc.Member]:
+    """The members, sorted by id. One that has not started yet has no version, and is shown without a name."""
     return [
         rpc.Member(
             ID=row["id"],
             name=row["name"] if row["version"] else "",
             peerURLs=urls(view.peer_scheme, row["peer_address"]),
             clientURLs=urls(view.client_scheme, row["address"]) if row["version"] else [],
-            isLearner=not row["voter"] and not row["wants_vote"],
+            isLearner=is_learner(row),
         )
-        for row in sorted(answer["members"], key=lambda row: row["id"])
+        for row in sorted(rows, key=lambda row: row["id"])
     ]
-
-
-def add_mapping(address: str, *, is_learner: bool) -> dict[str, Any]:
-    """The CHANGE_MEMBERS that adds a member whose name is not known yet."""
-    return {"add": [["", address, is_learner, None]]}
 
 
 async def member_add(server: EtcdServer, call: Call, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
@@ -87,12 +71,12 @@ async def member_add(server: EtcdServer, call: Call, request: rpc.MemberAddReque
     authorize(server, [CHANGE_MEMBERS, {}], call.caller)
     if request.isLearner:
         await barrier(server)
-        members = server.view.member_facts()
-        if any(member.peer_address == address for member in members):
+        members = server.view.member_records()
+        if any(member["peer_address"] == address for member in members):
             raise PeerAddressTaken()
-        if sum(member.is_learner for member in members) >= LEARNERS_MAX:
+        if sum(map(is_learner, members)) >= LEARNERS_MAX:
             raise RpcError(*TOO_MANY_LEARNERS)
-    changed = await _change(server, call, add_mapping(address, is_learner=request.isLearner), PeerAddressTaken)
+    changed = await _change(server, call, {"add": [["", address, request.isLearner, None]]}, PeerAddressTaken)
     added = next(member for member in changed if peer_address(member.peerURLs) == address)
     return rpc.MemberAddResponse(header=_header(server), member=added, members=changed)
 
@@ -120,16 +104,14 @@ async def member_promote(
 async def _change(server: EtcdServer, call: Call, mapping: Any, done_if: type[RaftKVError]) -> list[rpc.Member]:
     """Change the membership; returns the members after the change."""
     answer = await change_members(server, call, mapping, done_if)
-    if answer is None:
-        return member_messages(server.view.member_facts(), server.view)
-    return changed_members(answer, server.view)
+    return member_messages(server.view.member_records() if answer is None else answer["members"], server.view)
 
 
 async def member_list(server: EtcdServer, call: Call, request: rpc.MemberListRequest) -> rpc.MemberListResponse:
     authorize(server, [MEMBERS], call.caller)
     if request.linearizable:
         await barrier(server, call.timeout_ms)
-    listed = member_messages(server.view.member_facts(), server.view)
+    listed = member_messages(server.view.member_records(), server.view)
     return rpc.MemberListResponse(header=_header(server), members=listed)
 
 

@@ -4,6 +4,7 @@ import re
 from typing import Any, AsyncGenerator, Final, Iterable, Sequence
 
 from raftkv.daemon.etcd.admin_requests import admin_request, authorize, barrier
+from raftkv.daemon.etcd.cluster import is_learner
 from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
 from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
@@ -166,8 +167,7 @@ async def move_leader(server: EtcdServer, call: Call, request: rpc.MoveLeaderReq
     facts = server.view.facts()
     if not facts.is_leader:
         raise RpcError(*NOT_LEADER)
-    member = next((one for one in server.view.member_facts() if one.node_id == request.targetID), None)
-    if member is None or member.is_learner:
+    if not any(row["id"] == request.targetID and not is_learner(row) for row in server.view.member_records()):
         raise RpcError(*BAD_TRANSFEREE)
     await admin_request(server, [MOVE_LEADER, str(request.targetID)], call.caller)
     return rpc.MoveLeaderResponse()

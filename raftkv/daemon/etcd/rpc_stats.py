@@ -4,7 +4,7 @@ The protocol handlers increment them directly. Calls are counted as in etcd: the
 that the client received, or CANCELED or DEADLINE_EXCEEDED if the call was over before a response.
 """
 
-from typing import Final, Iterable
+from typing import Final, Mapping
 
 STATUSES: Final = 17  # gRPC's statuses, 0 to 16
 CLIENT_VERSIONS_MAX: Final = 32  # clients can send any version: further ones are counted together
@@ -28,9 +28,9 @@ class MethodCounts:
 class CallCounts:
     """Counters of all methods of a member, for all protocols together."""
 
-    def __init__(self, paths: Iterable[str] = ()) -> None:
-        self.methods: dict[str, MethodCounts] = {path: MethodCounts() for path in paths}
-        self.kinds: dict[str, str] = {}  # by path: the type of the method in the words of gRPC's metrics
+    def __init__(self, kinds: Mapping[str, str]) -> None:
+        self.kinds = kinds  # by path: the type of the method in the words of gRPC's metrics
+        self.methods = {path: MethodCounts() for path in kinds}
         self.received_bytes = 0  # read from the sockets of gRPC connections
         self.sent_bytes = 0
         self.requests: dict[tuple[bool, str], int] = {}

@@ -2,16 +2,17 @@
 
 import asyncio
 import logging
-from typing import Any, Callable, Final, Mapping, Sequence, TypeAlias
+from typing import Any, Callable, Final, Mapping, Sequence
 
 from raftkv.daemon.answer_waiter import AnswerWaiter
 from raftkv.daemon.api.admin import MemberAdmin
 from raftkv.daemon.api.answer_budget import AnswerBudget
+from raftkv.daemon.auth.authenticator import OnCaller
 from raftkv.daemon.etcd.keepalive_batcher import KeepAliveBatcher
 from raftkv.daemon.etcd.rpc_stats import CallCounts
 from raftkv.daemon.logs import LogLimiter
 from raftkv.daemon.member_status import MemberStatusView
-from raftkv.errors import NotLeader, Overloaded, RaftKVError, ShuttingDown
+from raftkv.errors import DeadlineExceeded, NotLeader, Overloaded, RaftKVError, ShuttingDown
 from raftkv.etcd.responses import HeaderIds
 from raftkv.etcd.statuses import Status, status_of
 from raftkv.limits import Limits
@@ -26,13 +27,11 @@ from raftkv.wire.validate import validate
 
 log = logging.getLogger("raftkv.etcd")
 
-CHECK_INTERVAL_S: Final = 0.025
+TOKEN_NAMES: Final = ("token", "authorization")  # of gRPC clients, and of the JSON gateway
+FOUNDING_POLL_S: Final = 0.025
+FOUNDING_S_MAX: Final = 5.0
 
 _NO_ENTRY: Final = LEADER_ONLY | {CHANGE_MEMBERS}  # the leader carries these out without a log entry for the command
-
-Found: TypeAlias = Callable[[Caller | RaftKVError], None]
-Authenticate: TypeAlias = Callable[[Mapping[str, str], str, Found], None]
-"""(metadata, name in the client certificate or "", callback). The callback is called once, usually before the function returns."""
 
 
 class EtcdServer:
@@ -55,8 +54,7 @@ class EtcdServer:
         self.view = view
         self.limits = limits
         self.request_timeout_ms = request_timeout_ms
-        self.calls = calls or CallCounts()  # the protocol handlers count here
-        self.authenticate: Authenticate = lambda metadata, certificate_name, found: found(ANONYMOUS)
+        self.calls = calls or CallCounts({})  # the protocol handlers count here
         self.background_tasks: set[asyncio.Task[Any]] = set()  # tasks that no call waits for
         self._limiter = LogLimiter()
         self.is_stopping = False
@@ -94,16 +92,22 @@ class EtcdServer:
             return status_of(NotLeader())
         return None
 
-    async def caller_of(self, metadata: Mapping[str, str], certificate_name: str = "") -> Caller:
-        """`authenticate` for coroutines. Raises RaftKVError."""
-        answers: list[Caller | RaftKVError] = []
-        self.authenticate(metadata, certificate_name, answers.append)
-        while not answers:  # rare: this member has not applied the entry of the token yet
-            await asyncio.sleep(CHECK_INTERVAL_S)
-        (found,) = answers
-        if isinstance(found, RaftKVError):
-            raise found
-        return found
+    def authenticate(
+        self, metadata: Mapping[str, str], certificate_name: str, found: OnCaller, deadline: float = 0.0
+    ) -> None:
+        """Find the user of a call, by its token or its certificate. `found` is called once, usually before this returns."""
+        if not self.view.is_founded:
+            # As in etcd, calls wait for the founding of the cluster, because each response has its id.
+            loop = asyncio.get_running_loop()
+            deadline = deadline or loop.time() + FOUNDING_S_MAX
+            if loop.time() < deadline:
+                loop.call_later(FOUNDING_POLL_S, self.authenticate, metadata, certificate_name, found, deadline)
+            else:
+                found(DeadlineExceeded("the cluster has had no leader yet", may_have_happened=False))
+        elif (token := token_of(metadata)) is None:
+            found(self.member.authenticator.caller_of_certificate(certificate_name))
+        else:
+            self.member.authenticator.look_up(token, found)
 
     async def execute(self, command: Command, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0) -> Answer:
         """Carry out one command; a follower forwards it to the leader. Raises RaftKVError."""
@@ -115,6 +119,15 @@ class EtcdServer:
             Group(waiter, [0], [command], size_bytes=size_bytes, deadline_ms=deadline_ms, caller=caller)
         )
         return await waiter.answer()
+
+
+def token_of(metadata: Mapping[str, str]) -> str | None:
+    """The token of a call, with or without the prefix `Bearer`, which browsers need for WebSockets."""
+    for name in TOKEN_NAMES:
+        token = metadata.get(name)
+        if token:
+            return token.removeprefix("Bearer ").strip()
+    return None
 
 
 def requires_leader(metadata: Mapping[str, str]) -> bool:

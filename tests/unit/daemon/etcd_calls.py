@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any
 
 from google.protobuf.message import Message
@@ -9,7 +10,7 @@ from google.protobuf.message import Message
 from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcHandler
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.daemon.etcd.services import PROCEDURES
-from raftkv.daemon.member_status import MemberInfo, MemberStatus
+from raftkv.daemon.member_status import MemberStatus
 from raftkv.etcd.long_ranges import LongRange, protobuf_parts
 from raftkv.etcd.statuses import Status
 from raftkv.etcdpb import rpc_pb2 as rpc
@@ -41,12 +42,12 @@ class RigView:
         return self._member.raft.leader != 0
 
     client_scheme = peer_scheme = "http"
+    is_founded = True
 
     def facts(self) -> MemberStatus:
         raft, store = self._member.raft, self._member.storage.store
         return MemberStatus(
             cluster_id=CLUSTER_ID,
-            node_id=raft.node_id,
             leader=raft.leader,
             term=raft.term,
             commit_index=raft.commit_index,
@@ -55,7 +56,6 @@ class RigView:
             compact_revision=store.compact_revision,
             is_leader=raft.is_leader,
             is_learner=False,
-            is_closing=False,
             takes_writes=True,
             digest=store.digest,
             db_size_bytes=4096,
@@ -66,19 +66,9 @@ class RigView:
             errors=[],
         )
 
-    def member_facts(self) -> list[MemberInfo]:
+    def member_records(self) -> list[dict[str, Any]]:
         voters = self._member.raft.configuration.voters
-        return [
-            MemberInfo(
-                node_id=member["id"],
-                name=member["name"],
-                peer_address=member["peer_address"],
-                client_address=member["address"],
-                is_learner=member["id"] not in voters and not member["wants_vote"],
-                has_started=bool(member["version"]),
-            )
-            for member in self._member.storage.store.members()
-        ]
+        return [record | {"voter": record["id"] in voters} for record in self._member.storage.store.members()]
 
     async def hash_content(self, revision: int) -> ContentHash:
         hashing = self._member.storage.store.content_hash(revision)
@@ -91,6 +81,9 @@ class RigAdmin:
     """Its member's turns are the test's `settle`."""
 
     cluster_name = "mini"
+    authenticator = SimpleNamespace(
+        caller_of_certificate=lambda name: ANONYMOUS, look_up=lambda token, found: found(ANONYMOUS)
+    )
 
     def __init__(self, cluster: MiniCluster) -> None:
         self._cluster = cluster

@@ -11,7 +11,6 @@ from raftkv.daemon.api.http_auth import caller_of, make_authorizer
 from raftkv.daemon.auth import authenticator, password_verifier
 from raftkv.daemon.auth.authenticator import Authenticator
 from raftkv.daemon.auth.tokens import Tokens, digest_of, draw_token, index_of
-from raftkv.daemon.metrics.logins import LoginMetrics
 from raftkv.errors import (
     AuthFailed,
     AuthNotEnabled,
@@ -431,14 +430,9 @@ async def test_metrics(server: EtcdServer) -> None:
     with pytest.raises(AuthFailed):
         await server.authenticator.log_in("ann", "wrong")
     server.authenticator.tokens.refresh()
-    samples = {
-        (sample.name, sample.labels.get("outcome")): sample.value
-        for family in LoginMetrics(server.authenticator).collect()
-        for sample in family.samples
-    }
-    assert samples["raftkv_logins_total", "ok"] == samples["raftkv_logins_total", "refused"] == 1
-    assert samples["raftkv_tokens", None] == 1
-    assert samples["etcd_debugging_auth_revision", None] == server.store.auth.revision
+    authenticator = server.authenticator
+    assert (authenticator.logins, authenticator.logins_refused, len(authenticator.tokens)) == (1, 1, 1)
+    assert authenticator.auth_revision == server.store.auth.revision
 
 
 async def test_authentication_over_http(server: EtcdServer) -> None:

@@ -16,8 +16,7 @@ import pytest
 import raftkv
 from raftkv.daemon.api.http import PAGES, build_http_server
 from raftkv.daemon.client_port import SURPLUS_CONNECTIONS_MAX, ClientPort, build_health_port, detect_protocol
-from raftkv.daemon.health_probe import HealthCheckStats
-from raftkv.daemon.member_status import MemberStatus
+from raftkv.daemon.member_status import HealthCheckStats, MemberStatus
 from raftkv.errors import (
     Diverged,
     MembershipRefused,
@@ -746,7 +745,7 @@ def test_a_missing_package_costs_only_the_api_of_etcd() -> None:
         from raftkv.daemon.client_port import build_etcd_server
         for package in "google", "hpack":
             sys.modules[package] = None
-            assert build_etcd_server(None, None, None, None) is None
+            assert build_etcd_server(None) is None
             del sys.modules[package]
     """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

@@ -1,21 +1,18 @@
 """Calls that arrive before the cluster is founded."""
 
 import asyncio
-from types import SimpleNamespace
 from typing import Any
 
-from raftkv.daemon.etcd.authentication import authenticate_with
 from raftkv.wire.identity import ANONYMOUS
 from tests.unit.conftest import Run
+from tests.unit.daemon.etcd_calls import ServerRig
 
 
 def test_calls_wait_for_the_id_of_the_cluster(run: Run) -> None:
     async def scenario() -> None:
-        state = SimpleNamespace(is_founded=False)
-        authenticator: Any = SimpleNamespace(
-            caller_of_certificate=lambda name: ANONYMOUS, look_up=lambda token, found: found(ANONYMOUS)
-        )
-        authenticate = authenticate_with(authenticator, lambda: state.is_founded)
+        server = ServerRig().server
+        state, authenticate = server.view, server.authenticate
+        state.is_founded = False
         found: list[Any] = []
         authenticate({}, "", found.append)
         authenticate({"token": "t"}, "", found.append)

@@ -8,7 +8,6 @@ import pytest
 
 from raftkv.daemon.etcd import cluster
 from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.daemon.member_status import MemberInfo
 from raftkv.etcd.statuses import Status
 from raftkv.etcdpb import rpc_pb2 as rpc
 from tests.unit.conftest import Run
@@ -187,8 +186,8 @@ def test_the_url_of_a_peer(urls: list[str], expected: str | None) -> None:
 
 def test_members_are_sorted_and_have_no_name_before_their_start() -> None:
     table = [
-        MemberInfo(9, "n9", "h9:2380", "h9:2379", False, False),
-        MemberInfo(2, "n2", "h2:2380", "h2:2379", True, True),
+        {"id": n, "name": f"n{n}", "address": f"h{n}:2379", "peer_address": f"h{n}:2380", "wants_vote": False} | more
+        for n, more in ((9, {"version": "", "voter": True}), (2, {"version": "1", "voter": False}))
     ]
     assert cluster.member_messages(table, Schemes()) == [
         rpc.Member(ID=2, name="n2", peerURLs=["http://h2:2380"], clientURLs=["https://h2:2379"], isLearner=True),
@@ -199,7 +198,7 @@ def test_members_are_sorted_and_have_no_name_before_their_start() -> None:
 def test_the_members_after_a_change() -> None:
     row = {"name": "n2", "address": "h2:2379", "peer_address": "h2:2380", "version": "1", "wants_vote": False}
     answer = {"members": [{**row, "id": 3, "voter": False}, {**row, "id": 2, "voter": True}]}
-    response = cluster.changed_members(answer, Schemes())
+    response = cluster.member_messages(answer["members"], Schemes())
     assert [(one.ID, one.isLearner) for one in response] == [(2, False), (3, True)]
     on_its_way = {"members": [{**row, "id": 4, "voter": False, "wants_vote": True, "version": "", "name": ""}]}
-    assert cluster.changed_members(on_its_way, Schemes()) == [rpc.Member(ID=4, peerURLs=["http://h2:2380"])]
+    assert cluster.member_messages(on_its_way["members"], Schemes()) == [rpc.Member(ID=4, peerURLs=["http://h2:2380"])]

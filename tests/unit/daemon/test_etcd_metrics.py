@@ -11,8 +11,7 @@ from raftkv.daemon.metrics.histograms import SLOW_APPLY_SECONDS, Timings
 
 
 def test_every_code_of_every_method_is_there_from_the_beginning() -> None:
-    calls = CallCounts(PROCEDURES)
-    calls.kinds = KINDS
+    calls = CallCounts(KINDS)
     put = calls.of("/etcdserverpb.KV/Put")
     put.started, put.received, put.sent = 7, 6, 5
     put.handled[0], put.handled[3] = 5, 1

@@ -125,7 +125,7 @@ def put_message(key: bytes = b"k", value: bytes = b"v") -> bytes:
 
 def grpc_server_of(rig: ServerRig, **options: Any) -> GrpcServer:
     # Nothing waits for a turn: some tests send everything without leaving the event loop one.
-    return GrpcServer(rig.server, 3_000, lambda transport: "", turns=RequestTurns(slice_s=60), **options)
+    return GrpcServer(rig.server, 3_000, turns=RequestTurns(slice_s=60), **options)
 
 
 async def test_a_call_waits_for_its_caller_and_is_served_then() -> None:
@@ -134,9 +134,9 @@ async def test_a_call_waits_for_its_caller_and_is_served_then() -> None:
     transport = ClientTransport(grpc_server)
     stream_id = transport.send(PUT, put_message())
     assert transport.status(stream_id) is None
-    assert grpc_server.shared.buffer_budget.bytes > 0, "what waits is counted"
+    assert grpc_server.buffer_budget.bytes > 0, "what waits is counted"
     callers.asked[0](ANONYMOUS)
-    assert grpc_server.shared.buffer_budget.bytes == 0
+    assert grpc_server.buffer_budget.bytes == 0
     await settled(lambda: transport.status(stream_id))
     assert transport.status(stream_id) == "0"
     assert rpc.PutResponse.FromString(transport.bodies[stream_id][5:]).header.revision == 2
@@ -147,12 +147,12 @@ async def test_a_call_that_fails_authentication_releases_its_buffers() -> None:
     callers, grpc_server = Callers(rig), grpc_server_of(rig)
     transport = ClientTransport(grpc_server)
     ids = [transport.send(PUT, put_message()), transport.send(WATCH, prefixed(b"") * 3, end=False)]
-    assert grpc_server.shared.buffer_budget.bytes > 0
+    assert grpc_server.buffer_budget.bytes > 0
     for found in callers.asked:
         found(RaftKVError("no such token"))
     await settled(lambda: all(map(transport.status, ids)))
     assert [transport.status(stream_id) for stream_id in ids] == ["2", "2"]
-    assert grpc_server.shared.buffer_budget.bytes == 0
+    assert grpc_server.buffer_budget.bytes == 0
 
 
 async def test_bytes_before_authentication_are_limited_over_all_connections() -> None:
@@ -162,13 +162,13 @@ async def test_bytes_before_authentication_are_limited_over_all_connections() ->
     grpc_server = grpc_server_of(rig)
     transports = [ClientTransport(grpc_server) for _ in range(4)]
     ids = [[transport.send(PUT, put_message(value=b"x" * 50_000)) for _ in range(10)] for transport in transports]
-    assert grpc_server.shared.buffer_budget.bytes <= 500_000
+    assert grpc_server.buffer_budget.bytes <= 500_000
     assert transports[0].status(ids[0][0]) is None, "what fits waits"
     assert transports[0].status(ids[0][9]) == "8", "over the bound of a connection"
     assert transports[3].status(ids[3][0]) == "8", "over the bound of all"
     for transport in transports:
         transport.connection.connection_lost(None)
-    assert grpc_server.shared.buffer_budget.bytes == 0
+    assert grpc_server.buffer_budget.bytes == 0
 
 
 async def test_incomplete_messages_are_limited_and_released() -> None:
@@ -178,11 +178,11 @@ async def test_incomplete_messages_are_limited_and_released() -> None:
     for transport in transports:
         for _ in range(10):
             stream_id = transport.send(PUT, put_message(value=b"x" * 60_000)[:50_000], end=False)
-    assert grpc_server.shared.buffer_budget.bytes <= 500_000
+    assert grpc_server.buffer_budget.bytes <= 500_000
     assert transports[2].status(stream_id) == "8"
     for transport in transports:
         transport.connection.connection_lost(None)
-    assert grpc_server.shared.buffer_budget.bytes == 0
+    assert grpc_server.buffer_budget.bytes == 0
 
 
 async def test_a_compressed_request_is_served_as_etcd_does_and_a_bomb_is_not() -> None:
@@ -203,7 +203,7 @@ async def test_a_compressed_request_is_served_as_etcd_does_and_a_bomb_is_not() -
 
 async def test_decompressed_bytes_are_limited_per_time() -> None:
     grpc_server = grpc_server_of(ServerRig())
-    grpc_server.shared = grpc_server.shared._replace(inflate_budget=TokenBucket(25_000, 1))
+    grpc_server.inflate_budget = TokenBucket(25_000, 1)
     transport = ClientTransport(grpc_server)
     packed = gzip.compress(rpc.PutRequest(key=b"k", value=b"v" * 10_000).SerializeToString())
     ids = [transport.send(PUT, b"\1" + prefixed(packed)[1:], grpc_encoding="gzip") for _ in range(3)]

@@ -1,13 +1,23 @@
 """Metrics: every figure under its name, etcd's names with etcd's types, and a scrape that Prometheus' own parser reads."""
 
+import asyncio
+import random
 from dataclasses import replace
 
 import pytest
+import pytest_asyncio
 from prometheus_client.parser import text_string_to_metric_families
 
+import raftkv
+from raftkv.daemon.config import load_config
+from raftkv.daemon.joining import found
+from raftkv.daemon.member import Member
+from raftkv.daemon.metrics.etcd_metrics import ETCD_NAMES
 from raftkv.daemon.metrics.histograms import DISK_BUCKETS, Histogram, RecentMaximum
-from raftkv.daemon.metrics.metrics import COUNTERS, GAUGES, Counters, Gauges, Metrics
+from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.transport.links import PeerStatistics
+
+pytestmark = pytest.mark.asyncio
 
 PEERS = {
     0xB: PeerStatistics(
@@ -21,60 +31,15 @@ PEERS = {
     ),
     0xC: PeerStatistics("c:1", last_error="Connection refused"),
 }
-STANDING = Gauges(
-    version="0.1.0",
-    cluster_name='a "b"',
-    node_id=0xA,
-    has_leader=True,
-    is_leader=False,
-    is_learner=False,
-    ready=True,
-    voters=21,
-    learners=22,
-    term=3,
-    commit_index=12,
-    applied_index=11,
-    last_index=13,
-    revision=5,
-    proposals_pending=2,
-    db_size_bytes=4096,
-    db_size_in_use_bytes=1024,
-    quota_bytes=8192,
-    disk_free_bytes=23,
-    disk_size_bytes=24,
-    leases=15,
-    watchers=16,
-    watchers_slow=17,
-    waits=18,
-    compact_revision=19,
-    digest_agreed_index=10,
-    diverging_members=20,
-    damage_found=25,
-    client_connections=7,
-    client_connections_accepted=9,
-    client_connections_refused=1,
-    client_connections_unrecognized=4,
-    peer_connections_refused=6,
-    disk_stalled_seconds=2.5,
-    transfers_started=8,
-    last_backup_at=1_700_000_000.0,
-    snapshots_made=3,
-    snapshots_installed=2,
-    snapshots_damaged=1,
-    snapshot_bytes_sent=5000,
-    snapshot_bytes_received=700,
-    problems={"no_space": 2, "diverged": 1},
-    peers=PEERS,
-)
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
-def scrape(metrics: Metrics) -> tuple[Samples, dict[str, str]]:
+def scrape(member: Member) -> tuple[Samples, dict[str, str]]:
     """Samples by name and labels, and types by name."""
     samples: Samples = {}
     types: dict[str, str] = {}
-    for family in text_string_to_metric_families(metrics.text().decode()):
+    for family in text_string_to_metric_families(member.view.metrics_text().decode()):
         types[family.name] = family.type
         for sample in family.samples:
             key = (sample.name, tuple(sorted(sample.labels.items())))
@@ -83,43 +48,56 @@ def scrape(metrics: Metrics) -> tuple[Samples, dict[str, str]]:
     return samples, types
 
 
-@pytest.fixture
-def counters() -> Counters:
-    counted = Counters()
-    counted.leader_changes = 4
-    counted.proposals_failed = 8
-    counted.loop_stall.observe(0.25)
-    counted.sync_seconds.observe(0.0015)
-    counted.sync_seconds.observe(100.0)
-    counted.commit_seconds.observe(0.001)
-    return counted
+@pytest_asyncio.fixture
+async def member(tmp_path):
+    """A cluster of one member that has elected itself."""
+    flags = {"name": "n1", "data_dir": str(tmp_path), "initial_cluster": "n1=127.0.0.1:1", "election_timeout_ms": "75"}
+    config = load_config(
+        flags | {"heartbeat_ms": "25"}, {"RAFTKV_LIMITS_WAL_SEGMENT_BYTES": "4MiB"}, directory=tmp_path
+    )
+    config = replace(config, listen="127.0.0.1:0", listen_peer="127.0.0.1:0")
+    loop = asyncio.get_running_loop()
+    with DataDirectory(tmp_path) as directory:
+        member = Member(config, found(config), directory, loop=loop, draw_ticks=random.Random(1).randint)
+        await member.start()
+        async with asyncio.timeout(20):
+            while not member.view.readiness()[0]:
+                await asyncio.sleep(0.005)
+        yield member
+        await member.shut_down(loop.time() + 1)
 
 
-def test_figures_under_our_names_and_etcds(counters: Counters) -> None:
-    samples, types = scrape(Metrics(counters, lambda: STANDING))
-    for figure in GAUGES:
-        for name in filter(None, (figure.name, figure.etcd_name)):
-            assert samples[name, ()] == figure.read(STANDING)
-            assert types[name] == "gauge"
-    for counter in COUNTERS:
-        for name in filter(None, (counter.name, counter.etcd_name)):
-            assert samples[f"{name}_total", ()] == counter.read((STANDING, counters))
-            assert types[name] == "counter"
-    assert samples["etcd_server_proposals_committed_total", ()] == 12
-    assert samples["etcd_server_leader_changes_seen_total", ()] == 4
-    assert samples["raftkv_build_info", (("cluster_name", 'a "b"'), ("version", "0.1.0"))] == 1
-    assert samples["etcd_server_id", (("server_id", "a"),)] == 1
+async def test_figures_under_our_names_and_etcds(member: Member) -> None:
+    authenticator = member.authenticator
+    authenticator.logins, authenticator.logins_refused = 5, 2
+    member.client_port.connections_refused = 7
+    samples, types = scrape(member)
+    for name, etcd_name in ETCD_NAMES.items():
+        assert types[name] == types[etcd_name]
+        for suffix in ("", "_total", "_count", "_sum"):
+            assert samples.get((name + suffix, ())) == samples.get((etcd_name + suffix, ()))
+    assert samples["etcd_server_proposals_committed_total", ()] == member.raft.commit_index > 0
+    assert types["etcd_server_proposals_committed_total"] == "gauge"
+    assert samples["etcd_server_leader_changes_seen_total", ()] == 1
+    assert [samples[f"raftkv_{name}", ()] for name in ("is_leader", "ready", "voters", "learners")] == [1, 1, 1, 0]
+    assert samples["raftkv_client_connections_refused_total", ()] == 7
+    assert [samples["raftkv_logins_total", (("outcome", outcome),)] for outcome in ("ok", "refused")] == [5, 2]
+    assert samples["raftkv_build_info", (("cluster_name", "default"), ("version", raftkv.__version__))] == 1
+    assert samples["etcd_server_id", (("server_id", f"{member.raft.node_id:x}"),)] == 1
 
 
-def test_the_figures_of_the_process_are_there(counters: Counters) -> None:
-    samples, _ = scrape(Metrics(counters, lambda: STANDING))
+async def test_the_figures_of_the_process_are_there(member: Member) -> None:
+    samples, _ = scrape(member)
     for name in ("process_resident_memory_bytes", "process_cpu_seconds_total", "process_open_fds", "process_max_fds"):
         assert samples[name, ()] >= 0
 
 
 @pytest.mark.parametrize("name", ["raftkv_wal_sync_seconds", "etcd_disk_wal_fsync_duration_seconds"])
-def test_histograms(counters: Counters, name: str) -> None:
-    samples, types = scrape(Metrics(counters, lambda: STANDING))
+async def test_histograms(member: Member, name: str) -> None:
+    syncs = member.counters.sync_seconds = Histogram(DISK_BUCKETS)
+    syncs.observe(0.0015)
+    syncs.observe(100.0)
+    samples, types = scrape(member)
     assert types[name] == "histogram"
     assert samples[f"{name}_bucket", (("le", "0.001"),)] == 0
     assert samples[f"{name}_bucket", (("le", "0.002"),)] == 1
@@ -128,7 +106,7 @@ def test_histograms(counters: Counters, name: str) -> None:
     assert samples[f"{name}_sum", ()] == pytest.approx(100.0015)
 
 
-def test_a_bound_belongs_to_its_bucket() -> None:
+async def test_a_bound_belongs_to_its_bucket() -> None:
     histogram = Histogram((1.0, 2.0))
     for seconds in (0.5, 1.0, 1.5, 2.0, 2.5):
         histogram.observe(seconds)
@@ -136,52 +114,46 @@ def test_a_bound_belongs_to_its_bucket() -> None:
     assert len(DISK_BUCKETS) == 14
 
 
-def test_problems_by_code(counters: Counters) -> None:
-    samples, _ = scrape(Metrics(counters, lambda: STANDING))
+async def test_problems_by_code(member: Member) -> None:
+    member.view.errors = lambda: ["no_space: a", "diverged: b", "no_space: c"]
+    samples, _ = scrape(member)
     assert samples["raftkv_problems", (("code", "no_space"),)] == 2
     assert samples["raftkv_problems", (("code", "diverged"),)] == 1
 
 
-def test_peers(counters: Counters) -> None:
-    metrics = Metrics(counters, lambda: STANDING)
-    samples, types = scrape(metrics)
+async def test_peers(member: Member) -> None:
+    member.peers.statistics = lambda: PEERS
+    own_id = f"{member.raft.node_id:x}"
+    samples, types = scrape(member)
     assert samples["etcd_network_peer_sent_bytes_total", (("To", "b"),)] == 10
     assert samples["etcd_network_peer_received_bytes_total", (("From", "b"),)] == 20
     assert samples["etcd_network_peer_sent_failures_total", (("To", "b"),)] == 3
-    assert samples["etcd_network_active_peers", (("Local", "a"), ("Remote", "b"))] == 1
-    assert samples["etcd_network_active_peers", (("Local", "a"), ("Remote", "c"))] == 0
+    assert samples["etcd_network_active_peers", (("Local", own_id), ("Remote", "b"))] == 1
+    assert samples["etcd_network_active_peers", (("Local", own_id), ("Remote", "c"))] == 0
     assert samples["raftkv_peer_connected", (("To", "c"),)] == 0
     assert types["etcd_network_peer_round_trip_time_seconds"] == "histogram"
-    samples, _ = scrape(metrics)
+    samples, _ = scrape(member)
     assert samples["etcd_network_peer_round_trip_time_seconds_count", (("To", "b"),)] == 2, "one per scrape"
     assert samples["etcd_network_peer_round_trip_time_seconds_count", (("To", "c"),)] == 0
 
 
-def test_a_removed_peer_disappears(counters: Counters) -> None:
-    standing = [STANDING]
-    metrics = Metrics(counters, lambda: standing[0])
-    metrics.text()
-    standing[0] = replace(STANDING, peers={0xC: PEERS[0xC]})
-    samples, _ = scrape(metrics)
+async def test_a_removed_peer_disappears(member: Member) -> None:
+    member.peers.statistics = lambda: PEERS
+    scrape(member)
+    member.peers.statistics = lambda: {0xC: PEERS[0xC]}
+    samples, _ = scrape(member)
     assert not [key for key in samples if ("To", "b") in key[1]]
 
 
-def test_the_longest_stall_is_shown_to_all_who_scrape_for_a_minute_or_two(counters: Counters) -> None:
-    now_s = [90.0]
+async def test_the_longest_stall_is_shown_to_all_who_scrape_for_a_minute_or_two(member: Member) -> None:
+    now_s, counters = [90.0], member.counters
     counters.loop_stall = RecentMaximum(lambda: now_s[0])
-    metrics = Metrics(counters, lambda: STANDING)
     counters.loop_stall.observe(0.25)
     counters.loop_stall.observe(0.1)
     shown = {}
     for now_s[0] in (90.0, 91.0, 179.0, 180.0):
-        shown[now_s[0]] = scrape(metrics)[0]["raftkv_loop_stall_seconds", ()]
+        shown[now_s[0]] = scrape(member)[0]["raftkv_loop_stall_seconds", ()]
     assert shown == {90.0: 0.25, 91.0: 0.25, 179.0: 0.25, 180.0: 0.0}
     counters.loop_stall.observe(0.2)
     now_s[0] = 1_000.0
     assert counters.loop_stall.value == 0
-
-
-def test_members_in_one_process_do_not_mix(counters: Counters) -> None:
-    one, two = Metrics(counters, lambda: STANDING), Metrics(Counters(), lambda: STANDING)
-    assert scrape(one)[0]["raftkv_leader_changes_total", ()] == 4
-    assert scrape(two)[0]["raftkv_leader_changes_total", ()] == 0

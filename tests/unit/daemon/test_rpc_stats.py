@@ -4,7 +4,7 @@ from raftkv.daemon.etcd.rpc_stats import CLIENT_VERSIONS_MAX, OTHER_VERSIONS, UN
 
 
 def test_the_counters_of_a_method_are_one_object() -> None:
-    calls = CallCounts(["/a/b"])
+    calls = CallCounts({"/a/b": "unary"})
     counts = calls.of("/a/b")
     counts.started += 1
     counts.handled[14] += 1
@@ -14,7 +14,7 @@ def test_the_counters_of_a_method_are_one_object() -> None:
 
 
 def test_versions_that_clients_invent_do_not_grow_without_bound() -> None:
-    calls = CallCounts()
+    calls = CallCounts({})
     calls.note_request(None, is_stream=False)
     calls.note_request("3.5", is_stream=True)
     calls.note_request("3.5", is_stream=True)

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from functools import partial
 from http import HTTPStatus
 from typing import Final, Mapping
 
@@ -9,6 +10,7 @@ from aiohttp import web
 from google.protobuf.message import Message
 
 from raftkv.daemon.api.received_bytes import check_received
+from raftkv.daemon.auth.authenticator import caller_from
 from raftkv.daemon.etcd.handlers import RpcError
 from raftkv.daemon.etcd.message_items import check_json_items
 from raftkv.daemon.etcd.server import EtcdServer
@@ -126,7 +128,7 @@ async def authenticate_call(server: EtcdServer, message: Message | None, metadat
     refusal = server.refusal(metadata)
     if refusal is not None:
         raise RpcError(*refusal)
-    return await server.caller_of(metadata)
+    return await caller_from(partial(server.authenticate, metadata, ""))
 
 
 async def read_request(request: web.BaseRequest, message: Message, limits: Limits) -> None:

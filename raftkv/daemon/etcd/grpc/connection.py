@@ -12,13 +12,12 @@ import logging
 from collections import deque
 from functools import partial
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Callable, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Callable, Final, cast
 
 from google.protobuf.message import DecodeError, Message
 
 from raftkv.daemon.api.answer_budget import AnswerHolder
 from raftkv.daemon.api.buffer_budget import BufferBudget, BufferingConnection
-from raftkv.daemon.api.request_turns import RequestTurns
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
 from raftkv.daemon.etcd.grpc.keepalive import KeepaliveMonitor
 from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, RpcHandler
@@ -32,7 +31,6 @@ from raftkv.etcd.methods import Method
 from raftkv.etcd.statuses import CANCELED, DEADLINE_PASSED, INTERNAL, RESOURCE_EXHAUSTED, UNKNOWN, Status, status_of
 from raftkv.http2 import frames
 from raftkv.http2.connection import Connection
-from raftkv.http2.flood_guard import TokenBucket
 from raftkv.http2.grpc import (
     OK_TRAILERS,
     RESPONSE_HEADERS,
@@ -53,6 +51,7 @@ from raftkv.http2.streams import Stream
 from raftkv.limits import MIB
 from raftkv.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.transport.socket_write import socket_of, write_now
+from raftkv.transport.tls import common_name_of
 from raftkv.units import Milliseconds
 from raftkv.wire.identity import ANONYMOUS, Caller
 
@@ -108,14 +107,6 @@ class RoutedRequest:
         self.client_version = head.metadata.get("client-api-version")
         self.needs_caller = not head.path.startswith("/grpc.health.")  # probes are answered at any time
         self.wants_leader = requires_leader(head.metadata)
-
-
-class SharedBudgets(NamedTuple):
-    """Limits that all gRPC connections of a member share."""
-
-    buffer_budget: BufferBudget
-    inflate_budget: TokenBucket  # decompressed bytes: a compressed message of 2 KB can cost 5 ms
-    turns: RequestTurns
 
 
 class PendingAuthCall:
@@ -323,17 +314,16 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def __init__(self, grpc_server: "GrpcServer") -> None:
         server = self.server = grpc_server.server
         limits = self._limits = server.limits
-        shared = grpc_server.shared
         self.loop: Final = asyncio.get_running_loop()
         self._grpc_server = grpc_server
         self._batcher = CommandBatcher(server, self, in_bytes=True)
         self._counts = server.calls
         self._message_bytes_max = limits.request_bytes_max + MESSAGE_OVERHEAD_BYTES
         self._buffer_budget = BufferBudget(
-            limits.http2_partial_bytes_max, shared.buffer_budget, name="http2_partial_bytes_max"
+            limits.http2_partial_bytes_max, grpc_server.buffer_budget, name="http2_partial_bytes_max"
         )
-        self._inflate_budget = shared.inflate_budget
-        self._turns = shared.turns
+        self._inflate_budget = grpc_server.inflate_budget
+        self._turns = grpc_server.turns
         self._slice_ends_s = 0.0  # then the rest of what was received waits for a later turn of the event loop
         self._has_turn = False  # `_continue` will be called
         self._waiting_bytes = 0  # of frames, as counted in the budget
@@ -361,7 +351,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
         self._transport = stream
         self._descriptor = socket_of(stream)
-        self._certificate_name = self._grpc_server.certificate_name(stream)
+        self._certificate_name = common_name_of(stream)
         stream.set_write_buffer_limits(high=self._limits.connection_write_buffer_bytes_max)
         self._grpc_server.add(self)
         self._keepalive = KeepaliveMonitor(

@@ -1,11 +1,11 @@
 """All gRPC connections of a member: the factory for the client port, the shutdown, and the checks that concern them all."""
 
 import asyncio
-from typing import Callable, Final
+from typing import Final
 
 from raftkv.daemon.api.buffer_budget import BufferBudget
 from raftkv.daemon.api.request_turns import RequestTurns
-from raftkv.daemon.etcd.grpc.connection import GrpcConnection, SharedBudgets
+from raftkv.daemon.etcd.grpc.connection import GrpcConnection
 from raftkv.daemon.etcd.grpc.keepalive import KeepaliveParams
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.http2.flood_guard import TokenBucket
@@ -25,7 +25,6 @@ class GrpcServer:
         self,
         server: EtcdServer,
         leader_wait_ms: Milliseconds,
-        certificate_name: Callable[..., str],
         keepalive: KeepaliveParams = KeepaliveParams(),  # noqa: B008 (a tuple)
         buffer_budget: BufferBudget | None = None,
         turns: RequestTurns | None = None,
@@ -37,12 +36,10 @@ class GrpcServer:
         self.server = server
         self.keepalive = keepalive
         per_second = server.limits.gzip_bytes_per_second_max
-        self.shared = SharedBudgets(
-            buffer_budget or BufferBudget(server.limits.http2_partial_bytes_total_max),
-            TokenBucket(per_second // 4, per_second),  # a smaller burst, because decompression blocks the event loop
-            turns or RequestTurns(),
-        )
-        self.certificate_name: Callable[[asyncio.Transport], str] = certificate_name
+        self.buffer_budget = buffer_budget or BufferBudget(server.limits.http2_partial_bytes_total_max)
+        # Of decompressed bytes. The burst is small: a compressed message of 2 KB can block the event loop for 5 ms.
+        self.inflate_budget = TokenBucket(per_second // 4, per_second)
+        self.turns = turns or RequestTurns()
         self._leader_wait_s = leader_wait_ms / 1000
         self._connections: set[GrpcConnection] = set()
         self._timer: asyncio.TimerHandle | None = None
