@@ -4,9 +4,9 @@ UserAdd, UserChangePassword, Authenticate and AuthEnable are in daemon/etcd/auth
 the members are connected.
 """
 
-from typing import Any, Final
+from typing import Final
 
-from raftkv.etcd.methods import Method
+from raftkv.etcd.methods import method
 from raftkv.etcd.responses import HeaderIds, header
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import Answer, Command
@@ -29,9 +29,6 @@ from raftkv.wire.users import (
     USER_REVOKE_ROLE,
 )
 
-_NO_SEQUENCE: Final = 0
-_NO_FLAGS: Final = 0
-
 
 def has_password(request: rpc.AuthUserAddRequest) -> bool:
     """Whether the new user gets a password, possibly an empty one. As in etcd, a hash in the request is ignored."""
@@ -39,23 +36,16 @@ def has_password(request: rpc.AuthUserAddRequest) -> bool:
 
 
 def user_add_command(request: rpc.AuthUserAddRequest, password_hash: str) -> Command:
-    return [USER_ADD, _NO_SEQUENCE, request.name, password_hash, not has_password(request)]
+    return [USER_ADD, 0, request.name, password_hash, not has_password(request)]
 
 
 def change_password_command(request: rpc.AuthUserChangePasswordRequest, password_hash: str) -> Command:
-    return [USER_CHANGE_PASSWORD, _NO_SEQUENCE, request.name, password_hash]
+    return [USER_CHANGE_PASSWORD, 0, request.name, password_hash]
 
 
 def grant_permission_command(request: rpc.AuthRoleGrantPermissionRequest) -> Command:
     kind = int(request.perm.permType) if request.HasField("perm") else None
-    return [
-        ROLE_GRANT_PERMISSION,
-        _NO_SEQUENCE,
-        request.name,
-        kind,
-        request.perm.key,
-        request.perm.range_end,
-    ]
+    return [ROLE_GRANT_PERMISSION, 0, request.name, kind, request.perm.key, request.perm.range_end]
 
 
 def status_response(request: rpc.AuthStatusRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthStatusResponse:
@@ -82,49 +72,25 @@ def role_get_response(request: rpc.AuthRoleGetRequest, answer: Answer, ids: Head
     return response
 
 
-def _method(name: str, gateway: str, command: Any, response: Any = None) -> Method:
-    """`response` None: the response has only a header."""
-    request_class = getattr(rpc, f"{name}Request")
-    response_class = getattr(rpc, f"{name}Response")
-    if response is None:
-
-        def response(request: Any, answer: Answer, ids: HeaderIds) -> Any:
-            return response_class(header=header(ids, answer[1]))
-
-    return Method(
-        f"/etcdserverpb.Auth/{name.removeprefix('Auth') if name[4:8] in ('User', 'Role') else name}",
-        (f"/auth/{gateway}",),
-        request_class,
-        response_class,
-        command,
-        response,
-    )
-
-
-AUTH_METHODS: Final[tuple[Method, ...]] = (
-    _method("AuthDisable", "disable", lambda request: [AUTH_DISABLE, _NO_SEQUENCE]),
-    _method("AuthStatus", "status", lambda request: [AUTH_STATUS, _NO_FLAGS], status_response),
-    _method("AuthUserGet", "user/get", lambda request: [USER_GET, _NO_FLAGS, request.name], user_get_response),
-    _method("AuthUserList", "user/list", lambda request: [AUTH_LIST, _NO_FLAGS, LIST_USERS], user_list_response),
-    _method("AuthUserDelete", "user/delete", lambda request: [USER_DELETE, _NO_SEQUENCE, request.name]),
-    _method(
-        "AuthUserGrantRole",
-        "user/grant",
-        lambda request: [USER_GRANT_ROLE, _NO_SEQUENCE, request.user, request.role],
+# The second item of a command is 0: clients of etcd have no session, and these reads have no flags.
+AUTH_METHODS: Final = (
+    method("Auth/AuthDisable", "/auth/disable", lambda request: [AUTH_DISABLE, 0]),
+    method("Auth/AuthStatus", "/auth/status", lambda request: [AUTH_STATUS, 0], status_response),
+    method("Auth/UserGet", "/auth/user/get", lambda request: [USER_GET, 0, request.name], user_get_response),
+    method("Auth/UserList", "/auth/user/list", lambda request: [AUTH_LIST, 0, LIST_USERS], user_list_response),
+    method("Auth/UserDelete", "/auth/user/delete", lambda request: [USER_DELETE, 0, request.name]),
+    method("Auth/UserGrantRole", "/auth/user/grant", lambda request: [USER_GRANT_ROLE, 0, request.user, request.role]),
+    method(
+        "Auth/UserRevokeRole", "/auth/user/revoke", lambda request: [USER_REVOKE_ROLE, 0, request.name, request.role]
     ),
-    _method(
-        "AuthUserRevokeRole",
-        "user/revoke",
-        lambda request: [USER_REVOKE_ROLE, _NO_SEQUENCE, request.name, request.role],
-    ),
-    _method("AuthRoleAdd", "role/add", lambda request: [ROLE_ADD, _NO_SEQUENCE, request.name]),
-    _method("AuthRoleGet", "role/get", lambda request: [ROLE_GET, _NO_FLAGS, request.role], role_get_response),
-    _method("AuthRoleList", "role/list", lambda request: [AUTH_LIST, _NO_FLAGS, LIST_ROLES], role_list_response),
-    _method("AuthRoleDelete", "role/delete", lambda request: [ROLE_DELETE, _NO_SEQUENCE, request.role]),
-    _method("AuthRoleGrantPermission", "role/grant", grant_permission_command),
-    _method(
-        "AuthRoleRevokePermission",
-        "role/revoke",
-        lambda request: [ROLE_REVOKE_PERMISSION, _NO_SEQUENCE, request.role, request.key, request.range_end],
+    method("Auth/RoleAdd", "/auth/role/add", lambda request: [ROLE_ADD, 0, request.name]),
+    method("Auth/RoleGet", "/auth/role/get", lambda request: [ROLE_GET, 0, request.role], role_get_response),
+    method("Auth/RoleList", "/auth/role/list", lambda request: [AUTH_LIST, 0, LIST_ROLES], role_list_response),
+    method("Auth/RoleDelete", "/auth/role/delete", lambda request: [ROLE_DELETE, 0, request.role]),
+    method("Auth/RoleGrantPermission", "/auth/role/grant", grant_permission_command),
+    method(
+        "Auth/RoleRevokePermission",
+        "/auth/role/revoke",
+        lambda request: [ROLE_REVOKE_PERMISSION, 0, request.role, request.key, request.range_end],
     ),
 )

@@ -6,10 +6,11 @@ LeaseKeepAlive is a stream of such calls. Watch is not here, because its respons
 from typing import Any, Callable, Final, NamedTuple
 
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 from raftkv.etcd import encoding, requests, responses
 from raftkv.etcd.responses import HeaderIds
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.etcdpb.pool import POOL
 from raftkv.wire.commands import Answer, Command
 
 
@@ -28,90 +29,48 @@ class Method(NamedTuple):
     encoded: Callable[[Answer, encoding.Headers], bytes | None] | None = None
 
 
-METHODS: Final[tuple[Method, ...]] = (
-    Method(
-        "/etcdserverpb.KV/Range",
-        ("/kv/range",),
-        rpc.RangeRequest,
-        rpc.RangeResponse,
-        requests.read_command,
-        responses.read_response,
-        encoding.encoded_read,
-    ),
-    Method(
-        "/etcdserverpb.KV/Put",
-        ("/kv/put",),
-        rpc.PutRequest,
-        rpc.PutResponse,
-        requests.put_command,
-        responses.put_response,
-        encoding.encoded_put,
-    ),
-    Method(
-        "/etcdserverpb.KV/DeleteRange",
-        ("/kv/deleterange",),
-        rpc.DeleteRangeRequest,
-        rpc.DeleteRangeResponse,
-        requests.delete_range_command,
-        responses.delete_range_response,
-    ),
-    Method(
-        "/etcdserverpb.KV/Txn",
-        ("/kv/txn",),
-        rpc.TxnRequest,
-        rpc.TxnResponse,
-        requests.transaction_command,
-        responses.txn_response,
-    ),
-    Method(
-        "/etcdserverpb.KV/Compact",
-        ("/kv/compaction",),
-        rpc.CompactionRequest,
-        rpc.CompactionResponse,
-        requests.compact_command,
-        responses.compact_response,
-    ),
-    Method(
-        "/etcdserverpb.Lease/LeaseGrant",
-        ("/lease/grant",),
-        rpc.LeaseGrantRequest,
-        rpc.LeaseGrantResponse,
-        requests.lease_grant_command,
-        responses.lease_grant_response,
-    ),
-    Method(
-        "/etcdserverpb.Lease/LeaseRevoke",
-        ("/lease/revoke", "/kv/lease/revoke"),
-        rpc.LeaseRevokeRequest,
-        rpc.LeaseRevokeResponse,
-        requests.lease_revoke_command,
-        responses.lease_revoke_response,
-    ),
-    Method(
-        "/etcdserverpb.Lease/LeaseKeepAlive",
-        ("/lease/keepalive",),
-        rpc.LeaseKeepAliveRequest,
-        rpc.LeaseKeepAliveResponse,
+def describe(path: str) -> tuple[Any, Any, Any]:
+    """The classes of request and response, and the descriptor of a method, from the .proto file of its service."""
+    described = POOL.FindMethodByName(path[1:].replace("/", "."))
+    return GetMessageClass(described.input_type), GetMessageClass(described.output_type), described
+
+
+def method(name: str, gateway: str, command: Any, response: Any = None, encoded: Any = None) -> Method:
+    """`name`: such as KV/Put. `gateway`: its paths, separated by spaces. `response` None: it has only a header."""
+    path = f"/etcdserverpb.{name}"
+    request_type, response_type, _ = describe(path)
+
+    def only_header(request: Any, answer: Answer, ids: HeaderIds) -> Any:
+        return response_type(header=responses.header(ids, answer[1]))
+
+    return Method(path, tuple(gateway.split()), request_type, response_type, command, response or only_header, encoded)
+
+
+METHODS: Final = (
+    method("KV/Range", "/kv/range", requests.read_command, responses.read_response, encoding.encoded_read),
+    method("KV/Put", "/kv/put", requests.put_command, responses.put_response, encoding.encoded_put),
+    method("KV/DeleteRange", "/kv/deleterange", requests.delete_range_command, responses.delete_range_response),
+    method("KV/Txn", "/kv/txn", requests.transaction_command, responses.txn_response),
+    method("KV/Compact", "/kv/compaction", requests.compact_command),
+    method("Lease/LeaseGrant", "/lease/grant", requests.lease_grant_command, responses.lease_grant_response),
+    method("Lease/LeaseRevoke", "/lease/revoke /kv/lease/revoke", requests.lease_revoke_command),
+    method(
+        "Lease/LeaseKeepAlive",
+        "/lease/keepalive",
         requests.lease_keep_alive_command,
         responses.lease_keep_alive_response,
     ),
-    Method(
-        "/etcdserverpb.Lease/LeaseTimeToLive",
-        ("/lease/timetolive", "/kv/lease/timetolive"),
-        rpc.LeaseTimeToLiveRequest,
-        rpc.LeaseTimeToLiveResponse,
+    method(
+        "Lease/LeaseTimeToLive",
+        "/lease/timetolive /kv/lease/timetolive",
         requests.lease_time_to_live_command,
         responses.lease_time_to_live_response,
     ),
-    Method(
-        "/etcdserverpb.Lease/LeaseLeases",
-        ("/lease/leases", "/kv/lease/leases"),
-        rpc.LeaseLeasesRequest,
-        rpc.LeaseLeasesResponse,
+    method(
+        "Lease/LeaseLeases",
+        "/lease/leases /kv/lease/leases",
         requests.lease_leases_command,
         responses.lease_leases_response,
     ),
 )
-
-BY_PATH: Final = {method.path: method for method in METHODS}
-BY_GATEWAY_PATH: Final = {path: method for method in METHODS for path in method.gateway}
+BY_PATH: Final = {one.path: one for one in METHODS}

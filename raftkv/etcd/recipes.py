@@ -1,7 +1,7 @@
 """etcd's recipes for locks and elections, as commands. Every client creates a key under a common name; the oldest key has the lock.
 
 The key is the name, a slash and the lease in hexadecimal, so that a repeated request finds its existing entry. A client that is not first
-waits only for the entry directly ahead of it. The waiting itself is in daemon/etcd/lock_queue.py.
+waits only for the entry directly ahead of it. The waiting itself is in daemon/etcd/lock.py.
 """
 
 from typing import Any, Final, NamedTuple
@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 from raftkv.etcd.responses import HeaderIds, fill_key_value, header
 from raftkv.etcd.statuses import UNKNOWN, Status
 from raftkv.etcdpb import election_pb2 as election
-from raftkv.etcdpb import lock_pb2 as lock
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     DELETE_RANGE,
@@ -113,18 +112,7 @@ def _created(key: bytes, revision: int) -> list[Any]:
     return [EQUAL, COMPARE_CREATE, key, revision, b""]
 
 
-def lock_response(key: bytes, ids: HeaderIds, revision: int) -> lock.LockResponse:
-    response = lock.LockResponse(key=key)
-    response.header.CopyFrom(header(ids, revision))
-    return response
-
-
-def leader_key(name: bytes, entry: QueueEntry, lease: int) -> election.LeaderKey:
-    return election.LeaderKey(name=name, key=entry.key, rev=entry.revision, lease=lease)
-
-
 def leader_response(items: KeyValueItems, ids: HeaderIds, revision: int) -> election.LeaderResponse:
-    response = election.LeaderResponse()
-    response.header.CopyFrom(header(ids, revision))
+    response = election.LeaderResponse(header=header(ids, revision))
     fill_key_value(response.kv, items)
     return response

@@ -116,17 +116,9 @@ def _fill_operation(response: rpc.ResponseOp, kind: int, revision: int, *items: 
         _fill_range(response.response_range, items)
 
 
-def compact_response(request: rpc.CompactionRequest, answer: Answer, ids: HeaderIds) -> rpc.CompactionResponse:
-    return rpc.CompactionResponse(header=header(ids, answer[1]))
-
-
 def lease_grant_response(request: rpc.LeaseGrantRequest, answer: Answer, ids: HeaderIds) -> rpc.LeaseGrantResponse:
     _, revision, lease_id, ttl_ms = answer
     return rpc.LeaseGrantResponse(header=header(ids, revision), ID=lease_id, TTL=_seconds(ttl_ms))
-
-
-def lease_revoke_response(request: rpc.LeaseRevokeRequest, answer: Answer, ids: HeaderIds) -> rpc.LeaseRevokeResponse:
-    return rpc.LeaseRevokeResponse(header=header(ids, answer[1]))
 
 
 def lease_time_to_live_response(

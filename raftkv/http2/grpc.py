@@ -66,15 +66,19 @@ def read_head(fields: Sequence[Field]) -> RequestHead:
     refusal: Failure | None = None
     timeout_ms = 0
     if (timeout := metadata.get("grpc-timeout")) is not None:
-        match = _TIMEOUT.match(timeout)
-        if match is None:
+        timeout_ms = read_timeout_ms(timeout) or 0
+        if not timeout_ms:
             refusal = Failure(INTERNAL, f"malformed grpc-timeout: {timeout[:32]!r}")
-        else:
-            timeout_ms = max(1, round(int(match[1]) * _MS_PER_UNIT[match[2]]))
     encoding = metadata.get("grpc-encoding", "identity")
     if encoding not in ("identity", "gzip"):
         refusal = Failure(UNIMPLEMENTED, f'grpc: Decompressor is not installed for grpc-encoding "{encoding[:32]}"')
     return RequestHead(path, metadata, timeout_ms, is_grpc, encoding == "gzip", refusal)
+
+
+def read_timeout_ms(text: str) -> Milliseconds | None:
+    """The value of grpc-timeout, at least 1; None if it is malformed."""
+    match = _TIMEOUT.match(text)
+    return None if match is None else max(1, round(int(match[1]) * _MS_PER_UNIT[match[2]]))
 
 
 class MessageError(Exception):

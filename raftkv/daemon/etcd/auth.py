@@ -3,15 +3,11 @@
 Permission is checked before a password is hashed, because hashing is expensive on purpose.
 """
 
-from typing import Any, Final
-
 from raftkv.daemon.etcd.admin_requests import authorize
-from raftkv.daemon.etcd.coroutine_handlers import unary
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
+from raftkv.daemon.etcd.handlers import Call, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import AuthOldRevision
 from raftkv.etcd.auth import change_password_command, has_password, user_add_command
-from raftkv.etcd.responses import header
 from raftkv.etcd.statuses import CHANGED_DURING_LOGIN
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.users import AUTH_ENABLE, USER_ADD, USER_CHANGE_PASSWORD
@@ -21,7 +17,7 @@ async def enable(server: EtcdServer, call: Call, request: rpc.AuthEnableRequest)
     """Refused unless members authenticate each other (docs/auth.md)."""
     server.member.authenticator.check_peers()
     answer = await server.execute([AUTH_ENABLE, 0], call.caller, call.timeout_ms)
-    return rpc.AuthEnableResponse(header=header(server.header_ids(), answer[1]))
+    return rpc.AuthEnableResponse(header=server.header(answer[1]))
 
 
 async def authenticate(server: EtcdServer, call: Call, request: rpc.AuthenticateRequest) -> rpc.AuthenticateResponse:
@@ -30,7 +26,7 @@ async def authenticate(server: EtcdServer, call: Call, request: rpc.Authenticate
         token = await server.member.authenticator.authenticate(request.name, request.password)
     except AuthOldRevision as error:
         raise RpcError(*CHANGED_DURING_LOGIN) from error
-    return rpc.AuthenticateResponse(header=header(server.header_ids(), server.view.revision), token=token)
+    return rpc.AuthenticateResponse(header=server.header(), token=token)
 
 
 async def user_add(server: EtcdServer, call: Call, request: rpc.AuthUserAddRequest) -> rpc.AuthUserAddResponse:
@@ -39,7 +35,7 @@ async def user_add(server: EtcdServer, call: Call, request: rpc.AuthUserAddReque
     if has_password(request):
         password_hash = await server.member.authenticator.hash_password(request.password)
     answer = await server.execute(user_add_command(request, password_hash), call.caller, call.timeout_ms)
-    return rpc.AuthUserAddResponse(header=header(server.header_ids(), answer[1]))
+    return rpc.AuthUserAddResponse(header=server.header(answer[1]))
 
 
 async def change_password(
@@ -49,22 +45,4 @@ async def change_password(
     authorize(server, [USER_CHANGE_PASSWORD], call.caller)
     password_hash = await server.member.authenticator.hash_password(request.password)
     answer = await server.execute(change_password_command(request, password_hash), call.caller, call.timeout_ms)
-    return rpc.AuthUserChangePasswordResponse(header=header(server.header_ids(), answer[1]))
-
-
-def _procedure(name: str, gateway: str, request: Any, response: Any, answer: Any) -> Procedure:
-    return Procedure(f"/etcdserverpb.Auth/{name}", (f"/auth/{gateway}",), request, response, unary(answer))
-
-
-PROCEDURES: Final = (
-    _procedure("AuthEnable", "enable", rpc.AuthEnableRequest, rpc.AuthEnableResponse, enable),
-    _procedure("Authenticate", "authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse, authenticate),
-    _procedure("UserAdd", "user/add", rpc.AuthUserAddRequest, rpc.AuthUserAddResponse, user_add),
-    _procedure(
-        "UserChangePassword",
-        "user/changepw",
-        rpc.AuthUserChangePasswordRequest,
-        rpc.AuthUserChangePasswordResponse,
-        change_password,
-    ),
-)
+    return rpc.AuthUserChangePasswordResponse(header=server.header(answer[1]))

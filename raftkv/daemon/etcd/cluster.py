@@ -1,15 +1,14 @@
 """etcd's Cluster service. The leader carries out changes, whichever member receives the request.
 
 raftkv has one peer address per member and adds members by name. etcd adds a member by its peer URL and learns the name when it starts.
-So a member that was added through this service has no name until then.
+So a member that was added through this service has no name until then. As in etcd, headers have no revision.
 """
 
 from typing import Any, Final, Iterable, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from raftkv.daemon.etcd.admin_requests import authorize, barrier, change_members
-from raftkv.daemon.etcd.coroutine_handlers import unary
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
+from raftkv.daemon.etcd.handlers import Call, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.daemon.member_status import MemberStatusView
 from raftkv.errors import Internal, MemberNotFound, NotALearner, PeerAddressTaken, RaftKVError
@@ -78,12 +77,12 @@ async def member_add(server: EtcdServer, call: Call, request: rpc.MemberAddReque
             raise RpcError(*TOO_MANY_LEARNERS)
     changed = await _change(server, call, {"add": [["", address, request.isLearner, None]]}, PeerAddressTaken)
     added = next(member for member in changed if peer_address(member.peerURLs) == address)
-    return rpc.MemberAddResponse(header=_header(server), member=added, members=changed)
+    return rpc.MemberAddResponse(header=server.header(0), member=added, members=changed)
 
 
 async def member_remove(server: EtcdServer, call: Call, request: rpc.MemberRemoveRequest) -> rpc.MemberRemoveResponse:
     members = await _change(server, call, {"remove": [str(request.ID)]}, MemberNotFound)
-    return rpc.MemberRemoveResponse(header=_header(server), members=members)
+    return rpc.MemberRemoveResponse(header=server.header(0), members=members)
 
 
 async def member_update(server: EtcdServer, call: Call, request: rpc.MemberUpdateRequest) -> rpc.MemberUpdateResponse:
@@ -91,14 +90,14 @@ async def member_update(server: EtcdServer, call: Call, request: rpc.MemberUpdat
     mapping = {"move": [[str(request.ID), _address(request.peerURLs)]]}
     # Repeating the request succeeds as well, so no error can mean that an earlier attempt succeeded.
     members = await _change(server, call, mapping, Internal)
-    return rpc.MemberUpdateResponse(header=_header(server), members=members)
+    return rpc.MemberUpdateResponse(header=server.header(0), members=members)
 
 
 async def member_promote(
     server: EtcdServer, call: Call, request: rpc.MemberPromoteRequest
 ) -> rpc.MemberPromoteResponse:
     members = await _change(server, call, {"promote": [str(request.ID)]}, NotALearner)
-    return rpc.MemberPromoteResponse(header=_header(server), members=members)
+    return rpc.MemberPromoteResponse(header=server.header(0), members=members)
 
 
 async def _change(server: EtcdServer, call: Call, mapping: Any, done_if: type[RaftKVError]) -> list[rpc.Member]:
@@ -112,7 +111,7 @@ async def member_list(server: EtcdServer, call: Call, request: rpc.MemberListReq
     if request.linearizable:
         await barrier(server, call.timeout_ms)
     listed = member_messages(server.view.member_records(), server.view)
-    return rpc.MemberListResponse(header=_header(server), members=listed)
+    return rpc.MemberListResponse(header=server.header(0), members=listed)
 
 
 def _address(peer_urls: Any) -> str:
@@ -121,23 +120,3 @@ def _address(peer_urls: Any) -> str:
     if address is None:
         raise RpcError(*INVALID_URLS)
     return address
-
-
-def _header(server: EtcdServer) -> rpc.ResponseHeader:
-    """The header of this service's responses. As in etcd, it has no revision."""
-    ids = server.header_ids()
-    return rpc.ResponseHeader(cluster_id=ids.cluster_id, member_id=ids.member_id, raft_term=ids.raft_term)
-
-
-def _procedure(name: str, gateway: str, request: Any, response: Any, answer: Any) -> Procedure:
-    path = f"/etcdserverpb.Cluster/{name}"
-    return Procedure(path, (f"/cluster/member/{gateway}",), request, response, unary(answer))
-
-
-PROCEDURES: Final = (
-    _procedure("MemberAdd", "add", rpc.MemberAddRequest, rpc.MemberAddResponse, member_add),
-    _procedure("MemberRemove", "remove", rpc.MemberRemoveRequest, rpc.MemberRemoveResponse, member_remove),
-    _procedure("MemberUpdate", "update", rpc.MemberUpdateRequest, rpc.MemberUpdateResponse, member_update),
-    _procedure("MemberList", "list", rpc.MemberListRequest, rpc.MemberListResponse, member_list),
-    _procedure("MemberPromote", "promote", rpc.MemberPromoteRequest, rpc.MemberPromoteResponse, member_promote),
-)

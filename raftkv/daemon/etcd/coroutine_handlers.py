@@ -5,16 +5,12 @@ RpcError with the status it carries, any other exception as an internal error th
 """
 
 import asyncio
-import logging
 from contextlib import aclosing
 from typing import Any, AsyncGenerator, Awaitable, Callable, TypeAlias
 
-from raftkv.daemon.etcd.handlers import Call, Reply, RpcError, RpcHandler
+from raftkv.daemon.etcd.handlers import Call, Reply, RpcError, RpcHandler, status_of_exception
 from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.errors import RaftKVError
-from raftkv.etcd.statuses import INTERNAL, Status, status_of
-
-logger = logging.getLogger(__name__)
+from raftkv.etcd.statuses import INTERNAL, Status
 
 Unary: TypeAlias = Callable[[EtcdServer, Call, Any], Awaitable[Reply]]
 ServerStreaming: TypeAlias = Callable[[EtcdServer, Call, Any], AsyncGenerator[Reply, None]]
@@ -75,12 +71,7 @@ class _Task:
     async def _run_to_end(self, request: Any) -> None:
         try:
             await self._run(self._server, self._call, request, self._writable)
-        except RpcError as refused:
-            self._call.end(refused.status)
-        except RaftKVError as error:
-            self._call.end(status_of(error))
-        except Exception:
-            logger.exception("a procedure of the etcd API failed")
-            self._call.end(Status(INTERNAL, "this is a bug in raftkv; the log has the details"))
+        except Exception as error:
+            self._call.end(status_of_exception(error))
         else:
             self._call.end()

@@ -1,14 +1,13 @@
-"""etcd's Election service: the member runs the election recipe for the client (lock_queue.py)."""
+"""etcd's Election service: the member runs the election recipe for the client (lock.py)."""
 
 import asyncio
 from contextlib import aclosing
-from typing import Any, AsyncGenerator, Final
+from typing import Any, AsyncGenerator
 
 from raftkv.daemon.etcd.admin_requests import RETRY_INTERVAL_S, retry_until_known
-from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
 from raftkv.daemon.etcd.event_waiter import EventWaiter, WatchInterrupted
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
-from raftkv.daemon.etcd.lock_queue import (
+from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.etcd.lock import (
     enter,
     lease_or_new,
     leave_in_background,
@@ -19,7 +18,6 @@ from raftkv.daemon.etcd.lock_queue import (
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import PermissionDenied, RaftKVError, ShuttingDown
 from raftkv.etcd import recipes
-from raftkv.etcd.responses import header
 from raftkv.etcdpb import election_pb2 as pb
 from raftkv.store.mvcc.records import PUT_EVENT
 from raftkv.units import Revision
@@ -41,10 +39,9 @@ async def campaign(server: EtcdServer, call: Call, request: pb.CampaignRequest) 
             leave_in_background(server, entry)
             raise
     await wait_until_first(server, call.caller, request.name, entry, recipes.NOT_LEADER)
-    response = pb.CampaignResponse(leader=recipes.leader_key(request.name, entry, lease))
+    elected = pb.LeaderKey(name=request.name, key=entry.key, rev=entry.revision, lease=lease)
     # As in etcd, the revision is that of entering the queue.
-    response.header.CopyFrom(header(server.header_ids(), entry.store_revision))
-    return response
+    return pb.CampaignResponse(header=server.header(entry.store_revision), leader=elected)
 
 
 @with_recipe_status
@@ -56,9 +53,7 @@ async def proclaim(server: EtcdServer, call: Call, request: pb.ProclaimRequest) 
     answer = await server.execute(command, call.caller)
     if not answer[2]:
         raise RpcError(*recipes.NOT_LEADER)
-    response = pb.ProclaimResponse()
-    response.header.CopyFrom(header(server.header_ids(), answer[1]))
-    return response
+    return pb.ProclaimResponse(header=server.header(answer[1]))
 
 
 @with_recipe_status
@@ -66,9 +61,7 @@ async def resign(server: EtcdServer, call: Call, request: pb.ResignRequest) -> p
     """Leave the election. Succeeds also if the caller is not the leader any more."""
     leader = _leader_of(request)
     answer = await retry_until_known(server, recipes.leave_command(leader.key, leader.rev), call.caller)
-    response = pb.ResignResponse()
-    response.header.CopyFrom(header(server.header_ids(), answer[1]))
-    return response
+    return pb.ResignResponse(header=server.header(answer[1]))
 
 
 @with_recipe_status
@@ -130,17 +123,3 @@ def _leader_of(request: Any) -> pb.LeaderKey:
         raise RpcError(*recipes.LEADER_MISSING)
     key: pb.LeaderKey = request.leader
     return key
-
-
-def _procedure(name: str, request: Any, response: Any, opened: Any, *, streams: bool = False) -> Procedure:
-    path = f"/v3electionpb.Election/{name}"
-    return Procedure(path, (f"/election/{name.lower()}",), request, response, opened, server_streaming=streams)
-
-
-PROCEDURES: Final = (
-    _procedure("Campaign", pb.CampaignRequest, pb.CampaignResponse, unary(campaign)),
-    _procedure("Proclaim", pb.ProclaimRequest, pb.ProclaimResponse, unary(proclaim)),
-    _procedure("Leader", pb.LeaderRequest, pb.LeaderResponse, unary(leader)),
-    _procedure("Observe", pb.LeaderRequest, pb.LeaderResponse, server_streaming(observe), streams=True),
-    _procedure("Resign", pb.ResignRequest, pb.ResignResponse, unary(resign)),
-)

@@ -4,14 +4,20 @@ The protocol handler makes a Call and opens the procedure with it. It passes the
 RpcHandler responds through the Call. Everything runs in the thread of the event loop, and nothing here blocks.
 """
 
-from typing import Any, Callable, Final, Mapping, NamedTuple, Protocol, TypeAlias
+import logging
+from typing import TYPE_CHECKING, Any, Callable, Final, Mapping, NamedTuple, Protocol, TypeAlias
 
 from google.protobuf.message import Message
 
-from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.etcd.statuses import Status
+from raftkv.errors import RaftKVError
+from raftkv.etcd.statuses import INTERNAL, Status, status_of
 from raftkv.units import Milliseconds
 from raftkv.wire.identity import Caller
+
+if TYPE_CHECKING:
+    from raftkv.daemon.etcd.server import EtcdServer
+
+logger = logging.getLogger(__name__)
 
 Reply: TypeAlias = Message | bytes
 """A response message, or its protobuf encoding, which many calls can share."""
@@ -77,6 +83,16 @@ class RpcError(Exception):
         self.status: Final = Status(number, text)
 
 
+def status_of_exception(error: Exception) -> Status:
+    """The status with which a call ends whose handler has raised this. A bug is logged."""
+    if isinstance(error, RpcError):
+        return error.status
+    if isinstance(error, RaftKVError):
+        return status_of(error)
+    logger.error("a procedure of the etcd API failed", exc_info=error)
+    return Status(INTERNAL, "this is a bug in raftkv; the log has the details")
+
+
 class Procedure(NamedTuple):
     """A method of the etcd API that is not a single command. `gateway` lists its paths behind /v3."""
 
@@ -84,6 +100,6 @@ class Procedure(NamedTuple):
     gateway: tuple[str, ...]
     request: type[Message]
     response_type: type[Message]
-    open: Callable[[EtcdServer, Call], RpcHandler]
+    open: Callable[["EtcdServer", Call], RpcHandler]
     client_streaming: bool = False
     server_streaming: bool = False

@@ -6,8 +6,7 @@ Whether clients should be sent to this member is the answer of /readyz.
 import asyncio
 from typing import AsyncGenerator, Final
 
-from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
+from raftkv.daemon.etcd.handlers import Call, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.etcd.statuses import NOT_FOUND
 from raftkv.etcdpb import health_pb2 as pb
@@ -38,16 +37,3 @@ async def watch(
 
 def _response(server: EtcdServer) -> pb.HealthCheckResponse:
     return pb.HealthCheckResponse(status=_Status.NOT_SERVING if server.view.closing.is_set() else _Status.SERVING)
-
-
-PROCEDURES: Final = (
-    Procedure("/grpc.health.v1.Health/Check", (), pb.HealthCheckRequest, pb.HealthCheckResponse, unary(check)),
-    Procedure(
-        "/grpc.health.v1.Health/Watch",
-        (),
-        pb.HealthCheckRequest,
-        pb.HealthCheckResponse,
-        server_streaming(watch),
-        server_streaming=True,
-    ),
-)

@@ -2,29 +2,36 @@
 
 The response for a lease that does not exist has TTL 0, and the stream goes on. The stream ends with an error only if no leader answers
 in time. Requests that arrived before the client stopped sending are still answered.
+
+The requests of all streams within one turn of the event loop are one request to the leader: a client renews a lease about three times per
+TTL, and a member may have ten thousand leases. Renewing a lease twice does no harm, so a request whose answer was lost is sent again.
 """
 
+import asyncio
 from collections import deque
-from typing import Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Sequence
 
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
-from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.errors import RaftKVError
-from raftkv.etcd.methods import BY_PATH
+from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.errors import PermissionDenied, RaftKVError
 from raftkv.etcd.responses import lease_keep_alive_response
 from raftkv.etcd.statuses import RESOURCE_EXHAUSTED, status_of
 from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.units import Milliseconds, Revision
-from raftkv.wire.commands import OK
+from raftkv.replica.groups import Group
+from raftkv.units import Milliseconds
+from raftkv.wire.commands import FAILED, OK, Answer, error_of
+from raftkv.wire.identity import Caller
+from raftkv.wire.protocol import KEEP_ALIVE
 
-_METHOD: Final = BY_PATH["/etcdserverpb.Lease/LeaseKeepAlive"]
+if TYPE_CHECKING:
+    from raftkv.daemon.etcd.server import EtcdServer
 
 
 class KeepAliveStream:
     """The RpcHandler of one call."""
 
-    def __init__(self, server: EtcdServer, call: Call) -> None:
-        self.server = server
+    def __init__(self, server: "EtcdServer", call: Call) -> None:
+        self._server = server
         self._call = call
         self._requests: deque[_Request] = deque()
         self._is_half_closed = False
@@ -35,12 +42,12 @@ class KeepAliveStream:
     def on_message(self, message: rpc.LeaseKeepAliveRequest) -> None:
         if self._has_ended:
             return
-        if len(self._requests) >= self.server.limits.connection_in_flight_requests_max:
+        if len(self._requests) >= self._server.limits.connection_in_flight_requests_max:
             self._release()
             raise RpcError(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
         request = _Request(self, message)
         self._requests.append(request)
-        self.server.keepalives.add(request, self._call.caller)
+        self._server.keepalives.add(request, self._call.caller)
 
     def on_half_close(self) -> None:
         self._is_half_closed = True
@@ -55,7 +62,7 @@ class KeepAliveStream:
     def _release(self) -> None:
         self._has_ended = True
         self._requests.clear()
-        self.server.on_stop.discard(self._on_stop)
+        self._server.on_stop.discard(self._on_stop)
 
     def _on_stop(self, error: RaftKVError) -> None:
         """This member stops: end the stream after the responses, so that the client opens it on another one."""
@@ -84,34 +91,59 @@ class KeepAliveStream:
             self._call.end(status_of(error))
 
 
+@dataclass(slots=True)
 class _Request:
-    """One request, and its response once it is known. A KeepAlive of the batcher."""
-
-    __slots__ = ("_message", "_stream", "lease_id", "response")
-
-    def __init__(self, stream: KeepAliveStream, message: rpc.LeaseKeepAliveRequest) -> None:
-        self._stream = stream
-        self._message = message
-        self.lease_id = message.ID
-        self.response: rpc.LeaseKeepAliveResponse | None = None
-
-    def on_renewed(self, revision: Revision, ttl_ms: Milliseconds) -> None:
-        ids = self._stream.server.header_ids()
-        self.response = lease_keep_alive_response(self._message, [OK, revision, [ttl_ms]], ids)
-        self._stream.send_responses()
-
-    def on_failed(self, error: RaftKVError) -> None:
-        self._stream.fail(error)
+    stream: KeepAliveStream
+    message: rpc.LeaseKeepAliveRequest
+    response: rpc.LeaseKeepAliveResponse | None = None
 
 
-PROCEDURES: Final = (
-    Procedure(
-        _METHOD.path,
-        _METHOD.gateway,
-        _METHOD.request,
-        _METHOD.response_type,
-        KeepAliveStream,
-        client_streaming=True,
-        server_streaming=True,
-    ),
-)
+class KeepAliveBatcher:
+    """The keep-alives of one member, grouped by user."""
+
+    def __init__(self, server: "EtcdServer") -> None:
+        self._server = server
+        self._added: dict[Caller, list[_Request]] = {}
+
+    def add(self, request: _Request, caller: Caller) -> None:
+        """Send it together with all others of this turn."""
+        if not self._added:
+            asyncio.get_running_loop().call_soon(self._send_added)
+        self._added.setdefault(caller, []).append(request)
+
+    def _send_added(self) -> None:
+        added, self._added = self._added, {}
+        server, size = self._server, self._server.limits.keep_alive_leases_max
+        deadline_ms = server.service.deadline(server.request_timeout_ms)
+        for caller, requests in added.items():
+            for start in range(0, len(requests), size):
+                _Batch(server, requests[start : start + size]).send(caller, deadline_ms)
+
+
+@dataclass(slots=True)
+class _Batch:
+    """One request to the leader, and its ResponseSink."""
+
+    server: "EtcdServer"
+    requests: Sequence[_Request]
+    takes_answers = True
+
+    def send(self, caller: Caller, deadline_ms: Milliseconds) -> None:
+        command = [KEEP_ALIVE, [request.message.ID for request in self.requests]]
+        self.server.service.forward(Group(self, [0], [command], deadline_ms=deadline_ms, caller=caller))
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        (answer,) = answers
+        if answer[0] != FAILED:
+            (_, revision, ttls_ms), ids = answer, self.server.header_ids()
+            for request, ttl_ms in zip(self.requests, ttls_ms, strict=True):
+                request.response = lease_keep_alive_response(request.message, [OK, revision, [ttl_ms]], ids)
+                request.stream.send_responses()
+            return
+        error = error_of(answer)
+        if isinstance(error, PermissionDenied) and len(self.requests) > 1:
+            for request in self.requests:  # one by one: a lease without permission must not fail the others
+                _Batch(self.server, [request]).send(group.caller, group.deadline_ms)
+        elif not self.server.service.leader_wait.keeps(group, answer):
+            for request in self.requests:
+                request.stream.fail(error)

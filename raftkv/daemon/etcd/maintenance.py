@@ -1,12 +1,11 @@
 """etcd's Maintenance service: status, alarms, downgrades, hashes, leadership transfer, defragmentation, and a backup as a stream."""
 
 import re
-from typing import Any, AsyncGenerator, Final, Iterable, Sequence
+from typing import AsyncGenerator, Final
 
 from raftkv.daemon.etcd.admin_requests import admin_request, authorize, barrier
 from raftkv.daemon.etcd.cluster import is_learner
-from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
+from raftkv.daemon.etcd.handlers import Call, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.daemon.member_status import MemberStatus
 from raftkv.etcd.responses import HeaderIds, header
@@ -59,19 +58,6 @@ def alarm_text(number: int, kind: int) -> str:
     return (f"memberID:{number} " if number else "") + f"alarm:{rpc.AlarmType.Name(kind)} "
 
 
-def is_alarm(kind: int) -> bool:
-    """Whether the alarm can be raised. An unknown number, which crashes etcd, is refused."""
-    return kind in ALARM_KINDS
-
-
-def alarm_response(alarms: Iterable[Sequence[int]], ids: HeaderIds, revision: int) -> rpc.AlarmResponse:
-    """`alarms`: (member id, kind) of each."""
-    return rpc.AlarmResponse(
-        header=header(ids, revision),
-        alarms=[rpc.AlarmMember(memberID=number, alarm=rpc.AlarmType.Name(kind)) for number, kind in alarms],
-    )
-
-
 def downgrade_refusal(version: str) -> Status | None:
     """Why the cluster cannot be downgraded to this version; None if it can. The target must be one minor version lower."""
     if (found := _VERSION.match(version)) is None:
@@ -97,22 +83,23 @@ async def status(server: EtcdServer, call: Call, request: rpc.StatusRequest) -> 
 
 
 async def alarm(server: EtcdServer, call: Call, request: rpc.AlarmRequest) -> rpc.AlarmResponse:
-    action, number, kind = request.action, request.memberID, int(request.alarm)
+    action, kind = request.action, int(request.alarm)
     authorize(server, [STATUS] if action == rpc.AlarmRequest.GET else [ALARM], call.caller)
+    revision, alarms = None, []
     if action == rpc.AlarmRequest.GET:
         await barrier(server, call.timeout_ms)
         alarms = [item for item in server.view.facts().alarms if kind in (rpc.NONE, item[1])]
-        return alarm_response(alarms, server.header_ids(), server.view.revision)
-    if action not in (rpc.AlarmRequest.ACTIVATE, rpc.AlarmRequest.DEACTIVATE):
+    elif action not in (rpc.AlarmRequest.ACTIVATE, rpc.AlarmRequest.DEACTIVATE):
         raise RpcError(*UNKNOWN_ACTION)
-    if kind == rpc.NONE:
+    elif kind == rpc.NONE:
         await barrier(server, call.timeout_ms)
-        return alarm_response([], server.header_ids(), server.view.revision)
-    if not is_alarm(kind):
+    elif kind not in ALARM_KINDS:  # such a number crashes etcd
         raise RpcError(*UNKNOWN_ALARM)
-    command = [ALARM, 0, number, kind, action == rpc.AlarmRequest.ACTIVATE]
-    _, revision, alarms = await server.execute(command, call.caller, call.timeout_ms)
-    return alarm_response(alarms, server.header_ids(), revision)
+    else:
+        command = [ALARM, 0, request.memberID, kind, action == rpc.AlarmRequest.ACTIVATE]
+        _, revision, alarms = await server.execute(command, call.caller, call.timeout_ms)
+    raised = [rpc.AlarmMember(memberID=number, alarm=rpc.AlarmType.Name(its_kind)) for number, its_kind in alarms]
+    return rpc.AlarmResponse(header=server.header(revision), alarms=raised)
 
 
 async def downgrade(server: EtcdServer, call: Call, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
@@ -136,7 +123,7 @@ async def downgrade(server: EtcdServer, call: Call, request: rpc.DowngradeReques
             raise RpcError(*DOWNGRADE_RUNS)
     else:
         raise RpcError(*UNKNOWN_ACTION)
-    return rpc.DowngradeResponse(header=header(server.header_ids(), revision), version=CLUSTER_MINOR_VERSION)
+    return rpc.DowngradeResponse(header=server.header(revision), version=CLUSTER_MINOR_VERSION)
 
 
 async def defragment(server: EtcdServer, call: Call, request: rpc.DefragmentRequest) -> rpc.DefragmentResponse:
@@ -148,14 +135,14 @@ async def defragment(server: EtcdServer, call: Call, request: rpc.DefragmentRequ
 async def hash_of_everything(server: EtcdServer, call: Call, request: rpc.HashRequest) -> rpc.HashResponse:
     """The running digest of all applied entries. It is equal on members with the same applied index."""
     authorize(server, _READ_EVERYTHING, call.caller)
-    return rpc.HashResponse(header=header(server.header_ids(), server.view.revision), hash=server.view.facts().digest)
+    return rpc.HashResponse(header=server.header(), hash=server.view.facts().digest)
 
 
 async def hash_kv(server: EtcdServer, call: Call, request: rpc.HashKVRequest) -> rpc.HashKVResponse:
     authorize(server, _READ_EVERYTHING, call.caller)
     made = await server.view.hash_content(request.revision)
     return rpc.HashKVResponse(
-        header=header(server.header_ids(), server.view.revision),
+        header=server.header(),
         hash=made.checksum or HASH_OF_NOTHING,
         compact_revision=made.compact_revision,
         hash_revision=made.revision,
@@ -188,24 +175,3 @@ async def snapshot(
             yield message
     finally:
         server.member.backups.close(made["id"])
-
-
-def _procedure(
-    name: str, gateway: str, request: Any, response: Any, opened: Any, *, streams: bool = False
-) -> Procedure:
-    path = f"/etcdserverpb.Maintenance/{name}"
-    return Procedure(path, (f"/maintenance/{gateway}",), request, response, opened, server_streaming=streams)
-
-
-PROCEDURES: Final = (
-    _procedure("Alarm", "alarm", rpc.AlarmRequest, rpc.AlarmResponse, unary(alarm)),
-    _procedure("Status", "status", rpc.StatusRequest, rpc.StatusResponse, unary(status)),
-    _procedure("Defragment", "defragment", rpc.DefragmentRequest, rpc.DefragmentResponse, unary(defragment)),
-    _procedure("Hash", "hash", rpc.HashRequest, rpc.HashResponse, unary(hash_of_everything)),
-    _procedure("HashKV", "hashkv", rpc.HashKVRequest, rpc.HashKVResponse, unary(hash_kv)),
-    _procedure(
-        "Snapshot", "snapshot", rpc.SnapshotRequest, rpc.SnapshotResponse, server_streaming(snapshot), streams=True
-    ),
-    _procedure("MoveLeader", "transfer-leadership", rpc.MoveLeaderRequest, rpc.MoveLeaderResponse, unary(move_leader)),
-    _procedure("Downgrade", "downgrade", rpc.DowngradeRequest, rpc.DowngradeResponse, unary(downgrade)),
-)

@@ -19,6 +19,11 @@ _NOTHING: Final[Mapping[int, Any]] = {}
 _tables: dict[str, dict[int, Any]] = {}
 
 
+def message_bytes_max(limits: Limits) -> int:
+    """Largest request message in protobuf. etcd accepts so much more than its request limit."""
+    return limits.request_bytes_max + 512 * KIB
+
+
 def check_items(data: bytes, request_type: Any, limits: Limits) -> None:
     """Raises TooManyOperations or RequestTooLarge for an encoded protobuf message with more items than any valid one."""
     if len(data) > SMALL_BYTES and _has_more(data, request_type.DESCRIPTOR, request_items_max(limits)):

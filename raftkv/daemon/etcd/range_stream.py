@@ -1,10 +1,9 @@
 """KV.RangeStream, new in etcd 3.7: a range in parts, so that neither side holds all of it. The last part has the header and the count."""
 
 import asyncio
-from typing import Any, AsyncGenerator, Final
+from typing import AsyncGenerator, Final
 
-from raftkv.daemon.etcd.coroutine_handlers import server_streaming
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
+from raftkv.daemon.etcd.handlers import Call, RpcError
 from raftkv.daemon.etcd.server import EtcdServer, check
 from raftkv.etcd.long_ranges import KEYS_PER_TURN, next_page
 from raftkv.etcd.requests import range_command
@@ -43,7 +42,7 @@ async def range_stream(
                 await asyncio.sleep(0)  # other requests have their turn
                 part, size_bytes = rpc.RangeStreamResponse(), 0
             fill_key_value(part.range_response.kvs.add(), items)
-            size_bytes += _size_bytes(items)
+            size_bytes += len(items[0]) + len(items[5])  # key and value
         following = next_page(command, answer)
         if following is None:
             break
@@ -53,20 +52,3 @@ async def range_stream(
     stamp(last.header, server.header_ids(), revision)
     last.more, last.count = answer[3], count
     yield part
-
-
-def _size_bytes(items: Any) -> int:
-    """Key and value."""
-    return len(items[0]) + len(items[5])
-
-
-PROCEDURES: Final = (
-    Procedure(
-        "/etcdserverpb.KV/RangeStream",
-        (),  # etcd's gateway does not have it
-        rpc.RangeRequest,
-        rpc.RangeStreamResponse,
-        server_streaming(range_stream),
-        server_streaming=True,
-    ),
-)

@@ -1,15 +1,13 @@
 """gRPC's server reflection, v1 and v1alpha."""
 
 from collections import deque
-from functools import partial
 from types import ModuleType
 from typing import Any, Final
 
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError, RpcHandler
+from raftkv.daemon.etcd.handlers import Call, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.etcd.reflection import respond
 from raftkv.etcd.statuses import RESOURCE_EXHAUSTED
-from raftkv.etcdpb import reflection_pb2, reflection_v1alpha_pb2
 
 WAITING_MAX: Final = 64  # requests of a client that does not read the responses
 
@@ -41,22 +39,3 @@ class Reflection:
 
     def on_abort(self) -> None:
         self._waiting.clear()
-
-
-def _open(module: ModuleType, server: EtcdServer, call: Call) -> RpcHandler:
-    return Reflection(module, server, call)
-
-
-def _procedure(version: str, module: ModuleType) -> Procedure:
-    return Procedure(
-        f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo",
-        (),
-        module.ServerReflectionRequest,
-        module.ServerReflectionResponse,
-        partial(_open, module),
-        client_streaming=True,
-        server_streaming=True,
-    )
-
-
-PROCEDURES: Final = (_procedure("v1", reflection_pb2), _procedure("v1alpha", reflection_v1alpha_pb2))

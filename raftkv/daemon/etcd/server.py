@@ -8,18 +8,19 @@ from raftkv.daemon.answer_waiter import AnswerWaiter
 from raftkv.daemon.api.admin import MemberAdmin
 from raftkv.daemon.api.answer_budget import AnswerBudget
 from raftkv.daemon.auth.authenticator import OnCaller
-from raftkv.daemon.etcd.keepalive_batcher import KeepAliveBatcher
+from raftkv.daemon.etcd.keepalive import KeepAliveBatcher
 from raftkv.daemon.etcd.rpc_stats import CallCounts
 from raftkv.daemon.logs import LogLimiter
 from raftkv.daemon.member_status import MemberStatusView
 from raftkv.errors import DeadlineExceeded, NotLeader, Overloaded, RaftKVError, ShuttingDown
-from raftkv.etcd.responses import HeaderIds
+from raftkv.etcd.responses import HeaderIds, header
 from raftkv.etcd.statuses import Status, status_of
+from raftkv.etcdpb.rpc_pb2 import ResponseHeader
 from raftkv.limits import Limits
 from raftkv.replica.groups import LEADER_ONLY, Group
 from raftkv.replica.reconfiguration import read_request
 from raftkv.replica.service import Service
-from raftkv.units import Milliseconds
+from raftkv.units import Milliseconds, Revision
 from raftkv.wire.commands import READS, Answer, Command, command_bytes
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, check_keep_alive
@@ -59,11 +60,15 @@ class EtcdServer:
         self._limiter = LogLimiter()
         self.is_stopping = False
         self.on_stop: set[Callable[[RaftKVError], None]] = set()  # of calls that wait for an event: they end
-        self.keepalives = KeepAliveBatcher(service, limits, request_timeout_ms)
+        self.keepalives = KeepAliveBatcher(self)
 
     def header_ids(self) -> HeaderIds:
         """The ids in the header of every response."""
         return HeaderIds(*self.view.header_ids)
+
+    def header(self, revision: Revision | None = None) -> ResponseHeader:
+        """The header of a response; without a revision, with the one that is applied here."""
+        return header(self.header_ids(), self.view.revision if revision is None else revision)
 
     def timeout_ms(self, client_timeout_ms: Milliseconds) -> Milliseconds:
         """The timeout of a request, given the client's own (0: none)."""

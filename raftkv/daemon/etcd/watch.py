@@ -13,10 +13,9 @@ import random
 from collections import deque
 from typing import Any, Final, NamedTuple, Sequence
 
-from raftkv.daemon.etcd.handlers import Call, Procedure
+from raftkv.daemon.etcd.handlers import Call
 from raftkv.daemon.etcd.server import EtcdServer, requires_leader
 from raftkv.errors import Compacted, DeadlineExceeded, InvalidRequest, NotLeader, Overloaded, RaftKVError
-from raftkv.etcd.responses import header
 from raftkv.etcd.statuses import UNAVAILABLE, Status, status_of
 from raftkv.etcd.watching import NO_WATCH, compacted, event, is_empty, refusal, watch_command
 from raftkv.etcdpb import rpc_pb2 as rpc
@@ -74,7 +73,7 @@ def _encode(batch: Batch, server: EtcdServer) -> Encoded:
 
 
 def _response(server: EtcdServer, revision: Revision, events: list[bytes]) -> bytes:
-    head = rpc.WatchResponse(header=header(server.header_ids(), revision)).SerializeToString()
+    head = rpc.WatchResponse(header=server.header(revision)).SerializeToString()
     return b"".join((head, *events))
 
 
@@ -239,11 +238,7 @@ class WatchStream:
         else:
             self._opening.popleft()
             watch.watcher = watcher
-            self._call.reply(
-                rpc.WatchResponse(
-                    header=header(self._server.header_ids(), revision), watch_id=watch.watch_id, created=True
-                )
-            )
+            self._call.reply(self._response(watch.watch_id, revision, created=True))
             if watch.wants_progress and self._progress_timer is None:
                 self._set_progress_timer()
             if watch.cancel_wanted:
@@ -440,19 +435,4 @@ class WatchStream:
             self._watching.request_progress(self, done)
 
     def _response(self, watch_id: int, revision: Revision | None = None, **fields: Any) -> rpc.WatchResponse:
-        if revision is None:
-            revision = self._server.view.revision
-        return rpc.WatchResponse(header=header(self._server.header_ids(), revision), watch_id=watch_id, **fields)
-
-
-PROCEDURES: Final = (
-    Procedure(
-        "/etcdserverpb.Watch/Watch",
-        ("/watch",),
-        rpc.WatchRequest,
-        rpc.WatchResponse,
-        WatchStream,
-        client_streaming=True,
-        server_streaming=True,
-    ),
-)
+        return rpc.WatchResponse(header=self._server.header(revision), watch_id=watch_id, **fields)

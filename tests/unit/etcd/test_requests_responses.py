@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.errors import InvalidRequest, KeyNotFound, LeaseTtlTooLarge
-from raftkv.etcd.methods import BY_GATEWAY_PATH, BY_PATH, METHODS
+from raftkv.etcd.methods import BY_PATH, METHODS
 from raftkv.etcd.requests import (
     compact_command,
     delete_range_command,
@@ -201,4 +201,6 @@ def test_the_table_of_methods_fits_the_services() -> None:
         assert method.response_type.DESCRIPTOR.full_name == described.output_type.full_name
     in_services = sum(len(services[name].methods) for name in ("KV", "Lease"))
     assert len(BY_PATH) == len(METHODS) == in_services - 1, "all of KV and Lease but RangeStream, which is a procedure"
-    assert len(BY_GATEWAY_PATH) == len(METHODS) + 3, "three of the leases have an older path too"
+    assert len({path for method in METHODS for path in method.gateway}) == len(METHODS) + 3, (
+        "three of the leases have an older path too"
+    )

@@ -1,36 +1,26 @@
 """etcd's JSON gateway: the methods of the etcd API as POSTs of JSON, on the HTTP side of the client port.
 
 Its responses equal those of the gateway of etcd 3.5 byte for byte (docs/etcd-compat.md). All connections share one CommandBatcher, so
-the commands of one turn of the event loop share a log entry. Other unary methods open their Procedure. Streams are in gateway_streams.py.
+the commands of one turn of the event loop share a log entry. Other unary methods open their Procedure. Streams are in streams.py.
 """
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any, Final, Mapping, TypeAlias
 
 from aiohttp import web
 from google.protobuf.message import Message
 
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
-from raftkv.daemon.etcd.gateway import streams as gateway_streams
-from raftkv.daemon.etcd.gateway.http import (
-    JSON_HEADERS,
-    authenticate_call,
-    error_response,
-    metadata_of,
-    plain_response,
-    read_request,
-    refusal_status,
-    timeout_of,
-)
+from raftkv.daemon.etcd.gateway import http, streams
 from raftkv.daemon.etcd.gateway.large_body import LargeBody
-from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError
+from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, status_of_exception
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import RaftKVError
-from raftkv.etcd.json_in import BadJson
 from raftkv.etcd.json_out import range_part, write_message, write_range
 from raftkv.etcd.long_ranges import LongRange
 from raftkv.etcd.methods import Method
-from raftkv.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, INTERNAL, INVALID_ARGUMENT, Status, status_of
+from raftkv.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, INTERNAL, Status
 from raftkv.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.units import Milliseconds
 from raftkv.wire.identity import Caller
@@ -60,32 +50,25 @@ class Gateway:
         """Answer a request whose path `serves` accepted."""
         procedure = self._table.get(request.path[request.path.index("/", 1) :])
         if procedure is None:
-            return plain_response(404, "Not Found")
+            return http.plain_response(404, "Not Found")
         if request.headers.get("Upgrade", "").lower() == "websocket":
-            return await gateway_streams.serve_websocket(self.server, procedure, request)
+            return await streams.serve_websocket(self.server, procedure, request)
         if request.method != "POST":
-            return plain_response(405, "Method Not Allowed")
+            return http.plain_response(405, "Method Not Allowed")
         if isinstance(procedure, Procedure) and (procedure.client_streaming or procedure.server_streaming):
-            return await gateway_streams.serve(self.server, procedure, request)
-        message = procedure.request()
+            return await streams.serve(self.server, procedure, request)
         try:
-            metadata, timeout_ms = metadata_of(request.headers), timeout_of(request.headers)
-            await read_request(request, message, self.server.limits)
-        except BadJson as error:
-            return error_response(Status(INVALID_ARGUMENT, str(error)))
-        except RpcError as refused:
-            return error_response(refused.status)
-        except RaftKVError as error:
-            return error_response(refusal_status(error))
-        except TimeoutError:
-            return plain_response(408, "Request Timeout")
+            metadata, timeout_ms = http.metadata_of(request.headers), http.timeout_of(request.headers)
+            message = await http.read_request(request, procedure.request, self.server.limits)
+        except http.NOT_STARTED as error:
+            return http.refusal_response(error)
         answer = await self.call(procedure, message, metadata, timeout_ms)
         if isinstance(answer, Status):
-            return error_response(answer)
+            return http.error_response(answer)
         parts = write_range(answer) if isinstance(answer, LongRange) else [write_message(answer).encode()]
         if sum(map(len, parts)) <= LARGE_ANSWER_BYTES:
-            return web.Response(body=b"".join(parts), headers=JSON_HEADERS)
-        return web.Response(body=LargeBody(parts, request, self.server.answer_budget), headers=JSON_HEADERS)
+            return web.Response(body=b"".join(parts), headers=http.JSON_HEADERS)
+        return web.Response(body=LargeBody(parts, request, self.server.answer_budget), headers=http.JSON_HEADERS)
 
     async def call(
         self, procedure: Method | Procedure, message: Message, metadata: Mapping[str, str], timeout_ms: Milliseconds
@@ -97,10 +80,7 @@ class Gateway:
         counts.received += 1
         answer: Answer = CALL_CANCELED
         try:
-            if timeout_ms:
-                async with asyncio.timeout(timeout_ms / 1000):
-                    answer = await self._answer(procedure, message, metadata, timeout_ms)
-            else:
+            async with asyncio.timeout(timeout_ms / 1000) if timeout_ms else nullcontext():
                 answer = await self._answer(procedure, message, metadata, timeout_ms)
         except TimeoutError:
             answer = DEADLINE_PASSED
@@ -116,15 +96,13 @@ class Gateway:
         self, procedure: Method | Procedure, message: Message, metadata: Mapping[str, str], timeout_ms: Milliseconds
     ) -> Answer:
         try:
-            caller = await authenticate_call(self.server, message, metadata)
+            caller = await http.authenticate_call(self.server, message, metadata)
             if isinstance(procedure, Method):
                 return await self._command(procedure, message, caller, timeout_ms)
             call = _UnaryCall(metadata, caller, timeout_ms)
             return await call.answer(self.server, procedure, message)
-        except RpcError as refused:
-            return refused.status
-        except RaftKVError as error:
-            return status_of(error)
+        except (RpcError, RaftKVError) as error:
+            return status_of_exception(error)
 
     # Commands: the ResponseWriter of the batcher.
 

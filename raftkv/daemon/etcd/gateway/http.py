@@ -1,7 +1,6 @@
 """The HTTP side of etcd's JSON gateway: status codes, error bodies, headers, and the limits of a request body."""
 
 import asyncio
-import re
 from functools import partial
 from http import HTTPStatus
 from typing import Final, Mapping
@@ -12,22 +11,21 @@ from google.protobuf.message import Message
 from raftkv.daemon.api.received_bytes import check_received
 from raftkv.daemon.auth.authenticator import caller_from
 from raftkv.daemon.etcd.handlers import RpcError
-from raftkv.daemon.etcd.message_items import check_json_items
+from raftkv.daemon.etcd.message_items import check_json_items, message_bytes_max
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import Overloaded, RaftKVError
-from raftkv.etcd.json_in import read_message
+from raftkv.etcd.json_in import BadJson, read_message
 from raftkv.etcd.json_out import write_string
 from raftkv.etcd.statuses import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, Status, status_of
-from raftkv.limits import KIB, Limits
+from raftkv.http2.grpc import read_timeout_ms
+from raftkv.limits import Limits
 from raftkv.units import Milliseconds
 from raftkv.wire.identity import Caller
 
-OVERHEAD_BYTES: Final = 512 * KIB  # etcd accepts messages this much larger than its request limit
 BODY_TIMEOUT_S: Final = 30.0  # a request body must be complete by then
 JSON_HEADERS: Final = {"Content-Type": "application/json", "Grpc-Metadata-Content-Type": "application/grpc"}
+NOT_STARTED: Final = (BadJson, RpcError, RaftKVError, TimeoutError)  # what keeps a call from starting
 _METADATA_PREFIX: Final = "grpc-metadata-"
-_TIMEOUT: Final = re.compile(r"([0-9]{1,8})([HMSmun])")
-_UNITS_MS: Final = {"H": 3_600_000, "M": 60_000, "S": 1_000, "m": 1, "u": 1e-3, "n": 1e-6}
 
 # HTTP status by gRPC status; 500 for all others.
 _HTTP: Final = {
@@ -67,6 +65,15 @@ def refusal_status(error: RaftKVError) -> Status:
     return Status(RESOURCE_EXHAUSTED, error.message) if isinstance(error, Overloaded) else status_of(error)
 
 
+def refusal_response(error: Exception) -> web.Response:
+    """For one of NOT_STARTED."""
+    if isinstance(error, TimeoutError):
+        return plain_response(408, "Request Timeout")
+    if isinstance(error, RaftKVError):
+        return error_response(refusal_status(error))
+    return error_response(error.status if isinstance(error, RpcError) else Status(INVALID_ARGUMENT, str(error)))
+
+
 def error_line(status: Status) -> str:
     """The last line of a stream that failed after its first response."""
     number = http_status(status)
@@ -99,15 +106,10 @@ def timeout_of(headers: Mapping[str, str]) -> Milliseconds:
     text = headers.get("Grpc-Timeout")
     if text is None:
         return 0
-    match = _TIMEOUT.fullmatch(text)
-    if match is None:
+    timeout_ms = read_timeout_ms(text)
+    if timeout_ms is None:
         raise RpcError(INVALID_ARGUMENT, f"invalid grpc-timeout: {text}")
-    return max(1, int(int(match[1]) * _UNITS_MS[match[2]]))
-
-
-def message_bytes_max(limits: Limits) -> int:
-    """Largest request message in protobuf."""
-    return limits.request_bytes_max + OVERHEAD_BYTES
+    return timeout_ms
 
 
 def body_bytes_max(limits: Limits) -> int:
@@ -131,15 +133,16 @@ async def authenticate_call(server: EtcdServer, message: Message | None, metadat
     return await caller_from(partial(server.authenticate, metadata, ""))
 
 
-async def read_request(request: web.BaseRequest, message: Message, limits: Limits) -> None:
-    """Fill `message` from the request body. Raises BadJson, RpcError, Overloaded or TimeoutError."""
-    body = await read_body(request, limits)
-    check_json_items(body, type(message), limits)
+def decode(body: bytes, request_type: type[Message], limits: Limits) -> Message:
+    """One request message. Raises BadJson or RaftKVError."""
+    check_json_items(body, request_type, limits)
+    message = request_type()
     read_message(body, message)
+    return message
 
 
-async def read_body(request: web.BaseRequest, limits: Limits) -> bytes:
-    """The whole request body. Raises RpcError if it is too large, TimeoutError if it is not complete in time, and Overloaded."""
+async def read_request(request: web.BaseRequest, request_type: type[Message], limits: Limits) -> Message:
+    """The message in the request body. Raises one of NOT_STARTED."""
     limit = body_bytes_max(limits)
     if (request.content_length or 0) > limit:
         raise too_large(request.content_length or 0, limits)
@@ -150,7 +153,7 @@ async def read_body(request: web.BaseRequest, limits: Limits) -> bytes:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             body = await _read_parts(request, limits, limit)
     check_received(request)
-    return body
+    return decode(body, request_type, limits)
 
 
 async def _read_parts(request: web.BaseRequest, limits: Limits, limit: int) -> bytes:

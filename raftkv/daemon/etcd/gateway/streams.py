@@ -13,34 +13,14 @@ from google.protobuf.message import Message
 
 from raftkv.daemon.api.cors import CORS_HEADERS, SERVER
 from raftkv.daemon.api.received_bytes import check_received, received_by, release_received
-from raftkv.daemon.etcd.gateway.http import (
-    JSON_HEADERS,
-    authenticate_call,
-    body_bytes_max,
-    error_line,
-    error_response,
-    expect_body,
-    metadata_of,
-    plain_response,
-    read_request,
-    refusal_status,
-    timeout_of,
-)
-from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, RpcHandler
-from raftkv.daemon.etcd.message_items import check_json_items
+from raftkv.daemon.etcd.gateway import http
+from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, RpcHandler, status_of_exception
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import RaftKVError, ShuttingDown
-from raftkv.etcd.json_in import BadJson, MessageStream, read_message
+from raftkv.etcd.json_in import BadJson, MessageStream
 from raftkv.etcd.json_out import write_message
 from raftkv.etcd.methods import Method
-from raftkv.etcd.statuses import (
-    CALL_CANCELED,
-    DEADLINE_PASSED,
-    INVALID_ARGUMENT,
-    UNKNOWN,
-    Status,
-    status_of,
-)
+from raftkv.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, UNKNOWN, Status, status_of
 from raftkv.units import Milliseconds
 from raftkv.wire.identity import Caller
 
@@ -74,7 +54,6 @@ class StreamCall:
         self._changed = asyncio.Event()
         self.status: Status | None = None
         self.has_ended = False
-        self._server = server
         self.handler: RpcHandler = procedure.open(server, self)
 
     # Call.
@@ -110,10 +89,8 @@ class StreamCall:
             return
         try:
             self.handler.on_message(message)
-        except RpcError as refused:
-            self.abort(refused.status)
-        except RaftKVError as error:
-            self.abort(status_of(error))
+        except (RpcError, RaftKVError) as error:
+            self.abort(status_of_exception(error))
 
     def half_close(self) -> None:
         if not self.has_ended:
@@ -143,31 +120,23 @@ class StreamCall:
 
 async def serve(server: EtcdServer, procedure: Procedure, request: web.BaseRequest) -> web.StreamResponse:
     """Serve a stream over plain HTTP."""
-    metadata = metadata_of(request.headers)
+    metadata, only_message = http.metadata_of(request.headers), None
     try:
-        timeout_ms = timeout_of(request.headers)
-        only_message = None
+        timeout_ms = http.timeout_of(request.headers)
         if not procedure.client_streaming:
-            only_message = procedure.request()
-            await read_request(request, only_message, server.limits)
-        caller = await authenticate_call(server, only_message, metadata)
+            only_message = await http.read_request(request, procedure.request, server.limits)
+        caller = await http.authenticate_call(server, only_message, metadata)
         if server.is_stopping:
             raise ShuttingDown()
-    except BadJson as error:
-        return error_response(Status(INVALID_ARGUMENT, str(error)))
-    except TimeoutError:
-        return plain_response(408, "Request Timeout")
-    except RpcError as refused:
-        return error_response(refused.status)
-    except RaftKVError as error:
-        return error_response(refusal_status(error))
+    except http.NOT_STARTED as error:
+        return http.refusal_response(error)
     call = StreamCall(server, procedure, metadata, caller, timeout_ms)
     reader: asyncio.Task[None] | None = None
     if only_message is not None:
         call.receive(only_message)
         call.half_close()
     else:
-        reader = asyncio.ensure_future(_read(request, call, procedure, body_bytes_max(server.limits)))
+        reader = asyncio.ensure_future(_read(request, call, procedure, http.body_bytes_max(server.limits)))
     timer = (
         asyncio.get_running_loop().call_later(timeout_ms / 1000, call.abort, DEADLINE_PASSED) if timeout_ms else None
     )
@@ -191,16 +160,16 @@ async def _write(request: web.BaseRequest, call: StreamCall) -> web.StreamRespon
         call.on_sent()
     if response is None:
         if call.status is not None:
-            return error_response(call.status)
+            return http.error_response(call.status)
         response = await _start_response(request, is_empty=True)
     elif call.status is not None:
-        await response.write(f"{error_line(call.status)}\n".encode())
+        await response.write(f"{http.error_line(call.status)}\n".encode())
     await response.write_eof()
     return response
 
 
 async def _start_response(request: web.BaseRequest, *, is_empty: bool = False) -> web.StreamResponse:
-    headers = {"Content-Type": JSON_HEADERS["Content-Type"]} if is_empty else JSON_HEADERS
+    headers = {"Content-Type": http.JSON_HEADERS["Content-Type"]} if is_empty else http.JSON_HEADERS
     response = web.StreamResponse(headers={**headers, **CORS_HEADERS, **SERVER})
     if request.version >= HttpVersion11:
         response.enable_chunked_encoding()
@@ -212,13 +181,10 @@ async def _read(request: web.BaseRequest, call: StreamCall, procedure: Procedure
     """Hand over the client's messages as they arrive."""
     stream, count = MessageStream(bytes_max), 0
     try:
-        await expect_body(request)
+        await http.expect_body(request)
         while part := await request.content.readany():
             for body in stream.feed(part):
-                message = procedure.request()
-                check_json_items(body, procedure.request, call.limits)
-                read_message(body, message)
-                call.receive(message)
+                call.receive(http.decode(body, procedure.request, call.limits))
                 count += 1
                 if count % MESSAGES_PER_TURN == 0:
                     await asyncio.sleep(0)
@@ -232,7 +198,7 @@ async def _read(request: web.BaseRequest, call: StreamCall, procedure: Procedure
             call.abort(Status(UNKNOWN, str(error)))
             return
     except RaftKVError as error:
-        call.abort(refusal_status(error))
+        call.abort(http.refusal_status(error))
         return
     except ConnectionError:
         return  # aiohttp cancels the handler as well
@@ -243,21 +209,19 @@ async def serve_websocket(
     server: EtcdServer, procedure: Method | Procedure, request: web.BaseRequest
 ) -> web.StreamResponse:
     """Serve a stream over a WebSocket: each text frame is one message. The token is sent as the second subprotocol."""
-    metadata = metadata_of(request.headers)
+    metadata = http.metadata_of(request.headers)
     protocols = request.headers.get("Sec-WebSocket-Protocol", "")
     offered, _, token = protocols.partition(",")
     if offered.strip() == BEARER and token.strip():
         metadata["authorization"] = f"{BEARER} {token.strip()}"
     if isinstance(procedure, Method):
-        return plain_response(501, "Not Implemented")
+        return http.plain_response(501, "Not Implemented")
     try:
-        caller = await authenticate_call(server, None, metadata)
-    except RpcError as refused:
-        return error_response(refused.status)
-    except RaftKVError as error:
-        return error_response(status_of(error))
+        caller = await http.authenticate_call(server, None, metadata)
+    except (RpcError, RaftKVError) as error:
+        return http.error_response(status_of_exception(error))
     socket = web.WebSocketResponse(
-        protocols=(BEARER,), timeout=CLOSE_TIMEOUT_S, max_msg_size=body_bytes_max(server.limits), compress=False
+        protocols=(BEARER,), timeout=CLOSE_TIMEOUT_S, max_msg_size=http.body_bytes_max(server.limits), compress=False
     )
     socket.headers.update(SERVER)
     await socket.prepare(request)
@@ -265,7 +229,7 @@ async def serve_websocket(
     writer = asyncio.ensure_future(_write_frames(socket, call))
     received = received_by(request)
     if received is not None:
-        received.on_refused = lambda error: call.abort(refusal_status(error))
+        received.on_refused = lambda error: call.abort(http.refusal_status(error))
         if received.refusal is not None:
             received.on_refused(received.refusal)
     try:
@@ -288,11 +252,8 @@ async def _read_frames(
         data: Any = frame.data
         if frame.type not in (WSMsgType.TEXT, WSMsgType.BINARY):
             continue
-        message = procedure.request()
-        body = data.encode() if isinstance(data, str) else data
         try:
-            check_json_items(body, procedure.request, call.limits)
-            read_message(body, message)
+            message = http.decode(data.encode() if isinstance(data, str) else data, procedure.request, call.limits)
         except BadJson as error:
             call.abort(Status(UNKNOWN, str(error)))
             return
@@ -311,7 +272,7 @@ async def _write_frames(socket: web.WebSocketResponse, call: StreamCall) -> None
                 await socket.send_str(line)
             call.on_sent()
         if call.status is not None:
-            await socket.send_str(error_line(call.status))
+            await socket.send_str(http.error_line(call.status))
         await socket.close()
     except ConnectionError:
         call.abort()

@@ -8,7 +8,6 @@ limited. Reading from the socket pauses while too many requests are in flight. T
 """
 
 import asyncio
-import logging
 from collections import deque
 from functools import partial
 from time import perf_counter
@@ -20,8 +19,8 @@ from raftkv.daemon.api.answer_budget import AnswerHolder
 from raftkv.daemon.api.buffer_budget import BufferBudget, BufferingConnection
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
 from raftkv.daemon.etcd.grpc.keepalive import KeepaliveMonitor
-from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, RpcHandler
-from raftkv.daemon.etcd.message_items import SMALL_BYTES, check_items
+from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcHandler, status_of_exception
+from raftkv.daemon.etcd.message_items import SMALL_BYTES, check_items, message_bytes_max
 from raftkv.daemon.etcd.rpc_stats import MethodCounts
 from raftkv.daemon.etcd.server import requires_leader
 from raftkv.daemon.etcd.services import PROCEDURES
@@ -60,14 +59,11 @@ if TYPE_CHECKING:
 
 __all__ = ["GrpcConnection"]
 
-logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S: Final = 1.0  # then a refused connection ends whose client does not read its last answers
-SLICES: Final = (
-    4  # the calls of one read take longer than requests of the native protocol, and gain more by being batched
-)
+# The calls of one read take longer than requests of the native protocol, and gain more by being batched.
+SLICES: Final = 4
 LARGE_READ_BYTES: Final = 32 * 1024
-MESSAGE_OVERHEAD_BYTES: Final = 512 * 1024  # etcd accepts messages this much larger than its request limit
 _SERVICES: Final = frozenset(path[1:].partition("/")[0] for path in PROCEDURES)
 _NO_MESSAGE: Final = Status(INTERNAL, "a request message is expected")
 _TOO_MANY: Final = Status(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
@@ -201,11 +197,8 @@ class ProcedureCall:
             try:
                 check_items(data, self._procedure.request, self._connection.server.limits)
                 message = self._procedure.request.FromString(data)
-            except RaftKVError as error:
-                self.abort(status_of(error))
-                return
-            except DecodeError as error:
-                self.abort(decode_error_status(error, is_stream=is_stream(self._procedure)))
+            except (RaftKVError, DecodeError) as error:
+                self.abort(undecoded_status(error, self._procedure))
                 return
             self._run(partial(handler.on_message, message))
 
@@ -234,13 +227,8 @@ class ProcedureCall:
         """Run a step of the handler. An exception ends the call with its status."""
         try:
             step()
-        except RpcError as refused:
-            self.abort(refused.status)
-        except RaftKVError as error:
-            self.abort(status_of(error))
-        except Exception:
-            logger.exception("a procedure of the etcd API failed")
-            self.abort(Status(INTERNAL, "this is a bug in raftkv; the log has the details"))
+        except Exception as error:
+            self.abort(status_of_exception(error))
 
     def abort(self, status: Status) -> None:
         """End the call with `status`, and tell the handler that it is over."""
@@ -292,9 +280,11 @@ class ProcedureCall:
         self._connection.schedule_flush()
 
 
-def decode_error_status(error: Any, *, is_stream: bool = False) -> Status:
-    """For a message that cannot be decoded; the text is grpc-go's."""
-    what = "failed to unmarshal the received message" if is_stream else "error unmarshalling request:"
+def undecoded_status(error: Exception, procedure: Method | Procedure) -> Status:
+    """For a message with too many items, or that cannot be decoded; then the text is grpc-go's."""
+    if isinstance(error, RaftKVError):
+        return status_of(error)
+    what = "failed to unmarshal the received message" if is_stream(procedure) else "error unmarshalling request:"
     return Status(INTERNAL, f"grpc: {what} {error}")
 
 
@@ -318,7 +308,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._grpc_server = grpc_server
         self._batcher = CommandBatcher(server, self, in_bytes=True)
         self._counts = server.calls
-        self._message_bytes_max = limits.request_bytes_max + MESSAGE_OVERHEAD_BYTES
+        self._message_bytes_max = message_bytes_max(limits)
         self._buffer_budget = BufferBudget(
             limits.http2_partial_bytes_max, grpc_server.buffer_budget, name="http2_partial_bytes_max"
         )
@@ -623,11 +613,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if len(message) > SMALL_BYTES:
                 check_items(message, call.method.request, self._limits)
             request = call.method.request.FromString(message)
-        except RaftKVError as error:
-            self._end_call(stream, call, status_of(error))
-            return
-        except DecodeError as error:
-            self._end_call(stream, call, decode_error_status(error))
+        except (RaftKVError, DecodeError) as error:
+            self._end_call(stream, call, undecoded_status(error, call.method))
             return
         call.is_submitted = True
         if call.caller is not None:
