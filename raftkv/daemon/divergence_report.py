@@ -9,7 +9,7 @@ from typing import Any, Callable, Mapping, Sequence
 
 from raftkv.raft.node import Raft
 from raftkv.replica.digests import Digests, Mismatch
-from raftkv.replica.reconfiguration import with_names
+from raftkv.replica.reconfiguration import name_of
 from raftkv.units import NodeId
 
 log = logging.getLogger("raftkv.agreement")
@@ -36,7 +36,7 @@ class DivergenceReporter:
         if self._raft.is_leader:
             for node_id in self._reported - mismatches.keys():
                 log.warning(
-                    with_names(f"the store of member {node_id} matches this member's store again", self._members())
+                    "the store of member %s matches this member's store again", name_of(node_id, self._members())
                 )
         self._reported = set(mismatches)
 
@@ -45,11 +45,10 @@ class DivergenceReporter:
         return [f"diverged: {self._describe(node_id, mismatch)}" for node_id, mismatch in self.mismatches().items()]
 
     def _describe(self, node_id: NodeId, mismatch: Mismatch) -> str:
-        message = (
-            f"the store of member {node_id} differs: its digest at index {mismatch.index} is {mismatch.digest:08x},"
-            f" that of this member is {mismatch.own:08x}"
+        return (
+            f"the store of member {name_of(node_id, self._members())} differs: its digest at index {mismatch.index} is"
+            f" {mismatch.digest:08x}, that of this member is {mismatch.own:08x}"
         )
-        return with_names(message, self._members())
 
 
 __all__ = ["DivergenceReporter"]

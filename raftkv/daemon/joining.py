@@ -60,6 +60,7 @@ RETRY_SECONDS: Final = 0.5
 ANSWER_BYTES_MAX: Final = 1 << 20
 FILE_NAME: Final = "joining.json"
 
+_NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
 _FINAL = (
     *(ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported),
     *(AuthFailed, PermissionDenied, UserEmpty),
@@ -150,7 +151,7 @@ async def join(config: DaemonConfig, directory: Path) -> Membership:
         address = leaders.pop() if is_named else next(addresses)
         try:
             answer = await _ask(address, config, command)
-        except (OSError, EOFError, TimeoutError, ProtocolError) as error:
+        except _NO_ANSWER as error:
             _say(said, f"{address} does not answer: {error or type(error).__name__}")
         else:
             if answer[0] == OK:
@@ -193,7 +194,7 @@ async def _finds_cluster(config: DaemonConfig) -> bool:
         try:
             async with asyncio.timeout(SEARCH_SECONDS_MAX):
                 answer = await _ask(address, config)
-        except (OSError, EOFError, TimeoutError, ProtocolError):
+        except _NO_ANSWER:
             return False
         if answer[0] == OK:
             return bool(answer[1].get("cluster_id"))
@@ -211,7 +212,7 @@ async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
         try:
             async with asyncio.timeout(SEARCH_SECONDS_MAX):
                 answer = await _ask(address, config, [MEMBERS])
-        except (OSError, EOFError, TimeoutError, ProtocolError):
+        except _NO_ANSWER:
             continue
         if answer[0] == OK:
             return any(
@@ -226,7 +227,7 @@ async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
 async def _ask(address: str, config: DaemonConfig, command: Command | None = None) -> Answer:
     """Connect, log in, send the command, return the answer; without a command, that to the HELLO.
 
-    The daemon must not depend on the client library, so it speaks the native protocol itself. Raises OSError, EOFError, TimeoutError or ProtocolError.
+    The daemon must not depend on the client library, so it speaks the native protocol itself. Raises one of _NO_ANSWER.
     """
     host, port = split_address(address)
     async with asyncio.timeout(ANSWER_SECONDS_MAX):
@@ -259,9 +260,8 @@ async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) 
         try:
             unpacker.feed(data)
             for answered_id, answer in unpacker:
-                if (
-                    answer[0] != OK or answered_id == request_id
-                ):  # in this order, so that an empty answer raises LookupError
+                # In this order, so that an empty answer raises LookupError.
+                if answer[0] != OK or answered_id == request_id:
                     return list(answer)
         except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:
             raise ProtocolError(f"not a raftkv client port: {error or type(error).__name__}") from error

@@ -6,14 +6,14 @@ requests for them: with the new leader, or with an error that says what happened
 
 import asyncio
 import logging
-from typing import Any, Callable, Mapping, Sequence
+from typing import Any, Callable, Mapping, NamedTuple, Sequence
 
 from raftkv.errors import OutcomeUnknown, RaftKVError, TransferRefused
 from raftkv.raft.effects import RoleChange
 from raftkv.raft.node import Raft
 from raftkv.raft.state import CANDIDATE
 from raftkv.replica.leader_transfer import LeaderPriorityPolicy, UnhealthyLeaderPolicy
-from raftkv.replica.reconfiguration import with_names
+from raftkv.replica.reconfiguration import name_of, with_names
 from raftkv.replica.service import LEADER, Service
 from raftkv.units import NO_NODE, NodeId
 from raftkv.wire.commands import OK, Answer, failure
@@ -25,15 +25,12 @@ POST_TRANSFER_POLLS = 20
 REQUEST_SECONDS_MAX = 5.0  # if there is no new leader by then, the election may take much longer
 
 
-class TransferRequest:
-    """A client's request that waits for a transfer. `target` None: any member. `deadline` is in seconds of `now`."""
+class TransferRequest(NamedTuple):
+    """A client's request that waits for a transfer."""
 
-    __slots__ = ("deadline", "done", "target")
-
-    def __init__(self, target: NodeId | None, deadline: float, done: Callable[[Answer], None]) -> None:
-        self.target = target
-        self.deadline = deadline
-        self.done = done
+    target: NodeId | None  # None: any member
+    deadline: float  # in seconds of `now`
+    done: Callable[[Answer], None]
 
 
 class Leadership:
@@ -87,7 +84,7 @@ class Leadership:
         leader = self._service.leader_hint()
         for request in requests:
             if change.role == LEADER or request.target not in (None, change.leader):
-                request.done(failure(TransferRefused(self._with_names(f"member {change.leader} was elected instead"))))
+                request.done(failure(TransferRefused(f"member {self._name(change.leader)} was elected instead")))
             else:
                 request.done([OK, {"leader": leader}])
 
@@ -98,15 +95,18 @@ class Leadership:
         if self._raft.role == LEADER and not self._raft.is_transferring:
             requests, self._requests = self._requests, []
             for request in requests:
-                target = "" if request.target is None else f" to member {request.target}"
+                target = "" if request.target is None else f" to member {self._name(request.target)}"
                 message = f"leadership was not transferred{target} within an election timeout; nothing changed"
-                request.done(failure(TransferRefused(self._with_names(message))))
+                request.done(failure(TransferRefused(message)))
             return
         now = self._now()
         late = [request for request in self._requests if request.deadline <= now]
         self._requests = [request for request in self._requests if request.deadline > now]
         for request in late:
             request.done(failure(OutcomeUnknown("leadership was transferred, but no new leader is known yet")))
+
+    def _name(self, node_id: NodeId) -> str:
+        return name_of(node_id, self._members())
 
     def _with_names(self, message: str) -> str:
         return with_names(message, self._members())
@@ -159,8 +159,8 @@ class Leadership:
         target = self._leader_priority.transfer_to_preferred(int(self._now() * 1000), priorities, is_healthy=is_healthy)
         if target is not None:
             log.info(
-                "transferring leadership to %s: its priority is %d, that of this member %d",
-                self._with_names(f"member {target}"),
+                "transferring leadership to member %s: its priority is %d, that of this member %d",
+                self._name(target),
                 priorities[target],
                 priorities.get(self._raft.node_id, 0),
             )

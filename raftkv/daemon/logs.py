@@ -92,29 +92,22 @@ class LogLimiter:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._quiet_until: dict[Hashable, float] = {}
-        self._suppressed: dict[Hashable, int] = {}
 
     def log_once_per(self, seconds: float, key: Hashable) -> bool:
         """True at most once per `seconds` for this `key`."""
         assert seconds > 0, "the period is positive"
         now = self._clock()
         if now < self._quiet_until.get(key, now):
-            self._suppressed[key] = self._suppressed.get(key, 0) + 1
             return False
         if len(self._quiet_until) >= self.KEYS_MAX and key not in self._quiet_until:
             self._forget(now)
         self._quiet_until[key] = now + seconds
         return True
 
-    def take_suppressed(self, key: Hashable) -> int:
-        """The number of suppressed messages since the last call."""
-        return self._suppressed.pop(key, 0)
-
     def _forget(self, now: float) -> None:
         """Drop keys whose period is over, or all keys if none is. Too many lines are better than unlimited memory."""
         kept = {key: until for key, until in self._quiet_until.items() if until > now}
         self._quiet_until = kept if len(kept) < self.KEYS_MAX else {}
-        self._suppressed = {key: count for key, count in self._suppressed.items() if key in self._quiet_until}
 
 
 def _timestamp(record: logging.LogRecord) -> str:

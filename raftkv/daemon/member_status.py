@@ -14,6 +14,7 @@ from raftkv.raft.state import LEARNER
 from raftkv.replica.service import LACKS_ENTRIES, LACKS_STORE, LEADER, NO_WHOLE_STORE
 from raftkv.store.leases.leases import Leases
 from raftkv.store.mvcc.hashing import ContentHash
+from raftkv.store.store import Store
 from raftkv.units import NO_NODE, Index, NodeId, Revision, Term
 from raftkv.wire.alarms import CORRUPT
 from raftkv.wire.commands import GET, SERIALIZABLE
@@ -62,13 +63,14 @@ class HealthCheckStats:
         self.counts[kind, name, good] = self.counts.get((kind, name, good), 0) + 1
 
 
+BUSY_POLL_S = 0.01
 READ_TIMEOUT_MS = 5_000
 KEYS_LISTED_MAX = 2_048
 READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return outdated data
 
 
 class MemberStatusView:
-    """Read-only. Every call is answered from memory, except the hash of all data."""
+    """Read-only. Every call is answered from memory, except those that read the store."""
 
     def __init__(self, member: "Member") -> None:
         self._member = member
@@ -108,22 +110,23 @@ class MemberStatusView:
         """The replicated leases. Do not keep a reference: a snapshot replaces the table."""
         return self._storage.store.leases
 
-    def list_keys(self, start: bytes) -> tuple[Collection[bytes], bytes | None] | None:
-        """The next keys from `start` on, in no order, and the key to continue at (None at the end). It takes a few ms.
+    async def list_keys(self, start: bytes) -> tuple[Collection[bytes], bytes | None]:
+        """The next keys from `start` on, in no order, and the key to continue at (None at the end). It takes a few ms."""
+        return (await self._readable_store()).list_keys(start, KEYS_LISTED_MAX)
 
-        None: the store cannot be read now, call it again.
-        """
-        storage = self._storage
-        if storage.store.is_applying or storage.is_replacing:
-            return None
-        return storage.store.list_keys(start, KEYS_LISTED_MAX)
+    async def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
+        """The last events of a key (Mvcc.events_of)."""
+        return (await self._readable_store()).events_of(key, events_max)
 
-    def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]] | None:
-        """The last events of a key (Mvcc.events_of). None: the store cannot be read now, call it again."""
-        storage = self._storage
-        if storage.store.is_applying or storage.is_replacing:
-            return None
-        return storage.store.events_of(key, events_max)
+    async def has_key(self, key: bytes) -> bool:
+        """Whether the key exists in the state that is applied here."""
+        events = await self.events_of(key, 1)
+        return bool(events) and events[0][1] is not None
+
+    async def _readable_store(self) -> Store:
+        while self._storage.store.is_applying or self._storage.is_replacing:
+            await asyncio.sleep(BUSY_POLL_S)
+        return self._storage.store
 
     def count_watches(self, key: bytes) -> int:
         """How many watches of clients at this member include the key."""

@@ -7,7 +7,7 @@ because the command line loads this module for its help.
 """
 
 import re
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass
 from typing import Any, Callable, Final, Mapping
 
 from raftkv.errors import ConfigError
@@ -37,8 +37,11 @@ class Setting:
     read: Callable[[Any], Any]
     default: Any  # None: required, or derived from other settings as `help` says
     help: str
-    metavar: str = ""
-    unit: str = ""
+    value_name: str = ""  # in --help, if it does not follow from `read`
+
+    @property
+    def metavar(self) -> str:
+        return self.value_name or _METAVARS.get(self.read, "")
 
     @property
     def is_limit(self) -> bool:
@@ -77,7 +80,7 @@ class Setting:
             return ""
         if type(self.default) is bool:
             return "true" if self.default else "false"
-        return show_size(self.default) if self.unit == "bytes" else str(self.default)
+        return show_size(self.default) if "bytes" in self.name else str(self.default)
 
 
 # Readers.
@@ -223,74 +226,71 @@ class OneOf:
 
 # The table.
 
+_METAVARS: Final[Mapping[Callable[[Any], Any], str]] = {
+    read_name: "NAME",
+    read_path: "FILE",
+    read_address: "HOST:PORT",
+    read_addresses: "HOST:PORT,...",
+    read_members: "N1=HOST:PORT,...",
+    read_login: "NAME:PASSWORD",
+    read_on_off: "on|off",
+    read_count: "MS",  # other counts are limits, which have no flags
+    read_heartbeat: "MS",
+    read_rate: "SIZE",
+    read_priority: "NUMBER",
+}
+
 _OWN: Final = (
-    Setting("name", read_name, None, "name of this member, unique in the cluster; required", "NAME"),
+    Setting("name", read_name, None, "name of this member, unique in the cluster; required"),
     Setting("data_dir", read_path, None, "directory for log and store, one per member; required", "DIR"),
     Setting(
-        "cluster_name",
-        read_name,
-        "default",
-        "name of the cluster; members and clients of other clusters are refused",
-        "NAME",
+        "cluster_name", read_name, "default", "name of the cluster; members and clients of other clusters are refused"
     ),
-    Setting("listen", read_address, "127.0.0.1:2379", "address to listen on for clients, all protocols", "HOST:PORT"),
-    Setting("listen_peer", read_address, "127.0.0.1:2380", "address to listen on for the other members", "HOST:PORT"),
+    Setting("listen", read_address, "127.0.0.1:2379", "address to listen on for clients, all protocols"),
+    Setting("listen_peer", read_address, "127.0.0.1:2380", "address to listen on for the other members"),
     Setting(
         "advertise",
         read_address,
         None,
         "address that clients use to reach this member; default: listen; required when listen is a wildcard",
-        "HOST:PORT",
     ),
     Setting(
         "advertise_peer",
         read_address,
         None,
         "address that other members use to reach this one; default: as in initial_cluster, else listen_peer; required when that is a wildcard",
-        "HOST:PORT",
     ),
     Setting(
         "listen_metrics",
         read_address,
         None,
         "a further address with only health checks and metrics, over plain HTTP and without a login",
-        "HOST:PORT",
     ),
     Setting(
         "initial_cluster",
         read_members,
         {},
         "members of a new cluster with their peer addresses; used only with an empty data directory, and not if join finds the cluster",
-        "N1=HOST:PORT,...",
     ),
     Setting(
         "join",
         read_addresses,
         (),
         "client addresses of members of the cluster to join; with initial_cluster: to join if the cluster exists already",
-        "HOST:PORT,...",
     ),
     Setting(
         "join_user",
         read_login,
         None,
         "user with the role root, to join a cluster with authentication; a flag is visible in the process list, so prefer the file or the environment",
-        "NAME:PASSWORD",
     ),
-    Setting(
-        "cert_file",
-        read_path,
-        None,
-        "certificate of the client port (PEM); when set, the port accepts only TLS",
-        "FILE",
-    ),
-    Setting("key_file", read_path, None, "private key of the client port (PEM)", "FILE"),
+    Setting("cert_file", read_path, None, "certificate of the client port (PEM); when set, the port accepts only TLS"),
+    Setting("key_file", read_path, None, "private key of the client port (PEM)"),
     Setting(
         "trusted_ca_file",
         read_path,
         None,
         "CA file used to verify client certificates, and the member asked to join (PEM)",
-        "FILE",
     ),
     Setting(
         "client_cert_auth",
@@ -303,10 +303,9 @@ _OWN: Final = (
         read_path,
         None,
         "certificate of the peer port (PEM); when set, members use TLS among themselves",
-        "FILE",
     ),
-    Setting("peer_key_file", read_path, None, "private key of the peer port (PEM)", "FILE"),
-    Setting("peer_trusted_ca_file", read_path, None, "CA file used to verify other members (PEM)", "FILE"),
+    Setting("peer_key_file", read_path, None, "private key of the peer port (PEM)"),
+    Setting("peer_trusted_ca_file", read_path, None, "CA file used to verify other members (PEM)"),
     Setting(
         "peer_client_cert_auth",
         read_switch,
@@ -324,23 +323,14 @@ _OWN: Final = (
         "log_level", OneOf(LOG_LEVELS), "info", "debug, info, warning or error; SIGUSR2 switches to the next", "LEVEL"
     ),
     Setting("log_format", OneOf(LOG_FORMATS), "text", "text or json, one record per line", "FORMAT"),
-    Setting("heartbeat_ms", read_heartbeat, 100, "interval of the leader's heartbeats", "MS", "ms"),
+    Setting("heartbeat_ms", read_heartbeat, 100, "interval of the leader's heartbeats"),
     Setting(
         "election_timeout_ms",
         read_count,
         1000,
         "a member starts an election after one to two times this long without a leader; at least 3 heartbeats",
-        "MS",
-        "ms",
     ),
-    Setting(
-        "fast_failover",
-        read_switch,
-        True,
-        "start an election at once when the connection from the leader breaks",
-        "",
-        "",
-    ),
+    Setting("fast_failover", read_switch, True, "start an election at once when the connection from the leader breaks"),
     Setting(
         "lease_reads",
         read_switch,
@@ -348,44 +338,31 @@ _OWN: Final = (
         "the leader answers reads from its lease, without a round trip; needs `fast_failover = false` and clocks that run at the same speed",
     ),
     Setting(
-        "fsync_stall_ms_max",
-        read_count,
-        2000,
-        "a leader transfers leadership when an fsync takes longer than this",
-        "MS",
-        "ms",
+        "fsync_stall_ms_max", read_count, 2000, "a leader transfers leadership when an fsync takes longer than this"
     ),
     Setting(
         "snapshot_bytes_per_second_max",
         read_rate,
         64 * MIB,
         "maximum bytes of snapshots that a leader sends per second, to all members together; 0: no limit",
-        "SIZE",
-        "bytes",
     ),
     Setting(
         "grpc_keepalive_interval_ms",
         read_count,
         7_200_000,
         "a gRPC client that was silent for this long gets a keepalive ping",
-        "MS",
-        "ms",
     ),
     Setting(
         "grpc_keepalive_timeout_ms",
         read_count,
         20_000,
         "a gRPC connection is closed when a keepalive ping is not answered for this long",
-        "MS",
-        "ms",
     ),
     Setting(
         "grpc_keepalive_ms_min",
         read_count,
         5_000,
         "minimum interval between keepalive pings of a gRPC client; faster clients are disconnected",
-        "MS",
-        "ms",
     ),
     Setting(
         "allow_insecure_peers",
@@ -398,29 +375,22 @@ _OWN: Final = (
         read_on_off,
         True,
         "a member with damaged data gets it from the others; off: it stops, so that you can look first",
-        "on|off",
     ),
     Setting(
         "priority",
         read_priority,
         0,
         "0 to 1000; a leader transfers leadership to a caught-up voter with a higher priority",
-        "NUMBER",
     ),
 )
 
 
-def _limit_settings() -> tuple[Setting, ...]:
-    rows = []
-    for field in fields(DEFAULT_LIMITS):
-        name, default = field.name, getattr(DEFAULT_LIMITS, field.name)
-        unit = "bytes" if "bytes" in name else "ms" if name.endswith("_ms") else ""
-        read = read_size if unit == "bytes" else read_count
-        rows.append(Setting(LIMITS_PREFIX + name, read, default, DOCUMENTED.get(name, ""), unit=unit))
-    return tuple(rows)
+_LIMITS: Final = tuple(
+    Setting(LIMITS_PREFIX + name, read_size if "bytes" in name else read_count, default, DOCUMENTED.get(name, ""))
+    for name, default in asdict(DEFAULT_LIMITS).items()
+)
 
-
-SETTINGS: Final[tuple[Setting, ...]] = (*_OWN, *_limit_settings())
+SETTINGS: Final = (*_OWN, *_LIMITS)
 BY_NAME: Final[Mapping[str, Setting]] = {setting.name: setting for setting in SETTINGS}
 assert len(BY_NAME) == len(SETTINGS), "a setting is listed twice"
 

@@ -97,12 +97,13 @@ class JobUpkeep:
     async def _look_at(self, key: bytes) -> bool:
         """Do what has to be done because this key was lost. False: try it again later."""
         since = self._lost.pop(key, 0.0)  # it can be lost again meanwhile
+        has_key = self._server.view.has_key
         try:
             for prefix, name in jobs_of(key):
-                is_removed = key == prefix + b"j/" + name and await self._exists(prefix + b"n")
-                if is_removed or await self._exists(prefix + b"j/" + name):
+                is_removed = key == prefix + b"j/" + name and await has_key(prefix + b"n")
+                if is_removed or await has_key(prefix + b"j/" + name):
                     await (await self._upkeep_of(prefix)).settle(name.decode())
-                elif await self._exists(prefix + b"i" + key[len(prefix) + 1 :]):
+                elif await has_key(prefix + b"i" + key[len(prefix) + 1 :]):
                     await (await self._upkeep_of(prefix)).tell_workers()
         except asyncio.CancelledError:
             self._lost.setdefault(key, since)  # for the next leader, which may be this member
@@ -125,14 +126,9 @@ class JobUpkeep:
             found.update((prefix, None) for key in keys for prefix, _ in jobs_of(key))
             await asyncio.sleep(PAUSE_S)
         for prefix in found:
-            if await self._exists(prefix + b"n"):
+            if await self._server.view.has_key(prefix + b"n"):
                 await (await self._upkeep_of(prefix)).look_at_all()
                 await asyncio.sleep(PAUSE_S)
-
-    async def _exists(self, key: bytes) -> bool:
-        while (events := self._server.view.events_of(key, 1)) is None:
-            await asyncio.sleep(PAUSE_S)
-        return bool(events) and events[0][1] is not None
 
     async def _upkeep_of(self, prefix: bytes) -> "Upkeep":
         """That of one queue. Members without jobs never load the recipes, which takes long enough to need a thread."""

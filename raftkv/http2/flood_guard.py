@@ -71,13 +71,7 @@ class PingRule:
 class FloodGuard:
     """The allowance of one connection. The methods raise Http2Error when it is used up."""
 
-    __slots__ = (
-        "_idle_frames",
-        "_pings",
-        "_resets",
-        "earned",
-        "now_ms",
-    )
+    __slots__ = ("_idle_frames", "_pings", "_resets", "earned", "now_ms")
 
     def __init__(self, ping_interval_ms_min: Milliseconds = PING_INTERVAL_MS_MIN) -> None:
         self.now_ms: Milliseconds = 0  # time of the current `receive`

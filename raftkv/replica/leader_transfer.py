@@ -11,9 +11,7 @@ from raftkv.raft.progress import REPLICATE
 from raftkv.units import Index, Milliseconds, NodeId, Term
 
 RETRY_MS: Final = 5_000  # after a transfer that failed
-SNAPSHOT_FAILURE_MS: Final = (
-    10_000  # how long a failure counts; if the snapshot is still needed, the next failure comes sooner
-)
+SNAPSHOT_FAILURE_MS: Final = 10_000  # how long it counts; if the snapshot is still needed, the next one comes sooner
 ALL_TRIED_PAUSE_MS: Final = 30_000  # after all voters were tried: one may have recovered by then
 
 
@@ -25,8 +23,6 @@ class UnhealthyLeaderPolicy:
     transfer may fail, and a member with a bad disk may be elected. So the leader retries while the problem lasts, with
     a voter that it has not tried yet, until it has tried all of them.
     """
-
-    __slots__ = ("_no_snapshots_until_ms", "_not_before_ms", "_raft", "_tried")
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -104,17 +100,6 @@ class LeaderPriorityPolicy:
     log held at the check before. A member with a stalled disk does not. After a failed transfer the leader pauses,
     twice as long each time. A transfer also counts as failed if leadership returns within a minute.
     """
-
-    __slots__ = (
-        "_attempted_ms",
-        "_caught_up_since_ms",
-        "_index_before",
-        "_led_since_ms",
-        "_not_before_ms",
-        "_pause_ms",
-        "_raft",
-        "_term",
-    )
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft

@@ -141,10 +141,14 @@ def _is_name(value: Any) -> bool:
     return type(value) is str and 0 < len(value) <= NAME_BYTES_MAX and value.isprintable()
 
 
+def name_of(node_id: NodeId, members: Sequence[Mapping[str, Any]]) -> str:
+    """For messages. The id stands for a member that has no name yet."""
+    return next((member["name"] for member in members if member["id"] == node_id), "") or str(node_id)
+
+
 def with_names(message: str, members: Sequence[Mapping[str, Any]]) -> str:
-    """Replace member ids in a message of the consensus core by names."""
-    names = {str(member["id"]): member["name"] for member in members}
-    return _MEMBER_ID.sub(lambda found: f"member {names.get(found[1]) or found[1]}", message)
+    """Replace member ids by names in a refusal of the consensus core, which knows only ids."""
+    return _MEMBER_ID.sub(lambda found: f"member {name_of(int(found[1]), members)}", message)
 
 
 class Reconfiguration:

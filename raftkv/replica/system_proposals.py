@@ -37,8 +37,6 @@ class AutoCompaction:
     counted from the start.
     """
 
-    __slots__ = ("_age_ms_max", "_interval_ms", "_revisions_max", "_samples")
-
     def __init__(self, *, age_ms_max: Milliseconds, revisions_max: int) -> None:
         assert age_ms_max > 0 and revisions_max > 0, "history is kept for some time"
         self._age_ms_max = age_ms_max
@@ -73,8 +71,6 @@ QUOTA_CLEARED_PERCENT = 95
 
 class BootstrapRecord:
     """The first command of a new cluster, proposed by its first leader: random cluster id, members and settings."""
-
-    __slots__ = ("cluster_id", "cluster_name", "members", "names", "settings")
 
     def __init__(
         self, cluster_id: int, cluster_name: str, members: Sequence[tuple[NodeId, str, str]], settings: Settings
@@ -123,33 +119,29 @@ class SystemProposals:
     def propose_missing(self, now_ms: Milliseconds, clock_ms: Milliseconds, *, leading: bool) -> None:
         """Propose the first thing that the store lacks, if any. `clock_ms` is replicated time."""
         self.is_due = False
-        self._auto_compaction.record(clock_ms, self._state_machine.store.revision)
+        store = self._state_machine.store
+        self._auto_compaction.record(clock_ms, store.revision)
         if self._is_pending:
             return
-        state_machine = self._state_machine
-        if not state_machine.store.cluster_id:
+        record = self._own_record()
+        has_alarm = record[0] in store.full_members
+        # The alarm ends a little below the quota, so that it does not change with every page.
+        bytes_max = self._quota_bytes * QUOTA_CLEARED_PERCENT // 100 if has_alarm else self._quota_bytes
+        if not store.cluster_id:
             if leading:
                 self._propose(self._bootstrap.command(), now_ms)
         elif not self.is_published:
-            self._propose_unless_repeated([PUBLISH_MEMBER, 0, *self._own_record()], now_ms)
-        elif self._is_over_quota() != ((node_id := self._own_record()[0]) in state_machine.store.full_members):
-            self._propose_unless_repeated(
-                [SET_ALARM, 0, node_id, node_id not in state_machine.store.full_members], now_ms
-            )
-        elif leading:
-            pool_deadline_ms = state_machine.store.pool_deadline_ms
-            if pool_deadline_ms is not None and pool_deadline_ms <= clock_ms:
-                self._propose([POOL_TICK, 0], now_ms)
-                return
-            deadline_ms = state_machine.store.earliest_deadline_ms
-            if deadline_ms is not None and deadline_ms <= clock_ms:
-                self._propose([EXPIRE_SESSIONS, 0], now_ms)
-                return
-            revision = self._auto_compaction.revision_to_compact(
-                clock_ms, state_machine.store.revision, state_machine.store.compact_revision
-            )
-            if revision:
-                self._propose([COMPACT, 0, revision], now_ms)
+            self._propose_unless_repeated([PUBLISH_MEMBER, 0, *record], now_ms)
+        elif (store.db_size_in_use_bytes > bytes_max) != has_alarm:
+            self._propose_unless_repeated([SET_ALARM, 0, record[0], not has_alarm], now_ms)
+        elif not leading:
+            return
+        elif (deadline_ms := store.pool_deadline_ms) is not None and deadline_ms <= clock_ms:
+            self._propose([POOL_TICK, 0], now_ms)
+        elif (deadline_ms := store.earliest_deadline_ms) is not None and deadline_ms <= clock_ms:
+            self._propose([EXPIRE_SESSIONS, 0], now_ms)
+        elif revision := self._auto_compaction.revision_to_compact(clock_ms, store.revision, store.compact_revision):
+            self._propose([COMPACT, 0, revision], now_ms)
 
     @property
     def is_published(self) -> bool:
@@ -160,12 +152,6 @@ class SystemProposals:
                 keys = ("name", "incarnation", "address", "peer_address", "version", "priority")
                 return [member[key] for key in keys] == own
         return False
-
-    def _is_over_quota(self) -> bool:
-        """The alarm ends a little below the quota, so that it does not change with every page."""
-        used_bytes = self._state_machine.store.db_size_in_use_bytes
-        was_full = self._own_record()[0] in self._state_machine.store.full_members
-        return used_bytes > (self._quota_bytes * QUOTA_CLEARED_PERCENT // 100 if was_full else self._quota_bytes)
 
     def on_leader_change(self) -> None:
         """Stop waiting for the pending proposal, and check again for the new leader."""

@@ -5,6 +5,7 @@ changes in pieces of a few thousand items, so that no single call holds the inte
 loop needs it. A key that was written many times is written to HEAD once.
 """
 
+from dataclasses import dataclass
 from itertools import islice
 from typing import Final, Iterator
 
@@ -22,67 +23,42 @@ _PIECE_PAGES: Final = 64
 _PIECE_SESSIONS: Final = 64
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class CommitJob:
     """One commit. It may run again after NoSpace, because a failed run leaves no changes behind.
 
     `applied_index`: the log must be durable up to here before `run` is called.
     """
 
-    __slots__ = (
-        "_cluster",
-        "_compaction",
-        "_keyspace",
-        "_leases",
-        "_overlay",
-        "_records",
-        "_sessions",
-        "_sessions_gone",
-        "_state",
-        "applied_index",
-        "committed",
-    )
+    keyspace: Keyspace
+    overlay: Overlay
+    applied_index: Index
+    state: bytes
+    cluster: bytes | None
+    sessions: list[tuple[bytes, SessionState]]
+    sessions_gone: list[bytes]
+    leases: LeaseChanges
+    records: list[TableChange]
+    compaction: list[TableChange]
+    committed: bool = False
 
-    def __init__(
-        self,
-        keyspace: Keyspace,
-        overlay: Overlay,
-        applied_index: Index,
-        *,
-        state: bytes,
-        cluster: bytes | None,
-        sessions: list[tuple[bytes, SessionState]],
-        sessions_gone: list[bytes],
-        leases: LeaseChanges,
-        records: list[TableChange],
-        compaction: list[TableChange],
-    ) -> None:
-        assert not overlay.unsorted, "a frozen overlay is sorted: its runs hold all its keys"
-        self._keyspace = keyspace
-        self._overlay = overlay
-        self._state = state
-        self._cluster = cluster
-        self._sessions = sessions
-        self._sessions_gone = sessions_gone
-        self._leases = leases
-        self._records = records
-        self._compaction = compaction
-        self.applied_index = applied_index
-        self.committed = False
+    def __post_init__(self) -> None:
+        assert not self.overlay.unsorted, "a frozen overlay is sorted: its runs hold all its keys"
 
     def run(self) -> None:
         """Commit and sync. Raises NoSpace (run it again later) or DiskFailure (the process must end)."""
         assert not self.committed, "a job commits once"
-        self._keyspace.commit(self._changes())
+        self.keyspace.commit(self._changes())
         self.committed = True
 
     def release(self) -> Overlay:
         """Return the overlay of a committed job. The job keeps no reference to it."""
         assert self.committed, "what is not committed is still needed"
-        overlay, self._overlay = self._overlay, Overlay()
+        overlay, self.overlay = self.overlay, Overlay()
         return overlay
 
     def _changes(self) -> Iterator[TableChange]:
-        overlay = self._overlay
+        overlay = self.overlay
         for run in overlay.runs:
             for start in range(0, len(run), _PIECE_ITEMS):
                 keys = run[start : start + _PIECE_ITEMS]
@@ -91,24 +67,24 @@ class CommitJob:
         pages = pack_pages(overlay.log)
         while piece := list(islice(pages, _PIECE_PAGES)):
             yield TableChange(LOG, piece, append=True)
-        yield TableChange(SESSIONS, deletes=self._sessions_gone)
-        sessions = pack_sessions(self._sessions)
+        yield TableChange(SESSIONS, deletes=self.sessions_gone)
+        sessions = pack_sessions(self.sessions)
         while piece := list(islice(sessions, _PIECE_SESSIONS)):
             yield TableChange(SESSIONS, piece)
-        yield TableChange(LEASES, deletes=self._leases.deletes())
-        leases = iter(self._leases.puts())
+        yield TableChange(LEASES, deletes=self.leases.deletes())
+        leases = iter(self.leases.puts())
         while piece := list(islice(leases, _PIECE_ITEMS)):
             yield TableChange(LEASES, piece)
-        yield from self._compaction
-        meta: list[Item] = [(STATE_KEY, self._state)]
-        if self._cluster is not None:
-            meta.append((CLUSTER_KEY, self._cluster))
-        yield from self._records
+        yield from self.compaction
+        meta: list[Item] = [(STATE_KEY, self.state)]
+        if self.cluster is not None:
+            meta.append((CLUSTER_KEY, self.cluster))
+        yield from self.records
         yield TableChange(META, meta)
 
     def _head_change(self, keys: list[bytes]) -> TableChange:
-        head = self._overlay.head
-        if not self._overlay.deleted_revision:
+        head = self.overlay.head
+        if not self.overlay.deleted_revision:
             return TableChange(HEAD, list(zip(keys, map(head.__getitem__, keys), strict=True)))  # type: ignore[arg-type]
         puts: list[Item] = []
         deletes: list[bytes] = []

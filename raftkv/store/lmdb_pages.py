@@ -23,9 +23,8 @@ _PAGE: Final = struct.Struct("<QHHHH")
 _META: Final = struct.Struct("<II16x48s48sQQ")
 _TREE: Final = struct.Struct("<IHHQQQQQ")
 META_BYTES: Final = _PAGE.size + _META.size
-_NODE: Final = struct.Struct(
-    "<IHH"
-)  # size of the value, flags, size of the key; in a branch 48 bits are the child's number
+# Size of the value, flags, size of the key; in a branch 48 bits are the child's number.
+_NODE: Final = struct.Struct("<IHH")
 _POINTERS_END: Final = 12
 _CHILD: Final = struct.Struct("<I")  # 32 of its 48 bits: 16 TiB of pages
 _FLAGS_OFFSET: Final = 4

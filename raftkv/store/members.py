@@ -26,18 +26,6 @@ _INT64_MAX: Final = 2**63 - 1
 class Cluster:
     """The cluster record. `cluster_id` is 0 until CREATE_CLUSTER is applied."""
 
-    __slots__ = (
-        "alarms",
-        "cluster_id",
-        "cluster_name",
-        "configuration",
-        "downgrade",
-        "full",
-        "members",
-        "removed",
-        "settings",
-    )
-
     def __init__(self, settings: Settings) -> None:
         self.cluster_id = 0
         self.cluster_name = ""
@@ -212,9 +200,8 @@ class Cluster:
     def pack(self) -> bytes:
         """The record as bytes, the same on every member. The digest covers them."""
         members = [self.members[node_id] for node_id in sorted(self.members)]
-        later = (
-            [sorted(self.alarms), self.downgrade] if self.alarms or self.downgrade else []
-        )  # absent in most clusters
+        # Absent in most clusters.
+        later = [sorted(self.alarms), self.downgrade] if self.alarms or self.downgrade else []
         packed: bytes = msgpack.packb(
             [
                 self.cluster_id,

@@ -2,14 +2,14 @@
 
 A snapshot is a compacted copy of the committed store in one file. Its applied index and term are read from the copy,
 because the store itself may have advanced meanwhile. A received snapshot replaces the store's file with one rename, so
-the path always leads to a complete store, the old one or the new one. For the memory keyspace there are a reader and a
-receiver without files.
+the path always leads to a complete store, the old one or the new one.
 """
 
 import os
 import zlib
 from dataclasses import dataclass
-from typing import Callable, Final, Protocol
+from pathlib import Path
+from typing import Final, Protocol
 
 from raftkv.errors import Corruption
 from raftkv.raft.messages import SnapshotMeta
@@ -53,16 +53,13 @@ def write(source: str | Keyspace, target_path: str) -> SnapshotFile:
             finally:
                 closed.close()
         source = keyspace
-    try:
-        os.unlink(target_path)  # left over from a crash
-    except FileNotFoundError:
-        pass
+    Path(target_path).unlink(missing_ok=True)  # left over from a crash
     try:
         source.copy(target_path)
         state, configuration = _read_state(source, target_path)
         size_bytes, checksum = _size_and_checksum(target_path)
     except BaseException:
-        _unlink(target_path)
+        Path(target_path).unlink(missing_ok=True)
         raise
     return SnapshotFile(
         target_path, state.applied_index, state.applied_term, size_bytes, checksum, configuration, state.revision
@@ -150,13 +147,13 @@ class SnapshotReceiver:
         assert self._file >= 0, "the snapshot is being received"
         try:
             checksum = self._checksum if self._checksum is not None else _size_and_checksum(self.path)[1]
-            _verify(self.meta, self._next_offset, checksum)
+            verify_bytes(self.meta, self._next_offset, checksum)
             os.fsync(self._file)
             os.close(self._file)
             self._file = -1
             copied = LmdbKeyspace(self.path, _COPY_MAP_BYTES, read_only=True)
             try:
-                _verify_index(self.meta, load_state(copied))
+                verify_index(self.meta, load_state(copied))
             finally:
                 copied.close()
         except OSError as error:
@@ -169,7 +166,7 @@ class SnapshotReceiver:
     def discard(self) -> None:
         """Close and delete the file."""
         self.close()
-        _unlink(self.path)
+        Path(self.path).unlink(missing_ok=True)
 
     def close(self) -> None:
         """Close the file but keep it, so that the next process can continue."""
@@ -250,57 +247,6 @@ def replace(copy: LmdbKeyspace, store_path: str, disk: InstallDisk | None = None
         raise disk_error(error, store_path) from error
 
 
-class SnapshotBytesReader:
-    """Reads the dump of a memory keyspace. Implements replica.ports.SnapshotReader."""
-
-    def __init__(self, data: bytes, meta: SnapshotMeta) -> None:
-        self.meta = meta
-        self._data = data
-
-    def read(self, offset: int, size_max: int) -> bytes:
-        return self._data[offset : offset + size_max]
-
-    def fetch(self, offset: int, size_max: int, deliver: Callable[[bytes], None]) -> None:
-        deliver(self.read(offset, size_max))
-
-    def close(self) -> None:
-        self._data = b""
-
-
-class SnapshotBytesReceiver:
-    """SnapshotReceiver in memory."""
-
-    def __init__(self, meta: SnapshotMeta) -> None:
-        self.meta = meta
-        self._data = bytearray()
-
-    def write(self, offset: int, data: bytes) -> int:
-        if offset == len(self._data) and offset + len(data) <= self.meta.size_bytes:
-            self._data += data
-        return len(self._data)
-
-    def finish(self) -> MemoryKeyspace:
-        """Verify the received bytes and return the keyspace. Raises Corruption."""
-        data = bytes(self._data)
-        _verify(self.meta, len(data), zlib.crc32(data))
-        keyspace = MemoryKeyspace(data)
-        _verify_index(self.meta, load_state(keyspace))
-        return keyspace
-
-    def discard(self) -> None:
-        self._data.clear()
-
-
-def dump_memory(keyspace: MemoryKeyspace) -> tuple[bytes, SnapshotFile]:
-    """The snapshot of a memory keyspace as bytes, and its description (without a path)."""
-    data = keyspace.dump()
-    copied = MemoryKeyspace(data)
-    state = load_state(copied)
-    configuration = load_cluster(copied, Settings()).configuration
-    made = SnapshotFile("", state.applied_index, state.applied_term, len(data), zlib.crc32(data), configuration)
-    return data, made
-
-
 def _read_state(source: Keyspace, path: str) -> tuple[StoredState, bytes]:
     copied: Keyspace
     if isinstance(source, MemoryKeyspace):
@@ -323,7 +269,7 @@ def _size_and_checksum(path: str) -> tuple[int, int]:
     return size_bytes, checksum
 
 
-def _verify(meta: SnapshotMeta, size_bytes: int, checksum: int) -> None:
+def verify_bytes(meta: SnapshotMeta, size_bytes: int, checksum: int) -> None:
     if size_bytes != meta.size_bytes:
         raise Corruption(
             f"the snapshot of index {meta.index} has {size_bytes} bytes, but {meta.size_bytes} were announced"
@@ -334,16 +280,9 @@ def _verify(meta: SnapshotMeta, size_bytes: int, checksum: int) -> None:
         )
 
 
-def _verify_index(meta: SnapshotMeta, state: StoredState) -> None:
+def verify_index(meta: SnapshotMeta, state: StoredState) -> None:
     if (state.applied_index, state.applied_term) != (meta.index, meta.term):
         raise Corruption(
             f"the snapshot contains index {state.applied_index} of term {state.applied_term},"
             f" but index {meta.index} of term {meta.term} was announced"
         )
-
-
-def _unlink(path: str) -> None:
-    try:
-        os.unlink(path)
-    except FileNotFoundError:
-        pass

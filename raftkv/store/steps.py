@@ -11,13 +11,3 @@ T = TypeVar("T")
 Steps: TypeAlias = Generator[None, None, T]
 
 KEYS_PER_STEP: Final = 1024  # read, deleted or reported; takes some milliseconds
-
-
-def run_whole(steps: Steps[T]) -> T:
-    """Run all steps at once. Returns their result."""
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            result: T = end.value
-            return result

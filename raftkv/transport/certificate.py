@@ -12,10 +12,8 @@ from typing import Final
 
 _SEQUENCE: Final = 0x30
 _VERSION: Final = 0xA0
-_TIME_FORMATS: Final = {
-    0x17: ("%y%m%d%H%M%SZ", 13),
-    0x18: ("%Y%m%d%H%M%SZ", 15),
-}  # UTCTime, GeneralizedTime (RFC 5280, 4.1.2.5)
+# UTCTime and GeneralizedTime (RFC 5280, 4.1.2.5).
+_TIME_FORMATS: Final = {0x17: ("%y%m%d%H%M%SZ", 13), 0x18: ("%Y%m%d%H%M%SZ", 15)}
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 
 

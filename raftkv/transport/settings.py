@@ -6,6 +6,7 @@ expired.
 """
 
 import socket
+import sys
 from dataclasses import dataclass
 
 from raftkv.limits import MIB
@@ -55,7 +56,4 @@ def round_trip_seconds(sock: socket.socket) -> float | None:
         info = sock.getsockopt(socket.IPPROTO_TCP, option, 72)
     except OSError:
         return None
-    return int.from_bytes(info[68:72], "little" if _LITTLE_ENDIAN else "big") / 1e6 if len(info) == 72 else None
-
-
-_LITTLE_ENDIAN = socket.htons(1) != 1
+    return int.from_bytes(info[68:72], sys.byteorder) / 1e6 if len(info) == 72 else None

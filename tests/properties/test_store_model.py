@@ -28,15 +28,7 @@ from raftkv.store.mvcc import compaction, event_pages, mvcc, ranges, version_ind
 from raftkv.store.mvcc.event_pages import unpack_page
 from raftkv.store.mvcc.ranges import RangeCursor
 from raftkv.store.mvcc.records import POSITION_BYTES, key_of, revision_of
-from raftkv.store.snapshot import (
-    SnapshotBytesReader,
-    SnapshotBytesReceiver,
-    SnapshotFileReader,
-    SnapshotReceiver,
-    dump_memory,
-    install,
-    write,
-)
+from raftkv.store.snapshot import SnapshotFileReader, SnapshotReceiver, install, write
 from raftkv.store.store import Store
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,
@@ -57,6 +49,7 @@ from raftkv.wire.commands import (
     TXN,
     encode_batch,
 )
+from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 from tests.unit.store.model import Model, Refused, check_shape
 from tests.unit.store.stores import append, delete, get, increment, meta_of, put, ranged, txn
 

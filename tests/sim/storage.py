@@ -13,10 +13,10 @@ from raftkv.raft.configurations import decode_configuration
 from raftkv.raft.messages import Configuration, Entry, SnapshotMeta
 from raftkv.store.keyspace import TableChange
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 from raftkv.store.store import CommitJob, Store
 from raftkv.store.watch.delivery import WatchHub
 from raftkv.units import Index
+from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -13,6 +13,7 @@
 """
 
 import json
+from functools import partial
 from typing import Any, Awaitable, Callable, Final, Mapping, TypeAlias
 
 from aiohttp import web
@@ -27,30 +28,11 @@ Check: TypeAlias = Callable[[MemberStatusView], Awaitable[str]]
 """Returns why the check failed; "" if it passed."""
 
 
-async def _serializable_read(view: MemberStatusView) -> str:
-    return await _read(view, serializable=True)
-
-
-async def _linearizable_read(view: MemberStatusView) -> str:
-    return await _read(view, serializable=False)
-
-
-async def _alive(view: MemberStatusView) -> str:
-    """Overloaded counts as alive: while a snapshot replaces the store no read is answered, and a restart would start the transfer again."""
-    try:
-        await view.read(serializable=True)
-    except Overloaded:
-        return ""
-    except RaftKVError as error:
-        return error.message
-    return ""
-
-
-async def _read(view: MemberStatusView, *, serializable: bool) -> str:
+async def _read(view: MemberStatusView, *, serializable: bool, may_be_overloaded: bool = False) -> str:
     try:
         await view.read(serializable=serializable)
     except RaftKVError as error:
-        return error.message
+        return "" if may_be_overloaded and isinstance(error, Overloaded) else error.message
     return ""
 
 
@@ -67,23 +49,16 @@ async def _non_learner(view: MemberStatusView) -> str:
     return "this member has no vote" if view.facts().is_learner else ""
 
 
-LIVENESS: Final[Mapping[str, Check]] = {"serializable_read": _alive}
+# While a snapshot replaces the store no read is answered, and a restart would start the transfer again.
+LIVENESS: Final[Mapping[str, Check]] = {"serializable_read": partial(_read, serializable=True, may_be_overloaded=True)}
 READINESS: Final[Mapping[str, Check]] = {
     "data_corruption": _data_corruption,
-    "serializable_read": _serializable_read,
-    "linearizable_read": _linearizable_read,
+    "serializable_read": partial(_read, serializable=True),
+    "linearizable_read": partial(_read, serializable=False),
     "ready": _ready,
 }
 ONLY_BY_NAME: Final[Mapping[str, Check]] = {"non_learner": _non_learner}
 """Run only by its own path: a learner of raftkv serves clients like any other member, so /readyz leaves the check out."""
-
-
-async def livez(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
-    return await _run(view, request, "livez", LIVENESS)
-
-
-async def readyz(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
-    return await _run(view, request, "readyz", READINESS)
 
 
 def single_check(path: str) -> Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]] | None:
@@ -92,8 +67,7 @@ def single_check(path: str) -> Callable[[MemberStatusView, web.BaseRequest], Awa
     known = {"livez": LIVENESS, "readyz": {**READINESS, **ONLY_BY_NAME}}.get(kind, {})
     if len(names) != 1 or names[0] not in known:
         return None
-    name = names[0]
-    return lambda view, request: _run(view, request, kind, {name: known[name]})
+    return partial(_run, kind=kind, checks={names[0]: known[names[0]]})
 
 
 async def _run(
@@ -114,6 +88,10 @@ async def _run(
     if failed:
         return web.Response(text="".join(lines), status=503)
     return web.Response(text=("".join(lines) if "verbose" in request.query else "") + "ok\n")
+
+
+livez: Final = partial(_run, kind="livez", checks=LIVENESS)
+readyz: Final = partial(_run, kind="readyz", checks=READINESS)
 
 
 async def health(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
@@ -137,11 +115,8 @@ async def _unhealthy_reason(view: MemberStatusView, excluded: set[str], *, seria
             return f"ALARM {name}"
     if not serializable and not facts.leader:
         return "RAFT NO LEADER"
-    try:
-        await view.read(serializable=serializable)
-    except RaftKVError as error:
-        return f"RANGE ERROR:{error.message}"
-    return ""
+    error = await _read(view, serializable=serializable)
+    return error and f"RANGE ERROR:{error}"
 
 
 async def version(view: MemberStatusView, request: web.BaseRequest) -> web.Response:

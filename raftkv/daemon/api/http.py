@@ -60,7 +60,7 @@ ChangeMembers: TypeAlias = Callable[[Any], Awaitable[Answer]]
 
 LoadConsole: TypeAlias = Callable[[], Awaitable["Console"]]
 
-Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], web.Response | Awaitable[web.Response]]
+Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]]
 
 
 def build_http_server(
@@ -105,9 +105,7 @@ def build_http_server(
             return error_response(404, "not_found", f"there is nothing at {request.path}")
         allowed = (*ALLOWED_METHODS, "POST") if page is members else ALLOWED_METHODS
         if request.method not in allowed:
-            response = error_response(405, "method_not_allowed", f"{request.path} takes {' and '.join(allowed)}")
-            response.headers["Allow"] = ", ".join(allowed)
-            return response
+            return _wrong_method(request, allowed)
         if page in AUTHORIZED_AS:
             command = [CHANGE_MEMBERS, {}] if request.method == "POST" else AUTHORIZED_AS[page]
             certificate_name = common_name_of(request.transport)
@@ -116,8 +114,7 @@ def build_http_server(
                 return _login_response(refusal)
         if request.method == "POST":
             return await _post_members(request, change_members)
-        answer = page(view, request)
-        return answer if isinstance(answer, web.Response) else await answer
+        return await page(view, request)
 
     return _new_server(answer_request, budget, request_bytes_max)
 
@@ -130,9 +127,8 @@ def build_health_server(view: MemberStatusView) -> "HttpServer":
         if page is None:
             return error_response(404, "not_found", f"this port has only {', '.join(OPEN_PATHS)}")
         if request.method not in ALLOWED_METHODS:
-            return error_response(405, "method_not_allowed", f"{request.path} takes {' and '.join(ALLOWED_METHODS)}")
-        answer = page(view, request)
-        return answer if isinstance(answer, web.Response) else await answer
+            return _wrong_method(request, ALLOWED_METHODS)
+        return await page(view, request)
 
     return _new_server(handle, None, 0)
 
@@ -183,6 +179,12 @@ def error_response(status: int, code: str, message: str) -> web.Response:
     return _json({"code": code, "message": message}, status)
 
 
+def _wrong_method(request: web.BaseRequest, allowed: tuple[str, ...]) -> web.Response:
+    response = error_response(405, "method_not_allowed", f"{request.path} takes {' and '.join(allowed)}")
+    response.headers["Allow"] = ", ".join(allowed)
+    return response
+
+
 def _login_response(error: RaftKVError) -> web.Response:
     """Forbidden for a known user, else 401, with which browsers ask for name and password."""
     response = _refusal(error, 403 if isinstance(error, PermissionDenied) else 401)
@@ -194,15 +196,15 @@ def _login_response(error: RaftKVError) -> web.Response:
 # Pages.
 
 
-def metrics(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+async def metrics(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
     return web.Response(body=view.metrics_text(), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
-def status(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+async def status(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
     return _json(view.status())
 
 
-def members(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+async def members(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
     return _json(view.members())
 
 
@@ -223,7 +225,7 @@ def _refusal(error: RaftKVError, status_code: int) -> web.Response:
     return _json(content | {"may_have_happened": error.may_have_happened}, status_code)
 
 
-def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+async def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
     """The status as a table, for programs, and for browsers where the console is not installed."""
     ready, reason = view.readiness()
     rows = "".join(

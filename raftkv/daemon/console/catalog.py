@@ -30,7 +30,6 @@ IDLE_S: Final = 120.0
 """So long the names are kept after the last question."""
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
-BUSY_S: Final = 0.01
 KEYS_PER_STEP: Final = 1_000
 
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
@@ -168,7 +167,7 @@ class Catalog:
         workers = map(_WORKER.fullmatch, of_queues)
         for queue in {worker[1] for worker in workers if worker is not None}:
             for last in _QUEUE_KEYS:
-                if await self._exists(queue + last):
+                if await self._server.view.has_key(queue + last):
                     self._add(queue + last)
             await asyncio.sleep(0)
         for number, key in enumerate(keys, 1):
@@ -176,18 +175,11 @@ class Catalog:
             if not number % KEYS_PER_STEP:
                 await asyncio.sleep(0)
 
-    async def _exists(self, key: bytes) -> bool:
-        while (events := self._server.view.events_of(key, 1)) is None:
-            await asyncio.sleep(BUSY_S)
-        return bool(events) and events[0][1] is not None
-
     async def _find_queues(self) -> None:
         """Add the names of queues, which may have no worker, and so no lease."""
         start: bytes | None = b"\0"
         while start is not None:
-            while (found := self._server.view.list_keys(start)) is None:
-                await asyncio.sleep(BUSY_S)
-            keys, start = found
+            keys, start = await self._server.view.list_keys(start)
             for key in keys:
                 if key.endswith(_QUEUE_KEYS):
                     self._add(key)

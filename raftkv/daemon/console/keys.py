@@ -1,6 +1,5 @@
 """Keys by prefix, in folders if wanted, and one key with its history, lease and watches."""
 
-import asyncio
 from base64 import b64encode
 from typing import Final
 
@@ -16,7 +15,6 @@ from raftkv.wire.commands import UNCOUNTED, prefix_range_end
 VALUE_BYTES_MAX: Final = 256 * 1024
 PAST_VALUE_BYTES_MAX: Final = 4 * 1024
 HISTORY_MAX: Final = 50
-RETRY_S: Final = 0.01
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """A page ends early when its values have so many bytes: they are read for their sizes."""
 FOLDER_KEYS: Final = 4
@@ -87,8 +85,7 @@ async def show(call: Call, key_id: str) -> Json:
         raise InvalidRequest("the id of the key is empty")
     found = await call.kv.get_kv(key)
     view = call.console.server.view
-    while (events := view.events_of(key, HISTORY_MAX)) is None:
-        await asyncio.sleep(RETRY_S)
+    events = await view.events_of(key, HISTORY_MAX)
     if found is None and not events:
         raise KeyNotFound(f"there is no key {readable(key)!r}")
     kv = found or KeyValue(key, 0, events[0][0], 0, 0, b"")

@@ -6,6 +6,7 @@ and encoded in several turns of the event loop.
 """
 
 import asyncio
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, Sequence
 
@@ -47,18 +48,16 @@ class ResponseWriter(Protocol):
         ...
 
 
+@dataclass(slots=True, eq=False)
 class _Pending:
     """A submitted call."""
 
-    __slots__ = ("caller", "deadline_ms", "long_range", "method", "request", "turn")
-
-    def __init__(self, method: Method, request: Any, deadline_ms: Milliseconds, caller: Caller) -> None:
-        self.method = method
-        self.request = request
-        self.deadline_ms = deadline_ms
-        self.caller = caller
-        self.long_range: LongRange | None = None  # the pages received so far
-        self.turn: ListTurn | None = None  # to build an answer of several pages
+    method: Method
+    request: Any
+    deadline_ms: Milliseconds
+    caller: Caller
+    long_range: LongRange | None = None  # the pages received so far
+    turn: ListTurn | None = None  # to build an answer of several pages
 
 
 class CommandBatcher:

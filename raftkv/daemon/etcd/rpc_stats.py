@@ -4,6 +4,7 @@ The protocol handlers increment them directly. Calls are counted as in etcd: the
 that the client received, or CANCELED or DEADLINE_EXCEEDED if the call was over before a response.
 """
 
+from dataclasses import dataclass, field
 from typing import Final, Mapping
 
 STATUSES: Final = 17  # gRPC's statuses, 0 to 16
@@ -13,16 +14,14 @@ UNKNOWN_VERSION: Final = "unknown"
 OTHER_VERSIONS: Final = "other"
 
 
+@dataclass(slots=True)
 class MethodCounts:
     """Counters of one method since the start of the process."""
 
-    __slots__ = ("handled", "received", "sent", "started")
-
-    def __init__(self) -> None:
-        self.started = 0
-        self.received = 0  # messages of clients
-        self.sent = 0  # messages to clients
-        self.handled = [0] * STATUSES  # ended calls by gRPC status
+    started: int = 0
+    received: int = 0  # messages of clients
+    sent: int = 0  # messages to clients
+    handled: list[int] = field(default_factory=lambda: [0] * STATUSES)  # ended calls by gRPC status
 
 
 class CallCounts:

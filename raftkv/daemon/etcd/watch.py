@@ -11,6 +11,7 @@ Clients then continue on another member, from the last revision they saw.
 import asyncio
 import random
 from collections import deque
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Sequence
 
 from raftkv.daemon.etcd.handlers import Call
@@ -77,47 +78,26 @@ def _response(server: EtcdServer, revision: Revision, events: list[bytes]) -> by
     return b"".join((head, *events))
 
 
+@dataclass(slots=True, eq=False)
 class _Watch:
     """One watch. `refusals`: the responses to a watch that cannot start, until it is their turn."""
 
-    __slots__ = (
-        "cancel_wanted",
-        "command",
-        "deadline_ms",
-        "event_bytes",
-        "events",
-        "fragment",
-        "fragments",
-        "prefix",
-        "quiet",
-        "refusals",
-        "request",
-        "revision",
-        "tag",
-        "waits_for_leader",
-        "wants_progress",
-        "watch_id",
-        "watcher",
-    )
-
-    def __init__(self, tag: int, watch_id: int, request: rpc.WatchCreateRequest) -> None:
-        self.tag = tag
-        self.watch_id = watch_id
-        self.request = request
-        self.command: Command = []
-        self.prefix = rpc.WatchResponse(watch_id=watch_id).SerializeToString()
-        self.fragment = request.fragment
-        self.fragments: list[bytes] = []  # of one response, of which more will follow
-        self.wants_progress = request.progress_notify
-        self.quiet = True  # no event since the last progress response
-        self.deadline_ms: Milliseconds = 0
-        self.waits_for_leader = False
-        self.cancel_wanted = False
-        self.refusals: list[rpc.WatchResponse] | None = None
-        self.watcher: Any = None
-        self.events: list[bytes] = []  # of `revision`, of which more events will follow
-        self.event_bytes = 0
-        self.revision: Revision = 0
+    tag: int
+    request: rpc.WatchCreateRequest
+    command: Command
+    fragment: bool  # as in the request, which is slower to read for each event
+    watch_id: int = NO_WATCH
+    prefix: bytes = b""  # the encoded id
+    fragments: list[bytes] = field(default_factory=list)  # of one response, of which more will follow
+    quiet: bool = True  # no event since the last progress response
+    deadline_ms: Milliseconds = 0
+    waits_for_leader: bool = False
+    cancel_wanted: bool = False
+    refusals: list[rpc.WatchResponse] | None = None
+    watcher: Any = None
+    events: list[bytes] = field(default_factory=list)  # of `revision`, of which more events will follow
+    event_bytes: int = 0
+    revision: Revision = 0
 
 
 class WatchStream:
@@ -179,10 +159,9 @@ class WatchStream:
     # Starting watches.
 
     def _create(self, request: rpc.WatchCreateRequest) -> None:
-        watch = _Watch(self._next_tag, NO_WATCH, request)
+        watch = _Watch(self._next_tag, request, watch_command(request), request.fragment)
         self._next_tag += 1
         self._opening.append(watch)
-        watch.command = watch_command(request)
         try:
             self._check(watch)
         except RaftKVError as error:
@@ -239,7 +218,7 @@ class WatchStream:
             self._opening.popleft()
             watch.watcher = watcher
             self._call.reply(self._response(watch.watch_id, revision, created=True))
-            if watch.wants_progress and self._progress_timer is None:
+            if watch.request.progress_notify and self._progress_timer is None:
                 self._set_progress_timer()
             if watch.cancel_wanted:
                 self._end_watch(watch)
@@ -421,7 +400,9 @@ class WatchStream:
     def _send_progress(self) -> None:
         """Send the current revision to the watches that want progress and had no event since the last time."""
         self._set_progress_timer()
-        wanting = [watch for watch in self._watches.values() if watch.wants_progress and watch.watcher is not None]
+        wanting = [
+            watch for watch in self._watches.values() if watch.request.progress_notify and watch.watcher is not None
+        ]
         quiet = [watch for watch in wanting if watch.quiet]
         for watch in wanting:
             watch.quiet = True

@@ -16,7 +16,7 @@ from raftkv.errors import Compacted, Diverged, FutureRevision, Overloaded
 from raftkv.raft.messages import Configuration
 from raftkv.raft.quorum import has_quorum
 from raftkv.repairs import REPLACE_MEMBER
-from raftkv.replica.reconfiguration import with_names
+from raftkv.replica.reconfiguration import name_of
 from raftkv.store.mvcc.hashing import after_compaction
 from raftkv.units import NodeId, Revision
 
@@ -106,9 +106,9 @@ class Comparison:
         if not has_quorum(configuration, configuration.members() - silent):
             return
         if holders and not has_quorum(configuration, agreeing) and self._limiter.log_once_per(LOG_SECONDS, "differs"):
-            differing = ", member ".join(str(member) for members in holders.values() for member in members)
-            message = f"the content of member {differing} differs, and no quorum agrees: start the missing members"
-            log.error("%s", with_names(message, self._storage.store.members()))
+            table = self._storage.store.members()
+            differing = ", member ".join(name_of(member, table) for members in holders.values() for member in members)
+            log.error("the content of member %s differs, and no quorum agrees: start the missing members", differing)
         self._place = own[1]
 
 

@@ -36,7 +36,7 @@ log = logging.getLogger("raftkv.defrag")
 SLICE_SECONDS: Final = 0.003  # of applying, per loop iteration
 PAUSE_SECONDS: Final = 0.002
 SLICE_BYTES: Final = 256 * 1024
-WATCH_SECONDS: Final = 0.1
+CHECK_SECONDS: Final = 0.1
 JOURNAL_POLL_SECONDS: Final = 0.005
 DISMANTLE_ITEMS: Final = 512
 DISMANTLE_SECONDS: Final = 0.008
@@ -175,8 +175,8 @@ class Defragmentation:
         run = self._loop.run_in_executor
         making = run(self._storage.snapshot_thread, self._copy_in_thread, keyspace, path, keyspace.used_bytes())
         while not making.done():
-            await asyncio.wait([making], timeout=WATCH_SECONDS)
-            self._watch_log()
+            await asyncio.wait([making], timeout=CHECK_SECONDS)
+            self._check_log()
             if self._abort_reason is not None:
                 keyspace.stop_copying()
         if making.exception() is not None:
@@ -214,7 +214,7 @@ class Defragmentation:
         storage = self._storage
         while not (self._replay(copy) and not (finishing and storage.is_committing)):
             if not finishing:
-                self._watch_log()
+                self._check_log()
                 self._check()
             is_large = copy.overlay_bytes >= self._limits.commit_bytes and not finishing
             if not copy.is_applying and (is_large or not copy.has_room):
@@ -255,7 +255,7 @@ class Defragmentation:
         except NoSpace:
             if not finishing:
                 raise
-            await asyncio.sleep(WATCH_SECONDS)
+            await asyncio.sleep(CHECK_SECONDS)
         finally:
             copy.finish_commit(job)
         self._storage.hold_index = copy.durable_applied_index
@@ -269,7 +269,7 @@ class Defragmentation:
 
     # Aborting and cleaning up.
 
-    def _watch_log(self) -> None:
+    def _check_log(self) -> None:
         """Abort if writes arrive faster than the copy is made, because the log in memory is limited."""
         held_bytes, bytes_max = self._raft.log.held_bytes, self._limits.log_held_bytes_max
         if held_bytes > bytes_max and self._abort_reason is None:

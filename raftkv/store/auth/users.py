@@ -11,6 +11,7 @@ command.
 """
 
 from collections import deque
+from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final, NamedTuple, Sequence
 
@@ -34,16 +35,14 @@ ISSUED_MAX: Final = 100_000
 _generations = count(1)  # shared by all stores of a process, so that no two of them have the same generation
 
 
+@dataclass(slots=True, repr=False)
 class User:
     """One user. `password` is a hash, or "" if there is none."""
 
-    __slots__ = ("no_password", "password", "roles", "since")
-
-    def __init__(self, password: str, no_password: bool, roles: list[str], since: int) -> None:
-        self.password = password
-        self.no_password = no_password
-        self.roles = roles  # sorted
-        self.since = since
+    password: str
+    no_password: bool
+    roles: list[str]  # sorted
+    since: int
 
 
 class IssuedToken(NamedTuple):

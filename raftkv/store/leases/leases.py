@@ -22,9 +22,7 @@ _ID: Final = struct.Struct(">q")
 _SCAN_ITEMS: Final = 4096
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 
-GRANTED_OR_ENDED_MAX: Final = (
-    1_000_000  # above this number they are dropped: a store that only replays a log has no lessor
-)
+GRANTED_OR_ENDED_MAX: Final = 1_000_000  # then they are dropped: a store that only replays a log has no lessor
 LOST_KEYS_MAX: Final = 100_000  # the last ones are kept
 
 
@@ -139,14 +137,14 @@ class Leases:
         assert lease_id, "0 means no lease"
         self._leases[lease_id] = Lease(ttl_ms, ttl_ms)
         self._leases_changed[lease_id] = (ttl_ms, ttl_ms)
-        self._add_news(lease_id, True)
+        self._note_granted_or_ended(lease_id, True)
 
     def end(self, lease_id: int) -> None:
         """Delete a lease whose keys are already deleted."""
         lease = self._leases.pop(lease_id)
         assert not lease.keys, "the keys of a lease are deleted before it"
         self._leases_changed[lease_id] = None
-        self._add_news(lease_id, False)
+        self._note_granted_or_ended(lease_id, False)
 
     def set_remaining(self, lease_id: int, remaining_ms: Milliseconds) -> None:
         """Set the time that a new leader grants the lease."""
@@ -164,7 +162,7 @@ class Leases:
         self._leases[lease_id].keys.remove(key)
         self._attachments_changed[_ID.pack(lease_id) + key] = False
 
-    def _add_news(self, lease_id: int, granted: bool) -> None:
+    def _note_granted_or_ended(self, lease_id: int, granted: bool) -> None:
         if len(self.granted_or_ended) >= GRANTED_OR_ENDED_MAX:
             self.granted_or_ended.clear()
         self.granted_or_ended.append((lease_id, granted))

@@ -37,29 +37,6 @@ _IDLE, _WALKING, _REWRITING, _ENDING = "idle", "walking", "rewriting", "ending"
 class Compaction:
     """The compaction of one keyspace. `done`: the revision up to which everything has been removed, durably."""
 
-    __slots__ = (
-        "_at_end",
-        "_below",
-        "_buffer",
-        "_buffer_bytes",
-        "_encoded",
-        "_key",
-        "_keyspace",
-        "_order",
-        "_past",
-        "_phase",
-        "_pieces",
-        "_position",
-        "_removed",
-        "_resume",
-        "_target",
-        "_through",
-        "_undecided",
-        "_unsorted",
-        "_wanted",
-        "done",
-    )
-
     def __init__(self, keyspace: Keyspace, wanted: Revision) -> None:
         self.done = load_compacted(keyspace)
         self._keyspace = keyspace

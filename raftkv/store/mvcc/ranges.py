@@ -322,9 +322,8 @@ class RangeCursor:
             self._key_values += map(key_value, map(without_value, fit) if self._keys_only else fit)
         if self._budget.more or self._sorter.exhausted:
             if self._budget.more and self._next is not None:
-                self._merged.append(
-                    records[len(fit)]
-                )  # keep one more: records that sort after it must not take its place
+                # Keep one more: records that sort after it must not take its place.
+                self._merged.append(records[len(fit)])
             self._is_merging = False
             self._more = self._more or self._budget.more
             if self._next is not None:

@@ -4,6 +4,7 @@ Batches never change, because many watchers may share one. The hub (delivery.py)
 events.
 """
 
+from dataclasses import dataclass, field
 from typing import Any, Protocol, Sequence
 
 from raftkv.errors import RaftKVError
@@ -38,6 +39,7 @@ class Event:
         return [PUT_EVENT, items, None if items[1] == items[2] else prev]
 
 
+@dataclass(slots=True, eq=False)
 class Batch:
     """Events that are delivered together.
 
@@ -46,25 +48,13 @@ class Batch:
     of the store.
     """
 
-    __slots__ = ("encoded", "events", "live", "more", "revision", "size_bytes", "with_prev")
-
-    def __init__(
-        self,
-        events: Sequence[Event],
-        *,
-        more: bool,
-        with_prev: bool,
-        revision: Revision,
-        size_bytes: int = 0,
-        live: bool = False,
-    ) -> None:
-        self.events = events
-        self.more = more
-        self.live = live
-        self.with_prev = with_prev
-        self.revision = revision
-        self.size_bytes = size_bytes
-        self.encoded: dict[str, Any] = {}
+    events: Sequence[Event]
+    more: bool
+    with_prev: bool
+    revision: Revision
+    size_bytes: int = 0
+    live: bool = False
+    encoded: dict[str, Any] = field(default_factory=dict)
 
     def items(self) -> list[list[Any]]:
         """[kind, key-value, previous key-value or None] per event, as in wire/protocol.py."""
@@ -90,6 +80,7 @@ class WatchSink(Protocol):
         ...
 
 
+@dataclass(slots=True, eq=False)
 class Watcher:
     """One watch.
 
@@ -97,45 +88,19 @@ class Watcher:
     received.
     """
 
-    __slots__ = (
-        "access_generation",
-        "auth_revision",
-        "cursor",
-        "first_revision",
-        "flags",
-        "idle_since_ms",
-        "position",
-        "queued",
-        "sink",
-        "tag",
-        "unfinished_revision",
-        "user",
-        "watched",
-    )
-
-    def __init__(
-        self,
-        watched: WatchedRange,
-        sink: WatchSink,
-        tag: int,
-        flags: int,
-        user: str | None = None,
-        auth_revision: int = 0,
-        access_generation: int = 0,
-    ) -> None:
-        self.user = user
-        self.auth_revision = auth_revision
-        self.access_generation = access_generation  # Access.generation at the last successful permission check
-        self.watched = watched
-        self.sink = sink
-        self.tag = tag
-        self.flags = flags
-        self.position: bytes | None = None
-        self.cursor = 0
-        self.first_revision: Revision = 0  # earlier events are not delivered
-        self.unfinished_revision: Revision = 0  # the last batch announced more events of this revision
-        self.queued = False
-        self.idle_since_ms: Milliseconds = 0
+    watched: WatchedRange
+    sink: WatchSink
+    tag: int
+    flags: int
+    user: str | None = None
+    auth_revision: int = 0
+    access_generation: int = 0  # Access.generation at the last successful permission check
+    position: bytes | None = None
+    cursor: int = 0
+    first_revision: Revision = 0  # earlier events are not delivered
+    unfinished_revision: Revision = 0  # the last batch announced more events of this revision
+    queued: bool = False
+    idle_since_ms: Milliseconds = 0
 
     def check_access(self, access: Access) -> RaftKVError | None:
         """Check whether the user may still read the range. Returns the error if not."""

@@ -12,9 +12,9 @@ from raftkv.store import apply
 from raftkv.store.keyspace import SESSIONS
 from raftkv.store.memory_keyspace import MemoryKeyspace
 from raftkv.store.sessions import Session, Sessions
-from raftkv.store.snapshot import SnapshotBytesReceiver
 from raftkv.store.steps import Steps
 from raftkv.wire.commands import Answer
+from tests.memory_snapshots import SnapshotBytesReceiver
 from tests.sim.planted import scripts
 
 from .registry import bug, swapped

@@ -115,8 +115,6 @@ def test_once_per_period_and_key() -> None:
     limiter = LogLimiter(clock)
     assert [limiter.log_once_per(10, "a") for _ in range(4)] == [True, False, False, False]
     assert limiter.log_once_per(10, "b")
-    assert limiter.take_suppressed("a") == 3
-    assert limiter.take_suppressed("a") == 0
     clock.now += 9.99
     assert not limiter.log_once_per(10, "a")
     clock.now += 0.01
@@ -130,7 +128,6 @@ def test_the_limiter_is_bounded() -> None:
         assert limiter.log_once_per(10, number)
         assert not limiter.log_once_per(10, number)
         assert len(limiter._quiet_until) <= LogLimiter.KEYS_MAX
-        assert len(limiter._suppressed) <= LogLimiter.KEYS_MAX + 1
     clock.now += 11
     for number in range(10):
         assert limiter.log_once_per(10, f"later {number}")

@@ -11,7 +11,7 @@ from raftkv.daemon.upkeep import JobUpkeep, jobs_of
 from raftkv.errors import Overloaded
 from raftkv.recipes.jobs import AsyncJobs
 from raftkv.recipes.queue import AsyncQueue
-from raftkv.wire.commands import error_of
+from raftkv.wire.commands import GET, error_of
 from raftkv.wire.identity import MEMBER_USER
 from tests.unit.recipes.conftest import new_cluster
 
@@ -21,9 +21,12 @@ class Server:
 
     def __init__(self, cluster):
         store = cluster.store
-        self.view = SimpleNamespace(leases=store.leases, events_of=store.events_of, knows_leader=True)
+        self.view = SimpleNamespace(leases=store.leases, has_key=self.has_key, knows_leader=True)
         self.requests = self.refusals = 0
         self._cluster = cluster
+
+    async def has_key(self, key):
+        return self._cluster.store.read([GET, 0, key])[2] is not None
 
     async def execute(self, command, caller, timeout_ms):
         assert caller.user == MEMBER_USER, "it needs no login"

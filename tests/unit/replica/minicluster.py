@@ -14,10 +14,10 @@ from raftkv.replica.replica import Replica
 from raftkv.replica.service import Service
 from raftkv.replica.system_proposals import BootstrapRecord
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 from raftkv.store.store import Store
 from raftkv.store.watch.delivery import WatchHub
 from raftkv.wire.settings import settings_of
+from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 
 TICK_MS = 25
 

@@ -8,7 +8,6 @@ import pytest
 from raftkv.limits import MIB, Limits
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import SnapshotBytesReceiver, dump_memory
 from raftkv.store.store import Store
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,
@@ -19,6 +18,7 @@ from raftkv.wire.commands import (
     LEASES,
     Answer,
 )
+from tests.memory_snapshots import SnapshotBytesReceiver, dump_memory
 from tests.unit.store.stores import (
     SESSION,
     TWINS,

@@ -9,7 +9,6 @@ import pytest
 from raftkv.errors import RaftKVError
 from raftkv.limits import Limits
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import SnapshotBytesReceiver, dump_memory
 from raftkv.store.store import Store
 from raftkv.wire.commands import GUARDED, LEASE_GRANT, LEASE_REVOKE, LEASE_TTL, PUT
 from raftkv.wire.pools import (
@@ -25,6 +24,7 @@ from raftkv.wire.pools import (
     grant_key,
     request_key,
 )
+from tests.memory_snapshots import SnapshotBytesReceiver, dump_memory
 
 from .stores import LIMITS, TWINS, Driver, delete, get, keyspace_of, meta_of, put
 

@@ -9,17 +9,9 @@ from raftkv.raft.configurations import encode_configuration
 from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, SnapshotMeta
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import (
-    SnapshotBytesReader,
-    SnapshotBytesReceiver,
-    SnapshotFile,
-    SnapshotFileReader,
-    SnapshotReceiver,
-    dump_memory,
-    install,
-    write,
-)
+from raftkv.store.snapshot import SnapshotFile, SnapshotFileReader, SnapshotReceiver, install, write
 from raftkv.store.store import Store
+from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 from tests.unit.store.stores import LIMITS, SESSION, TWINS, Driver, keyspace_of, meta_of, put, ranged
 
 CONFIGURATION = encode_configuration(Configuration(frozenset({1})))

@@ -9,6 +9,7 @@ limited. Reading from the socket pauses while too many requests are in flight. T
 
 import asyncio
 from collections import deque
+from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Callable, Final, cast
@@ -120,31 +121,19 @@ class PendingAuthCall:
         return len(self.data)
 
 
+@dataclass(slots=True, eq=False)
 class CommandCall:
     """A call that is one command. It is submitted when its message is complete and its caller is authenticated."""
 
-    __slots__ = (
-        "caller",
-        "counts",
-        "held_bytes",
-        "is_gzip",
-        "is_submitted",
-        "method",
-        "reader",
-        "request",
-        "timeout_ms",
-    )
-
-    def __init__(self, method: Method, counts: MethodCounts, head: RequestHead) -> None:
-        self.method = method
-        self.counts = counts
-        self.timeout_ms: Milliseconds = head.timeout_ms
-        self.is_gzip = head.is_gzip
-        self.caller: Caller | None = None  # not authenticated yet
-        self.reader: MessageReader | None = None  # only for a message that arrives in several parts
-        self.request: Any = None  # complete, and waits for authentication
-        self.held_bytes = 0
-        self.is_submitted = False
+    method: Method
+    counts: MethodCounts
+    timeout_ms: Milliseconds
+    is_gzip: bool
+    caller: Caller | None = None  # not authenticated yet
+    reader: MessageReader | None = None  # only for a message that arrives in several parts
+    request: Any = None  # complete, and waits for authentication
+    held_bytes: int = 0
+    is_submitted: bool = False
 
     @property
     def waiting_bytes(self) -> int:
@@ -515,7 +504,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         call = (
             PendingAuthCall(routed, counts)
             if isinstance(procedure, Procedure)
-            else CommandCall(procedure, counts, routed.head)
+            else CommandCall(procedure, counts, routed.head.timeout_ms, routed.head.is_gzip)
         )
         stream.context = call
         if stream.end_stream_received and type(call) is CommandCall:
