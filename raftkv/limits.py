@@ -135,6 +135,7 @@ class Limits:
 
 DEFAULT_LIMITS = Limits()
 
+# What operators may want to change, as docs/configuration.md says it. The others can be set, too.
 DOCUMENTED: Final[Mapping[str, str]] = {
     "key_bytes_max": "largest key",
     "value_bytes_max": "largest value",
@@ -149,4 +150,3 @@ DOCUMENTED: Final[Mapping[str, str]] = {
     "history_revisions_max": "number of old revisions to keep; compaction starts when there are a tenth more",
     "pool_requests_max": "pool requests, granted and waiting",
 }
-"""What operators may want to change, as docs/configuration.md says it. The others can be set, too."""

@@ -11,8 +11,8 @@ def is_optimized_python() -> bool:
     return not sysconfig.get_config_var("PGO_PROF_USE_FLAG")
 
 
+# As in the status of a member.
 BUILD: Final = (
     f"{'plain' if state.__file__.endswith('.py') else 'compiled'},"
     f" {'optimized' if is_optimized_python() else 'unoptimized'} Python"
 )
-"""As in the status of a member."""

@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from raftkv.daemon.member import Member
 
 
-__all__ = ["ClientPort", "build_client_port", "build_health_port", "detect_protocol"]
-
 logger = logging.getLogger(__name__)
 
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"

@@ -295,6 +295,3 @@ def _nearest(name: str, names: list[str]) -> str:
 
     matches = difflib.get_close_matches(name, names, n=1)
     return f", did you mean {_show(matches[0])}?" if matches else ""
-
-
-__all__ = ["DaemonConfig", "add_arguments", "load_config"]

@@ -20,8 +20,8 @@ THROTTLED_PERCENT_MAX: Final = 25
 
 _LIMIT_MAX: Final = 2**60  # v1 writes "no limit" as a number near 2^63
 _NO_SWAP: Final = re.compile(r"^SwapTotal: +0 kB$", re.MULTILINE)
+# Page cache, with the pages of the store and of the log, and caches of the kernel.
 _RECLAIMABLE: Final = ("inactive_file", "active_file", "slab_reclaimable")
-"""Page cache, with the pages of the store and of the log, and caches of the kernel."""
 
 
 class GroupMemory(NamedTuple):
@@ -104,8 +104,8 @@ class CpuQuota:
         self._next_at = now()
         self._counts: dict[str, tuple[int, int]] = {}
         self._limiter = LogLimiter(now)
+        # Share of the latest periods (of 100 ms, by default) in which it was stopped. None: there is no quota, or none measured.
         self.throttled_percent: int | None = None
-        """Share of the latest periods (of 100 ms, by default) in which it was stopped. None: there is no quota, or none measured."""
 
     def tick(self) -> None:
         """Call it at least once a second."""

@@ -12,8 +12,8 @@ from raftkv.limits import Limits
 
 log = logging.getLogger("raftkv")
 
+# Besides client connections: log segments, the store and its copies, snapshots, peers, listeners, refused clients.
 RESERVED: Final = 256
-"""Besides client connections: log segments, the store and its copies, snapshots, peers, listeners, refused clients."""
 
 
 def raise_open_files_limit() -> None:

@@ -49,6 +49,3 @@ class DivergenceReporter:
             f"the store of member {name_of(node_id, self._members())} differs: its digest at index {mismatch.index} is"
             f" {mismatch.digest:08x}, that of this member is {mismatch.own:08x}"
         )
-
-
-__all__ = ["DivergenceReporter"]

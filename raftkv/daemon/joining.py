@@ -61,11 +61,11 @@ ANSWER_BYTES_MAX: Final = 1 << 20
 FILE_NAME: Final = "joining.json"
 
 _NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
+# Errors that a retry does not change.
 _FINAL = (
     *(ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported),
     *(AuthFailed, PermissionDenied, UserEmpty),
 )
-"""Errors that a retry does not change."""
 
 
 async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> Membership | None:
@@ -304,6 +304,3 @@ def _say(said: set[str], text: str) -> None:
     if text not in said:
         said.add(text)
         log.warning("cannot join yet: %s", text)
-
-
-__all__ = ["forget_membership", "found", "join", "prepare_membership"]

@@ -199,6 +199,3 @@ class Leadership:
         while self._now() < deadline and not self._is_stopped() and (polls_left > 0 or not self._service.is_idle):
             polls_left -= 1
             await asyncio.sleep(TRANSFER_POLL_SECONDS)
-
-
-__all__ = ["Leadership"]

@@ -113,6 +113,3 @@ class LogLimiter:
 def _timestamp(record: logging.LogRecord) -> str:
     moment = datetime.fromtimestamp(record.created, UTC)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"
-
-
-__all__ = ["LogLimiter", "cycle_level", "set_up_logging"]

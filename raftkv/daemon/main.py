@@ -48,11 +48,9 @@ GC_THRESHOLDS = (50_000, 20, 100)
 FULL_DISK_RETRY_SECONDS = 1.0
 # A terminal that is closed sends SIGHUP. From elsewhere it asks a daemon to read its files again, which members do by themselves.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, *((signal.SIGHUP,) if os.isatty(2) else ()))
+# For the transfer of leadership and requests in progress.
+# A shutdown may take 5 s: closing and syncing use the rest.
 SHUTDOWN_SECONDS = 4.0
-"""For the transfer of leadership and requests in progress.
-
-A shutdown may take 5 s: closing and syncing use the rest.
-"""
 
 
 def run(config: DaemonConfig) -> int:

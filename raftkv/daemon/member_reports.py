@@ -24,13 +24,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftkv.reports")
 
-FIGURES, TIMES, PIECE = "figures", "times", "piece"
-"""What can be asked for."""
+FIGURES, TIMES, PIECE = "figures", "times", "piece"  # what can be asked for
 
+# Callers wait for so long. After that they get the last report of a member that has not answered yet.
 PATIENCE_S: Final = 0.2
-"""Callers wait for so long. After that they get the last report of a member that has not answered yet."""
-FIRST_PATIENCE_S: Final = 0.7
-"""As PATIENCE_S, when the last report of a member is too old."""
+FIRST_PATIENCE_S: Final = 0.7  # as PATIENCE_S, when the last report of a member is too old
 REPORT_AGE_S_MAX: Final = 3.5
 TIMEOUT_MS: Final[Milliseconds] = 3_000
 _OLDER_VERSION: Final = (NotLeader, Unsupported, UserEmpty)
@@ -167,6 +165,3 @@ class MemberReports:
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
-
-
-__all__ = ["MemberReport", "MemberReports"]

@@ -155,6 +155,3 @@ class PeerRegistry:
 
 def _refusals(peers: PeerTransport) -> list[Refused]:
     return [peer.refused for peer in peers.statistics().values() if peer.refused is not None]
-
-
-__all__ = ["PeerRegistry"]

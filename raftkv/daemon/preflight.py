@@ -35,8 +35,8 @@ _GROUP_BYTES_MIN: Final = 64 * MIB  # with less, memory would always be short
 _START_BYTES: Final = 36 * MIB  # at a start, besides what is read from the log
 _STACKS_BYTES: Final = 80 * MIB  # of the threads; ulimit -d counts them in full, although hardly any of it is used
 _PRIVATE_BYTES_MIN: Final = _STACKS_BYTES + 64 * MIB  # less is not even enough to start
+# Of a member: log, commits, snapshots (two, and one of LMDB), logins, four for name lookups. The rest is spare.
 THREADS: Final = 12
-"""Of a member: log, commits, snapshots (two, and one of LMDB), logins, four for name lookups. The rest is spare."""
 _FSYNC_MS_MAX: Final = 10.0
 _FSYNC_WRITES: Final = 9
 _FSYNC_WRITE_BYTES: Final = 4096
@@ -313,6 +313,3 @@ def file_system_of(path: str, mountinfo: str) -> str | None:
 
 def _size(size_bytes: int) -> str:
     return f"{size_bytes / GIB:.1f} GiB" if size_bytes >= GIB else f"{size_bytes / MIB:.0f} MiB"
-
-
-__all__ = ["Facts", "Finding", "check", "measure", "run_preflight"]

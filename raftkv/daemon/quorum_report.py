@@ -8,8 +8,7 @@ from raftkv.units import NO_NODE, NodeId
 
 log = logging.getLogger("raftkv.quorum")
 
-LOST_SECONDS = 2.0
-"""An election, or the start of a whole cluster, is over by then."""
+LOST_SECONDS = 2.0  # an election, or the start of a whole cluster, is over by then
 
 
 class QuorumReporter:
@@ -40,6 +39,3 @@ class QuorumReporter:
         names, configuration = self._names(), self._raft.configuration
         silent = (configuration.voters | configuration.voters_outgoing) - self._raft.present_members()
         return ", ".join(sorted(names.get(node_id) or f"{node_id:x}" for node_id in silent))
-
-
-__all__ = ["QuorumReporter"]

@@ -25,6 +25,3 @@ def log_decisions(member_names: Callable[[], Mapping[NodeId, str]]) -> Callable[
         log.debug(text, values)
 
     return trace
-
-
-__all__ = ["log_decisions"]

@@ -393,5 +393,3 @@ _LIMITS: Final = tuple(
 SETTINGS: Final = (*_OWN, *_LIMITS)
 BY_NAME: Final[Mapping[str, Setting]] = {setting.name: setting for setting in SETTINGS}
 assert len(BY_NAME) == len(SETTINGS), "a setting is listed twice"
-
-__all__ = ["BY_NAME", "LIMITS_PREFIX", "SETTINGS", "Setting"]

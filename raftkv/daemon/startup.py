@@ -20,8 +20,8 @@ from raftkv.wal.wal import Wal
 
 log = logging.getLogger("raftkv")
 
+# Of a member that has neither its store nor the entry of its configuration: it votes, but it cannot count votes.
 UNKNOWN: Final = Configuration(frozenset())
-"""Of a member that has neither its store nor the entry of its configuration: it votes, but it cannot count votes."""
 
 
 def reconcile(
@@ -76,6 +76,3 @@ def _contains(recovered: Recovered, index: Index, term: Term) -> bool:
         return True
     position = index - recovered.log_start_index - 1
     return position < len(recovered.entries) and recovered.entries[position].term == term
-
-
-__all__ = ["reconcile"]

@@ -20,6 +20,3 @@ def notify(state: str) -> None:
             sock.send(state.encode())
     except OSError as error:
         log.warning("cannot notify systemd: %s", error)
-
-
-__all__ = ["notify"]

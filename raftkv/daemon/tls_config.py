@@ -6,12 +6,10 @@ from raftkv.daemon.config import DaemonConfig
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.tls import TlsContexts, TlsFiles
 
+# ALPN, in order of preference.
+# HTTP pages need HTTP/1.1, so it comes before `h2` for clients that offer both (curl, browsers, Prometheus). gRPC clients
+# offer only `h2`.
 APPLICATION_PROTOCOLS: Final = ("raftkv", "http/1.1", "h2")
-"""ALPN, in order of preference.
-
-HTTP pages need HTTP/1.1, so it comes before `h2` for clients that offer both (curl, browsers, Prometheus). gRPC clients
-offer only `h2`.
-"""
 
 
 def client_tls(config: DaemonConfig) -> TlsContexts | None:

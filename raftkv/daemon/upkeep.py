@@ -27,15 +27,14 @@ logger = logging.getLogger(__name__)
 
 REMEMBERED_S: Final = 60.0
 KEYS_MAX: Final = 100_000
-RETRY_S: Final = 1.0
-"""After an error, as when the leader is overloaded."""
+RETRY_S: Final = 1.0  # after an error, as when the leader is overloaded
 TOGETHER: Final = 32
 LEASES_PER_STEP: Final = 1_000
+# Between the steps of a new leader's first look, which is less urgent than the requests of clients.
 PAUSE_S: Final = 0.01
-"""Between the steps of a new leader's first look, which is less urgent than the requests of clients."""
 
+# The claim of a job or an item, or a job's time limit, progress limit or delay, or itself. Other keys may look the same.
 _KEY: Final = re.compile(rb".+/(?:c/[^/]+|[tpdj])/[^/]+", re.DOTALL)
-"""The claim of a job or an item, or a job's time limit, progress limit or delay, or itself. Other keys may look the same."""
 _LASTING: Final = (InvalidRequest, ValueTooLarge, RequestTooLarge)
 
 

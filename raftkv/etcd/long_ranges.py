@@ -14,8 +14,7 @@ from raftkv.wire.commands import SORT_ASCEND, SORT_DESCEND, SORT_KEY, SORT_NONE,
 
 KEYS_PER_TURN: Final = 500  # one or two milliseconds
 
-EncodePart: TypeAlias = Callable[[Sequence[Any]], bytes]
-"""Encodes some key-values of an answer."""
+EncodePart: TypeAlias = Callable[[Sequence[Any]], bytes]  # encodes some key-values of an answer
 
 
 def next_page(command: Command, answer: Answer) -> Command | None:

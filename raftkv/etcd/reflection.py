@@ -12,6 +12,7 @@ from raftkv.etcd.statuses import INVALID_ARGUMENT, NOT_FOUND
 from raftkv.etcdpb import election_pb2, health_pb2, lock_pb2, reflection_pb2, reflection_v1alpha_pb2, rpc_pb2
 from raftkv.etcdpb.pool import POOL
 
+# The files with services. All of these services are served.
 FILES: Final[tuple[ModuleType, ...]] = (
     rpc_pb2,
     lock_pb2,
@@ -20,7 +21,6 @@ FILES: Final[tuple[ModuleType, ...]] = (
     reflection_pb2,
     reflection_v1alpha_pb2,
 )
-"""The files with services. All of these services are served."""
 
 
 def services() -> list[str]:

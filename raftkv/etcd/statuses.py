@@ -33,17 +33,17 @@ class Status(NamedTuple):
 
 
 CALL_CANCELED: Final = Status(CANCELED, "context canceled")
+# The client's own deadline, in the words of Go's gRPC.
 DEADLINE_PASSED: Final = Status(DEADLINE_EXCEEDED, "context deadline exceeded")
-"""The client's own deadline, in the words of Go's gRPC."""
 
 _NO_LEADER: Final = Status(UNAVAILABLE, "etcdserver: no leader")
 _OUTCOME_UNKNOWN: Final = Status(UNAVAILABLE, "etcdserver: request timed out, possibly due to previous leader failure")
 _TOO_LARGE: Final = Status(INVALID_ARGUMENT, "etcdserver: request is too large")
 _TOO_MANY: Final = Status(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+# Clients log in again and repeat the call. A token ends when its user changes, which another member may notice first.
 _INVALID_TOKEN: Final = Status(UNAUTHENTICATED, "etcdserver: invalid auth token")
-"""Clients log in again and repeat the call. A token ends when its user changes, which another member may notice first."""
+# Only for the login itself, which has no token that could be invalid.
 CHANGED_DURING_LOGIN: Final = Status(INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
-"""Only for the login itself, which has no token that could be invalid."""
 
 # Errors that etcd has as well.
 _STATUSES: Final[dict[str, Status]] = {

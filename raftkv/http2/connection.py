@@ -445,6 +445,3 @@ def unpadded(payload: bytes) -> bytes:
     if not payload or padding >= len(payload):
         raise Http2Error(frames.PROTOCOL_ERROR, "more padding than payload")
     return payload[1 : len(payload) - padding]
-
-
-__all__ = ["Connection", "Http2Error", "Listener"]

@@ -197,14 +197,3 @@ def _prefixed(text: bytes) -> bytes:
 
 STATUS_200: Final = b"\x88"  # field 8 of the static table
 NO_TABLE: Final = b"\x20"  # a dynamic table of size 0, in front of the fields of a block (RFC 7541, 6.3)
-
-__all__ = [
-    "NO_TABLE",
-    "STATUS_200",
-    "TABLE_BYTES_MAX",
-    "Field",
-    "HeaderDecoder",
-    "HeaderError",
-    "HeaderListTooLarge",
-    "literal",
-]

@@ -377,6 +377,3 @@ class Reconfiguration:
                 except RaftKVError:
                     continue  # it has not caught up, or another change is running: the next tick tries again
                 return
-
-
-__all__ = ["NewMember", "Reconfiguration", "Request", "read_request", "with_names"]

@@ -65,6 +65,3 @@ def check_alarms(command: Command, cluster: Cluster) -> None:
             f"there is a CORRUPT alarm for {', '.join(names)}: writes are refused until it is cleared; `raftkv doctor` says what to do",
             details={"members": names},
         )
-
-
-__all__ = ["modifies_data", "check_alarms", "needs_space"]

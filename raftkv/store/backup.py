@@ -170,6 +170,3 @@ def extract(path: str, target: str) -> None:
         file.flush()
         os.fsync(file.fileno())
     sync_directory(os.path.dirname(os.path.abspath(target)))
-
-
-__all__ = ["BackupInfo", "BackupWriter", "extract", "inspect", "verify"]

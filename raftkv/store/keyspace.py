@@ -27,8 +27,8 @@ LEASES: Final = 5
 
 TABLE_NAMES: Final = (b"meta", b"head", b"log", b"past", b"sessions", b"leases")
 
+# Keys of this length or more share a record (long_keys.py), because LMDB accepts at most 511 bytes.
 SHARED_KEY_BYTES: Final = 480
-"""Keys of this length or more share a record (long_keys.py), because LMDB accepts at most 511 bytes."""
 
 Item: TypeAlias = tuple[bytes, bytes]
 
@@ -60,8 +60,8 @@ class Window:
 class Keyspace(Protocol):
     """Keys may have any length from 1 byte. `end` None: to the end of the table."""
 
+    # Set it before the reads of a turn: the first one then looks whether another program has changed the data.
     may_be_changed: bool
-    """Set it before the reads of a turn: the first one then looks whether another program has changed the data."""
 
     def get(self, table: int, key: bytes) -> bytes | None: ...
 

@@ -32,8 +32,7 @@ _IN_PAGES_OF_ITS_OWN: Final = 0x01
 _IS_TREE: Final = 0x02
 _NO_PAGE: Final = 2**64 - 1
 
-ReadPage: TypeAlias = Callable[[int], bytes | memoryview]
-"""From the number of a page to the whole page."""
+ReadPage: TypeAlias = Callable[[int], bytes | memoryview]  # from the number of a page to the whole page
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +173,3 @@ def _large_values(page: bytes | memoryview, offsets: memoryview | None = None) -
         first = int.from_bytes(page[start : start + 8], "little")
         numbers += range(first, first + (_PAGE.size + value_bytes - 1) // len(page) + 1)
     return numbers
-
-
-__all__ = ["META_BYTES", "Meta", "ReadPage", "Trees", "all_trees", "changed_pages", "read_meta"]

@@ -101,6 +101,3 @@ def _unlink(path: str) -> None:
             os.unlink(path)
     except FileNotFoundError:
         pass
-
-
-__all__ = ["LOCK_SUFFIX", "prepare_lock_file", "release_lock_file", "remove_lock_file"]

@@ -59,6 +59,3 @@ def reset_to_new_cluster(
         ]
     )
     keyspace.renew()
-
-
-__all__ = ["REVISION_STEP", "reset_to_new_cluster"]

@@ -64,6 +64,3 @@ def _bounds(der: bytes, at: int) -> tuple[int, int]:
     if start + length > len(der):
         raise ValueError("the certificate is truncated")
     return start, start + length
-
-
-__all__ = ["not_after"]

@@ -15,14 +15,14 @@ from raftkv.units import NodeId
 logger = logging.getLogger(__name__)
 
 FOREIGN_SECONDS: Final = 30.0  # links connect again more often, and service managers start a process again sooner
+# A process whose connection was displaced connects again within the longest backoff. One process alone needs longer to
+# notice that a connection is broken (LinkSettings), also if it then comes from another address.
 RETURN_SECONDS: Final = 2.0
-"""A process whose connection was displaced connects again within the longest backoff. One process alone needs longer to
-notice that a connection is broken (LinkSettings), also if it then comes from another address."""
 
 
 TURNS_MAX: Final = 4
+# A single process displaces its own connection only after a break in the network, and not so often.
 TURNS_SECONDS: Final = 15.0
-"""A single process displaces its own connection only after a break in the network, and not so often."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +107,3 @@ class Conflicts:
             if node_id not in self._twins:
                 logger.error("%s", reason)
             self._twins[node_id] = reason, now
-
-
-__all__ = ["Conflicts", "Origin"]

@@ -24,8 +24,8 @@ class PeerTls:
         parts = [part.strip() for part in (allowed_common_name or "").split(",")]
         # The whole text is one of them, because a common name may contain commas. An empty part allows nothing.
         self._allowed_common_names = {allowed_common_name, *filter(None, parts)}
+        # Name and peer address of every member as the cluster recorded them. Set by the owner.
         self.known_members: Callable[[], Mapping[NodeId, tuple[str, str]]] = dict
-        """Name and peer address of every member as the cluster recorded them. Set by the owner."""
 
     @property
     def is_mutual(self) -> bool:
@@ -77,6 +77,3 @@ def _host_of(address: str) -> str:
         return split_address(address)[0]
     except ConfigError:
         return ""
-
-
-__all__ = ["PeerTls"]

@@ -60,8 +60,8 @@ class TlsContexts:
         self._failed_stamp: list[tuple[int, int, int] | None] = []
         self._checked_at = self._expiry_checked_at = clock()
         self.reloads = self.reloads_failed = 0
+        # The earliest expiry in the own certificate chain, in seconds since 1970; None if it cannot be parsed.
         self.not_after: float | None = None
-        """The earliest expiry in the own certificate chain, in seconds since 1970; None if it cannot be parsed."""
         self._server, self._client = self._load()
         self._check_expiry()
 
@@ -365,14 +365,3 @@ def send_alert(sock: socket.socket, error: Exception) -> None:
             sock.send(alert)
         except OSError:
             pass
-
-
-__all__ = [
-    "TlsContexts",
-    "TlsFiles",
-    "TlsHandshakes",
-    "abort_handshake",
-    "describe_tls_error",
-    "matches_host",
-    "names_of",
-]

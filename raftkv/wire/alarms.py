@@ -41,10 +41,8 @@ def _check_downgrade(command: list[Any], bounds: "Limits | Settings") -> int:
     return 0
 
 
+# Rows of the table in validate.py.
 ALARM_CHECKS: Final[dict[int, Callable[[Any, "Limits | Settings"], int]]] = {
     ALARM: _check_alarm,
     DOWNGRADE: _check_downgrade,
 }
-"""Rows of the table in validate.py."""
-
-__all__ = ["ALARM_CHECKS", "ALARM_KINDS", "CORRUPT", "NOSPACE"]

@@ -12,10 +12,10 @@ class Caller(NamedTuple):
 
 ANONYMOUS: Final = Caller(None, 0)
 
+# The auth revision of a caller with a certificate. It is above all real ones, so a password change does not end it.
 NEVER_OUTDATED: Final = 1 << 62
-"""The auth revision of a caller with a certificate. It is above all real ones, so a password change does not end it."""
 
+# The user of client commands that a member proposes, such as COMPACT. No client has it: user names are not empty.
 MEMBER_USER: Final = ""
-"""The user of client commands that a member proposes, such as COMPACT. No client has it: user names are not empty."""
 
 MEMBER: Final = Caller(MEMBER_USER, 0)

@@ -89,6 +89,3 @@ def _parse(text: str) -> _Parts | None:
     except (Base64Error, ValueError):
         return None
     return _Parts(log2_n, r, p, salt, key) if 8 <= len(salt) <= 64 and 16 <= len(key) <= 64 else None
-
-
-__all__ = ["hash_password", "is_password_hash", "verify_password"]

@@ -38,5 +38,3 @@ def show_version(version: Version) -> str:
 
 
 assert SINCE.keys() == CLIENT_WRITES | SYSTEM_WRITES, "every write has a version, and nothing else"
-
-__all__ = ["FIRST_RELEASE", "SINCE", "Version", "read_version", "show_version"]

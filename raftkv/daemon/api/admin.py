@@ -125,5 +125,3 @@ HANDLERS: Final[dict[int, Callable[[MemberAdmin, Service, Command, int, Done], N
     BACKUP_CLOSE: _close_backup,
     DEFRAGMENT: _defragment,
 }
-
-__all__ = ["HANDLERS", "MemberAdmin", "answer_bytes", "handle_admin_request"]

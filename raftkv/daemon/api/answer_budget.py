@@ -50,8 +50,8 @@ class AnswerBudget:
     """
 
     def __init__(self, bytes_max: int = GIB) -> None:
+        # The error while the whole member is short of memory.
         self.shortage: Callable[[], Overloaded | None] = lambda: None
-        """The error while the whole member is short of memory."""
         self._list_bytes_max = bytes_max * 3 // 4
         self._bytes_max = bytes_max
         # With what was unread when the client had last read READ_BYTES_MIN, or came later, and that time.
@@ -133,6 +133,3 @@ class AnswerBudget:
         self._turn = None
         if self._waiting_lists:
             self._waiting_lists.popleft()(self._new_turn())
-
-
-__all__ = ["POLL_S", "AnswerBudget", "AnswerHolder", "ListTurn"]

@@ -5,8 +5,8 @@ from typing import Callable, Final
 from raftkv.errors import Overloaded
 from raftkv.limits import KIB
 
+# A connection that has sent less is not refused for the sake of others: health checks must get through.
 SMALL_BYTES: Final = 16 * KIB
-"""A connection that has sent less is not refused for the sake of others: health checks must get through."""
 
 
 class BufferingConnection:
@@ -34,8 +34,7 @@ class BufferBudget:
     ) -> None:
         """`name`: of the limit."""
         self.bytes = 0
-        self.on_refused: Callable[[], None] = lambda: None
-        """Called each time a limit is exceeded."""
+        self.on_refused: Callable[[], None] = lambda: None  # called each time a limit is exceeded
         self._bytes_max = bytes_max
         self._total = total
         self._name = name
@@ -60,6 +59,3 @@ class BufferBudget:
         return Overloaded(
             f"requests that have arrived in part take more than {self._bytes_max} bytes ({self._name}): try again later"
         )
-
-
-__all__ = ["SMALL_BYTES", "BufferBudget", "BufferingConnection"]

@@ -12,8 +12,7 @@ CORS_HEADERS: Final = {
     "Access-Control-Allow-Methods": "POST, GET, OPTIONS, PUT, DELETE",
     "Access-Control-Allow-Origin": "*",
 }
-SERVER: Final = {"Server": "raftkv"}
-"""Replaces aiohttp's header, which tells the versions of Python and of aiohttp."""
+SERVER: Final = {"Server": "raftkv"}  # replaces aiohttp's header, which tells the versions of Python and of aiohttp
 SAME_ORIGIN_PATHS: Final = frozenset({"/", "/members"})
 
 

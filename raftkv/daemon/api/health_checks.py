@@ -24,8 +24,7 @@ from raftkv.errors import Overloaded, RaftKVError
 from raftkv.etcd.versions import version_document
 from raftkv.wire.alarms import CORRUPT, NOSPACE
 
-Check: TypeAlias = Callable[[MemberStatusView], Awaitable[str]]
-"""Returns why the check failed; "" if it passed."""
+Check: TypeAlias = Callable[[MemberStatusView], Awaitable[str]]  # returns why the check failed; "" if it passed
 
 
 async def _read(view: MemberStatusView, *, serializable: bool, may_be_overloaded: bool = False) -> str:
@@ -57,8 +56,8 @@ READINESS: Final[Mapping[str, Check]] = {
     "linearizable_read": partial(_read, serializable=False),
     "ready": _ready,
 }
+# Run only by its own path: a learner of raftkv serves clients like any other member, so /readyz leaves the check out.
 ONLY_BY_NAME: Final[Mapping[str, Check]] = {"non_learner": _non_learner}
-"""Run only by its own path: a learner of raftkv serves clients like any other member, so /readyz leaves the check out."""
 
 
 def single_check(path: str) -> Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]] | None:

@@ -55,8 +55,8 @@ HEAD_BYTES_MAX: Final = 1024 * KIB  # of all lines, as far as aiohttp accepts th
 
 CLIENT_CLOSED_REQUEST: Final = 499  # the status that nginx logs
 
+# Apply the membership change that a JSON object describes. Raises InvalidRequest.
 ChangeMembers: TypeAlias = Callable[[Any], Awaitable[Answer]]
-"""Apply the membership change that a JSON object describes. Raises InvalidRequest."""
 
 LoadConsole: TypeAlias = Callable[[], Awaitable["Console"]]
 
@@ -251,8 +251,8 @@ PAGES: Final[dict[str, Page]] = {
 
 OPEN_PATHS: Final = ("/livez", "/readyz", "/health", "/metrics", "/version")
 
+# Pages that need permission while authentication is enabled, each with the request whose permission it needs.
 AUTHORIZED_AS: Final[dict[Page, Command]] = {index: [STATUS], status: [STATUS], members: [MEMBERS]}
-"""Pages that need permission while authentication is enabled, each with the request whose permission it needs."""
 
 _INDEX: Final = """<!doctype html>
 <html lang="en">
@@ -371,6 +371,3 @@ class HttpServer(web.Server):
         connection = _Connection(self, loop=self._loop, **self._kwargs)
         connection.received = ReceivedBytes(self._budget, self._bytes_max)
         return connection
-
-
-__all__ = ["HttpServer", "build_health_server", "build_http_server", "error_response", "refusal_bytes"]

@@ -13,8 +13,8 @@ from raftkv.replica.service import Service
 from raftkv.wire.commands import Command
 from raftkv.wire.identity import ANONYMOUS, Caller
 
+# (command, Authorization header, name in the client certificate or "") -> None if the request is allowed, otherwise the error.
 Authorizer: TypeAlias = Callable[[Command, str | None, str], Awaitable[RaftKVError | None]]
-"""(command, Authorization header, name in the client certificate or "") -> None if the request is allowed, otherwise the error."""
 
 
 def make_authorizer(authenticator: Authenticator, service: Service) -> Authorizer:

@@ -19,8 +19,8 @@ class ReceivedBytes:
         self._bytes_max = bytes_max
         self.bytes = 0
         self.refusal: Overloaded | None = None
+        # Of a WebSocket. Other bodies seem to end: call `check_received` after that.
         self.on_refused: Callable[[Overloaded], None] | None = None
-        """Of a WebSocket. Other bodies seem to end: call `check_received` after that."""
 
     def add(self, size_bytes: int) -> bool:
         """Returns False when the limit of all connections is exceeded, and this one has a part in it."""

@@ -33,8 +33,8 @@ from raftkv.wire.users import ISSUE_TOKEN
 
 log = logging.getLogger("raftkv.authn")
 
+# Verified in place of the password of an unknown user. It takes as long, and no password matches it.
 DUMMY_HASH: Final = "scrypt$14$8$1$bm9ib2R5J3Mgc2FsdCEhIQ==$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
-"""Verified in place of the password of an unknown user. It takes as long, and no password matches it."""
 
 STEP_TIMEOUT_MS: Final[Milliseconds] = 5_000
 REFRESH_SECONDS: Final = 1.0
@@ -78,8 +78,8 @@ class Authenticator:
         self._limits = limits
         self._loop = loop
         self._allow_insecure_peers = allow_insecure_peers
+        # Whether members authenticate each other (mutual TLS on the peer port). Set by the owner.
         self.peers_are_secure: Callable[[], bool] = lambda: False
-        """Whether members authenticate each other (mutual TLS on the peer port). Set by the owner."""
         self.tokens = Tokens(lambda: holder.store.auth, loop.time, limits.token_ttl_ms / 1000, limits.tokens_max)
         self._password_verifier = PasswordVerifier(loop, limits.logins_pending_max)
         self._waiting_lookups = 0
@@ -249,6 +249,3 @@ class Authenticator:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("login failed with an internal error", exc_info=error)
-
-
-__all__ = ["Authenticator"]

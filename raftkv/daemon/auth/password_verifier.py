@@ -81,6 +81,3 @@ class PasswordVerifier:
         digest.update(b"\0")
         digest.update(password.encode(errors="surrogatepass"))
         return digest.digest()
-
-
-__all__ = ["PasswordVerifier"]

@@ -87,6 +87,3 @@ class Tokens:
         self._tokens.move_to_end(digest)
         if len(self._tokens) > self._tokens_max:
             self._tokens.popitem(last=False)
-
-
-__all__ = ["Tokens", "digest_of", "draw_token", "index_of"]

@@ -24,11 +24,9 @@ Json: TypeAlias = dict[str, Any]
 
 PAGE_ITEMS: Final = 100
 PAGE_ITEMS_MAX: Final = 1_000
-PAGE_S: Final = 0.15
-"""After so long a search ends with the items that were found, and `next`."""
+PAGE_S: Final = 0.15  # after so long a search ends with the items that were found, and `next`
 COUNT_TIMEOUT_S: Final = 0.1
-ALL_KEYS: Final = b"\0", b"\0"
-"""Start and end of the range of all keys."""
+ALL_KEYS: Final = b"\0", b"\0"  # start and end of the range of all keys
 
 
 @dataclass(slots=True)

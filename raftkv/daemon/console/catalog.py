@@ -21,27 +21,23 @@ from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
 
 logger = logging.getLogger(__name__)
 
-LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"
-"""What the events of the console are about."""
+LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"  # what the events of the console are about
 
 LOCK, SEMAPHORE, BARRIER, QUEUE = "lock", "semaphore", "barrier", "queue"
 
-IDLE_S: Final = 120.0
-"""So long the names are kept after the last question."""
+IDLE_S: Final = 120.0  # so long the names are kept after the last question
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
 
+# The last part of the key of a holder or a waiter: its lease, a random number, and a mark (recipes/queue_entry.py).
+# In a double barrier the number of participants follows instead.
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
-"""The last part of the key of a holder or a waiter: its lease, a random number, and a mark (recipes/queue_entry.py).
-
-In a double barrier the number of participants follows instead.
-"""
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
+# Where a worker of a queue has its keys, which look like those of a lock.
 _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
-"""Where a worker of a queue has its keys, which look like those of a lock."""
+# How two keys of each queue end. The first one tells the keys of its workers from locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
-"""How two keys of each queue end. The first one tells the keys of its workers from locks."""
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
 
@@ -70,8 +66,7 @@ class Catalog:
         self._bells: set[bytes] = set()  # a key of each queue that comes before those of its workers
         self._locks: list[Name] = []
         self._queues: list[Name] = []
-        self._revision: Revision = 0
-        """The names are those of this revision, or later."""
+        self._revision: Revision = 0  # the names are those of this revision, or later
         self._task: asyncio.Task[None] | None = None
         self._search: asyncio.Task[None] | None = None
         self._has_found = {LOCKS: asyncio.Event(), JOBS: asyncio.Event()}

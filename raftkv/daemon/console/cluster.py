@@ -13,14 +13,13 @@ from raftkv.errors import InvalidRequest
 from raftkv.units import NodeId
 from raftkv.wire.protocol import MEMBERS, STATUS
 
+# The command in a repair, unless it helps only if something else is true.
 _COMMAND: Final = re.compile(r"(?:(?!\b[Ii]f\b)[^`])*`([^`]+)`")
-"""The command in a repair, unless it helps only if something else is true."""
 SERIES: Final = ("writes", "reads", "write_ms", "fsync_ms")
 _SECONDS_MAX: Final = STEP_S * STEPS_KEPT
 _VERB: Final = re.compile(r"(?:does|has|is|uses|was) ")
 _CURRENT_S: Final = 60
-DELAY_S: Final = 1
-"""So long after the end of a step all members have measured it."""
+DELAY_S: Final = 1  # so long after the end of a step all members have measured it
 
 
 async def show(call: Call) -> Json:

@@ -25,17 +25,14 @@ if TYPE_CHECKING:
     from raftkv.daemon.console.server import Console
 
 INTERVAL_S: Final = 0.5
+# After so many, a comment is sent, so that the server notices a connection that was cut.
 SILENT_INTERVALS_MAX: Final = 30
-"""After so many, a comment is sent, so that the server notices a connection that was cut."""
-KEYS_MAX: Final = 200
-"""If more keys change within an interval, the message is `lost`."""
+KEYS_MAX: Final = 200  # if more keys change within an interval, the message is `lost`
 OPENING_TIMEOUT_MS: Final = 5_000
-WRITE_TIMEOUT_S: Final = 30.0
-"""A browser that reads nothing for so long is disconnected."""
+WRITE_TIMEOUT_S: Final = 30.0  # a browser that reads nothing for so long is disconnected
 STREAMS_MAX: Final = 500
 STREAMS_PER_USER_MAX: Final = 100
-RANGES_MAX: Final = 100
-"""If the user may read more parts of the prefix, changes in the others are not reported."""
+RANGES_MAX: Final = 100  # if the user may read more parts of the prefix, changes in the others are not reported
 
 _CHANGE: Final = b"event: change\ndata: {}\n\n"
 _LOST: Final = b"event: lost\ndata: {}\n\n"

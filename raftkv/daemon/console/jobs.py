@@ -27,8 +27,7 @@ FAILURES_COUNTED: Final = 1_000
 ORDER_TIMEOUT_S: Final = 0.3
 PAYLOAD_LISTED: Final = 120
 ACTIONS: Final = ("cancel", "retry", "release")
-RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'
-"""What the button of that name does."""
+RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # what the button of that name does
 
 
 async def list_queues(call: Call) -> Json:

@@ -15,10 +15,9 @@ from raftkv.wire.commands import UNCOUNTED, prefix_range_end
 VALUE_BYTES_MAX: Final = 256 * 1024
 PAST_VALUE_BYTES_MAX: Final = 4 * 1024
 HISTORY_MAX: Final = 50
+# A page ends early when its values have so many bytes: they are read for their sizes.
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
-"""A page ends early when its values have so many bytes: they are read for their sizes."""
-FOLDER_KEYS: Final = 4
-"""So many keys are read behind a folder: the first one is probably in the next folder."""
+FOLDER_KEYS: Final = 4  # so many keys are read behind a folder: the first one is probably in the next folder
 
 
 async def list_(call: Call) -> Json:

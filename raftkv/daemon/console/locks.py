@@ -121,8 +121,8 @@ async def _add_leases(call: Call, items: Sequence[Json]) -> None:
         holder["lease"] = lease_name(holder["lease"])
 
 
+# Holders, the first waiters in order, the number of waiters, further fields.
 _Parts = tuple[list[Json], list[Json], int, Json]
-"""Holders, the first waiters in order, the number of waiters, further fields."""
 
 
 async def _read_lock(call: Call, name: Name, entries_max: int) -> _Parts:

@@ -30,18 +30,18 @@ from raftkv.wire.identity import Caller
 
 API: Final = "/api/v1/"
 CATCH_UP_TIMEOUT_S: Final = 1.0
-SLOW_MAX: Final = 50
-"""So many reads go on when nobody waits for them any more."""
+SLOW_MAX: Final = 50  # so many reads go on when nobody waits for them any more
 
 T = TypeVar("T")
 Route: TypeAlias = Callable[..., Awaitable[Json]]
 
+# By the path below API. They need no login.
 SESSION_ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "session": {"GET": Session.describe},
     "login": {"POST": Session.log_in},
     "logout": {"POST": Session.log_out},
 }
-"""By the path below API. They need no login."""
+# By the path below API. A star stands for any one part.
 ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "cluster": {"GET": cluster.show},
     "charts": {"GET": cluster.charts},
@@ -58,7 +58,6 @@ ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "runs": {"GET": runs.list_},
     "runs/*": {"GET": runs.show},
 }
-"""By the path below API. A star stands for any one part."""
 
 
 class Console:
@@ -68,10 +67,9 @@ class Console:
         self.server = server
         self.reports = reports
         self.catalog = Catalog(server)
-        self.streams: Counter[str | None] = Counter()
-        """The open event streams by user (events.py)."""
+        self.streams: Counter[str | None] = Counter()  # the open event streams by user (events.py)
+        # Pages that show keys. They watch them, and are no watchers of the program's.
         self.prefix_changes: set[events.PrefixChanges] = set()
-        """Pages that show keys. They watch them, and are no watchers of the program's."""
         self._slow: dict[Hashable, asyncio.Task[Any]] = {}
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:

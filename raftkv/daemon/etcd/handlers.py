@@ -19,8 +19,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-Reply: TypeAlias = Message | bytes
-"""A response message, or its protobuf encoding, which many calls can share."""
+Reply: TypeAlias = Message | bytes  # a response message, or its protobuf encoding, which many calls can share
 
 
 class Call(Protocol):

@@ -32,8 +32,8 @@ class CallCounts:
         self.methods = {path: MethodCounts() for path in kinds}
         self.received_bytes = 0  # read from the sockets of gRPC connections
         self.sent_bytes = 0
+        # By whether the call is a stream, and the version that the client sends.
         self.requests: dict[tuple[bool, str], int] = {}
-        """By whether the call is a stream, and the version that the client sends."""
 
     def of(self, path: str) -> MethodCounts:
         """The counters of one method, for the caller to increment. Only for existing methods, so that the number of metrics is limited."""

@@ -43,8 +43,7 @@ class Encoded(NamedTuple):
 
     responses: list[bytes]
     revisions: list[tuple[Revision, list[bytes]]]
-    bytes_max: int
-    """The largest of the responses."""
+    bytes_max: int  # the largest of the responses
 
 
 def encode_batch(batch: Batch, server: EtcdServer) -> Encoded:

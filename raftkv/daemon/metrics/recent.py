@@ -139,6 +139,3 @@ class RevisionTimes:
         """The Unix time at which the revision was applied; None if nobody knows."""
         position = bisect_left(self._revisions, revision)
         return self._times[position] if 0 < position < len(self._times) else None
-
-
-__all__ = ["STEP_S", "STEPS_KEPT", "RecentSamples", "RevisionTimes"]

@@ -170,6 +170,3 @@ class Backups:
         if opened.handle is not None:
             opened.handle.cancel()
         opened.handle = self._loop.call_later(IDLE_SECONDS_MAX, self.close, backup_id)
-
-
-__all__ = ["Backups"]

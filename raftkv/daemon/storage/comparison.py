@@ -110,6 +110,3 @@ class Comparison:
             differing = ", member ".join(name_of(member, table) for members in holders.values() for member in members)
             log.error("the content of member %s differs, and no quorum agrees: start the missing members", differing)
         self._place = own[1]
-
-
-__all__ = ["Comparison"]

@@ -36,6 +36,3 @@ def recent(directory: Path, word: str) -> int:
     """How many lines of the last day have this word."""
     since = time.strftime(_TIME, time.gmtime(time.time() - DAY_S))
     return sum(line > since and word in line for line in read(directory))
-
-
-__all__ = ["FOLDER", "NAME", "note", "read", "recent"]

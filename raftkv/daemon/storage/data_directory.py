@@ -204,6 +204,3 @@ def _write_pid(descriptor: int) -> None:
     except OSError as error:
         if not is_full(error):
             raise
-
-
-__all__ = ["LOCK_NAME", "TEMPORARY_SUFFIX", "DataDirectory"]

@@ -301,6 +301,3 @@ def _discard(copy: Store | None, path: Path) -> None:
     path.unlink(missing_ok=True)
     remove_lock_file(str(path))
     remove_sums(str(path))
-
-
-__all__ = ["Defragmentation"]

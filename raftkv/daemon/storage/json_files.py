@@ -73,6 +73,3 @@ def _repaired(data: bytes) -> bytes:
         return text  # at most a digit has changed
     found = find(difference, len(text))
     return data if found is None else flip(text, found)
-
-
-__all__ = ["flip_back", "read", "write"]

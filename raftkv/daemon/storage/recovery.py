@@ -276,6 +276,3 @@ def _reset_to_new_cluster(keyspace: LmdbKeyspace, new: Membership, limits: Limit
         address=new.initial_cluster[new.name],
         keep_users=keep_users,
     )
-
-
-__all__ = ["Recovery", "Survivor", "inspect_survivor", "recover"]

@@ -18,8 +18,8 @@ _READY_NAME: Final = "replacement-"
 _OLD_NAME: Final = "before-recovery-"
 _FOLDERS: Final = ("wal", "store", "snapshots")
 _FILES: Final = ("peers.json", "member.json")
+# What a data directory may contain before it has a member, besides the leftovers of a recovery.
 ENTRIES: Final = frozenset({*_FOLDERS, *_FILES, "LOCK", "joining.json", "lost+found"})
-"""What a data directory may contain before it has a member, besides the leftovers of a recovery."""
 
 
 def check_replaceable(path: Path) -> None:
@@ -88,13 +88,3 @@ def give_to_owner(path: Path) -> None:
 
 def _outside(path: Path, number: int) -> Path:
     return path.with_name(f"{path.name}.{_OLD_NAME}{number}")
-
-
-__all__ = [
-    "BUILDING_NAME",
-    "ENTRIES",
-    "begin_replacement",
-    "check_replaceable",
-    "finish_replacement",
-    "give_to_owner",
-]

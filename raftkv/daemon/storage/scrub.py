@@ -63,6 +63,3 @@ class Scrub:
                 pause = max(pause, began + ROUND_SECONDS_MIN - now)
                 began = now + pause
                 self.completed_at = now
-
-
-__all__ = ["Scrub"]

@@ -32,11 +32,11 @@ from raftkv.wal.segment import ADVICE
 
 log = logging.getLogger("raftkv.repair")
 
+# Without a whole store in between. A disk that damages each new store is failing.
 ATTEMPTS_MAX: Final = 3
-"""Without a whole store in between. A disk that damages each new store is failing."""
 
+# A bug could make a member diverge again and again, and it would get the whole store each time.
 DIVERGENCES_PER_DAY_MAX: Final = 3
-"""A bug could make a member diverge again and again, and it would get the whole store each time."""
 
 _ATTEMPTS_NAME: Final = "attempts"
 
@@ -152,6 +152,3 @@ def _attempts(path: Path) -> int:
         return int((path / FOLDER / _ATTEMPTS_NAME).read_text())
     except (OSError, ValueError):
         return 0
-
-
-__all__ = ["free_space", "has_others", "on_whole", "repair"]

@@ -142,6 +142,3 @@ def _index_of(part: Path) -> Index:
     """The log index in the file's name; 0 if there is none."""
     index = part.name.split("-")[1]
     return int(index) if index.isdigit() else 0
-
-
-__all__ = ["IncomingSnapshot", "ThreadedReader"]

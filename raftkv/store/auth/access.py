@@ -95,9 +95,6 @@ if TYPE_CHECKING:
     from raftkv.store.state import State
 
 
-__all__ = ["Access", "check_access", "is_system_command", "caller_error"]
-
-
 class Access:
     """Checks commands against the applied state.
 

@@ -268,6 +268,3 @@ def read_auth(state: "State", command: Sequence[Any]) -> Answer:
     if kind == ROLE_GET:
         return [OK, revision, [list(permission) for permission in _role(state, name)]]
     return [OK, revision, sorted(auth.users if name == LIST_USERS else auth.roles)]
-
-
-__all__ = ["AUTH_HANDLERS", "read_auth"]

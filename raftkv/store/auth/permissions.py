@@ -10,8 +10,7 @@ from typing import Final, Iterable
 from raftkv.wire.users import READ, READWRITE, WRITE
 
 _OPEN_END: Final = b"\0"
-Permission = tuple[int, bytes, bytes]
-"""Kind, key, range_end."""
+Permission = tuple[int, bytes, bytes]  # kind, key, range_end
 
 
 class Coverage:
@@ -93,6 +92,3 @@ def _end(key: bytes, range_end: bytes) -> bytes | None:
     if not range_end:
         return key + b"\0"
     return None if range_end == _OPEN_END else range_end
-
-
-__all__ = ["Coverage", "Grants", "Permission", "is_valid_range"]

@@ -64,10 +64,10 @@ class Auth:
         self.since = 0
         self.users: dict[str, User] = {}
         self.roles: dict[str, list[Permission]] = {}  # permissions by key
+        # Changes with every change of users and roles. Results of earlier checks must be computed again then.
         self.generation = next(_generations)
-        """Changes with every change of users and roles. Results of earlier checks must be computed again then."""
+        # Tokens that this member has not registered yet. They are not replicated state.
         self.issued: deque[IssuedToken] = deque(maxlen=ISSUED_MAX)
-        """Tokens that this member has not registered yet. They are not replicated state."""
         self._changed: set[bytes] = set()
         self._grants: dict[str, Grants] = {}
 
@@ -201,5 +201,3 @@ def _pack(items: Any) -> bytes:
 
 
 _MEMBER: Final = Grants(MEMBER_USER, (), (), is_root=True)
-
-__all__ = ["Auth", "IssuedToken", "User", "auth_keys", "load_auth", "role_key", "user_key"]

@@ -10,8 +10,8 @@ from typing import Callable, Final, TypeAlias
 
 BOUNDS_MAX: Final = 16_384  # of ranges that were counted; over it, everything is forgotten
 
+# Counts keys from a start up to an end, and returns where to continue (None: at the end).
 ScanKeys: TypeAlias = Callable[[bytes, bytes | None], tuple[int, bytes | None]]
-"""Counts keys from a start up to an end, and returns where to continue (None: at the end)."""
 
 
 class KeyCounts:

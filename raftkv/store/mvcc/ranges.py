@@ -34,8 +34,8 @@ from raftkv.wire.commands import (
 )
 
 MERGED_PER_STEP: Final = 1024
+# Counted per record in addition to its size, because packing 4 MiB of very small records would take too long.
 RECORD_COST_BYTES: Final = 64
-"""Counted per record in addition to its size, because packing 4 MiB of very small records would take too long."""
 
 
 class ReplyBudget:
@@ -111,8 +111,8 @@ RECENT_ITEMS_PER_STEP: Final = 512
 PAST_ITEMS_PER_STEP: Final = 256
 EVENTS_PER_STEP: Final = 1024
 EVENT_BYTES_PER_STEP: Final = 1024 * 1024
+# Up to this many revisions back, a count is that of now, without the changes since. Before, the keys are read.
 COUNTED_REVISIONS_MAX: Final = 100_000
-"""Up to this many revisions back, a count is that of now, without the changes since. Before, the keys are read."""
 KEYS_PER_STEP: Final = 2048
 
 _SORT_KEYS: Final[dict[int, Callable[[bytes], Any]]] = {

@@ -9,8 +9,7 @@ from typing import Any, Final, Mapping, Sequence, TypeAlias
 from raftkv.store.pools.model import Amounts, Pool, Request
 from raftkv.units import Milliseconds
 
-Place: TypeAlias = tuple[str, str, str]
-"""A pool, a machine and a resource."""
+Place: TypeAlias = tuple[str, str, str]  # a pool, a machine and a resource
 
 _NEVER_MS: Final = 1 << 62
 
@@ -33,11 +32,10 @@ class Machines:
     def __init__(self, pools: Mapping[str, Pool], used: Mapping[Place, int]) -> None:
         self._pools = pools
         self._used = used
+        # By pool and machine. Filled at the first look at a pool.
         self._free: dict[str, dict[str, Amounts]] = {}
-        """By pool and machine. Filled at the first look at a pool."""
         self._wishes: dict[tuple[Any, ...], _Wish] = {}
-        self._kept_for: dict[str, dict[str, Request]] = {}
-        """By pool and machine, the first request that waits for it."""
+        self._kept_for: dict[str, dict[str, Request]] = {}  # by pool and machine, the first request that waits for it
 
     def free(self, pool: str) -> dict[str, Amounts]:
         """What is free on each machine. It can be negative after a change of the capacity."""

@@ -33,12 +33,12 @@ class Pools:
     def __init__(self) -> None:
         self.pools: dict[str, Pool] = {}
         self.requests = Requests(self.pools)
+        # The next time at which the scheduler must run even if nothing changes.
         self.deadline_ms: Milliseconds | None = None
-        """The next time at which the scheduler must run even if nothing changes."""
         self.dirty = False
         self.seen = 0
+        # Requests whose key was detached from its lease. They are ended, because the lease would no longer end them.
         self.overwritten: set[str] = set()
-        """Requests whose key was detached from its lease. They are ended, because the lease would no longer end them."""
         self._changed: set[bytes] = set()
         self._effects: list[bytes] = []
 

@@ -11,8 +11,7 @@ from raftkv.store.pools.model import MILLI, Pool, Request, eligible_ms, main_poo
 from raftkv.units import Milliseconds
 
 QueueName: TypeAlias = tuple[Any, ...]
-Queue: TypeAlias = dict[str, Request]
-"""Waiting requests by id, oldest first."""
+Queue: TypeAlias = dict[str, Request]  # waiting requests by id, oldest first
 
 
 class Requests:

@@ -41,8 +41,7 @@ class Reason(NamedTuple):
     details: dict[str, Any]
 
 
-Rank: TypeAlias = tuple[int, Revision, str]
-"""What waiting requests are sorted by: weight, then age."""
+Rank: TypeAlias = tuple[int, Revision, str]  # what waiting requests are sorted by: weight, then age
 
 
 @dataclass(slots=True)
@@ -98,8 +97,7 @@ class _SchedulerState:
         self.used: MutableMapping[tuple[str, str], int] = {}
         self.used_by: MutableMapping[tuple[str, str, str], int] = {}
         self.machines = Machines(pools, {})
-        self.heads: dict[str, _QueueHead] = {}
-        """Of the pools without machines."""
+        self.heads: dict[str, _QueueHead] = {}  # of the pools without machines
         self._starts: dict[str, Milliseconds] = {}
         self._ends: list[tuple[Milliseconds, Request]] | None = None
 

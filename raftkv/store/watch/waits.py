@@ -32,8 +32,7 @@ class Condition:
 
     def __init__(self, command: Sequence[Any], name: tuple[Any, ...]) -> None:
         self.command = command
-        self.name = name
-        """Equal for equal conditions."""
+        self.name = name  # equal for equal conditions
         _, self._until, self._all, self._keys, self._revision = command
         self.records: dict[bytes, bytes | None] = dict.fromkeys(self._keys)
         self.unmet: set[bytes] = set(self._keys)
@@ -74,8 +73,7 @@ class Wait:
     def __init__(self, condition: Condition, answer: Callable[[Answer], None], user: tuple[str | None, int]) -> None:
         self.condition = condition
         self.answer = answer
-        self.user = user
-        """The name, and the auth revision."""
+        self.user = user  # the name, and the auth revision
 
 
 class Waits:
@@ -86,8 +84,8 @@ class Waits:
         self._access: Access  # set with the store
         self._by_key: dict[bytes, dict[Condition, None]] = {}
         self._conditions: dict[tuple[Any, ...], Condition] = {}  # by name: those that some wait for
+        # The last condition that held already when a wait began: the revision, its name and the answer.
         self._last_met: tuple[Revision, tuple[Any, ...], Answer] | None = None
-        """The last condition that held already when a wait began: the revision, its name and the answer."""
         self.pending: dict[Wait, None] = {}
         # A heap, with a number so that waits are not compared. Waits that have ended stay in it for a while.
         self._deadlines: list[tuple[Milliseconds, int, Wait]] = []

@@ -58,8 +58,6 @@ from raftkv.wire.identity import ANONYMOUS, Caller
 if TYPE_CHECKING:
     from raftkv.daemon.etcd.grpc.server import GrpcServer
 
-__all__ = ["GrpcConnection"]
-
 
 CLOSE_TIMEOUT_S: Final = 1.0  # then a refused connection ends whose client does not read its last answers
 # The calls of one read take longer than requests of the native protocol, and gain more by being batched.
