@@ -26,11 +26,12 @@ import uvloop
 from raftkv import __version__
 from raftkv.daemon.build import BUILD
 from raftkv.daemon.config import DaemonConfig
-from raftkv.daemon.descriptors import open_files_max, raise_open_files_limit, with_fitting_connections
+from raftkv.daemon.control_group import read_memory, read_memory_used
+from raftkv.daemon.descriptors import raise_open_files_limit, with_fitting_connections
 from raftkv.daemon.joining import forget_membership, found, prepare_membership
 from raftkv.daemon.logs import cycle_level, set_up_logging
 from raftkv.daemon.member import Member
-from raftkv.daemon.memory_limits import read_limits, read_usage, with_fitting_buffers
+from raftkv.daemon.memory_limits import with_fitting_buffers
 from raftkv.daemon.preflight import run_preflight
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import Membership, load_membership
@@ -47,11 +48,9 @@ GC_THRESHOLDS = (50_000, 20, 100)
 FULL_DISK_RETRY_SECONDS = 1.0
 # A terminal that is closed sends SIGHUP. From elsewhere it asks a daemon to read its files again, which members do by themselves.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, *((signal.SIGHUP,) if os.isatty(2) else ()))
+# For the transfer of leadership and requests in progress.
+# A shutdown may take 5 s: closing and syncing use the rest.
 SHUTDOWN_SECONDS = 4.0
-"""For the transfer of leadership and requests in progress.
-
-A shutdown may take 5 s: closing and syncing use the rest.
-"""
 
 
 def run(config: DaemonConfig) -> int:
@@ -72,9 +71,10 @@ def run(config: DaemonConfig) -> int:
             found(config)  # raises ConfigError before any file is created
         with contextlib.closing(DataDirectory(Path(config.data_dir))) as directory:
             run_preflight(directory.path, config.limits)
-            limits = with_fitting_connections(config.limits, open_files_max())
-            memory = read_limits()
-            config = replace(config, limits=with_fitting_buffers(limits, memory, read_usage(memory)))
+            limits = with_fitting_connections(config.limits)
+            if (memory := read_memory()) is not None:
+                limits = with_fitting_buffers(limits, memory.limit_bytes - read_memory_used(memory.folder))
+            config = replace(config, limits=limits)
             try:
                 with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
                     return runner.run(_serve(config, directory))
@@ -139,13 +139,13 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
         gc.set_threshold(*GC_THRESHOLDS)
         await member.start()
         notify("READY=1")
-        ends: list[asyncio.Future[Any]] = [stopped, member.failed, member.removed, member.rejected]
+        ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        if member.failed.done():
+        if member.replica_loop.failed.done():
             # The state in memory may be damaged, so nothing more is saved. The log has everything that was acknowledged.
-            error = member.failed.result()
+            error = member.replica_loop.failed.result()
             try:
-                error = member.cause_of(error)
+                error = member.storage.cause_of(error)
                 _repair(error, config, directory)
             except (OSError, RaftKVError) as refusal:
                 log.error("the damaged data cannot be replaced: %s", refusal)

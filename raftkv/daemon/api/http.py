@@ -33,7 +33,7 @@ from raftkv.daemon.api.received_bytes import ReceivedBytes, received_by
 from raftkv.daemon.member_status import MemberStatusView
 from raftkv.errors import InvalidRequest, Overloaded, PermissionDenied, RaftKVError
 from raftkv.limits import DEFAULT_LIMITS, KIB
-from raftkv.transport.tls import names_of
+from raftkv.transport.tls import common_name_of
 from raftkv.wire.commands import OK, Answer, Command, error_of
 from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS, STATUS
 
@@ -55,12 +55,12 @@ HEAD_BYTES_MAX: Final = 1024 * KIB  # of all lines, as far as aiohttp accepts th
 
 CLIENT_CLOSED_REQUEST: Final = 499  # the status that nginx logs
 
+# Apply the membership change that a JSON object describes. Raises InvalidRequest.
 ChangeMembers: TypeAlias = Callable[[Any], Awaitable[Answer]]
-"""Apply the membership change that a JSON object describes. Raises InvalidRequest."""
 
 LoadConsole: TypeAlias = Callable[[], Awaitable["Console"]]
 
-Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], web.Response | Awaitable[web.Response]]
+Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]]
 
 
 def build_http_server(
@@ -105,19 +105,16 @@ def build_http_server(
             return error_response(404, "not_found", f"there is nothing at {request.path}")
         allowed = (*ALLOWED_METHODS, "POST") if page is members else ALLOWED_METHODS
         if request.method not in allowed:
-            response = error_response(405, "method_not_allowed", f"{request.path} takes {' and '.join(allowed)}")
-            response.headers["Allow"] = ", ".join(allowed)
-            return response
+            return _wrong_method(request, allowed)
         if page in AUTHORIZED_AS:
             command = [CHANGE_MEMBERS, {}] if request.method == "POST" else AUTHORIZED_AS[page]
-            certificate_name = names_of(request.transport)[0] if request.transport is not None else ""
+            certificate_name = common_name_of(request.transport)
             refusal = await authorize(command, request.headers.get("Authorization"), certificate_name)
             if refusal is not None:
                 return _login_response(refusal)
         if request.method == "POST":
             return await _post_members(request, change_members)
-        answer = page(view, request)
-        return answer if isinstance(answer, web.Response) else await answer
+        return await page(view, request)
 
     return _new_server(answer_request, budget, request_bytes_max)
 
@@ -130,9 +127,8 @@ def build_health_server(view: MemberStatusView) -> "HttpServer":
         if page is None:
             return error_response(404, "not_found", f"this port has only {', '.join(OPEN_PATHS)}")
         if request.method not in ALLOWED_METHODS:
-            return error_response(405, "method_not_allowed", f"{request.path} takes {' and '.join(ALLOWED_METHODS)}")
-        answer = page(view, request)
-        return answer if isinstance(answer, web.Response) else await answer
+            return _wrong_method(request, ALLOWED_METHODS)
+        return await page(view, request)
 
     return _new_server(handle, None, 0)
 
@@ -183,6 +179,12 @@ def error_response(status: int, code: str, message: str) -> web.Response:
     return _json({"code": code, "message": message}, status)
 
 
+def _wrong_method(request: web.BaseRequest, allowed: tuple[str, ...]) -> web.Response:
+    response = error_response(405, "method_not_allowed", f"{request.path} takes {' and '.join(allowed)}")
+    response.headers["Allow"] = ", ".join(allowed)
+    return response
+
+
 def _login_response(error: RaftKVError) -> web.Response:
     """Forbidden for a known user, else 401, with which browsers ask for name and password."""
     response = _refusal(error, 403 if isinstance(error, PermissionDenied) else 401)
@@ -194,15 +196,15 @@ def _login_response(error: RaftKVError) -> web.Response:
 # Pages.
 
 
-def metrics(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+async def metrics(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
     return web.Response(body=view.metrics_text(), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
-def status(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+async def status(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
     return _json(view.status())
 
 
-def members(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+async def members(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
     return _json(view.members())
 
 
@@ -223,7 +225,7 @@ def _refusal(error: RaftKVError, status_code: int) -> web.Response:
     return _json(content | {"may_have_happened": error.may_have_happened}, status_code)
 
 
-def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+async def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
     """The status as a table, for programs, and for browsers where the console is not installed."""
     ready, reason = view.readiness()
     rows = "".join(
@@ -249,8 +251,8 @@ PAGES: Final[dict[str, Page]] = {
 
 OPEN_PATHS: Final = ("/livez", "/readyz", "/health", "/metrics", "/version")
 
+# Pages that need permission while authentication is enabled, each with the request whose permission it needs.
 AUTHORIZED_AS: Final[dict[Page, Command]] = {index: [STATUS], status: [STATUS], members: [MEMBERS]}
-"""Pages that need permission while authentication is enabled, each with the request whose permission it needs."""
 
 _INDEX: Final = """<!doctype html>
 <html lang="en">
@@ -369,6 +371,3 @@ class HttpServer(web.Server):
         connection = _Connection(self, loop=self._loop, **self._kwargs)
         connection.received = ReceivedBytes(self._budget, self._bytes_max)
         return connection
-
-
-__all__ = ["HttpServer", "build_health_server", "build_http_server", "error_response", "refusal_bytes"]

@@ -11,6 +11,7 @@ command.
 """
 
 from collections import deque
+from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final, NamedTuple, Sequence
 
@@ -34,16 +35,14 @@ ISSUED_MAX: Final = 100_000
 _generations = count(1)  # shared by all stores of a process, so that no two of them have the same generation
 
 
+@dataclass(slots=True, repr=False)
 class User:
     """One user. `password` is a hash, or "" if there is none."""
 
-    __slots__ = ("no_password", "password", "roles", "since")
-
-    def __init__(self, password: str, no_password: bool, roles: list[str], since: int) -> None:
-        self.password = password
-        self.no_password = no_password
-        self.roles = roles  # sorted
-        self.since = since
+    password: str
+    no_password: bool
+    roles: list[str]  # sorted
+    since: int
 
 
 class IssuedToken(NamedTuple):
@@ -65,10 +64,10 @@ class Auth:
         self.since = 0
         self.users: dict[str, User] = {}
         self.roles: dict[str, list[Permission]] = {}  # permissions by key
+        # Changes with every change of users and roles. Results of earlier checks must be computed again then.
         self.generation = next(_generations)
-        """Changes with every change of users and roles. Results of earlier checks must be computed again then."""
+        # Tokens that this member has not registered yet. They are not replicated state.
         self.issued: deque[IssuedToken] = deque(maxlen=ISSUED_MAX)
-        """Tokens that this member has not registered yet. They are not replicated state."""
         self._changed: set[bytes] = set()
         self._grants: dict[str, Grants] = {}
 
@@ -202,5 +201,3 @@ def _pack(items: Any) -> bytes:
 
 
 _MEMBER: Final = Grants(MEMBER_USER, (), (), is_root=True)
-
-__all__ = ["Auth", "IssuedToken", "User", "auth_keys", "load_auth", "role_key", "user_key"]

@@ -34,8 +34,8 @@ from raftkv.wire.commands import (
 )
 
 MERGED_PER_STEP: Final = 1024
+# Counted per record in addition to its size, because packing 4 MiB of very small records would take too long.
 RECORD_COST_BYTES: Final = 64
-"""Counted per record in addition to its size, because packing 4 MiB of very small records would take too long."""
 
 
 class ReplyBudget:
@@ -111,8 +111,8 @@ RECENT_ITEMS_PER_STEP: Final = 512
 PAST_ITEMS_PER_STEP: Final = 256
 EVENTS_PER_STEP: Final = 1024
 EVENT_BYTES_PER_STEP: Final = 1024 * 1024
+# Up to this many revisions back, a count is that of now, without the changes since. Before, the keys are read.
 COUNTED_REVISIONS_MAX: Final = 100_000
-"""Up to this many revisions back, a count is that of now, without the changes since. Before, the keys are read."""
 KEYS_PER_STEP: Final = 2048
 
 _SORT_KEYS: Final[dict[int, Callable[[bytes], Any]]] = {
@@ -322,9 +322,8 @@ class RangeCursor:
             self._key_values += map(key_value, map(without_value, fit) if self._keys_only else fit)
         if self._budget.more or self._sorter.exhausted:
             if self._budget.more and self._next is not None:
-                self._merged.append(
-                    records[len(fit)]
-                )  # keep one more: records that sort after it must not take its place
+                # Keep one more: records that sort after it must not take its place.
+                self._merged.append(records[len(fit)])
             self._is_merging = False
             self._more = self._more or self._budget.more
             if self._next is not None:

@@ -47,7 +47,7 @@ def test_the_oldest_member_decides(versions: tuple[str, ...], behind: str | None
 
 
 def test_an_unknown_operation_is_always_refused():
-    refusal = VersionGate(Members("9.0.0")).refusal([[99, 0]])
+    refusal = VersionGate(with_versions("9.0.0")).refusal([[99, 0]])
     assert refusal is not None
     assert "is not known to the leader" in refusal.message
 
