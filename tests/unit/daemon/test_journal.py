@@ -4,7 +4,6 @@ import asyncio
 import errno
 import threading
 from collections.abc import Callable, Sequence
-from types import SimpleNamespace
 
 import pytest
 
@@ -332,7 +331,7 @@ def test_waiting_for_a_processor_does_not_make_the_disk_slow(run: Run, monkeypat
 
     async def scenario() -> None:
         clock = [0.0, 0.0]  # the time, and how much of it was spent waiting
-        monkeypatch.setattr(journal, "ProcessorWait", lambda: SimpleNamespace(seconds=lambda: clock[1], close=int))
+        monkeypatch.setattr(journal.os, "pread", lambda *_: b"0 %d 0" % (clock[1] * 1e9))  # the kernel's schedstat
         monkeypatch.setattr(journal.time, "perf_counter", lambda: clock[0])
 
         def fault(operation: str, path: str) -> None:

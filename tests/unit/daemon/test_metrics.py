@@ -3,6 +3,7 @@
 import asyncio
 import random
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
@@ -121,8 +122,19 @@ async def test_problems_by_code(member: Member) -> None:
     assert samples["raftkv_problems", (("code", "diverged"),)] == 1
 
 
+def show_peers(member: Member, peers: dict[int, PeerStatistics]) -> None:
+    real = member.peers
+    member.peers = SimpleNamespace(
+        statistics=lambda: peers,
+        connections_refused=0,
+        conflicts=real.conflicts,
+        announce_stop=real.announce_stop,
+        close=real.close,
+    )
+
+
 async def test_peers(member: Member) -> None:
-    member.peers.statistics = lambda: PEERS
+    show_peers(member, PEERS)
     own_id = f"{member.raft.node_id:x}"
     samples, types = scrape(member)
     assert samples["etcd_network_peer_sent_bytes_total", (("To", "b"),)] == 10
@@ -138,9 +150,9 @@ async def test_peers(member: Member) -> None:
 
 
 async def test_a_removed_peer_disappears(member: Member) -> None:
-    member.peers.statistics = lambda: PEERS
+    show_peers(member, PEERS)
     scrape(member)
-    member.peers.statistics = lambda: {0xC: PEERS[0xC]}
+    show_peers(member, {0xC: PEERS[0xC]})
     samples, _ = scrape(member)
     assert not [key for key in samples if ("To", "b") in key[1]]
 
