@@ -163,11 +163,15 @@ class PageSums:
         if not self._sums or self._is_unknown(metas):
             self._begin(metas)
             return
-        bad_page = self.damaged_page(self._sums)
-        while bad_page is not None:
-            if not self._flips_back or not self._flip_back(bad_page):
-                raise self.damage(bad_page)
-            bad_page = self.damaged_page(self._sums[bad_page:], bad_page)
+        repaired = self._repaired_pages()
+        if repaired and metas != self._metas:
+            # The commit after the last frame may have copied the damage into new pages, which have no checksums yet. So it is
+            # undone, and first: once the bit is back, nothing shows that it had flipped. The log still has its entries.
+            for page, known in enumerate(self._metas):
+                self._write(known, page)
+            metas = self._metas
+        for page, data in repaired.items():
+            self._repair(data, page)
         self._map_all()
         self.trees = self._find_trees(self._metas)
         if metas != self._metas:
@@ -190,13 +194,18 @@ class PageSums:
             raise damage(self._path, "its older meta page was changed", older * self._page_bytes)
         return False
 
-    def _flip_back(self, page: int) -> bool:
-        """False: more than a bit of the page is damaged."""
-        data = self._read(page, 1)
-        bit = find((zlib.crc32(data) or 1) ^ self._sums[page], len(data))
-        if bit is not None:
-            self._repair(flip(data, bit), page)
-        return bit is not None
+    def _repaired_pages(self) -> dict[int, bytes]:
+        """The right content of all damaged pages. Raises Corruption if one cannot, or must not, be repaired."""
+        repaired: dict[int, bytes] = {}
+        page = self.damaged_page(self._sums)
+        while page is not None:
+            data = self._read(page, 1)
+            bit = find((zlib.crc32(data) or 1) ^ self._sums[page], len(data)) if self._flips_back else None
+            if bit is None:
+                raise self.damage(page)
+            repaired[page] = flip(data, bit)
+            page = self.damaged_page(self._sums[page + 1 :], page + 1)
+        return repaired
 
     def _with_bits_flipped_back(self, metas: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
         """The meta pages have no checksums, but copies."""
@@ -208,6 +217,9 @@ class PageSums:
     def _repair(self, data: bytes, page: int) -> None:
         self.repaired_pages += 1
         log.error("flipped a bit in page %d of %s back: check the disk and the memory", page, self._path)
+        self._write(data, page)
+
+    def _write(self, data: bytes, page: int) -> None:
         file = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
         try:
             os.pwrite(file, data, page * self._page_bytes)

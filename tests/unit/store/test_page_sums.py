@@ -309,3 +309,24 @@ def test_a_missing_table_is_damage(tmp_path):
             transaction.drop(head)
     with pytest.raises(Corruption, match="is damaged"):
         reopen(path)
+
+
+@pytest.mark.parametrize("table", [HEAD, META])
+def test_damage_that_a_commit_has_copied_does_not_outlive_the_repair(tmp_path, table):
+    """The bit is flipped back in the page that was replaced. Its copy must not get a good checksum."""
+    path = str(tmp_path / "store.lmdb")
+    keyspace = LmdbKeyspace.open(path, LIMITS)
+    keyspace.commit([TableChange(table, [(b"changed", b"old"), (b"unchanged", b"this is right")])])
+    with open(path, "rb") as file:
+        flip(path, file.read().index(b"this is right"))
+    with pytest.raises(Corruption):
+        keyspace.commit([TableChange(table, [(b"changed", b"new")])])
+    keyspace.close()
+    sums = page_sums.PageSums(path, flips_back=True)
+    sums.close()
+    assert sums.repaired_pages == 1
+    for value in (b"old", b"newer"):  # the log still has what the lost commit had
+        keyspace = LmdbKeyspace.open(path, LIMITS)
+        assert [keyspace.get(table, key) for key in (b"changed", b"unchanged")] == [value, b"this is right"]
+        keyspace.commit([TableChange(table, [(b"changed", b"newer")])])
+        keyspace.close()
