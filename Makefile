@@ -165,8 +165,8 @@ test-integrations: $(STAMP) ## Celery, filelock and OpenTelemetry in their newes
 
 FLIPS ?= 1000
 .PHONY: test-damage
-test-damage: $(STAMP) ## one bit flips at FLIPS=1000 random places of members' files, under load; two hours
-	FLIPS=$(FLIPS) $(BIN)/pytest -q -rP -o faulthandler_timeout=900 -m long tests/integration/test_flipped_bits.py
+test-damage: $(STAMP) ## one bit flips at FLIPS=1000 random places of members' files, under load; as many again on all members at a time; an hour
+	FLIPS=$(FLIPS) $(BIN)/pytest -q -rP -n 2 -o faulthandler_timeout=900 -m long tests/integration/test_flipped_bits.py
 
 .PHONY: test-merges
 test-merges: $(STAMP) ## the merge platform of examples/ for 26 hours of 20 seconds, while schedulers, machines and members fail; ten minutes

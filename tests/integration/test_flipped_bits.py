@@ -16,13 +16,13 @@ FLIPS = int(os.environ.get("FLIPS", "200"))
 FIRST_SEED = int(os.environ.get("FLIPS_SEED", "2"))
 
 
-def run_trials(make_cluster: StartCluster, seed: int, flips: int) -> None:
+def run_trials(make_cluster: StartCluster, seed: int, flips: int, ways: tuple[str, ...] = WAYS) -> None:
     cluster = make_cluster(environment=SMALL_LOG).start()
     load = Load(cluster, seed)
     load.fill()
     trials = Trials(cluster, load, random.Random(seed))
     while trials.flips < flips:
-        done = trials.run(trials.draw.choice(WAYS))
+        done = trials.run(trials.draw.choice(ways))
         print(f"{trials.flips} flips, {load.writes} writes, {load.reads} reads; {done}; {trials.seconds[-1]:.1f} s")
         assert not load.wrong, f"{done}: {load.wrong[:5]}\n{cluster.report()}"
     print(f"seed {seed}: {trials.outcomes}, ready again after at most {max(trials.seconds):.1f} s", flush=True)
@@ -37,3 +37,9 @@ def test_a_few_flipped_bits(make_cluster: StartCluster) -> None:
 def test_hundreds_of_flipped_bits(make_cluster: StartCluster, seed: int) -> None:
     """FLIPS=1000 FLIPS_SEED=100 for more and others."""
     run_trials(make_cluster, seed, FLIPS_PER_CLUSTER)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + FLIPS // (2 * FLIPS_PER_CLUSTER)))
+def test_a_flipped_bit_on_every_member_at_a_time(make_cluster: StartCluster, seed: int) -> None:
+    run_trials(make_cluster, seed, 2 * FLIPS_PER_CLUSTER, ("everywhere",))
