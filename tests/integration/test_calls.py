@@ -9,8 +9,8 @@ import pytest
 pytestmark = pytest.mark.integration
 
 BENCH = Path(__file__).resolve().parents[2] / "bench"
-CALLS_MAX = {"put": 188, "get": 110}
-FILES_MAX = {"put": 36, "get": 28}
+CALLS_MAX = {"put": 180, "get": 110}
+FILES_MAX = {"put": 28, "get": 22}
 MEASUREMENTS_MAX = 4  # a busy machine can add calls to a request, and removes none
 
 
