@@ -1,9 +1,9 @@
-# One member of a raftkv cluster. Two stages: wheels and a virtual environment are made in the first, the second holds
-# that environment and nothing that builds.
+# One member of a raftkv cluster, compiled (docs/performance.md). Two stages: wheels and a virtual environment are made in
+# the first, the second holds that environment and nothing that builds.
 #
-#   docker build -t raftkv:local .                                  needs the registry and PyPI
+#   docker build -t raftkv:local .                                  needs the registry, PyPI and Debian's packages
 #   docker build -t raftkv:local \
-#     --build-arg BASE_IMAGE=my-base --build-arg WHEELS=dist/wheels .   needs neither, see docs/deployment.md
+#     --build-arg BASE_IMAGE=my-base --build-arg WHEELS=dist/wheels .   needs none, see docs/deployment.md
 #
 # The base brings python3 (3.11 or newer) with venv; both stages use the same one, because the environment's interpreter
 # is a link into it. 3.11 is the version that the tests run on.
@@ -12,17 +12,23 @@ ARG BASE_IMAGE=python:3.11-slim-bookworm
 FROM ${BASE_IMAGE} AS build
 # The classic builder leaves this stage behind: docker image prune --filter label=raftkv.stage=build
 LABEL raftkv.stage="build"
-WORKDIR /build
-COPY . .
 # A folder of the build context with finished wheels of raftkv and all it needs; nothing is downloaded then.
 ARG WHEELS=""
+# 0: plain Python, which is built in seconds instead of minutes, and slower.
+ARG COMPILE=1
+# Python's own images have its headers; Debian has them in a package.
+RUN if [ -z "${WHEELS}" ] && [ "${COMPILE}" = 1 ]; then \
+      apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends gcc libc6-dev \
+        $(test "$(command -v python3)" != /usr/bin/python3 || echo python3-dev) >/dev/null; \
+    fi
+WORKDIR /build
+COPY . .
 # pip goes out of the environment again: a member installs nothing. Links in /opt/raftkv/bin point to the base's python3.
 RUN python3 -m venv /opt/raftkv \
- && if [ -n "${WHEELS}" ]; \
-    then /opt/raftkv/bin/pip install --no-cache-dir --no-index --find-links "${WHEELS}" 'raftkv[server,table]'; \
-    else /opt/raftkv/bin/pip wheel --no-cache-dir --constraint constraints.txt --wheel-dir /wheels '.[server,table]' \
-      && /opt/raftkv/bin/pip install --no-cache-dir --no-index --find-links /wheels 'raftkv[server,table]'; \
+ && if [ -z "${WHEELS}" ]; then \
+      RAFTKV_COMPILE="${COMPILE}" /opt/raftkv/bin/pip wheel --no-cache-dir --constraint constraints.txt --wheel-dir /wheels '.[server,table]'; \
     fi \
+ && /opt/raftkv/bin/pip install --no-cache-dir --no-index --find-links "${WHEELS:-/wheels}" 'raftkv[server,table]' \
  && /opt/raftkv/bin/pip uninstall --yes --quiet setuptools pip
 
 FROM ${BASE_IMAGE}

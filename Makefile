@@ -70,11 +70,12 @@ check-others:
 	nice $(QUICK) $(addprefix --ignore=,tests/unit/client $(MEMBERS)) tests/unit tests/paper tests/scenarios tests/tidy tests/compatibility
 
 .PHONY: test
-test: $(STAMP) ## everything for CI: check, Python 3.14, simulation, properties, real processes, the console, stored data of releases, PyTorch
+test: $(STAMP) ## everything for CI: check, Python 3.14, simulation, properties, real processes, the console, stored data of releases, PyTorch, the compiled build
 	@$(MAKE) --no-print-directory --jobs newest check
 	@$(MAKE) --no-print-directory test-newest
 	$(BIN)/pytest -q $(PARALLEL) -m "not long" tests/sim tests/properties tests/differential
-	@$(MAKE) --no-print-directory test-processes
+	@$(MAKE) --no-print-directory --jobs=2 test-processes compiled
+	@$(MAKE) --no-print-directory check-compiled
 
 .PHONY: test-processes
 test-processes: $(STAMP) network-tools promtool browser ## the tests of `make test` that start real processes; five minutes
@@ -221,14 +222,19 @@ $(COMPILED)/.installed: $(STAMP) setup.py $(shell find raftkv cli -name '*.py')
 	else echo "no C compiler (cc) here: the tests of the compiled build run on the plain one"; fi
 	@touch $@
 
-# Without the planted bugs: they replace functions, which compiled code calls directly.
-.PHONY: test-compiled
-test-compiled: export PYTHONPATH := $(CURDIR)/$(COMPILED)
-test-compiled: $(COMPILED)/.installed ## unit tests, simulator, digests and the main job on the compiled build; ten minutes
+ON_COMPILED := $(BIN)/pytest -q -o pythonpath="$(COMPILED) . jepsen-like examples"
+.PHONY: compiled check-compiled test-compiled
+compiled: $(COMPILED)/.installed
+check-compiled test-compiled: export PYTHONPATH := $(CURDIR)/$(COMPILED)
+check-compiled: compiled
 	@cd / && $(CURDIR)/$(BIN)/python -c "from raftkv.daemon.build import BUILD; print('tests of the build:', BUILD)"
-	$(BIN)/pytest -q $(PARALLEL) -o pythonpath="$(COMPILED) . jepsen-like examples" -m "not integration and not long" --ignore=tests/sim/test_bugs.py \
-		tests/unit tests/paper tests/scenarios tests/sim tests/properties tests/differential
+	$(ON_COMPILED) -n 2 -m "not integration and not long" -k "not failed_once and not hashes" \
+		tests/sim/test_fixed_seeds.py tests/unit/replica/test_digests.py tests/properties/test_plain_puts.py tests/compatibility
 	$(BIN)/python examples/main_job.py
+
+test-compiled: check-compiled network-tools ## unit tests, simulator and real processes on the compiled build; ten minutes
+	$(ON_COMPILED) $(PARALLEL) -m "not integration and not long" $(addprefix tests/,unit paper scenarios sim properties differential)
+	$(ON_COMPILED) $(PROCESSES) -m "not long" $(addprefix tests/,integration jepsen etcd_clients compatibility)
 
 .PHONY: blocking-client
 blocking-client: $(STAMP) ## generate the blocking client from the asyncio client

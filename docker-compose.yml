@@ -10,6 +10,7 @@
 #   RAFTKV_IMAGE           the image that is built and run (raftkv:local)
 #   RAFTKV_BASE_IMAGE      its base (python:3.11-slim-bookworm)
 #   RAFTKV_WHEELS          a folder below the project with finished wheels; then nothing is downloaded
+#   RAFTKV_COMPILE         1 compiles the server, which takes a few minutes; 0 does not (1)
 #   RAFTKV_CLUSTER_NAME    members and clients of another name are refused (raftkv)
 #   RAFTKV_PUBLISH         host address of the client ports (127.0.0.1); 0.0.0.0 only behind a firewall, or with users and TLS
 #   RAFTKV_PORT_N1 ...     client ports on the host (2379, 2381, 2383); peer ports are not published
@@ -24,6 +25,7 @@ x-member: &member
     args:
       BASE_IMAGE: ${RAFTKV_BASE_IMAGE:-python:3.11-slim-bookworm}
       WHEELS: ${RAFTKV_WHEELS:-}
+      COMPILE: ${RAFTKV_COMPILE:-1}
   restart: unless-stopped
   # SIGTERM hands leadership over and syncs; that takes up to 5 s, SIGKILL comes after this.
   stop_grace_period: 15s

@@ -5,6 +5,7 @@
 
 import faulthandler
 import gc
+import importlib.util
 import os
 import random
 import signal
@@ -66,6 +67,8 @@ def pytest_collection():
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item):
+    if item.get_closest_marker("plain_build") and importlib.util.find_spec("raftkv__mypyc"):
+        pytest.skip("compiled code calls its own functions directly, where no test can replace or count them")
     random.seed(f"{item.config.getoption('seed')} {item.nodeid}")  # fixtures draw, too
     with deadline(item):
         return (yield)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.plain_build]
 
 BENCH = Path(__file__).resolve().parents[2] / "bench"
 CALLS_MAX = {"put": 180, "get": 110}

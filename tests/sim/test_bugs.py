@@ -12,6 +12,8 @@ from tests.sim.planted.scripted_world import Stage, StoryFailed
 from .bugs import BUGS, FalseAlarm, run_all, run_bug
 from .planted.registry import Bug, swapped
 
+pytestmark = pytest.mark.plain_build
+
 DEMANDED = (
     "vote twice in a term",
     "vote for a stale log",

@@ -44,7 +44,8 @@ def make_context(project: Path, directory: Path) -> None:
     # Outside of the context, because a build leaves build/ and *.egg-info behind.
     source = directory.parent / f"{directory.name}-source"
     shutil.copytree(directory, source)
-    run([sys.executable, "-m", "pip", "wheel", "-q", "--wheel-dir", str(wheels), f"{source}[server,table]"])
+    pip = ["env", "RAFTKV_COMPILE=1", "RAFTKV_COMPILE_LEVEL=0", sys.executable, "-m", "pip"]
+    run([*pip, "wheel", "-q", "--wheel-dir", str(wheels), f"{source}[server,table]"])
     shutil.rmtree(source)
 
 
