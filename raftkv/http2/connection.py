@@ -309,8 +309,8 @@ class Connection(Generic[Head]):
     def _on_block(self, stream_id: int, flags: int, block: bytes) -> None:
         try:
             head = self._decoder.decode(block)
-        except HeaderListTooLarge as error:
-            raise Http2Error(frames.ENHANCE_YOUR_CALM, str(error)) from error
+        except HeaderListTooLarge as too_large:
+            raise Http2Error(frames.ENHANCE_YOUR_CALM, str(too_large)) from too_large
         except HeaderError as error:
             raise Http2Error(frames.COMPRESSION_ERROR, str(error)) from error
         if stream_id <= self.last_stream_id:
@@ -445,6 +445,3 @@ def unpadded(payload: bytes) -> bytes:
     if not payload or padding >= len(payload):
         raise Http2Error(frames.PROTOCOL_ERROR, "more padding than payload")
     return payload[1 : len(payload) - padding]
-
-
-__all__ = ["Connection", "Http2Error", "Listener"]

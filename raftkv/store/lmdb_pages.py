@@ -23,9 +23,8 @@ _PAGE: Final = struct.Struct("<QHHHH")
 _META: Final = struct.Struct("<II16x48s48sQQ")
 _TREE: Final = struct.Struct("<IHHQQQQQ")
 META_BYTES: Final = _PAGE.size + _META.size
-_NODE: Final = struct.Struct(
-    "<IHH"
-)  # size of the value, flags, size of the key; in a branch 48 bits are the child's number
+# Size of the value, flags, size of the key; in a branch 48 bits are the child's number.
+_NODE: Final = struct.Struct("<IHH")
 _POINTERS_END: Final = 12
 _CHILD: Final = struct.Struct("<I")  # 32 of its 48 bits: 16 TiB of pages
 _FLAGS_OFFSET: Final = 4
@@ -33,8 +32,7 @@ _IN_PAGES_OF_ITS_OWN: Final = 0x01
 _IS_TREE: Final = 0x02
 _NO_PAGE: Final = 2**64 - 1
 
-ReadPage: TypeAlias = Callable[[int], bytes | memoryview]
-"""From the number of a page to the whole page."""
+ReadPage: TypeAlias = Callable[[int], bytes | memoryview]  # from the number of a page to the whole page
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +173,3 @@ def _large_values(page: bytes | memoryview, offsets: memoryview | None = None) -
         first = int.from_bytes(page[start : start + 8], "little")
         numbers += range(first, first + (_PAGE.size + value_bytes - 1) // len(page) + 1)
     return numbers
-
-
-__all__ = ["META_BYTES", "Meta", "ReadPage", "Trees", "all_trees", "changed_pages", "read_meta"]

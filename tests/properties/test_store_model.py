@@ -24,19 +24,11 @@ from raftkv.store.commit import CommitJob
 from raftkv.store.keyspace import HEAD, LOG, PAST, Keyspace
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.mvcc import compaction, event_pages, mvcc, overlay, ranges, version_index
+from raftkv.store.mvcc import compaction, event_pages, mvcc, ranges, version_index
 from raftkv.store.mvcc.event_pages import unpack_page
 from raftkv.store.mvcc.ranges import RangeCursor
 from raftkv.store.mvcc.records import POSITION_BYTES, key_of, revision_of
-from raftkv.store.snapshot import (
-    SnapshotBytesReader,
-    SnapshotBytesReceiver,
-    SnapshotFileReader,
-    SnapshotReceiver,
-    dump_memory,
-    install,
-    write,
-)
+from raftkv.store.snapshot import SnapshotFileReader, SnapshotReceiver, install, write
 from raftkv.store.store import Store
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,
@@ -57,6 +49,7 @@ from raftkv.wire.commands import (
     TXN,
     encode_batch,
 )
+from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 from tests.unit.store.model import Model, Refused, check_shape
 from tests.unit.store.stores import append, delete, get, increment, meta_of, put, ranged, txn
 
@@ -509,7 +502,7 @@ def _tiny_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc, "_SLICE_BYTES_MAX", 700)
     monkeypatch.setattr(version_index, "_POINTERS_MAX", 2)
     monkeypatch.setattr(event_pages, "PAGE_EVENTS_MAX", 3)
-    monkeypatch.setattr(overlay, "_UNSORTED_MAX", 2)
+    monkeypatch.setattr("raftkv.store.store._UNSORTED_MAX", 2)
     monkeypatch.setattr(compaction, "WALK_ITEMS", 3)
     monkeypatch.setattr(compaction, "PAGES_PER_STEP", 2)
     monkeypatch.setattr(compaction, "ROUND_EVENTS_MAX", 4)

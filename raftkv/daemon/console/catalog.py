@@ -21,28 +21,23 @@ from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
 
 logger = logging.getLogger(__name__)
 
-LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"
-"""What the events of the console are about."""
+LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"  # what the events of the console are about
 
 LOCK, SEMAPHORE, BARRIER, QUEUE = "lock", "semaphore", "barrier", "queue"
 
-IDLE_S: Final = 120.0
-"""So long the names are kept after the last question."""
+IDLE_S: Final = 120.0  # so long the names are kept after the last question
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
-BUSY_S: Final = 0.01
 KEYS_PER_STEP: Final = 1_000
 
+# The last part of the key of a holder or a waiter: its lease, a random number, and a mark (recipes/queue_entry.py).
+# In a double barrier the number of participants follows instead.
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
-"""The last part of the key of a holder or a waiter: its lease, a random number, and a mark (recipes/queue_entry.py).
-
-In a double barrier the number of participants follows instead.
-"""
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
+# Where a worker of a queue has its keys, which look like those of a lock.
 _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
-"""Where a worker of a queue has its keys, which look like those of a lock."""
+# How two keys of each queue end. The first one tells the keys of its workers from locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
-"""How two keys of each queue end. The first one tells the keys of its workers from locks."""
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
 
@@ -71,8 +66,7 @@ class Catalog:
         self._bells: set[bytes] = set()  # a key of each queue that comes before those of its workers
         self._locks: list[Name] = []
         self._queues: list[Name] = []
-        self._revision: Revision = 0
-        """The names are those of this revision, or later."""
+        self._revision: Revision = 0  # the names are those of this revision, or later
         self._task: asyncio.Task[None] | None = None
         self._search: asyncio.Task[None] | None = None
         self._has_found = {LOCKS: asyncio.Event(), JOBS: asyncio.Event()}
@@ -168,7 +162,7 @@ class Catalog:
         workers = map(_WORKER.fullmatch, of_queues)
         for queue in {worker[1] for worker in workers if worker is not None}:
             for last in _QUEUE_KEYS:
-                if await self._exists(queue + last):
+                if await self._server.view.has_key(queue + last):
                     self._add(queue + last)
             await asyncio.sleep(0)
         for number, key in enumerate(keys, 1):
@@ -176,18 +170,11 @@ class Catalog:
             if not number % KEYS_PER_STEP:
                 await asyncio.sleep(0)
 
-    async def _exists(self, key: bytes) -> bool:
-        while (events := self._server.view.events_of(key, 1)) is None:
-            await asyncio.sleep(BUSY_S)
-        return bool(events) and events[0][1] is not None
-
     async def _find_queues(self) -> None:
         """Add the names of queues, which may have no worker, and so no lease."""
         start: bytes | None = b"\0"
         while start is not None:
-            while (found := self._server.view.list_keys(start)) is None:
-                await asyncio.sleep(BUSY_S)
-            keys, start = found
+            keys, start = await self._server.view.list_keys(start)
             for key in keys:
                 if key.endswith(_QUEUE_KEYS):
                     self._add(key)

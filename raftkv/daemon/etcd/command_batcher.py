@@ -6,6 +6,7 @@ and encoded in several turns of the event loop.
 """
 
 import asyncio
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, Sequence
 
@@ -17,8 +18,7 @@ from raftkv.etcd.encoding import Headers
 from raftkv.etcd.long_ranges import KEYS_PER_TURN, EncodePart, LongRange, next_page, protobuf_part
 from raftkv.etcd.methods import Method
 from raftkv.etcd.statuses import Status, status_of
-from raftkv.replica.groups import BATCH_COMMANDS_MAX, Group
-from raftkv.replica.lessor import LEADER_ONLY
+from raftkv.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
 from raftkv.units import Milliseconds
 from raftkv.wire.commands import FAILED, GET, RANGE, READS, SERIALIZABLE, Answer, Command, command_bytes, error_of
 from raftkv.wire.identity import ANONYMOUS, Caller
@@ -48,18 +48,16 @@ class ResponseWriter(Protocol):
         ...
 
 
+@dataclass(slots=True, eq=False)
 class _Pending:
     """A submitted call."""
 
-    __slots__ = ("caller", "deadline_ms", "long_range", "method", "request", "turn")
-
-    def __init__(self, method: Method, request: Any, deadline_ms: Milliseconds, caller: Caller) -> None:
-        self.method = method
-        self.request = request
-        self.deadline_ms = deadline_ms
-        self.caller = caller
-        self.long_range: LongRange | None = None  # the pages received so far
-        self.turn: ListTurn | None = None  # to build an answer of several pages
+    method: Method
+    request: Any
+    deadline_ms: Milliseconds
+    caller: Caller
+    long_range: LongRange | None = None  # the pages received so far
+    turn: ListTurn | None = None  # to build an answer of several pages
 
 
 class CommandBatcher:

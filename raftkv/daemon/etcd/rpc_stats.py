@@ -4,7 +4,8 @@ The protocol handlers increment them directly. Calls are counted as in etcd: the
 that the client received, or CANCELED or DEADLINE_EXCEEDED if the call was over before a response.
 """
 
-from typing import Final, Iterable
+from dataclasses import dataclass, field
+from typing import Final, Mapping
 
 STATUSES: Final = 17  # gRPC's statuses, 0 to 16
 CLIENT_VERSIONS_MAX: Final = 32  # clients can send any version: further ones are counted together
@@ -13,28 +14,26 @@ UNKNOWN_VERSION: Final = "unknown"
 OTHER_VERSIONS: Final = "other"
 
 
+@dataclass(slots=True)
 class MethodCounts:
     """Counters of one method since the start of the process."""
 
-    __slots__ = ("handled", "received", "sent", "started")
-
-    def __init__(self) -> None:
-        self.started = 0
-        self.received = 0  # messages of clients
-        self.sent = 0  # messages to clients
-        self.handled = [0] * STATUSES  # ended calls by gRPC status
+    started: int = 0
+    received: int = 0  # messages of clients
+    sent: int = 0  # messages to clients
+    handled: list[int] = field(default_factory=lambda: [0] * STATUSES)  # ended calls by gRPC status
 
 
 class CallCounts:
     """Counters of all methods of a member, for all protocols together."""
 
-    def __init__(self, paths: Iterable[str] = ()) -> None:
-        self.methods: dict[str, MethodCounts] = {path: MethodCounts() for path in paths}
-        self.kinds: dict[str, str] = {}  # by path: the type of the method in the words of gRPC's metrics
+    def __init__(self, kinds: Mapping[str, str]) -> None:
+        self.kinds = kinds  # by path: the type of the method in the words of gRPC's metrics
+        self.methods = {path: MethodCounts() for path in kinds}
         self.received_bytes = 0  # read from the sockets of gRPC connections
         self.sent_bytes = 0
+        # By whether the call is a stream, and the version that the client sends.
         self.requests: dict[tuple[bool, str], int] = {}
-        """By whether the call is a stream, and the version that the client sends."""
 
     def of(self, path: str) -> MethodCounts:
         """The counters of one method, for the caller to increment. Only for existing methods, so that the number of metrics is limited."""

@@ -34,7 +34,7 @@ from raftkv.store.snapshot import write
 from raftkv.store.store import Store
 from raftkv.units import Index, Revision, Term
 from raftkv.wal.disk import RealDisk
-from raftkv.wal.record import Identity
+from raftkv.wal.frame import Identity
 from raftkv.wal.recovery import Recovered
 from raftkv.wal.wal import Wal
 from raftkv.wire.settings import settings_of
@@ -276,6 +276,3 @@ def _reset_to_new_cluster(keyspace: LmdbKeyspace, new: Membership, limits: Limit
         address=new.initial_cluster[new.name],
         keep_users=keep_users,
     )
-
-
-__all__ = ["Recovery", "Survivor", "inspect_survivor", "recover"]
