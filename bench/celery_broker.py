@@ -1,6 +1,6 @@
 """Celery on three raftkv members beside Celery on Redis, in turn: A B A B. Prints medians, their ratios, and the goals.
 
-    python bench/celery_broker.py [--rounds 3] [--tasks 1000] [--processes 4,8]
+    python bench/celery_broker.py [--rounds 3] [--tasks 600] [--processes 4,8]
 
 Needs redis-server (Debian: apt install redis-server) and `pip install redis`. Redis keeps its data in memory only, raftkv on the disks of a majority. Both
 listen on loopback, and are ended with this program. Trust the ratios of one run only. "Unconfirmed" is raftkv with `confirm_publish` and
@@ -135,7 +135,7 @@ def compare(measure: Callable[[System], float], systems: list[System], rounds: i
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--tasks", type=int, default=1000)
+    parser.add_argument("--tasks", type=int, default=600)
     parser.add_argument("--processes", default="4,8", help="of the worker, separated by commas")
     parser.add_argument("--only", default="", help="measurements that contain this text")
     given = parser.parse_args()

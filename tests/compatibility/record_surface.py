@@ -115,10 +115,10 @@ class StandInMember:
 
 
 class StandInTorch(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """raftkv.torch is read without torch, which is a gigabyte."""
+    """raftkv.torch is read without torch, which is a gigabyte, and the adapters without Airflow, Prefect and Dagster."""
 
     def find_spec(self, name, path=None, target=None):
-        if name.partition(".")[0] == "torch":
+        if name.partition(".")[0] in ("torch", "airflow", "prefect", "dagster"):
             return importlib.machinery.ModuleSpec(name, self, is_package=True)
         return None
 
