@@ -11,6 +11,7 @@ import secrets
 import signal
 import threading
 from contextlib import suppress
+from time import monotonic
 from typing import Any, AsyncIterator, Callable, Final, Mapping, Sequence
 
 import raftkv
@@ -28,6 +29,8 @@ except ImportError as error:
 
 TTL_S: Final = 60.0
 """Longer than Airflow needs to replace a triggerer (30 s), or to start a task on a free worker."""
+DEFERRED_S_MIN: Final = 10.0
+"""A worker can take 5 s to report that it has deferred a task. If the task runs again by then, the scheduler fails it."""
 HANDOVERS_MAX: Final = 6
 """Each one has twice the time of the one before."""
 OPTIONS: Final = ("also", "avoid", "tenant", "priority_class", "weight", "staleness", "max_wait", "max_run", "ttl")
@@ -47,19 +50,21 @@ class GrantTrigger(BaseTrigger):
 
     async def run(self) -> AsyncIterator[TriggerEvent]:
         event = {}
+        earliest_at = monotonic() + DEFERRED_S_MIN
         while True:
             try:
-                await self._wait()
+                await self._wait(earliest_at)
                 break
             except RaftKVError as error:
                 if not is_outage(error):
                     event["error"] = str(error)
+                    await asyncio.sleep(earliest_at - monotonic())
                     break
                 self.log.warning("the request is made again: %s", error)
                 await asyncio.sleep(RETRY_S)
         yield TriggerEvent(event)
 
-    async def _wait(self) -> None:
+    async def _wait(self, earliest_at: float) -> None:
         tasks: list[asyncio.Task[Any]] = []
         try:
             async with raftkv.connect() as kv, kv.lease(self.ttl, shared_id=self.lease_id) as lease:
@@ -68,6 +73,7 @@ class GrantTrigger(BaseTrigger):
                 # A cancelled `acquire` withdraws its request, but the next triggerer is to find it at its place. So it is
                 # cancelled only after the client is closed.
                 await asyncio.shield(tasks[-1])
+                await asyncio.sleep(earliest_at - monotonic())  # here, where the lease is renewed
         finally:
             for task in tasks:
                 task.cancel()
