@@ -23,6 +23,7 @@ Control commands (everything else is in wire/commands.py):
 | WATCH_CANCEL | op, id of the WATCH_CREATE | whether the watch existed; no further answers with its id |
 | WATCH_PROGRESS | op | revision, once all watches of this connection have received everything up to it |
 | WAIT | op, condition (wire/watching.py), all or any, [key, ...], revision | revision, key-values or None, one per key, once the condition holds; `deadline_exceeded` at the timeout |
+| WAIT_VALUES | op, prefix, names with a zero byte between them | revision, [value, ...], once the keys prefix + name all exist. As WAIT, but cheap when a thousand ranks each ask for a thousand keys. Older members answer `unsupported` |
 | BACKUP_OPEN | op | a mapping: id, size_bytes, checksum (CRC-32), index, revision, cluster_id, cluster_name; of this member's store as of now |
 | BACKUP_READ | op, id, offset, size | bytes, at most 1 MiB; empty after the end |
 | BACKUP_CLOSE | op, id | nothing |
@@ -62,6 +63,7 @@ WATCH_CANCEL: Final = 111
 WATCH_PROGRESS: Final = 112
 WATCH_EVENTS: Final = 113
 WAIT: Final = 114
+WAIT_VALUES: Final = 115
 KEEP_ALIVE: Final = 117
 BACKUP_OPEN: Final = 118
 BACKUP_READ: Final = 119

@@ -5,19 +5,21 @@ While a client does not read its events, the hub pushes none to it, and later re
 """
 
 import asyncio
+from functools import lru_cache
 from typing import Any, Callable, Final
 
-from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
+from raftkv.errors import InvalidRequest, Overloaded, RaftKVError, RequestTooLarge
 from raftkv.limits import Limits
 from raftkv.replica.service import Service
 from raftkv.replica.watch_service import Batch, Waiter
+from raftkv.store.watch.waits import WaitAnswer
 from raftkv.units import Milliseconds, Revision
 from raftkv.wire.commands import OK, Answer, Command, failure
 from raftkv.wire.identity import ANONYMOUS
-from raftkv.wire.protocol import WAIT, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS, new_packer
-from raftkv.wire.watching import check_wait, check_watch
+from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS, new_packer
+from raftkv.wire.watching import UNTIL_EXISTS, check_wait, check_watch
 
-WATCHING: Final = frozenset({WATCH_CREATE, WATCH_CANCEL, WATCH_PROGRESS, WAIT})
+WATCHING: Final = frozenset({WATCH_CREATE, WATCH_CANCEL, WATCH_PROGRESS, WAIT, WAIT_VALUES})
 ENCODING: Final = "native"  # key of the packed events in Batch.encoded
 OPENING_TIMEOUT_MS: Final = 5_000
 
@@ -96,12 +98,18 @@ class NativeWatches:
         self._watching.request_progress(self, done)
 
     def _wait(self, request_id: int, timeout_ms: Milliseconds, command: Command) -> None:
-        check_wait(command, self._limits)
+        wants_values = command[0] == WAIT_VALUES
+        if not wants_values:
+            check_wait(command, self._limits)
+        elif len(command) == 3 and type(command[1]) is type(command[2]) is bytes:
+            command = _wait_for_all(command[1], command[2], self._limits)
+        else:
+            raise InvalidRequest("WAIT_VALUES needs a prefix and names, as bytes")
         self._check_limits(request_id)
 
         def done(answer: Answer) -> None:
             if self._waiters.pop(request_id, None) is not None:
-                self._answer(request_id, answer)
+                self._answer(request_id, answer.values if wants_values and type(answer) is WaitAnswer else answer)
 
         waiter = self._waiters[request_id] = Waiter(done)
         self._watching.wait(command, waiter, self._deadline(timeout_ms), self.caller)
@@ -147,9 +155,21 @@ class NativeWatches:
             self._answer(tag, failure(error))
 
 
+@lru_cache(maxsize=4)  # all ranks of a job send the same request
+def _wait_for_all(prefix: bytes, names: bytes, limits: Limits) -> Command:
+    """The valid WAIT that a WAIT_VALUES stands for. Raises RequestTooLarge, and the errors of check_wait."""
+    parts = names.split(b"\0", limits.wait_keys_max)
+    if len(prefix) * len(parts) + len(names) > limits.request_bytes_max:
+        raise RequestTooLarge(f"the keys have more than {limits.request_bytes_max} bytes (request_bytes_max)")
+    command = [WAIT, UNTIL_EXISTS, True, [prefix + name for name in parts], 0]
+    check_wait(command, limits)
+    return command
+
+
 _HANDLERS: Final[dict[int, Callable[[NativeWatches, int, Milliseconds, Command], None]]] = {
     WATCH_CREATE: NativeWatches._create,
     WATCH_CANCEL: NativeWatches._cancel,
     WATCH_PROGRESS: NativeWatches._progress,
     WAIT: NativeWatches._wait,
+    WAIT_VALUES: NativeWatches._wait,
 }

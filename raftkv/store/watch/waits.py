@@ -6,6 +6,7 @@ records of that revision, even if the next one changes them again.
 """
 
 import heapq
+from functools import cached_property
 from typing import Any, Callable, Final, Sequence
 
 from raftkv.errors import DeadlineExceeded, RaftKVError
@@ -23,6 +24,11 @@ class WaitAnswer(list[Any]):
     """The answer to all waits of a condition. A handler caches its encoded form in `encoded`."""
 
     encoded = b""
+
+    @cached_property
+    def values(self) -> "WaitAnswer":
+        """The answer to WAIT_VALUES: all keys exist."""
+        return WaitAnswer((OK, self[1], [kv[-1] for kv in self[2]]))
 
 
 class Condition:

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.limits import Limits
 from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT, TXN
-from raftkv.wire.protocol import WAIT, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS
+from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS
 from raftkv.wire.watching import UNTIL_EXISTS, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
 from tests.unit.conftest import Run
 from tests.unit.daemon.test_native import NativeClient, in_loop
@@ -87,6 +87,11 @@ def test_history_a_transaction_and_the_end_of_history(run: Run) -> None:
         [WAIT, 0, True, [b"k"] * 2000, 0],
         [WAIT, 0, True, [b"k" * 20_000], 0],
         [WAIT],
+        [WAIT_VALUES, b"p/"],
+        [WAIT_VALUES, b"p/", [b"k"]],
+        [WAIT_VALUES, b"", b"k\0"],
+        [WAIT_VALUES, b"p/", b"k\0" * 2000],
+        [WAIT_VALUES, b"p" * 10_000, b"k\0" * 1000],
     ],
 )
 def test_invalid_requests_are_refused_alone(run: Run, command: list[Any]) -> None:
@@ -109,6 +114,22 @@ def test_an_id_in_use_is_refused_and_the_watch_goes_on(run: Run) -> None:
         assert [answer[1] for answer in pushed(client.answers(), 7)] == ["invalid_request"] * 2
         client.send(put(8, b"k"))
         assert len(pushed(client.answers(), 7)) == 1
+
+    in_loop(run, scenario)
+
+
+def test_waits_for_values_and_for_the_same_keys_each_get_their_kind_of_answer(run: Run) -> None:
+    def scenario() -> None:
+        client = watching_line()
+        client.send([5, 0, [WAIT_VALUES, b"p/", b"b\0a"]], [6, 0, [WAIT, UNTIL_EXISTS, True, [b"p/b", b"p/a"], 0]])
+        client.send([7, 1_000, [WAIT_VALUES, b"p/", b"a\0never"]], put(8, b"p/a", b"1"))
+        assert pushed(client.answers(), 5) == []
+        client.send(put(9, b"p/b", b"2"))
+        answers = dict(client.answers())
+        assert answers[5] == [0, answers[6][1], [b"2", b"1"]]
+        assert [items[0] for items in answers[6][2]] == [b"p/b", b"p/a"]
+        client.cluster.pass_time(1_100)
+        assert [answer[1] for answer in pushed(client.answers(), 7)] == ["deadline_exceeded"]
 
     in_loop(run, scenario)
 
