@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 
 _ENTRIES_MAX: Final = 1_000  # read at a time
 
+T = TypeVar("T")
+
 
 class QueueEntry(NamedTuple):
     """This client's key in a queue."""
@@ -362,6 +364,15 @@ async def wait_keys(
 
     Raises LockLost when the lease was lost meanwhile.
     """
+    return await repeat_wait(
+        lambda wait_s: kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s), deadline, lease, what
+    )
+
+
+async def repeat_wait(
+    wait: Callable[[float], Awaitable[T]], deadline: Deadline, lease: LeaseHandle | None, what: str
+) -> T | None:
+    """As `wait_keys`, for any request that waits. `wait` sends it with a timeout in seconds."""
     while not deadline.has_passed:
         wait_s = min(deadline.remaining_s, WAIT_S_MAX)
         if lease is not None:
@@ -370,7 +381,7 @@ async def wait_keys(
         if wait_s <= 0:
             continue
         try:
-            return await kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s)
+            return await wait(wait_s)
         except RaftKVError as error:
             if not error.retryable:
                 raise
