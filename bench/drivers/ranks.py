@@ -157,13 +157,14 @@ class RaftkvRank:
         await self._write([commands.PUT, 0, self._prefix + b"k/" + key, value, self._lease, 0])
 
     async def get(self, key: bytes, expected: bytes) -> None:
-        await self.multi_get([key], [expected])
+        (found,) = await self._wait([self._prefix + b"k/" + key])
+        assert found[5] == expected, "the value is what was written"
 
     async def multi_get(self, keys: Sequence[bytes], expected: Sequence[bytes]) -> None:
         values: list[bytes] = []
         for start in range(0, len(keys), KEYS_PER_WAIT):
-            part = [self._prefix + b"k/" + key for key in keys[start : start + KEYS_PER_WAIT]]
-            values += [kv[5] for kv in await self._wait(part)]
+            names = b"\0".join(keys[start : start + KEYS_PER_WAIT])
+            values += (await self._target.ask([protocol.WAIT_VALUES, self._prefix + b"k/", names]))[2]
         assert values == expected, "the values are what was written"
 
     async def barrier(self, key: bytes, world_size: int) -> None:

@@ -11,7 +11,7 @@ gets the next item of a queue.
 """
 
 import json
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, Iterator, Sequence, TypeVar
 
@@ -28,11 +28,13 @@ from raftkv.errors import (
     NotANumber,
     QueueEmpty,
     RaftKVError,
+    Unsupported,
 )
 from raftkv.recipes.client_protocol import ClientOperations
-from raftkv.recipes.queue_entry import Deadline, check_lease, check_seconds, wait_keys
+from raftkv.recipes.queue_entry import Deadline, check_lease, check_seconds, repeat_wait
 from raftkv.recipes.rendezvous_round import RANKS, RANKS_BYTES_MAX, Round, RoundIncarnation
 from raftkv.units import Revision
+from raftkv.wire.protocol import WAIT_VALUES
 
 if TYPE_CHECKING:
     from raftkv.recipes.lock import AsyncLock
@@ -41,6 +43,7 @@ TTL_S: Final = 30.0
 TIMEOUT_S: Final = 300.0
 OPERATIONS_PER_TXN: Final = 64
 KEYS_PER_WAIT: Final = 1_000
+MANY_KEYS: Final = 16  # from here on it pays to treat a list of keys as a whole
 KEYS_PER_READ: Final = 32  # of the first wait: the answer contains the values, which may be large
 SMALL_READ_BYTES: Final = 64 * 1024
 
@@ -178,17 +181,26 @@ class AsyncStore(Remade):
     async def multi_get(self, keys: Sequence[Bytes], timeout: float | None = None) -> list[bytes]:
         """Wait until all keys exist and return their values. `timeout` is in seconds. Raises DeadlineExceeded."""
         deadline = self._deadline(timeout)
-        prefix = self._key("")
-        names = [prefix + (key if type(key) is bytes else as_bytes(key)) for key in keys]  # without a call for each
+        names = [key if type(key) is bytes else as_bytes(key) for key in keys]  # without a call for each
         values: list[bytes] = []
         for start in range(0, len(names), KEYS_PER_WAIT):
             part = names[start : start + KEYS_PER_WAIT]
-            found = await self._wait(part, deadline)
+            found = await self._repeat(partial(self._values, part), deadline)
             if found is None:
-                raise _timeout_error(keys[start : start + len(part)])
-            values += [kv.value for kv in found.kvs if kv]
+                raise _timeout_error(part)
+            values += found
         assert len(values) == len(names), "all of them exist"
         return values
+
+    async def _values(self, names: list[bytes], timeout_s: float) -> list[bytes]:
+        """One wait until all exist."""
+        prefix, joined = self._key(""), b"\0".join(names)
+        if len(names) >= MANY_KEYS and joined.count(0) < len(names):
+            with suppress(Unsupported):  # by older members, and by etcd
+                values: list[bytes] = (await self._kv._wait([WAIT_VALUES, prefix, joined], timeout_s))[2]
+                return values
+        found = await self._kv.wait_for([prefix + name for name in names], timeout=timeout_s)
+        return [kv.value for kv in found.kvs if kv]
 
     async def multi_set(self, keys: Sequence[Bytes], values: Sequence[Bytes]) -> None:
         """Write several values: up to 64 in one transaction, more in several. Raises InvalidRequest."""
@@ -367,16 +379,18 @@ class AsyncStore(Remade):
             raise await self._round.ended(may_have_happened=error.may_have_happened) from error
 
     async def _wait(self, names: Sequence[bytes], deadline: Deadline, *, any: bool = False) -> WaitResult | None:
-        """Wait until they exist; None when the deadline passed.
+        """Wait until they exist, as `_repeat` does."""
+        return await self._repeat(lambda timeout_s: self._kv.wait_for(names, any=any, timeout=timeout_s), deadline)
+
+    async def _repeat(self, wait: Callable[[float], Awaitable[T]], deadline: Deadline) -> T | None:
+        """Repeat a wait until it is answered; None when the deadline passed.
 
         Raises LockLost when the incarnation that this client is in ends.
         """
         current = None if self._round.entered is None else await self._round.incarnation()
         lease = None if current is None else current.lease
         try:
-            found = await wait_keys(
-                self._kv, names, until="exists", any=any, deadline=deadline, lease=lease, what=ROUND
-            )
+            found = await repeat_wait(wait, deadline, lease, ROUND)
             if lease is not None and found is not None:
                 check_lease(lease, ROUND)  # the answer may come from the next incarnation
         except LockLost as error:

@@ -61,6 +61,17 @@ def test_values(store: Store) -> None:
     assert store.num_keys() == 153
 
 
+@pytest.mark.parametrize("last", ["", "with a \0 byte"])
+def test_many_values_come_in_the_order_of_their_keys_once_all_exist(store: Store, last: str) -> None:
+    keys = [*map(str, range(40, 0, -1)), "7", last]
+    store = store.prefixed("group")
+    store.multi_set(keys[:-1], keys[:-1])
+    with pytest.raises(DeadlineExceeded, match="b'40' and 41 other keys"):
+        store.multi_get(keys, timeout=0.2)
+    store.set(last, last)
+    assert store.multi_get(keys) == [key.encode() for key in keys]
+
+
 def test_numbers_are_decimal_text(store: Store) -> None:
     assert [store.add("n", 5), store.add("n", -2), store.add("n", 0)] == [5, 3, 3]
     assert store.get("n") == b"3"
