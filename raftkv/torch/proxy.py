@@ -7,16 +7,21 @@ connection is closed, and the client reports that at its next request.
 
 A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So of all clients that wait
 for a queue, also through other proxies, one at a time is told that there is an item. Its turn ends with its next request.
+
+Each rank of a job waits for the addresses of all ranks, and then reads them. The proxy decodes such a list of keys
+once, and clients that ask for it at the same time share their requests to the cluster.
 """
 
 import asyncio
 import logging
+import socket
 import struct
+from collections import deque
 from typing import Any, Awaitable, Callable, Final
 
 from raftkv.errors import DeadlineExceeded, QueueEmpty, RaftKVError
 from raftkv.recipes.lock import AsyncLock
-from raftkv.recipes.rendezvous import AsyncStore
+from raftkv.recipes.rendezvous import MANY_KEYS, AsyncStore
 
 logger = logging.getLogger(__name__)
 
@@ -25,6 +30,8 @@ KEY_BYTES_MAX: Final = 8 * 1024
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 KEYS_MAX: Final = 128 * 1024
 READ_BYTES: Final = 256 * 1024
+KEY_LISTS_MAX: Final = 8  # that are remembered: process groups can start at the same time
+KEY_LIST_BYTES_MAX: Final = 1024 * 1024
 FOR_EVER_S: Final = 1e6  # the client has the timeout, and cancels its wait
 CANCEL_S: Final = 1.0  # a cancelled wait leaves the queue's lock, which takes long without a majority of members
 TURN_S: Final = 5.0  # then others get their turn at a queue: this client waited, but does not pop
@@ -43,6 +50,46 @@ class _ProtocolError(Exception):
     """The client sent something that this protocol does not allow."""
 
 
+class _SharedCall:
+    """A call that many clients make. Those that come while it is under way share the next one.
+
+    They cannot share the current one, whose answer may be older than a write that they know of.
+    """
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._next: list[Any] = []  # for the result or the error of the next call
+
+    async def run(self, call: Callable[[], Awaitable[Any]]) -> Any:
+        """The result of a call that began after this moment. Raises its RaftKVError."""
+        outcome = self._next
+        async with self._lock:
+            if not outcome:  # this client is the first one, or those before it were cancelled
+                if outcome is self._next:
+                    self._next = []
+                try:
+                    outcome.append(await call())
+                except RaftKVError as error:
+                    outcome.append(error)
+        if isinstance(outcome[0], RaftKVError):
+            raise outcome[0]
+        return outcome[0]
+
+
+class _KeyList:
+    """The keys of one or more requests."""
+
+    def __init__(self, keys: list[bytes]) -> None:
+        self.keys = keys
+        self.encoded = _encoded(keys)
+        self.wait = _SharedCall()
+        self.read = _SharedCall()
+
+
+def _encoded(strings: list[bytes]) -> bytes:
+    return b"".join([_U64.pack(len(string)) + string for string in strings])
+
+
 class Proxy:
     """The listener: `async with Proxy(store, "127.0.0.1", 0) as proxy:`.
 
@@ -55,10 +102,12 @@ class Proxy:
         self.port = port
         self._server: asyncio.Server | None = None
         self._lines: set[asyncio.Task[None]] = set()
+        self._key_lists: deque[_KeyList] = deque(maxlen=KEY_LISTS_MAX)
 
     async def __aenter__(self) -> "Proxy":
         """Listen. Raises OSError."""
-        self._server = await asyncio.start_server(self._serve, self._host, self.port)
+        # All ranks connect at once. One that does not fit into the backlog tries again only after a second.
+        self._server = await asyncio.start_server(self._serve, self._host, self.port, backlog=socket.SOMAXCONN)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
 
@@ -79,7 +128,7 @@ class Proxy:
         assert task is not None, "a server makes a task of each connection"
         self._lines.add(task)
         try:
-            await _ProxyConnection(self._store, reader, writer).run()
+            await _ProxyConnection(self._store, self._key_lists, reader, writer).run()
         except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
             pass
         except _ProtocolError as error:
@@ -94,8 +143,11 @@ class Proxy:
 class _ProxyConnection:
     """The connection of one client."""
 
-    def __init__(self, store: AsyncStore, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, store: AsyncStore, key_lists: deque[_KeyList], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         self._store = store
+        self._key_lists = key_lists  # the last long ones of all connections
         self._reader = reader
         self._buffer, self._at = b"", 0  # received bytes, and how many of them were read
         self._writer = writer
@@ -161,15 +213,30 @@ class _ProxyConnection:
     async def _value(self) -> bytes:
         return await self._bytes(VALUE_BYTES_MAX)
 
-    async def _keys(self) -> list[bytes]:
+    async def _key_list(self) -> _KeyList:
         count = await self._u64()
         if count > KEYS_MAX:
             raise _ProtocolError(f"{count} keys exceed the limit of {KEYS_MAX}")
+        for known in tuple(self._key_lists):
+            if len(known.keys) == count and await self._skip(known.encoded):
+                return known
         keys: list[bytes] = []
         while len(keys) < count:
             keys.append(await self._key())
             self._read_buffered_keys(keys, count)
-        return keys
+        found = _KeyList(keys)
+        if count >= MANY_KEYS and len(found.encoded) <= KEY_LIST_BYTES_MAX:
+            self._key_lists.appendleft(found)
+        return found
+
+    async def _skip(self, keys: bytes) -> bool:
+        """Read these encoded keys if they come next. The request has as many keys."""
+        while keys.startswith(received := self._buffer[self._at : self._at + len(keys)]):
+            if len(received) == len(keys):
+                self._at += len(keys)
+                return True
+            await self._have(len(received) + 1)  # more will come: a part of these keys is not a whole request
+        return False
 
     def _read_buffered_keys(self, keys: list[bytes], count: int) -> None:
         """Read the keys that are complete in the buffer, without waiting."""
@@ -215,14 +282,15 @@ class _ProxyConnection:
         self._send_number(await self._store.add(key, amount))
 
     async def _check(self) -> None:
-        self._writer.write(_READY if await self._store.check(await self._keys()) else _NOT_READY)
+        self._writer.write(_READY if await self._store.check((await self._key_list()).keys) else _NOT_READY)
 
     async def _wait(self) -> None:
-        keys = await self._keys()
+        asked = await self._key_list()
+        keys = asked.keys
 
         async def wait() -> None:
             if len(keys) != 1:
-                await self._store.wait(keys, FOR_EVER_S)
+                await asked.wait.run(lambda: self._store.wait(keys, FOR_EVER_S))
             elif await self._store._wait_for_value_or_item(keys[0], FOR_EVER_S):
                 self._turn = await self._take_turn(keys[0])
             self._writer.write(_READY)
@@ -265,8 +333,12 @@ class _ProxyConnection:
         await self._store.append(key, value)
 
     async def _multi_get(self) -> None:
-        values = await self._store._read(await self._keys())
-        self._writer.write(b"".join([_U64.pack(len(value)) + value for value in values]))
+        asked = await self._key_list()
+
+        async def read() -> bytes:
+            return _encoded(await self._store._read(asked.keys))
+
+        self._writer.write(await asked.read.run(read))
 
     async def _multi_set(self) -> None:
         count = await self._u64()
@@ -294,7 +366,7 @@ class _ProxyConnection:
 
     async def _list_keys(self) -> None:
         keys = await self._store.list_keys()
-        self._writer.write(_I64.pack(len(keys)) + b"".join([_U64.pack(len(key)) + key for key in keys]))
+        self._writer.write(_I64.pack(len(keys)) + _encoded(keys))
 
     async def _barrier(self) -> None:
         key, world_size = await self._key(), await self._i64()

@@ -7,6 +7,7 @@ from typing import Any, Sequence, cast
 
 import pytest
 
+from raftkv.errors import NoQuorum
 from raftkv.recipes.rendezvous import AsyncStore
 from raftkv.torch.proxy import (
     BARRIER,
@@ -19,6 +20,7 @@ from raftkv.torch.proxy import (
     VALIDATION_MAGIC,
     WAIT,
     Proxy,
+    _SharedCall,
 )
 
 
@@ -68,6 +70,7 @@ REQUESTS = b"".join(
         *(bytes((MULTI_SET,)), struct.pack("<Q", len(KEYS)), many(PAIRS)),
         *(bytes((WAIT,)), counted(KEYS)),
         *(bytes((MULTI_GET,)), counted(KEYS)),
+        *(bytes((MULTI_GET,)), counted([*KEYS[:-1], b"/a"])),  # begins as the list before it, but is shorter
         *(bytes((SET,)), text(b"/last"), text(b"")),
         *(bytes((LIST_KEYS,)),),
         *(bytes((BARRIER,)), text(b"/b"), struct.pack("<q", 1)),
@@ -75,7 +78,15 @@ REQUESTS = b"".join(
     )
 )
 RESPONSES = b"".join(
-    (b"\0", many(VALUES), struct.pack("<q", len(KEYS) + 1), many([*KEYS, b"/last"]), b"\0", b"ping"),
+    (
+        b"\0",
+        many(VALUES),
+        many([*VALUES[:-1], VALUES[1]]),
+        struct.pack("<q", len(KEYS) + 1),
+        many([*KEYS, b"/last"]),
+        b"\0",
+        b"ping",
+    ),
 )
 
 
@@ -112,6 +123,31 @@ async def test_requests_may_arrive_in_pieces_of_any_size(size: int):
 async def test_an_invalid_request_closes_the_connection(request_bytes: bytes, caplog: Any):
     assert await exchange([request_bytes], -1) == b""
     assert "a connection is closed" in caplog.text
+
+
+@pytest.mark.parametrize("second", ["answered", "cancelled", "failed"])
+async def test_clients_share_only_a_call_that_begins_after_they_have_come(second: str):
+    shared, calls = _SharedCall(), asyncio.Queue[asyncio.Future[str]]()
+
+    def call() -> asyncio.Future[str]:
+        calls.put_nowait(answer := asyncio.Future[str]())
+        return answer
+
+    async with asyncio.timeout(60):
+        first = asyncio.create_task(shared.run(call))
+        under_way = await calls.get()
+        others = [asyncio.create_task(shared.run(call)) for _ in range(5)]
+        await asyncio.sleep(0)
+        under_way.set_result("old")
+        assert await first == "old"
+        under_way = await calls.get()
+        if second == "cancelled":
+            others.pop(0).cancel()
+            under_way = await calls.get()
+        outcome: Any = NoQuorum("no leader") if second == "failed" else "new"
+        (under_way.set_exception if second == "failed" else under_way.set_result)(outcome)
+        assert await asyncio.gather(*others, return_exceptions=True) == [outcome] * len(others)
+    assert calls.empty()
 
 
 @pytest.mark.parametrize("turns", range(7))
