@@ -4,7 +4,8 @@
 
 `meet`: every rank draws its number, writes its address, reads the addresses of all in one request (which waits for them), and passes a barrier:
 N^2 values in all. `peers`: the same, address by address, as backends without that request do it. `wake`: so many wait for one key, which is then
-written; timed from before the write until the last one has its answer.
+written; timed from before the write until the last one has its answer. `rpc` and `gloo`: real workers of torch call `init_rpc` or
+`init_process_group`, with `tcp://` or `raftkv://` (drivers/torch_workers.py).
 
 The sides take turns, each with fresh servers. TCPStore (libuv) is one process without anything else in it; raftkv is three members that write to
 disk; torch-proxy has one proxy per client process in front of them. Ranks are bare clients with a connection each (drivers/ranks.py), in a few
@@ -39,12 +40,17 @@ Row = dict[str, Any]
 
 HERE = Path(__file__).resolve().parent
 SIDES = ("tcpstore", "raftkv", "raftkv-library", "torch-proxy")
+OF_TORCH = ("rpc", "gloo")
+SIDES_OF_TORCH = ("tcpstore", "raftkv-library")
 CONNECTIONS_MAX = "19000"
 REST_SECONDS, REST_CPU_SECONDS = 1.0, 0.03
 SECONDS_MAX = 600
 # TCPStore asks the resolver for the name of each client before it serves it; where no DNS server answers that takes a tenth of a second per
 # connection. It is asked not to try, and connections are no part of a measured time.
 NO_DNS = {"RES_OPTIONS": "attempts:0"}
+# Workers of torch stay on loopback, and rank 0 opens no TCPStore of its own.
+TORCH_WORKERS = {"GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo", "TORCHELASTIC_USE_AGENT_STORE": "True"}
+QUIET = {"TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}
 
 
 class Side:
@@ -150,16 +156,27 @@ class Side:
         asyncio.run(self._write())
 
 
-def measure(side: Side, what: str, count: int, clients: int) -> Row:
+def worker_commands(side: Side, what: str, count: int) -> Iterator[list[str]]:
+    """A driver and its arguments, for each process of ranks."""
+    if what in OF_TORCH:
+        url = f"tcp://{side.endpoints[0]}" if side.name == "tcpstore" else f"raftkv://{side.endpoints[0]}/{side.run}"
+        yield ["torch_workers.py", what, url, str(count)]
+        return
+    clients = len(side.endpoints)
+    for place, endpoint in enumerate(side.endpoints):
+        share = count // clients + (place < count % clients)
+        yield ["rank_worker.py", json.dumps(asdict(Job(what, side.kind, endpoint, side.run, share, count)))]
+
+
+def measure(side: Side, what: str, count: int) -> Row:
     """One kind of work by so many ranks."""
-    shares = [count // clients + (place < count % clients) for place in range(clients)]
     workers: list[subprocess.Popen[str]] = []
     signal.alarm(SECONDS_MAX)  # ends us, and with us all that we started
     with ExitStack() as stack:
-        for share, endpoint in zip(shares, side.endpoints, strict=True):
-            job = json.dumps(asdict(Job(what, side.kind, endpoint, side.run, share, count)))
+        for driver, *words in worker_commands(side, what, count):
             worker = subprocess.Popen(
-                [sys.executable, str(HERE / "drivers" / "rank_worker.py"), job],
+                [sys.executable, str(HERE / "drivers" / driver), *words],
+                env={**os.environ, **NO_DNS, **TORCH_WORKERS, **QUIET},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -220,8 +237,8 @@ def expect(worker: "subprocess.Popen[str]", start: str) -> str:
 
 
 def plan(arguments: argparse.Namespace) -> Iterator[tuple[str, int]]:
-    for what, counts in (("meet", arguments.meet), ("peers", arguments.peers), ("wake", arguments.wake)):
-        for count in counts:
+    for what in ("meet", "peers", "wake", *OF_TORCH):
+        for count in getattr(arguments, what):
             yield what, count
 
 
@@ -233,7 +250,7 @@ def table(rows: list[Row], sides: list[str]) -> str:
     ]
     for what, count in dict.fromkeys((row["what"], row["count"]) for row in rows):
         mine = {side: [r for r in rows if (r["what"], r["count"], r["side"]) == (what, count, side)] for side in sides}
-        for side in sides:
+        for side in filter(mine.get, sides):
             cells = [f"{count:,} {what}", side]
             for name in ("seconds", "server_cpu_seconds"):
                 cells.append(f"{statistics.median(row[name] for row in mine[side]):.2f} s")
@@ -252,6 +269,8 @@ def main() -> None:
     parser.add_argument("--meet", type=int, nargs="*", default=[100, 1_000])
     parser.add_argument("--peers", type=int, nargs="*", default=[200])
     parser.add_argument("--wake", type=int, nargs="*", default=[10_000])
+    parser.add_argument("--rpc", type=int, nargs="*", default=[24])
+    parser.add_argument("--gloo", type=int, nargs="*", default=[24])
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=list(SIDES))
     parser.add_argument("--clients", type=int, default=4, help="processes that share the ranks")
     parser.add_argument("--rounds", type=int, default=3)
@@ -264,8 +283,10 @@ def main() -> None:
     for round_number in range(arguments.rounds):
         for place, (what, count) in enumerate(plan(arguments)):
             for name in arguments.sides:
+                if what in OF_TORCH and name not in SIDES_OF_TORCH:
+                    continue
                 with Side(name, arguments.clients, f"bench-{round_number}-{place}") as side:
-                    rows.append({**measure(side, what, count, arguments.clients), "round": round_number})
+                    rows.append({**measure(side, what, count), "round": round_number})
     print(table(rows, arguments.sides))
     if arguments.output:
         arguments.output.write_text(json.dumps({"machine": facts, "arguments": sys.argv[1:], "rows": rows}, indent=1))

@@ -1,6 +1,7 @@
 """The init method: `init_process_group(init_method="raftkv://a:2379,b:2379/RUN")`."""
 
 import os
+import re
 import threading
 from datetime import timedelta
 from typing import Any, Final, Iterator
@@ -16,6 +17,7 @@ from raftkv.torch.url import RendezvousTarget, read_url
 
 SCHEME: Final = "raftkv"
 UNKNOWN: Final = -1  # torch's word for a rank or a world size that was not given
+_RPC_KEY: Final = re.compile(r"(rpc_prefix_\d+)/(names|addrs)/.+")
 
 
 def rendezvous(
@@ -54,6 +56,23 @@ class _MeetingStore(RaftKVStore):
         self._place = rank, world_size
         self._have_met = False
         self._lock = threading.Lock()
+        self._rpc_values: dict[str, bytes] = {}
+
+    def get(self, key: str | bytes) -> bytes:
+        """As the store's method, but it reads the names and addresses of all RPC workers with the first one.
+
+        Each worker of a group of fixed size writes its name once and reads all names, one by one; then the same with
+        the addresses. Other groups have no such names, and their addresses can change.
+        """
+        if not isinstance(key, str):
+            return super().get(key)
+        if key not in self._rpc_values and (parts := _RPC_KEY.fullmatch(key)):
+            keys = [f"{parts[1]}/names/{rank}" for rank in range(self._place[1])]
+            if parts[2] == "addrs":
+                names = [self._rpc_values[name].decode() for name in keys if name in self._rpc_values]
+                keys = [f"{parts[1]}/addrs/{name}" for name in names]
+            self._rpc_values.update(zip(keys, self.multi_get(keys), strict=True))
+        return self._rpc_values.get(key) or super().get(key)
 
     @property
     def _store(self) -> Store:

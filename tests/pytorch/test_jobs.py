@@ -35,6 +35,13 @@ def test_the_init_method_names_the_ranks_that_are_missing(shared_cluster):
         dist.init_process_group("gloo", init_method=url, rank=1, world_size=3, timeout=timedelta(seconds=1))
 
 
+def test_rpc_workers_read_all_names_and_addresses_at_once(shared_cluster, start):
+    said = finish(start(*script("rpc_workers.py", f"raftkv://{shared_cluster.endpoints}/job-5", "3")))
+    assert sorted(line for line in said.splitlines() if line.startswith("worker")) == [
+        f"worker{rank} is called by worker{(rank - 1) % 3} after 0 single reads" for rank in range(3)
+    ]
+
+
 def test_an_unmodified_script_meets_through_the_proxy(shared_cluster, ports, start):
     """Two hosts, each with a proxy of its own."""
     common = {"MASTER_ADDR": "127.0.0.1", "TORCHELASTIC_USE_AGENT_STORE": "True"}
