@@ -1,5 +1,7 @@
 """The torchrun backend: `torchrun --rdzv-backend=raftkv --rdzv-endpoint=a:2379,b:2379 --rdzv-id=RUN`.
 
+With `etcd://` before the endpoints, the same runs on an etcd cluster.
+
 torch's own dynamic rendezvous decides who takes part and when a round starts. Its state is one key in the cluster,
 which is written by compare-and-set on the key's revision. With that alone, the workers would still use a TCPStore on
 the host of rank 0. So the agents open listeners that speak TCPStore's protocol (proxy.py) and serve one round in the
@@ -53,6 +55,7 @@ LEAVE_TIMEOUT_S: Final = 5.0
 RETRY_S: Final = 1.0
 _ROUND_KEY: Final = "raftkv/round"
 _LOOPBACK: Final = "127.0.0.1"
+_TLS_SCHEMES: Final = ("https://", "etcds://")
 
 logger = get_logger(f"torch.distributed.elastic.{NAME}")  # below torch's own, so that it has their handler and format
 
@@ -353,7 +356,8 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
     arguments = client_arguments(
         {name: value for name, value in config.items() if name in known}, user, password, endpoints
     )
-    master = config.get("master") or ("loopback" if "tls" in arguments or "user" in arguments else "rank0")
+    is_protected = "tls" in arguments or "user" in arguments or endpoints.strip().lower().startswith(_TLS_SCHEMES)
+    master = config.get("master") or ("loopback" if is_protected else "rank0")
     if master not in ("rank0", "loopback"):
         raise ConfigError(f"--rdzv-conf: master must be rank0 or loopback, not {master!r}")
     spares = config.get("spares", "0").lower() in ("1", "true", "yes")

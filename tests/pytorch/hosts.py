@@ -15,6 +15,7 @@ import subprocess
 import sys
 import traceback
 from datetime import datetime, timedelta
+from itertools import zip_longest
 from multiprocessing import forkserver
 
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
@@ -186,12 +187,12 @@ def groups(process):
     return re.findall(r"^rank (\d+) of (\d+), pid", output_of(process), re.MULTILINE)
 
 
-def wait_for_group(processes, deadline_s=120):
-    """Wait until the last group of each is one of them all."""
+def wait_for_group(processes, deadline_s=120, after=()):
+    """Wait until the last group of each is one of them all. `after`: how many earlier groups of each do not count."""
     size = str(len(processes))
 
     def complete():
-        last = [groups(one)[-1:] for one in processes]
+        last = [groups(one)[old:][-1:] for one, old in zip_longest(processes, after, fillvalue=0)]
         ranks = {rank for found in last for rank, its_size in found if its_size == size}
         return len(ranks) == len(processes) or any(one.poll() is not None for one in processes)
 

@@ -260,6 +260,19 @@ def test_a_state_that_torch_has_not_written_is_refused(agent, shared_cluster, re
         kv.delete(f"rdzv-state/{request.node.name}")
 
 
+@pytest.mark.parametrize(
+    ("scheme", "is_shared"), [("", True), ("etcd://", True), ("https://", False), ("etcds://", False)]
+)
+def test_other_hosts_get_no_listener_in_front_of_a_cluster_with_tls(shared_cluster, scheme, is_shared):
+    from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+    from raftkv.torch.elastic import create
+
+    handler = create(RendezvousParameters("raftkv", scheme + shared_cluster["n1"].client_endpoint, "tls", 2, 2))
+    handler.shutdown()
+    assert handler._shares_address == is_shared
+
+
 def test_a_version_of_torch_without_a_private_name(agent, monkeypatch):
     from torch.distributed.elastic.rendezvous import RendezvousStateError, dynamic_rendezvous
 
