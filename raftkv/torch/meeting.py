@@ -12,7 +12,7 @@ again does not collect keys.
 
 import os
 import socket
-from typing import Final
+from typing import Callable, Final
 
 from raftkv.errors import DeadlineExceeded, InvalidRequest
 from raftkv.recipes.clients_blocking import Client
@@ -38,6 +38,12 @@ def meet(
     def meeting(attempt: str) -> Store:
         return kv.rendezvous(f"{run_id}.{attempt}.meeting", round_, ttl=ttl_s)
 
+    def begin_store() -> str:
+        """Start the ranks' store before they know its name. Otherwise all try that at once, with two writes each."""
+        name = _draw_name()
+        with kv.rendezvous(f"{run_id}.{name}", round_, ttl=ttl_s):
+            return name
+
     with kv.rendezvous(run_id, round_, ttl=ttl_s) as run:
         attempt = run.compare_set(_ATTEMPT, "", _draw_name()).decode()
         is_first = True
@@ -45,9 +51,9 @@ def meet(
             with meeting(attempt) as store:
                 conflict = _join(store, me, rank, world_size)
                 if not conflict:
-                    outcome = _wait_for_all(store, _CAME, world_size, deadline)
+                    outcome = _wait_for_all(store, _CAME, world_size, deadline, _draw_name)
                     if not outcome.startswith(_ENDED):
-                        outcome = _wait_for_all(store, _CONFIRMED, world_size, deadline)
+                        outcome = _wait_for_all(store, _CONFIRMED, world_size, deadline, begin_store)
                     if not outcome.startswith(_ENDED):
                         name = f"{run_id}.{outcome.decode()}"
                         if rank == 0:
@@ -82,10 +88,13 @@ def _join(store: Store, me: str, rank: int, world_size: int) -> str:
     return ""
 
 
-def _wait_for_all(store: Store, step: str, world_size: int, deadline: Deadline) -> bytes:
-    """Wait until all ranks have reached this step. Returns a name, or _ENDED and one. Raises DeadlineExceeded."""
+def _wait_for_all(store: Store, step: str, world_size: int, deadline: Deadline, new_name: Callable[[], str]) -> bytes:
+    """Wait until all ranks have reached this step. Raises DeadlineExceeded.
+
+    Returns the `new_name` of the last rank, or _ENDED and the name of the next attempt.
+    """
     if store.add(f"{step}/count", 1) == world_size:
-        return store.compare_set(step, "", _draw_name())
+        return store.compare_set(step, "", new_name())
     try:
         return store.get(step, deadline.remaining_s)
     except DeadlineExceeded:
