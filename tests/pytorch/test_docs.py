@@ -21,7 +21,7 @@ SRUN = """#!/bin/sh
 for task in $(seq $SLURM_JOB_NUM_NODES); do "$@" & tasks="$tasks $!"; done
 for task in $tasks; do wait $task || exit 1; done
 """
-COPIES = {"An elastic job": 3, "Kubernetes": 2}
+COPIES = {"An elastic job": 3, "Kubernetes": 2, "On an etcd cluster": 2}
 """In how many terminals or pods a command runs."""
 QUICK = {"A lock", "A job", "Training with torchrun"}
 
@@ -71,6 +71,7 @@ def environment(folder, shared_cluster):
         "SLURM_GPUS_ON_NODE": "1",
         "JOB_NAME": "pods",
         "POD_IP": "127.0.0.1",
+        "HOST_IP": "127.0.0.1",
         "GPUS": "1",
         "ACCELERATE_USE_CPU": "1",
     }
