@@ -40,6 +40,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
 )
 from torch.distributed.elastic.utils.logging import get_logger
 
+from raftkv.client.options import DEFAULT_ENDPOINTS, find_target
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.recipes.clients import connect
 from raftkv.recipes.clients_blocking import Client
@@ -348,7 +349,7 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
     key_file, user and password. Raises ConfigError and RendezvousStateError.
     """
     _end_interrupted()
-    endpoints = params.endpoint or os.environ.get("RAFTKV_ENDPOINTS", "")
+    endpoints = params.endpoint or DEFAULT_ENDPOINTS  # with these, a client reads RAFTKV_ENDPOINTS and the like
     config = {name: str(value) for name, value in params.config.items()}
     ttl_s = float(config.pop("ttl", TTL_S))
     user, password = config.pop("user", ""), config.pop("password", "")
@@ -356,7 +357,8 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
     arguments = client_arguments(
         {name: value for name, value in config.items() if name in known}, user, password, endpoints
     )
-    is_protected = "tls" in arguments or "user" in arguments or endpoints.strip().lower().startswith(_TLS_SCHEMES)
+    target = find_target(endpoints, None, user or None, password, arguments.get("tls"))
+    is_protected = target.tls or target.user or str(target.endpoints).strip().lower().startswith(_TLS_SCHEMES)
     master = config.get("master") or ("loopback" if is_protected else "rank0")
     if master not in ("rank0", "loopback"):
         raise ConfigError(f"--rdzv-conf: master must be rank0 or loopback, not {master!r}")

@@ -29,12 +29,10 @@ def agent(shared_cluster, request, monkeypatch):
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")  # handlers set it for a moment, each in its process
     handlers = []
 
-    def make(number, nodes=(1, 3), **config):
+    def make(number, nodes=(1, 3), endpoints=shared_cluster.endpoints, **config):
         config = {"last_call_timeout": 1, "ttl": 5, **config}
         address = f"127.0.0.{number}"
-        parameters = RendezvousParameters(
-            "raftkv", shared_cluster.endpoints, request.node.name, *nodes, local_addr=address, **config
-        )
+        parameters = RendezvousParameters("raftkv", endpoints, request.node.name, *nodes, local_addr=address, **config)
         handlers.append(create(parameters))
         return handlers[-1]
 
@@ -222,6 +220,27 @@ def test_clocks_that_differ_by_a_minute(agent, monkeypatch):
 
     with ThreadPoolExecutor(2) as pool:
         assert sorted(pool.map(join, hosts, (0, 60))) == [0, 1]
+
+
+def test_a_node_that_leaves_restarts_the_others_although_their_workers_go_on(agent):
+    staying, leaving = agent(2, (2, 2), keep_alive_interval=600), agent(3, (2, 2), keep_alive_interval=600)
+    meet(staying, leaving)
+    assert staying.num_nodes_waiting() == 0
+    leaving.leave()
+    wait_until(staying.num_nodes_waiting, "the loss of a node", deadline_s=60)
+
+
+def test_without_an_endpoint_it_reads_the_variables_of_all_clients(agent, shared_cluster, monkeypatch):
+    from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", shared_cluster.endpoints)
+    monkeypatch.setenv("RAFTKV_CLUSTER_NAME", "another")
+    with pytest.raises(RendezvousConnectionError, match="another"):
+        meet(agent(2, (1, 1), endpoints=""))
+    monkeypatch.delenv("RAFTKV_CLUSTER_NAME")
+    assert meet(agent(2, (1, 1), endpoints="")) == [0]
+    monkeypatch.setenv("RAFTKV_USER", "ann:secret")
+    assert not agent(3, endpoints="")._shares_address
 
 
 def test_two_containers_with_one_name_and_one_process_id(agent):

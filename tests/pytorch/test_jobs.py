@@ -3,6 +3,8 @@
 import os
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -35,6 +37,22 @@ def test_the_init_method_names_the_ranks_that_are_missing(shared_cluster):
         dist.init_process_group("gloo", init_method=url, rank=1, world_size=3, timeout=timedelta(seconds=1))
 
 
+def test_ranks_wait_for_each_other_beyond_the_timeout_that_rpc_sets_for_calls(shared_cluster):
+    from raftkv.torch import rendezvous
+
+    def join(rank):
+        store, _, _ = next(rendezvous(f"raftkv://{shared_cluster.endpoints}/job-6?rank={rank}&world_size=2"))
+        with closing(store):
+            store.set_timeout(timedelta(milliseconds=1))
+            return store.add("count", 1)
+
+    with ThreadPoolExecutor(1) as pool:
+        early = pool.submit(join, 0)
+        assert not wait([early], timeout=0.5).done
+        assert {join(1), early.result(60)} == {1, 2}
+
+
+@pytest.mark.long
 def test_rpc_workers_read_all_names_and_addresses_at_once(shared_cluster, start):
     said = finish(start(*script("rpc_workers.py", f"raftkv://{shared_cluster.endpoints}/job-5", "3")))
     assert sorted(line for line in said.splitlines() if line.startswith("worker")) == [
