@@ -9,14 +9,21 @@ import pytest
 
 from raftkv_jepsen.machines.process import RAFTKV
 from tests.differential.real import binary
+from tests.etcd_clients import test_tls
 from tests.integration.harness.overetcd import OverEtcd
 
 from .conftest import finish, output_of
 from .hosts import STEPS, groups, wait_for_group
 
 PHASE_S_MAX = 900
+TORCHRUN = (
+    *(sys.executable, "-m", "torch.distributed.run"),
+    *("--rdzv-backend=raftkv", "--rdzv-id=on-etcd", "--local-addr=127.0.0.1", "--nnodes=2"),
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
+
+guarded = test_tls.guarded
 
 
 @pytest.fixture
@@ -32,11 +39,7 @@ def kill_the_worker_of(node):
 @pytest.mark.parametrize("options", [(), ("--run-path", "--start-method=fork")], ids=["started", "forked"])
 def test_a_job_survives_its_workers_a_node_and_the_leader_of_etcd(etcd, start, end, options):
     def torchrun():
-        return start(
-            *(sys.executable, "-m", "torch.distributed.run", "--rdzv-backend=raftkv", "--rdzv-id=on-etcd"),
-            *(f"--rdzv-endpoint={etcd.endpoints}", "--local-addr=127.0.0.1", "--nnodes=2", "--max-restarts=9"),
-            *(*options, str(STEPS), str(end)),
-        )
+        return start(*TORCHRUN, f"--rdzv-endpoint={etcd.endpoints}", "--max-restarts=9", *options, str(STEPS), str(end))
 
     def fail_a_worker():
         met = [len(groups(node)) for node in nodes]
@@ -66,3 +69,17 @@ def test_a_job_survives_its_workers_a_node_and_the_leader_of_etcd(etcd, start, e
     end.touch()
     for node in nodes:
         assert "has finished" in finish(node)
+
+
+@pytest.mark.parametrize("kind", ["etcd"])
+def test_a_job_on_an_etcd_that_demands_certificates(guarded, start, end):
+    """One node has the settings in its options, the other one in its environment."""
+    endpoints, (ca, certificate, key) = (
+        f"etcds://{guarded.servers.endpoints}",
+        (guarded.ca, guarded.certificate, guarded.key),
+    )
+    options = f"--rdzv-endpoint={endpoints}", f"--rdzv-conf=ca_file={ca},cert_file={certificate},key_file={key}"
+    variables = {"RAFTKV_ENDPOINTS": endpoints, "RAFTKV_CACERT": ca, "RAFTKV_CERT": certificate, "RAFTKV_KEY": key}
+    end.touch()
+    for node in start(*TORCHRUN, *options, str(STEPS), str(end)), start(*TORCHRUN, str(STEPS), str(end), **variables):
+        assert "has finished" in finish(node, 240)
