@@ -6,12 +6,10 @@ from raftkv.daemon.config import DaemonConfig
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.tls import TlsContexts, TlsFiles
 
+# ALPN, in order of preference.
+# HTTP pages need HTTP/1.1, so it comes before `h2` for clients that offer both (curl, browsers, Prometheus). gRPC clients
+# offer only `h2`.
 APPLICATION_PROTOCOLS: Final = ("raftkv", "http/1.1", "h2")
-"""ALPN, in order of preference.
-
-HTTP pages need HTTP/1.1, so it comes before `h2` for clients that offer both (curl, browsers, Prometheus). gRPC clients
-offer only `h2`.
-"""
 
 
 def client_tls(config: DaemonConfig) -> TlsContexts | None:
@@ -30,10 +28,3 @@ def peer_tls(config: DaemonConfig) -> PeerTls | None:
     asks = config.peer_client_cert_auth or config.peer_trusted_ca_file is not None
     files = TlsFiles(config.peer_cert_file, config.peer_key_file, config.peer_trusted_ca_file, asks)
     return PeerTls(files, config.peer_cert_allowed_cn)
-
-
-def schemes(config: DaemonConfig) -> tuple[str, str]:
-    """The URL schemes of client port and peer port. etcd clients connect to the URLs in the member list."""
-    secure = (config.cert_file is not None, config.peer_cert_file is not None)
-    client, peer = ("https" if is_secure else "http" for is_secure in secure)
-    return client, peer
