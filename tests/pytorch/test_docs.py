@@ -118,9 +118,10 @@ def test_a_cell_of_a_notebook_that_is_interrupted_and_run_again(folder, environm
         """Interrupts the cell when both of its ranks have started to sleep."""
 
         def on_output(message):
+            before = "".join(said).count(" of 2")
             said.append(str(message["content"]))
-            if "sleep" in text and "".join(said).count(" of 2") == 2:
-                kernel.interrupt_kernel()
+            if "sleep" in text and before < 2 <= "".join(said).count(" of 2"):
+                kernel.interrupt_kernel()  # only once: another signal may hit the kernel while it reports the first
 
         return client.execute_interactive(text, timeout=200, output_hook=on_output)["content"]["status"]
 
