@@ -37,7 +37,7 @@ from raftkv.client.options import (
     find_target,
     make_options,
 )
-from raftkv.client.protocol import ClientProtocol, failure_of
+from raftkv.client.protocol import failure_of
 from raftkv.client.requests import check_number, draw
 from raftkv.client.retry import (
     LONG_READ,
@@ -256,7 +256,7 @@ class BlockingDispatcher:
         self._is_waited_for = False
         """A write has had to wait for the end of others, so from now on they tell it."""
         self._writes: list[ref[_Call]] = []  # in flight, and perhaps some that are over
-        self._pool = Pool(self._options, self._new_wire, connections_max=self._connections_max)
+        self._pool = Pool(self._options, self._options.new_wire, connections_max=self._connections_max)
         self._leader = ""
         """The leader's address while it works: a call is sent there at once, and needs no Retry."""
 
@@ -340,31 +340,27 @@ class BlockingDispatcher:
                 if self._closed:
                     raise ClientClosed()
                 now = monotonic()
-                self._settle(sessions.current)
-                sessions.renew_if_stale(now)
                 session = call.session = sessions.current
+                # Acknowledge the writes that are over.
+                writes, ack_below = [], session.next_sequence
+                for each in self._writes:
+                    write = each()
+                    if write is not None and not write.is_over:
+                        writes.append(each)
+                        if 0 < write.sequence < ack_below and write.session is session:
+                            ack_below = write.sequence
+                self._writes, session.ack_below = writes, ack_below
                 call.sequence = session.next_sequence  # at least: a signal handler that writes must not acknowledge it
                 call.sequence = command[1] = session.open(now)
                 if call.sequence:
                     return
+                if sessions.renew_if_stale(now):
+                    continue
                 if now >= call.deadline:
                     raise window_full_error(timeout_s, session.window)
                 if self._is_waited_for:
                     self._write_ended.wait(min(call.deadline - now, RECHECK_S))
                 self._is_waited_for = True  # then it looks again: a write may have ended without telling it
-
-    def _settle(self, session: Session) -> None:
-        """Acknowledge the writes that are over."""
-        writes: list[ref[_Call]] = []
-        unfinished: list[int] = []
-        for each in self._writes:
-            write = each()
-            if write is not None and not write.is_over:
-                writes.append(each)
-                if write.sequence and write.session is session:
-                    unfinished.append(write.sequence)
-        self._writes = writes
-        session.settle(unfinished)
 
     def _new_retry(self, call: _Call) -> Retry:
         return Retry(
@@ -459,7 +455,8 @@ class BlockingDispatcher:
         sent_at = monotonic()
         try:
             request_id = connection.send(command, call.deadline - sent_at, attempt_deadline)
-            outcome = self._await_answer(call, connection, request_id, sent_at, attempt_deadline)
+            answer = connection.receive(request_id, (sent_at + attempt_deadline) / 2)
+            outcome = answer or self._await_late_answer(call, connection, request_id, sent_at, attempt_deadline)
         except (OSError, ConnectionLost) as error:
             connection.close()
             reason = error.reason if isinstance(error, ConnectionLost) else connection_lost_error(error)
@@ -475,21 +472,18 @@ class BlockingDispatcher:
             call.session.registered = True
         return outcome
 
-    def _await_answer(
-        self, call: _Call, connection: BlockingConnection, request_id: int, sent_at: float, attempt_deadline: float
+    def _await_late_answer(
+        self, call: _Call, connection: BlockingConnection, request_id: int, begun_at: float, attempt_deadline: float
     ) -> Answer | Decision:
-        """The answer, or the next decision when none arrives. Half-way through each attempt the member is pinged."""
-        begun_at = sent_at
+        """The answer, or the next decision when none arrives. It is called half-way through the attempt, when the member is pinged."""
+        middle = (begun_at + attempt_deadline) / 2
         while True:
-            middle = begun_at + (attempt_deadline - begun_at) / 2
-            answer = connection.receive(request_id, middle)
-            if answer is None and monotonic() < call.deadline:
+            if monotonic() < call.deadline:
                 # If this process was stalled, the member still gets its time to answer the ping.
                 attempt_deadline = min(call.deadline, max(attempt_deadline, monotonic() + (middle - begun_at) / 2))
                 connection.ping(attempt_deadline)
-                answer = connection.receive(request_id, attempt_deadline)
-            if answer is not None:
-                return answer
+                if answer := connection.receive(request_id, attempt_deadline):
+                    return answer
             begun_at = monotonic()
             with self._lock:
                 retry = self._retry_of(call, connection.address, attempt_deadline)
@@ -500,6 +494,9 @@ class BlockingDispatcher:
             if type(decision) is not ExtendAttempt:
                 return decision
             attempt_deadline = decision.attempt_deadline
+            middle = (begun_at + attempt_deadline) / 2
+            if answer := connection.receive(request_id, middle):
+                return answer
 
     def _on_refused(
         self, call: _Call, connection: BlockingConnection, answer: Answer, attempt_deadline: float
@@ -523,6 +520,3 @@ class BlockingDispatcher:
         if self._sessions is not None:
             self._sessions.renew()
         self._start_process()
-
-    def _new_wire(self, session: Session | None) -> ClientProtocol:
-        return self._options.new_wire(session)

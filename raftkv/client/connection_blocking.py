@@ -110,7 +110,7 @@ class BlockingConnection:
         try:
             connection._send(wire.greeting(deadline - monotonic()), deadline)
             while wire.handshake is None:
-                connection._receive(deadline)
+                connection.receive_all(deadline)
                 reply = wire.take_reply()
                 if reply:
                     deadline = max(deadline, min(login_deadline, monotonic() + LOGIN_TIMEOUT_S))
@@ -135,14 +135,26 @@ class BlockingConnection:
         """Send a request and return its id. Raises OSError when the socket is broken, TimeoutError when the member does not read it."""
         request_id, frame = self.wire.request(command, timeout_s)
         self.is_idle = False
-        self._send(self.wire.notice() + frame, deadline)
+        data = self.wire.notice() + frame
+        if self._is_encrypted or deadline <= monotonic():
+            self._send(data, deadline)
+            return request_id
+        # The socket nearly always has room. Waiting for that first would take two more system calls.
+        if self._socket.gettimeout() != 0.0:  # `is_open` leaves it so
+            self._socket.settimeout(0.0)
+        try:
+            sent = self._socket.send(data)
+        except BlockingIOError:
+            sent = 0
+        if sent < len(data):
+            self._send(data[sent:], deadline)
         return request_id
 
     def receive(self, request_id: int, deadline: float) -> Answer | None:
         """The answer to a request, or None when it did not arrive in time. Raises OSError or ConnectionLost when the connection broke."""
         while True:
             try:
-                answers = self._receive(deadline)
+                answers = self.receive_all(deadline)
             except TimeoutError:
                 return None
             for answered_id, answer in answers:
@@ -154,7 +166,14 @@ class BlockingConnection:
 
     def receive_all(self, deadline: float) -> list[tuple[int, Answer]]:
         """The next answers, to any requests. Raises TimeoutError when nothing arrives in time, another OSError or ConnectionLost when the connection broke."""
-        return self._receive(deadline)
+        self._socket.settimeout(remaining_s(deadline))
+        data = self._socket.recv(READ_BYTES)
+        if not data:
+            if self.wire.handshake is None:
+                raise ConnectionLost(no_greeting_error(None, self._is_encrypted))
+            raise ConnectionLost(connection_lost_error(None))
+        self.received_at = monotonic()
+        return self.wire.receive(data)
 
     def ping(self, deadline: float) -> None:
         """Any answer updates `received_at`. Raises OSError."""
@@ -177,15 +196,11 @@ class BlockingConnection:
         self.is_idle = False
         try:
             self.ping(deadline)
-            self._receive(deadline)
+            self.receive_all(deadline)
         except (OSError, ConnectionLost):
             return False
         self.is_idle = self.wire.broken is None
         return self.is_idle
-
-    def serves(self, session: Session | None) -> bool:
-        """Whether it was greeted with this session."""
-        return self.wire.session is session
 
     def interrupt(self) -> None:
         """End the connection and wake a thread that waits on it."""
@@ -202,16 +217,6 @@ class BlockingConnection:
     def _send(self, data: bytes, deadline: float) -> None:
         self._socket.settimeout(remaining_s(deadline))
         self._socket.sendall(data)
-
-    def _receive(self, deadline: float) -> list[tuple[int, Answer]]:
-        self._socket.settimeout(remaining_s(deadline))
-        data = self._socket.recv(READ_BYTES)
-        if not data:
-            if self.wire.handshake is None:
-                raise ConnectionLost(no_greeting_error(None, self._is_encrypted))
-            raise ConnectionLost(connection_lost_error(None))
-        self.received_at = monotonic()
-        return self.wire.receive(data)
 
 
 CONNECTIONS_MAX: Final = 8
@@ -289,7 +294,7 @@ class Pool:
                     and connection.wire.session is session
                     and now < connection.retire_at
                     and now <= connection.received_at + self._options.idle_s
-                    and place.is_free
+                    and place.borrower is None  # `borrow` also finds those that were not given back
                 ):
                     place.since, place.thread_id = now, get_ident()
                     place.borrower = ref(borrower)  # from here on it is taken
@@ -412,7 +417,7 @@ class Pool:
         if (
             not connection.is_idle
             or now >= connection.retire_at
-            or not connection.serves(session)
+            or connection.wire.session is not session
             or not connection.is_open()
         ):
             return False

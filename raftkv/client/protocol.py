@@ -237,7 +237,8 @@ class ClientProtocol:
 
 def timeout_ms(timeout_s: float) -> int:
     """Milliseconds for the wire. 0 would mean no timeout, so the smallest value is 1."""
-    return max(1, int(timeout_s * 1000)) if timeout_s * 1000 < TIMEOUT_MS_MAX else TIMEOUT_MS_MAX
+    ms = timeout_s * 1000
+    return 1 if ms < 1 else int(ms) if ms < TIMEOUT_MS_MAX else TIMEOUT_MS_MAX
 
 
 def parse_handshake(mapping: Any) -> Handshake:

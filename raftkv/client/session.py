@@ -6,7 +6,7 @@ once. When the cluster no longer knows it, the outcome of its unfinished writes 
 """
 
 from os import urandom
-from typing import Callable, Final, Iterable
+from typing import Callable, Final
 
 from raftkv.errors import OutcomeUnknown, RaftKVError, SessionExpired
 
@@ -19,12 +19,12 @@ class Session:
 
     __slots__ = (
         "_finished",
-        "_next",
         "_opened_at",
         "_used_at",
         "ack_below",
         "gone",
         "id",
+        "next_sequence",
         "registered",
         "ttl_s",
         "window",
@@ -44,18 +44,14 @@ class Session:
         """The cluster does not know this session any more."""
         self._used_at = 0.0
         self._opened_at = 0.0
-        self._next = 1
-        self._finished: set[int] = set()
-
-    @property
-    def next_sequence(self) -> int:
+        self.next_sequence = 1
         """The lowest sequence that no write has."""
-        return self._next
+        self._finished: set[int] = set()
 
     @property
     def outstanding(self) -> int:
         """The number of writes that are opened and not finished."""
-        return self._next - self.ack_below - len(self._finished)
+        return self.next_sequence - self.ack_below - len(self._finished)
 
     def open(self, now: float) -> int:
         """The sequence of a new write, or 0 when it has to wait for room or for a new session.
@@ -63,10 +59,13 @@ class Session:
         The cluster keeps the answers of one window of writes only. A session that was idle for half its time to live is replaced: the cluster
         may drop it soon, and without unfinished writes a new one costs nothing.
         """
-        if self._next - self.ack_below >= self.window or (now > self._used_at + self.ttl_s / 2 and self.is_stale(now)):
+        if self.next_sequence - self.ack_below >= self.window or (
+            now > self._used_at + self.ttl_s / 2 and self.is_stale(now)
+        ):
             return 0
-        sequence = self._next  # in two adjacent lines: a signal handler that writes must not get the same one
-        self._next = sequence + 1
+        # In two adjacent lines: a signal handler that writes must not get the same one.
+        sequence = self.next_sequence
+        self.next_sequence = sequence + 1
         self._used_at = now
         if sequence == 1:
             self._opened_at = now
@@ -74,7 +73,7 @@ class Session:
 
     def finish(self, sequence: int) -> None:
         """The write has its answer, or will not be sent again."""
-        assert self.ack_below <= sequence < self._next, "a write is opened once and finished once"
+        assert self.ack_below <= sequence < self.next_sequence, "a write is opened once and finished once"
         settled = self._finished
         if sequence != self.ack_below:
             settled.add(sequence)
@@ -85,13 +84,9 @@ class Session:
             sequence += 1
         self.ack_below = sequence
 
-    def settle(self, unfinished: Iterable[int]) -> None:
-        """Finish all writes but these. For a client that knows which writes are in flight, instead of `finish`."""
-        self.ack_below = min(unfinished, default=self._next)
-
     def is_stale(self, now: float) -> bool:
         """Whether it was idle for half its time to live, without unfinished writes."""
-        return 1 < self._next == self.ack_below and now > self._used_at + self.ttl_s / 2
+        return 1 < self.next_sequence == self.ack_below and now > self._used_at + self.ttl_s / 2
 
     def retry_refusal(self, now: float) -> RaftKVError | None:
         """Why an uncertain write must not be repeated in this session; None when it may be."""

@@ -144,7 +144,8 @@ class AsyncVerbs:
             PREV_KV if prev_kv else 0,
         ]
         answer = await self._submit(command, self._write_kind, timeout)
-        return PutResult(answer[1], key_value_or_none(answer[2]) if answer[2] else None)
+        # As PutResult(...), without a call in Python.
+        return tuple.__new__(PutResult, (answer[1], key_value_or_none(answer[2]) if answer[2] else None))
 
     @overload
     async def get(

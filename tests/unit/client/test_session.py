@@ -45,16 +45,6 @@ def test_the_acknowledgement_is_the_lowest_unfinished_sequence(choices: list[int
         assert session.outstanding == len(outstanding)
 
 
-def test_settling_finishes_all_writes_but_those_in_flight():
-    session = Session(b"s" * 16, window=4)
-    for _ in range(4):
-        session.open(0.0)
-    session.settle([2, 4])
-    assert (session.ack_below, session.next_sequence) == (2, 5)
-    session.settle([])
-    assert (session.ack_below, session.outstanding) == (5, 0)
-
-
 def test_an_idle_session_is_stale_only_without_unfinished_writes() -> None:
     ids = iter([b"1" * 16, b"2" * 16, b"3" * 16])
     sessions = Sessions(lambda: next(ids), ttl_s=10.0)

@@ -1,4 +1,4 @@
-"""The way of a request from the program to the socket stays short: so many Python calls, in so many files, while the leader works."""
+"""The way of a request from the program to the socket and back stays short: so many Python calls, in so many files, while the leader works."""
 
 import sys
 from pathlib import Path
@@ -13,8 +13,8 @@ from .fakeserver import FakeCluster
 
 HERE = Path(__file__)
 CALLS = {
-    "get": (lambda kv: kv.get("k"), 22, 5),
-    "put": (lambda kv: kv.put("k", "v"), 30, 6),
+    "get": (lambda kv: kv.get("k"), 17, 5),
+    "put": (lambda kv: kv.put("k", "v"), 21, 6),
 }
 
 
