@@ -93,6 +93,7 @@ class AsyncClient(AsyncVerbs):
         )
         self._cluster_view = ClusterView(parse_endpoints(target.endpoints))
         self._write_kind = WRITE if session else WRITE_WITHOUT_SESSION
+        self._idle_leases = {}
         self._dispatcher: Dispatcher | None = None
         self._submit = self._first_submit
         self._closed = False
@@ -121,6 +122,8 @@ class AsyncClient(AsyncVerbs):
             check_loop(self._dispatcher.home)
         self._closed = True
         if self._renewer is not None:
+            for lease_id in self._take_idle_leases():
+                self._renewer.drop(lease_id)
             await self._renewer.close()
         if self._watches is not None:
             await self._watches.close()

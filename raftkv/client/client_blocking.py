@@ -117,6 +117,7 @@ class Client(Verbs):
             raise ConfigError(f"connections_max is at least 1, not {connections_max!r}")
         self._cluster_view = ClusterView(parse_endpoints(target.endpoints))
         self._write_kind = WRITE if session else WRITE_WITHOUT_SESSION
+        self._idle_leases = {}
         self._dispatcher = self._new_dispatcher(connections_max)
         self._submit = self._dispatcher.call
         self._renewer: LeaseRenewer | None = None
@@ -138,6 +139,8 @@ class Client(Verbs):
         """Release what is still held, and close all connections. Calls of other threads end with ClientClosed."""
         self._dispatcher.close()  # first: afterwards no call, watch or lease can start
         if self._renewer is not None:
+            for lease_id in self._take_idle_leases():
+                self._renewer.drop(lease_id)
             self._renewer.close()
         for each in list(self._watches):
             if (watch := each()) is not None:

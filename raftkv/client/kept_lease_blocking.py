@@ -3,17 +3,25 @@
 from types import TracebackType
 from typing import TYPE_CHECKING, Callable, Final
 
+from raftkv.client import fork
 from raftkv.client.lease_keepalive_blocking import ANY_FAILURE, Event, LeaseRenewer, clock
 from raftkv.client.lease_schedule import Renewal
 from raftkv.client.pickling import refuse_pickle
 from raftkv.client.requests import draw, draw_lease_id
 from raftkv.client.shown import shown
+from raftkv.client.txn import CreateRevision, Delete
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError
+from raftkv.units import Revision
 
 if TYPE_CHECKING:
     from raftkv.client.verbs_blocking import Verbs
 
 WITHDRAW_S: Final = 2.0  # for revoking a lease that is not needed any more; it also expires by itself
+IDLE_MAX: Final = 8  # leases for each TTL, and TTLs
+IDLE_TTL_S_MAX: Final = 60.0  # only `close` revokes an idle lease, so it has to expire soon
+FRESH: Final = (
+    0.9  # of its TTL: an idle lease with less time left is renewed first, as holders count on nearly all of it
+)
 
 
 class KeptLease:
@@ -45,6 +53,10 @@ class KeptLease:
         self._draw_id = draw_id
         self._renewal: Renewal | None = None
         self._renewer: LeaseRenewer | None = None
+        self._idle: list[Renewal] | None = None
+        """Where it stays for the next lock; None: it is revoked."""
+        self._former: Renewal | None = None
+        """The idle lease that it takes over."""
 
     @property
     def id(self) -> int:
@@ -67,11 +79,14 @@ class KeptLease:
             raise InvalidRequest("this lease was entered already: use a new one, `with kv.lease(ttl) as lease:`")
         self.lost.adopt()  # the object may have been made before a fork
         self.at_risk.adopt()
-        sent_at = clock()
-        lease_id = self._shared_id or self._draw_id()
+        sent_at, former = clock(), self._former
+        lease_id = former.lease_id if former else self._shared_id or self._draw_id()
         try:
-            ttl = self._grant(lease_id)
-            self._renewal = Renewal(lease_id, ttl, sent_at, draw, self._on_change, shared=bool(self._shared_id))
+            if former and former.valid_until - sent_at > FRESH * former.ttl_s:
+                ttl, renewed_at = former.ttl_s, former.valid_until - former.ttl_s
+            else:
+                ttl, renewed_at = self._grant(lease_id), sent_at
+            self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
             self.lost.renewal = self._renewal
             self._renewer = self._get_renewer()
             self._renewer.add(self._renewal)
@@ -93,9 +108,27 @@ class KeptLease:
         finally:
             self._let_expire()
 
+    def _reuse(self) -> None:
+        """Before it is entered, for a holder of one key: take over an idle lease, if there is one, and stay idle at the end."""
+        self._client._check_loop()
+        by_ttl, kind = self._client._idle_leases, (fork.generation, self._ttl)  # a child leaves its parent's alone
+        self._idle = by_ttl.get(kind)
+        if self._idle is None and self._ttl <= IDLE_TTL_S_MAX:
+            # Only from the second lock on, so that a program with a single one leaves nothing behind.
+            if len(by_ttl) >= IDLE_MAX:
+                by_ttl.clear()
+            by_ttl[kind] = []
+        while self._idle and self._former is None:
+            try:
+                former = self._idle.pop()
+            except IndexError:  # another thread was faster
+                return
+            if not former.is_over(clock()):
+                self._former = former
+
     def _grant(self, lease_id: int) -> float:
         """Grant the lease, or renew it if it exists. Returns its TTL in seconds."""
-        may_exist = bool(self._shared_id)  # all clients but the first one find it
+        may_exist = bool(self._shared_id or self._former)  # all clients but the first one find a shared one
         while True:
             if may_exist:
                 try:
@@ -121,8 +154,11 @@ class KeptLease:
         """
         self._end()
 
-    def _end(self) -> int | None:
-        """As `revoke`. Returns how many keys the lease still had: 0 also if it had ended before. None: this is not known."""
+    def _end(self, key: bytes = b"", create_revision: Revision = 0) -> int | None:
+        """As `revoke`. Returns how many keys the lease still had: 0 also if it had ended before. None: this is not known.
+
+        With its only key, and the revision that has created it, the lease may stay idle.
+        """
         self.lost.check_owner("this lease")
         renewal, renewer = self._entered(), self._renewer
         assert renewer is not None, "it was entered"
@@ -131,7 +167,13 @@ class KeptLease:
             return None  # other clients need it, or it has expired
         keys: int | None = None
         try:
-            keys = self._client.lease_revoke(renewal.lease_id)
+            if create_revision and self._idle is not None and len(self._idle) < IDLE_MAX:
+                delete = self._client.txn().if_(CreateRevision(key) == create_revision).then(Delete(key))
+                keys = int(delete.commit().succeeded)
+                if keys:
+                    self._idle.append(renewal)
+            if not keys:
+                keys = self._client.lease_revoke(renewal.lease_id)
         except LeaseNotFound:
             keys = 0  # somebody has revoked it
         except RaftKVError:

@@ -14,7 +14,7 @@ from typing import (
     overload,
 )
 
-from raftkv.client import auth_requests, requests
+from raftkv.client import auth_requests, fork, requests
 from raftkv.client.auth_requests import AuthStatus, Kind, Permission
 from raftkv.client.endpoints import ClusterView
 from raftkv.client.options import Options
@@ -54,7 +54,7 @@ from raftkv.client.results import (
 from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
 from raftkv.units import Revision
-from raftkv.wire.commands import GET, PREV_KV, PUT, READ_TXN, SERIALIZABLE, Answer, Command, as_read
+from raftkv.wire.commands import DELETE_RANGE, GET, PREV_KV, PUT, READ_TXN, SERIALIZABLE, Answer, Command, as_read
 from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
 from raftkv.wire.users import (
     AUTH_DISABLE,
@@ -77,6 +77,7 @@ if TYPE_CHECKING:
     from raftkv.client.guarded_blocking import Guarded
     from raftkv.client.kept_lease_blocking import KeptLease
     from raftkv.client.lease_keepalive_blocking import LeaseRenewer
+    from raftkv.client.lease_schedule import Renewal
     from raftkv.client.txn import Txn
     from raftkv.client.watch_blocking import Watch
 
@@ -93,6 +94,8 @@ class Verbs:
     _submit: Callable[[Command, int, float | None], Answer]
     """Sends a command, of a kind of retry.py, within a timeout in seconds (None: the client's)."""
     _write_kind: int
+    _idle_leases: "dict[tuple[int, float], list[Renewal]]"
+    """By the number of forks and the TTL: see kept_lease.py."""
 
     def _ask(self, address: str | None, command: Command, timeout: float | None) -> Answer:
         """Send a command to this member only (None: the first endpoint), and wait for as long as it shows that it is alive."""
@@ -121,6 +124,11 @@ class Verbs:
 
     def _check_loop(self) -> None:
         """Raise InvalidRequest where this client cannot be used: in another event loop than its own."""
+
+    def _take_idle_leases(self) -> list[int]:
+        """The ids of those of this process, for `close` to revoke."""
+        by_ttl, self._idle_leases = self._idle_leases, {}
+        return [each.lease_id for kind, idle in [*by_ttl.items()] if kind[0] == fork.generation for each in idle]
 
     # Keys.
 
@@ -616,7 +624,7 @@ class Verbs:
         return pager.result(kvs)
 
     def _commit(self, command: Command, timeout: float | None) -> TxnResult:
-        if not any(operation[0] == PUT for operation in command[3]):  # most others do, and need no closer look
+        if not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):  # these need no closer look
             command = as_read(command)
         if command[0] == READ_TXN:
             return txn_result(self._read(command, False, timeout))

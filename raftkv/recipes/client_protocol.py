@@ -77,7 +77,7 @@ def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T
         # Another thread may have acquired what this one releases.
         lease = getattr(adapter.own, "lease", adapter.last_lease)
         if lease is not None:
-            lease.abandon()
+            lease._abandon()
         raise
 
 
@@ -186,36 +186,19 @@ class _BlockingLease:
 
     def __init__(self, lease: Any) -> None:
         self._lease = lease
-        self.id: int
-        self.lost: Any = lease.lost
-        self.at_risk: Any = at_risk_flag(lease)
 
-    @property
-    def ttl(self) -> float:
-        return float(self._lease.ttl)
-
-    @property
-    def valid_for(self) -> float:
-        return float(self._lease.valid_for)
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._lease, name)
 
     async def __aenter__(self) -> "_BlockingLease":
         self._lease.__enter__()
-        self.id = self._lease.id
         return self
 
     async def revoke(self) -> None:
         self._lease.revoke()
 
-    async def _end(self) -> int | None:
-        keys: int | None = self._lease._end()
-        return keys
-
-    def _drop(self) -> None:
-        self._lease._drop()
-
-    def abandon(self) -> None:
-        """Report it as lost, and let it expire."""
-        self._lease._abandon()
+    async def _end(self, *entry: Any) -> Any:
+        return self._lease._end(*entry)
 
 
 class _BlockingWatch:
@@ -245,12 +228,7 @@ class _BlockingWatch:
 
 def as_lease_handle(lease: Any) -> LeaseHandle:
     """A lease that the caller has entered, of either client, as recipes use it."""
-    if hasattr(lease, "__aenter__"):
-        asynchronous: LeaseHandle = lease
-        return asynchronous
-    adapted: Any = _BlockingLease(lease)
-    adapted.id = lease.id
-    return cast(LeaseHandle, adapted)
+    return cast(LeaseHandle, lease if hasattr(lease, "__aenter__") else _BlockingLease(lease))
 
 
 class SyncAdapter(Remade):

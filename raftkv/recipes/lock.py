@@ -39,6 +39,7 @@ from raftkv.recipes.queue_entry import (
     enter_lease,
     entries_before,
     fail_acquisition,
+    has_ended_idle,
     is_entry,
     leave,
     leave_lost,
@@ -225,8 +226,8 @@ class AsyncLock(AsyncHeld):
 
     async def _enqueue(self, owner: bytes | None, deadline: Deadline, timeout: float | None) -> QueueEntry | None:
         """Join the queue and wait for the lock. Returns None when the lease was lost meanwhile. Raises NotAcquired."""
-        lease, owns_lease = await enter_lease(self._kv, self._ttl, self._lease, timeout)
-        key = self._prefix + f"{lease.id:x}{'' if owns_lease else '-' + nonce()}".encode() + self._mark
+        lease, owns_lease = await enter_lease(self._kv, self._ttl, self._lease, timeout, reuses=True)
+        key = self._prefix + f"{lease.id:x}-{nonce()}".encode() + self._mark
         created: Revision = 0
         holder = ""
         try:
@@ -240,16 +241,13 @@ class AsyncLock(AsyncHeld):
                 holder = f": {printable(older.value)} holds it"
             ahead = await self._key_ahead(key, created) if older is None and found.more else older and older.key
             got = await self._wait_turn(key, created, ahead, lease, deadline)
-        except LockLost:
+        except BaseException as error:
             await leave(self._kv, key, created, lease, owns_lease)
-            if not owns_lease or deadline.has_passed:
-                raise
-            return None
-        except RaftKVError as error:
-            await leave(self._kv, key, created, lease, owns_lease)
-            fail_acquisition(error, self._what)
-        except BaseException:
-            await leave(self._kv, key, created, lease, owns_lease)
+            is_lost = isinstance(error, LockLost) and owns_lease and not deadline.has_passed
+            if is_lost or has_ended_idle(lease, owns_lease, error):
+                return None
+            if isinstance(error, RaftKVError) and not isinstance(error, LockLost):
+                fail_acquisition(error, self._what)
             raise
         if got:
             return QueueEntry(key, created, lease, owns_lease)

@@ -2,7 +2,7 @@
 
 All queues here work as etcd's do: each waiter puts a key of its own under `NAME/`, and the create revisions of the
 keys are the order of the queue. Each key belongs to its owner's lease, so the entry of a failed owner is deleted by
-itself. etcd's own clients name their keys `NAME/<lease id in hex>` too, so both wait in the same queue.
+itself. Its name begins with the lease id in hex, as with etcd's own clients, so both wait in the same queue.
 
 A wait is one request, which the cluster answers when the condition is true; there is no polling. It is repeated
 before the waiter's own lease could expire, so that a waiter that has lost its place in a queue learns it in time, and
@@ -35,7 +35,7 @@ from raftkv.client.requests import Bytes, Until, as_bytes, check_number
 from raftkv.client.results import KeyValue, RangeResult, WaitResult
 from raftkv.client.txn import CreateRevision, Delete, Get, Operation
 from raftkv.client.txn import Lease as LeaseOf
-from raftkv.errors import ClientClosed, InvalidRequest, LockLost, NotHeld, RaftKVError, Unreachable
+from raftkv.errors import ClientClosed, InvalidRequest, LeaseNotFound, LockLost, NotHeld, RaftKVError, Unreachable
 from raftkv.recipes.client_protocol import (
     Blocking,
     ClientOperations,
@@ -175,8 +175,13 @@ def check_duration(seconds: float, what: str) -> None:
         raise InvalidRequest(f"{what} must be a number of seconds of 0 or more, not {seconds!r}")
 
 
-async def enter_lease(kv: ClientOperations, ttl: float, shared: Any, timeout: float | None) -> tuple[LeaseHandle, bool]:
-    """Returns the caller's lease `shared`, or a new one, and whether it is new: then the recipe revokes it.
+async def enter_lease(
+    kv: ClientOperations, ttl: float, shared: Any, timeout: float | None, *, reuses: bool = False
+) -> tuple[LeaseHandle, bool]:
+    """Returns the caller's lease `shared`, or one of the recipe's own, and whether it is its own: then the recipe ends it.
+
+    `reuses`: it may be that of an earlier holder, and serve a later one (kept_lease.py). So its only key needs a name
+    that was never used, for which nobody waits any more, and no write with the lease may be under way at its end.
 
     `timeout` limits the wait for other owners. The grant itself has at least the client's default timeout, so that a
     slow connection or disk does not fail an `acquire` with a short `timeout`. Raises NotHeld in a forked child if
@@ -191,10 +196,17 @@ async def enter_lease(kv: ClientOperations, ttl: float, shared: Any, timeout: fl
         return as_lease_handle(shared), False
     lease = kv.lease(ttl, timeout=max(timeout, kv._timeout_s) if timeout else None)
     try:
+        if reuses:
+            lease._reuse()
         await lease.__aenter__()
     except RaftKVError as error:
         fail_acquisition(error, "a lease")
     return lease, True
+
+
+def has_ended_idle(lease: LeaseHandle, owns_lease: bool, error: BaseException) -> bool:
+    """Whether a write has failed only because somebody has revoked the lease of an earlier holder: another one will do."""
+    return owns_lease and isinstance(error, LeaseNotFound) and lease._former is not None
 
 
 async def leave(
@@ -209,7 +221,7 @@ async def leave(
     if is_inherited(lease):
         return False
     if owns_lease:
-        return await lease._end() == 0
+        return await lease._end(key, create_revision) == 0
     try:
         if create_revision:
             done = await kv.txn().if_(CreateRevision(key) == create_revision).then(Delete(key)).commit()

@@ -35,6 +35,7 @@ from raftkv.recipes.queue_entry import (
     enter_lease,
     entries_before,
     fail_acquisition,
+    has_ended_idle,
     is_entry,
     leave,
     leave_lost,
@@ -255,7 +256,7 @@ class AsyncSemaphore(AsyncHeld):
 
     async def _enqueue(self, deadline: Deadline, timeout: float | None) -> QueueEntry | None:
         """Join the queue and wait for a share. Returns None when the lease was lost meanwhile. Raises NotAcquired."""
-        lease, owns_lease = await enter_lease(self._kv, self._ttl, self._lease, timeout)
+        lease, owns_lease = await enter_lease(self._kv, self._ttl, self._lease, timeout, reuses=True)
         tail = f"{lease.id:x}-{nonce()}".encode()
         waiting, holding = self._prefix + b"q/" + tail, self._prefix + b"h/" + tail
         token: Revision = 0
@@ -267,7 +268,8 @@ class AsyncSemaphore(AsyncHeld):
             await leave(self._kv, waiting, 0, lease, owns_lease)
             if not owns_lease:
                 await leave(self._kv, holding, 0, lease, owns_lease)  # the move may have happened
-            if isinstance(error, LockLost) and owns_lease and not deadline.has_passed:
+            is_lost = isinstance(error, LockLost) and owns_lease and not deadline.has_passed
+            if is_lost or has_ended_idle(lease, owns_lease, error):
                 return None
             if isinstance(error, RaftKVError):
                 fail_acquisition(error, f"semaphore {printable(self._name)!r}")

@@ -45,4 +45,6 @@ async def test_snippet(healthy: Cluster, code: str, capsys: pytest.CaptureFixtur
         if result is not None:
             await result
         rounds = {pair.lease for pair in kv.get_prefix("rdzv/")}  # they end by themselves, when nobody is left
-        assert set(kv.leases()) <= rounds, "everything was given back"
+        assert set(kv.leases()) <= rounds | {idle.lease_id for each in kv._idle_leases.values() for idle in each}, (
+            "everything was given back"
+        )

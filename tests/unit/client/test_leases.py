@@ -517,3 +517,18 @@ async def test_closing_a_client_releases_what_it_holds(
     assert all(lease.lost.is_set() for lease in leases)
     assert await kv.leases() == [7]
     assert [item.key for item in await kv.get_prefix("k")] == [b"k7"]
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_closing_revokes_the_idle_lease_of_locks(cluster: FakeCluster, is_blocking: bool) -> None:
+    kv: Any = Threaded(raftkv.Client(cluster.endpoints)) if is_blocking else raftkv.connect(cluster.endpoints)
+    for name in ("first", "second"):
+        if is_blocking:
+            with kv.client.lock(name):
+                pass
+        else:
+            async with kv.lock(name):
+                pass
+    assert len(await kv.leases()) == 1
+    await kv.close()
+    assert not cluster.store.store.leases

@@ -46,11 +46,13 @@ def test_a_request_takes_few_calls(cluster: FakeCluster, name: str) -> None:
     assert len({*way}) <= files_max, sorted({path.name for path in way})
 
 
-def test_a_free_lock_takes_two_requests_through_few_files(cluster: FakeCluster) -> None:
+def test_a_free_lock_takes_two_requests_with_its_release_and_few_files(cluster: FakeCluster) -> None:
     leader = cluster.members[0]
     with raftkv.Client(cluster.endpoints) as kv:
-        kv.lock("x").acquire()
-        lock, before = kv.lock("y"), len(leader.requests)
-        way = {path.name for path in way_of(lock.acquire) if "raftkv" in path.parts}
-        assert len(leader.requests) - before <= 2
-    assert len(way) <= 14, sorted(way)
+        for name in ("first", "second"):
+            with kv.lock(name, ttl=60):
+                pass
+        lock, before = kv.lock("third", ttl=60), len(leader.requests)
+        ways = [{path.name for path in way_of(step) if "raftkv" in path.parts} for step in (lock.acquire, lock.release)]
+        assert len(leader.requests) - before == 2
+    assert max(map(len, ways)) <= 14, ways

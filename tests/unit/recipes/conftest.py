@@ -36,3 +36,9 @@ def lose_lease(kv, *, has_ended=True):
     lease.lose()
     if has_ended:
         kv._cluster.end_lease(lease.lease_id)
+
+
+async def kept_leases(kv):
+    """The leases that are kept alive. Idle ones expire."""
+    kv._cluster.advance(60)
+    return await kv.leases()

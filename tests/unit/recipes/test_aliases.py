@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.errors import InvalidRequest
 from raftkv.recipes import group, jobs, jobs_blocking, lock, pool, pool_blocking, queue, semaphore
-from raftkv.recipes.client_protocol import as_lease_handle
+from raftkv.recipes.client_protocol import as_lease_handle, at_risk_flag
 
 ALIASES = [
     ("at_risk", "doubt", [lock.AsyncLock, lock.Lock]),
@@ -31,7 +31,7 @@ def test_the_older_name_is_an_alias(name, older, classes):
 
 def test_a_lease_class_of_a_program_may_have_the_older_name_only():
     event = threading.Event()
-    assert as_lease_handle(SimpleNamespace(id=7, lost=threading.Event(), doubt=event)).at_risk is event
+    assert at_risk_flag(as_lease_handle(SimpleNamespace(id=7, lost=threading.Event(), doubt=event))) is event
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from raftkv.recipes.lock import AsyncLock
 from raftkv.recipes.queue_entry import Thread
 from raftkv.recipes.semaphore import AsyncSemaphore
 
-from .conftest import lose_lease
+from .conftest import kept_leases, lose_lease
 
 MOST = {
     "lock": (lambda kv: AsyncLock(kv, "x"), 1),
@@ -40,7 +40,7 @@ async def test_blocks_of_several_tasks(kv, kind):
 
     await asyncio.gather(*(work() for _ in range(6)))
     assert max(seen) == most
-    assert not await kv.leases()
+    assert not await kept_leases(kv)
 
 
 @pytest.mark.parametrize("kind", ["readers", "semaphore"])
@@ -195,7 +195,7 @@ async def test_two_calls_of_one_task_at_once_take_one_share(kv, kind):
     results = await asyncio.gather(shared.acquire(), shared.acquire(), return_exceptions=True)
     assert sorted(map(type, results), key=str) == [int, InvalidRequest]
     await shared.release()
-    assert not await kv.leases()
+    assert not await kept_leases(kv)
 
 
 async def test_each_candidate_proclaims_its_own_value(kv):
@@ -225,7 +225,7 @@ async def test_what_was_lost_can_be_acquired_again(kv, kind):
     assert await shared.acquire(1) > first
     assert not shared.lost.is_set()
     await shared.release()
-    assert not await kv.leases()
+    assert not await kept_leases(kv)
 
 
 async def test_a_block_reports_the_loss_whatever_is_tried_in_it(kv):
@@ -308,10 +308,10 @@ async def test_blocks_that_end_in_other_tasks_release_all(kv, kind):
     shared = MOST[kind][0](kv)
     for _ in range(3):
         await asyncio.create_task(shared.__aenter__())
-    assert len(await kv.leases()) == 3
+    assert len(await kept_leases(kv)) == 3
     for left in (2, 1, 0):
         await asyncio.create_task(shared.__aexit__(None, None, None))
-        assert len(await kv.leases()) == left
+        assert len(await kept_leases(kv)) == left
 
 
 async def test_a_lock_can_be_tried_as_one_of_the_standard_library(kv):
@@ -319,7 +319,7 @@ async def test_a_lock_can_be_tried_as_one_of_the_standard_library(kv):
     assert await first.acquire(blocking=False) is True
     assert await first.acquire(blocking=False) is False, "it does not wait for itself"
     assert await second.acquire(blocking=False) is False
-    assert len(await kv.leases()) == 1
+    assert len(await kept_leases(kv)) == 1
     await first.release()
     assert await second.acquire(blocking=True) == second.token
     with pytest.raises(InvalidRequest, match="leave timeout out"):

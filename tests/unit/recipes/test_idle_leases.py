@@ -1,0 +1,122 @@
+"""The next lock takes over the lease of a released one. Nothing that holds for a lease of one's own changes by that."""
+
+import asyncio
+
+import pytest
+
+from raftkv.client import fork, kept_lease
+from raftkv.errors import LockLost
+
+TTL_S = 10
+
+
+@pytest.fixture(params=["lock", "semaphore"])
+def make(request, kv):
+    return lambda name: kv.lock(name) if request.param == "lock" else kv.semaphore(name, 1)
+
+
+@pytest.fixture
+async def idle(kv, make):
+    """The id of the client's idle lease."""
+    async with make("first"):
+        pass
+    assert await kv.leases() == [], "a program with a single lock leaves nothing behind"
+    async with make("second") as second:
+        lost = second.lost
+    assert lost.is_set(), "whoever waits for the end of the lock learns of it"
+    (lease_id,) = await kv.leases()
+    return lease_id
+
+
+async def lease_of(kv, held):
+    return (await kv.get_kv(held.key)).lease
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.9, 5, 9.9])
+async def test_the_next_one_has_the_lease_for_nearly_its_whole_ttl_and_keeps_it_alive(cluster, kv, make, idle, pause_s):
+    cluster.advance(pause_s)
+    async with make("x") as held:
+        assert await lease_of(kv, held) == idle
+        assert 0.89 * TTL_S < held.valid_for <= (await kv.lease_ttl(idle)).remaining + 0.01
+        cluster.advance(3 * TTL_S)
+        assert not held.lost.is_set()
+
+
+async def test_an_idle_lease_expires(cluster, kv, make, idle):
+    cluster.advance(TTL_S)
+    assert await kv.leases() == []
+    async with make("x") as held:
+        assert await lease_of(kv, held) != idle
+
+
+async def test_revoking_a_lease_takes_away_one_lock(kv, make, idle):
+    one, other = make("x"), make("y")
+    await one.acquire()
+    await other.acquire()
+    await kv.lease_revoke(await lease_of(kv, one))
+    with pytest.raises(LockLost):
+        await one.release()
+    await other.release()
+
+
+async def test_a_lock_whose_key_was_deleted_is_lost_and_its_lease_ends(kv, make, idle):
+    with pytest.raises(LockLost):
+        async with make("x") as held:
+            await kv.delete(held.key)
+    assert await kv.leases() == []
+
+
+@pytest.mark.parametrize("pause_s", [0, 5])
+async def test_a_revoked_idle_lease_is_replaced(cluster, kv, make, idle, pause_s):
+    await kv.lease_revoke(idle)
+    cluster.advance(pause_s)
+    assert await make("x").acquire(blocking=False)
+
+
+@pytest.mark.parametrize("failure", ["outage", "cancelled"])
+async def test_a_lock_whose_release_fails_ends_while_the_client_takes_others(cluster, kv, make, idle, failure):
+    held = make("x")
+    await held.acquire()
+    key = held.key
+    cluster.disconnect(kv)
+    if failure == "outage":
+        await held.release()
+    else:
+        releasing = asyncio.create_task(held.release())
+        await asyncio.sleep(0)
+        releasing.cancel()
+        await asyncio.wait([releasing])
+    cluster.reconnect(kv)
+    assert await kv.get_kv(key) is not None
+    async with make("y"):
+        cluster.advance(TTL_S)
+        assert await kv.get_kv(key) is None
+
+
+async def test_no_key_comes_again_so_nobody_waits_for_one_behind_its_own(kv, make, idle):
+    keys = set()
+    for _ in range(3):
+        async with make("x") as held:
+            keys.add(held.key)
+    assert len(keys) == 3
+
+
+async def test_a_client_waits_for_itself_with_another_lease(kv, make, idle):
+    async with make("x") as held:
+        assert not await make("x").acquire(blocking=False)
+        assert await lease_of(kv, held) == idle
+
+
+async def test_a_forked_child_leaves_the_lease_to_its_parent(kv, make, idle, monkeypatch):
+    monkeypatch.setattr(fork, "generation", fork.generation + 1)
+    async with make("x") as held:
+        assert await lease_of(kv, held) != idle
+
+
+async def test_few_leases_stay_idle_and_none_for_long(kv, make, idle):
+    many = [make(f"x{number}") for number in range(20)] + [kv.lock(f"y{number}", ttl=3600) for number in range(3)]
+    for held in many:
+        await held.acquire()
+    for held in reversed(many):
+        await held.release()
+    assert [(await kv.lease_ttl(lease)).ttl for lease in await kv.leases()] == [TTL_S] * kept_lease.IDLE_MAX
