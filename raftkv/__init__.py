@@ -7,6 +7,8 @@ first use, so that the command line starts without asyncio and the server withou
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from raftkv.client.guarded import AsyncGuarded as AsyncGuarded
+    from raftkv.client.guarded_blocking import Guarded as Guarded
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.kept_lease_blocking import KeptLease
     from raftkv.client.results import (
@@ -34,6 +36,9 @@ if TYPE_CHECKING:
         exists,
         missing,
     )
+    from raftkv.client.txn import Txn as Txn
+    from raftkv.client.watch import AsyncWatch as AsyncWatch
+    from raftkv.client.watch_blocking import Watch as Watch
     from raftkv.client.watch_state import Event, WatchBatch
     from raftkv.errors import *  # noqa: F403
     from raftkv.errors import FencingTokenStale, LockLost, NotAcquired, NotHeld, RaftKVError, WatchCompacted
@@ -48,8 +53,10 @@ if TYPE_CHECKING:
     from raftkv.recipes.counter import Counter as Counter
     from raftkv.recipes.election import AsyncElection as AsyncElection
     from raftkv.recipes.election import Election as Election
+    from raftkv.recipes.election import Leader as Leader
     from raftkv.recipes.group import AsyncGroup as AsyncGroup
     from raftkv.recipes.group import Group as Group
+    from raftkv.recipes.group import GroupMember as GroupMember
     from raftkv.recipes.job_model import Job as Job
     from raftkv.recipes.job_options import NewJob as NewJob
     from raftkv.recipes.jobs import AsyncJobClaim as AsyncJobClaim
@@ -57,6 +64,7 @@ if TYPE_CHECKING:
     from raftkv.recipes.jobs_blocking import JobClaim as JobClaim
     from raftkv.recipes.jobs_blocking import Jobs as Jobs
     from raftkv.recipes.lock import AsyncLock as AsyncLock
+    from raftkv.recipes.lock import Holder as Holder
     from raftkv.recipes.lock import Lock as Lock
     from raftkv.recipes.pool import AsyncGrant as AsyncGrant
     from raftkv.recipes.pool import AsyncPool as AsyncPool
@@ -65,34 +73,43 @@ if TYPE_CHECKING:
     from raftkv.recipes.queue import AsyncClaim as AsyncClaim
     from raftkv.recipes.queue import AsyncQueue as AsyncQueue
     from raftkv.recipes.queue import Claim as Claim
+    from raftkv.recipes.queue import Item as Item
     from raftkv.recipes.queue import Queue as Queue
+    from raftkv.recipes.rendezvous import AsyncStore as AsyncStore
+    from raftkv.recipes.rendezvous_blocking import Store as Store
     from raftkv.recipes.semaphore import AsyncSemaphore as AsyncSemaphore
     from raftkv.recipes.semaphore import Semaphore as Semaphore
 
 __version__ = "0.2.0"
 
 _NAMES = {
+    "client.guarded": "AsyncGuarded",
+    "client.guarded_blocking": "Guarded",
     "client.kept_lease": "AsyncKeptLease",
     "client.kept_lease_blocking": "KeptLease",
     "client.results": "KeyValue PutResult DeleteResult RangeResult TxnResult WaitResult Member GrantedLease LeaseInfo",
     "client.tls": "Tls",
-    "client.txn": "Value Version CreateRevision ModRevision Lease exists missing Put Delete Get Range",
+    "client.txn": "Value Version CreateRevision ModRevision Lease exists missing Put Delete Get Range Txn",
+    "client.watch": "AsyncWatch",
+    "client.watch_blocking": "Watch",
     "client.watch_state": "Event WatchBatch",
     "integrations.filelock": "FileLock",
     "recipes.barrier": "AsyncBarrier AsyncDoubleBarrier Barrier DoubleBarrier",
     "recipes.clients": "connect AsyncClient",
     "recipes.clients_blocking": "Client",
     "recipes.counter": "AsyncCounter Counter",
-    "recipes.election": "AsyncElection Election",
-    "recipes.group": "AsyncGroup Group",
+    "recipes.election": "AsyncElection Election Leader",
+    "recipes.group": "AsyncGroup Group GroupMember",
     "recipes.job_model": "Job",
     "recipes.job_options": "NewJob",
     "recipes.jobs": "AsyncJobClaim AsyncJobs",
     "recipes.jobs_blocking": "JobClaim Jobs",
-    "recipes.lock": "AsyncLock Lock",
+    "recipes.lock": "AsyncLock Lock Holder",
     "recipes.pool": "AsyncGrant AsyncPool",
     "recipes.pool_blocking": "Grant Pool",
-    "recipes.queue": "AsyncClaim AsyncQueue Claim Queue",
+    "recipes.queue": "AsyncClaim AsyncQueue Claim Queue Item",
+    "recipes.rendezvous": "AsyncStore",
+    "recipes.rendezvous_blocking": "Store",
     "recipes.semaphore": "AsyncSemaphore Semaphore",
 }
 """What this module has, by its home. It also has all errors."""

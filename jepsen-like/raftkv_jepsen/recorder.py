@@ -9,7 +9,7 @@ import time
 from typing import Any, Awaitable, Callable, Final, TypeVar
 
 from raftkv_jepsen.checkers.models import READ
-from raftkv_jepsen.clients.base import ClientError
+from raftkv_jepsen.clients.base import ClientError, asked
 from raftkv_jepsen.history import FAIL, INFO, OK, HistoryWriter, Operation
 
 T = TypeVar("T")
@@ -45,7 +45,7 @@ class Recorder:
         self.history.invoke(operation)
         answer: T | None = None
         try:
-            answer = await call
+            answer = await asked(call)
             operation.outcome, operation.result = OK, result(answer)
         except ClientError as error:
             unknown = error.may_have_happened and operation.function not in WRITES_NOTHING

@@ -4,11 +4,28 @@ Keys and values are text, as in the history. Each call is one attempt and ends w
 Workloads that need more than the engine's `features` are skipped.
 """
 
-from typing import TYPE_CHECKING, Any, AsyncIterator, Callable, Final, Mapping, NamedTuple, Protocol, Sequence
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Final,
+    Mapping,
+    NamedTuple,
+    Protocol,
+    Sequence,
+    TypeVar,
+)
+
+from raftkv.errors import RaftKVError, WatchCompacted
 
 if TYPE_CHECKING:
+    from raftkv import AsyncClient
     from raftkv_jepsen.clients.elections import Election
     from raftkv_jepsen.clients.users import Users
+
+T = TypeVar("T")
 
 SESSIONS: Final = "exactly-once sessions"
 NUMBERS: Final = "increment and append"
@@ -24,6 +41,22 @@ class ClientError(Exception):
         super().__init__(message)
         self.may_have_happened = may_have_happened
         self.history_begins = history_begins
+
+
+def error_of(error: RaftKVError) -> ClientError:
+    """An error of the library, with its code and text."""
+    begins = error.compact_revision if isinstance(error, WatchCompacted) else 0
+    return ClientError(
+        f"{error.code}: {error.message}", may_have_happened=error.may_have_happened, history_begins=begins
+    )
+
+
+async def asked(call: Awaitable[T]) -> T:
+    """The answer of the library. Raises ClientError."""
+    try:
+        return await call
+    except RaftKVError as error:
+        raise error_of(error) from error
 
 
 class Held(NamedTuple):
@@ -81,64 +114,6 @@ class Lock(Protocol):
         ...
 
 
-class Share(Protocol):
-    """A share of a semaphore or of a pool."""
-
-    async def acquire(self, timeout_s: float) -> int:
-        """The fencing token. Raises ClientError."""
-        ...
-
-    async def release(self) -> None: ...
-
-    @property
-    def surely_held(self) -> bool: ...
-
-
-class Claim(Protocol):
-    """An item that a worker has claimed."""
-
-    value: str
-    token: int
-
-    async def acknowledge(self) -> None:
-        """Raises ClientError: refused when the claim was lost."""
-        ...
-
-    async def give_back(self) -> None: ...
-
-    async def write(self) -> None:
-        """A write under the claim's guard. Raises ClientError: refused when the claim was lost."""
-        ...
-
-
-class Queue(Protocol):
-    """raftkv.recipes.queue, for one worker."""
-
-    async def put(self, value: str) -> None: ...
-
-    async def claim(self, timeout_s: float) -> Claim:
-        """Raises ClientError when the queue is empty."""
-        ...
-
-    async def close(self) -> None: ...
-
-
-class JobQueue(Queue, Protocol):
-    """raftkv.recipes.jobs as a queue: acknowledging an item completes the job."""
-
-    async def cancel(self, value: str) -> None:
-        """Raises ClientError: refused when the job has ended."""
-        ...
-
-
-class DoubleBarrier(Protocol):
-    """raftkv.recipes.barrier's double barrier, for one participant."""
-
-    async def enter(self, timeout_s: float) -> None: ...
-
-    async def leave(self, timeout_s: float) -> None: ...
-
-
 class UserConnection(Protocol):
     """Reads and writes as one user, through one protocol. Reads are linearizable at every member."""
 
@@ -147,66 +122,6 @@ class UserConnection(Protocol):
     async def put(self, key: str, value: str, *, node: str) -> int: ...
 
     async def close(self) -> None: ...
-
-
-class Barrier(Protocol):
-    """raftkv.recipes.barrier's barrier."""
-
-    async def close(self) -> bool:
-        """Whether it was open."""
-        ...
-
-    async def open(self) -> bool:
-        """Whether it was closed."""
-        ...
-
-    async def is_closed(self) -> bool: ...
-
-    async def wait(self, timeout_s: float) -> None:
-        """Waits until it is open. Raises ClientError."""
-        ...
-
-
-class Store(Protocol):
-    """raftkv.recipes.rendezvous, for one participant of one round."""
-
-    async def enter(self) -> int:
-        """Joins the round and returns the token of its incarnation. Raises ClientError."""
-        ...
-
-    async def add(self, key: str, amount: int) -> int: ...
-
-    async def set(self, key: str, value: str) -> None: ...
-
-    async def multi_get(self, keys: Sequence[str], timeout_s: float) -> list[str]:
-        """Waits until all exist. Raises ClientError."""
-        ...
-
-    async def barrier(self, key: str, count: int, timeout_s: float) -> None: ...
-
-    async def close(self) -> None: ...
-
-
-class Recipes(Protocol):
-    """raftkv's recipes on one client."""
-
-    def semaphore(self, name: str, capacity: int, weight: int, ttl_s: float) -> Share: ...
-
-    async def make_pool(self, name: str, capacity: int) -> None:
-        """Does nothing if it exists. Raises ClientError."""
-        ...
-
-    def pool(self, name: str, weight: int, ttl_s: float) -> Share: ...
-
-    def queue(self, name: str, ttl_s: float) -> Queue: ...
-
-    def jobs(self, name: str, ttl_s: float) -> JobQueue: ...
-
-    def double_barrier(self, name: str, count: int, ttl_s: float) -> DoubleBarrier: ...
-
-    def barrier(self, name: str) -> Barrier: ...
-
-    def store(self, run_id: str, round_: int, ttl_s: float) -> Store: ...
 
 
 class Client(Protocol):
@@ -261,7 +176,9 @@ class Client(Protocol):
         ...
 
     @property
-    def recipes(self) -> Recipes: ...
+    def recipes(self) -> "AsyncClient":
+        """The library's own client, which raises its own errors."""
+        ...
 
     async def close(self) -> None: ...
 

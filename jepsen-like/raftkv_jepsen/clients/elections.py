@@ -10,9 +10,8 @@ import time
 from typing import Any, AsyncIterator, Final, Mapping, NamedTuple, Protocol, Sequence
 
 from raftkv.errors import RaftKVError
-from raftkv_jepsen.clients.base import ClientError
+from raftkv_jepsen.clients.base import ClientError, asked, error_of
 from raftkv_jepsen.clients.gateway import Gateway, from_base64, to_base64
-from raftkv_jepsen.clients.recipes import asked, error_of
 
 NO_NODE: Final = "election: no leader"
 

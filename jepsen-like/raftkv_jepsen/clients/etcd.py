@@ -6,14 +6,14 @@ process is refused; any other failed write is unknown.
 """
 
 import asyncio
-from typing import Any, AsyncIterator, Final, Mapping, Sequence
+from typing import Any, AsyncIterator, Final, Mapping, NoReturn, Sequence
 
 import grpc
 import grpc.aio
 
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import prefix_range_end
-from raftkv_jepsen.clients.base import Batch, Change, ClientError, Held, Lock, Recipes, Transacted
+from raftkv_jepsen.clients.base import Batch, Change, ClientError, Held, Lock, Transacted
 from raftkv_jepsen.clients.elections import Election, GatewayElection
 from raftkv_jepsen.clients.gateway import INVALID_TOKEN, SURELY_NOT, Gateway
 from raftkv_jepsen.clients.users import GatewayUsers, Users
@@ -258,7 +258,7 @@ class EtcdClient:
         return GatewayUsers(self._gateway, list(self._addresses))
 
     @property
-    def recipes(self) -> Recipes:
+    def recipes(self) -> NoReturn:
         raise NotImplementedError("recipes are raftkv's")
 
     def lock(self, name: str, ttl_s: float) -> Lock:

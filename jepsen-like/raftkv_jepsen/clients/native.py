@@ -25,10 +25,11 @@ from raftkv_jepsen.clients.base import (
     Change,
     Held,
     Transacted,
+    asked,
+    error_of,
 )
 from raftkv_jepsen.clients.elections import Election, GatewayElection, NativeElection
 from raftkv_jepsen.clients.gateway import Gateway
-from raftkv_jepsen.clients.recipes import NativeRecipes, asked, error_of
 from raftkv_jepsen.clients.users import GatewayUsers, NativeUsers, Users
 
 TIMEOUT_S: Final = 5.0
@@ -166,8 +167,8 @@ class NativeClient:
         return GatewayUsers(self._gateway, list(self._addresses))
 
     @property
-    def recipes(self) -> NativeRecipes:
-        return NativeRecipes(self._kv)
+    def recipes(self) -> raftkv.AsyncClient:
+        return self._kv
 
     def lock(self, name: str, ttl_s: float) -> "NativeLock":
         return NativeLock(self._kv, name, ttl_s)

@@ -7,9 +7,8 @@ checker uses. Any other refusal is a ClientError.
 import random
 from typing import Any, Awaitable, Final, Mapping, Protocol, Sequence
 
-from raftkv_jepsen.clients.base import ClientError
+from raftkv_jepsen.clients.base import ClientError, asked
 from raftkv_jepsen.clients.gateway import Gateway, to_base64
-from raftkv_jepsen.clients.recipes import asked
 
 DONE: Final = "done"
 NO: Final = "no"

@@ -17,6 +17,7 @@ from raftkv_jepsen.recorder import Recorder
 
 OBJECT_OPERATIONS: Final = 120
 """Operations on one object before a new one is used."""
+HOLD_STEP_S: Final = 0.02
 FINAL_OBJECTS_MAX: Final = 300
 """The number of recent objects that are read after healing."""
 
@@ -90,6 +91,19 @@ class Workload:
         """A value that no other write of the run uses."""
         self._next_value += 1
         return self._next_value
+
+    async def hold(self, held: Operation, is_held: Callable[[], bool], draw: random.Random) -> None:
+        """Waits a while, and records as `held` the time during which its owner could rely on a lock or the like."""
+        recorder = self.context.recorder
+        began_ns = ended_ns = recorder.now_ns()
+        for _ in range(draw.randint(1, 15)):
+            # Read the clock before the question, so that a hold is never recorded for longer than it was promised.
+            now_ns = recorder.now_ns()
+            if not is_held():
+                break
+            ended_ns = now_ns
+            await asyncio.sleep(HOLD_STEP_S)
+        recorder.record_observation(held, began_ns, ended_ns)
 
     def object_key(self, draw: random.Random, breadth: int = 2) -> str:
         """The key of one of the current objects."""

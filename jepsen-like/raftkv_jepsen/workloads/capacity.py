@@ -4,20 +4,21 @@ As with locks, a share counts for as long as the library says that it is certain
 while, weights differ, and faults end sessions.
 """
 
-import asyncio
 import random
+from contextlib import suppress
 from typing import ClassVar, Final, Sequence
 
+from raftkv import AsyncGrant, AsyncSemaphore
+from raftkv.errors import PoolExists, RaftKVError
 from raftkv_jepsen.checkers.capacity import check_capacity
 from raftkv_jepsen.checkers.locks import ACQUIRE, HOLD
 from raftkv_jepsen.checkers.verdict import Verdict
-from raftkv_jepsen.clients.base import RECIPES, Client, ClientError, Share
-from raftkv_jepsen.history import OK, Operation
+from raftkv_jepsen.clients.base import RECIPES, Client
+from raftkv_jepsen.history import Operation
 from raftkv_jepsen.workloads.base import Workload
 
 CAPACITY: Final = 3
 TTL_S: Final = 2.0
-STEP_S: Final = 0.02
 
 
 class Semaphores(Workload):
@@ -26,34 +27,22 @@ class Semaphores(Workload):
     name: ClassVar[str] = "semaphore"
     needs: ClassVar[frozenset[str]] = frozenset({RECIPES})
 
-    async def share(self, client: Client, weight: int) -> Share | None:
-        """A share that is not acquired yet; None when it is not available now."""
-        return client.recipes.semaphore("semaphore/0", CAPACITY, weight, TTL_S)
+    async def acquire(self, client: Client, weight: int, timeout_s: float) -> AsyncSemaphore | AsyncGrant:
+        """A share. Raises RaftKVError."""
+        share = client.recipes.semaphore("semaphore/0", CAPACITY, weight=weight, ttl=TTL_S)
+        await share.acquire(timeout_s)
+        return share
 
     async def step(self, process: int, client: Client, draw: random.Random) -> None:
-        weight = draw.choice((1, 1, 2))
-        share = await self.share(client, weight)
-        if share is None:
-            return
-        key = f"{self.name}/0"
-        recorder = self.context.recorder
-        acquired = Operation(process, ACQUIRE, key, weight)
-        await recorder.perform(acquired, share.acquire(draw.choice((0.3, 1.0, 3.0))))
-        if acquired.outcome != OK:
-            return
-        began_ns = ended_ns = recorder.now_ns()
-        for _ in range(draw.randint(1, 15)):
-            # Read the clock before the question, so that a hold is never recorded for longer than it was promised.
-            now_ns = recorder.now_ns()
-            if not share.surely_held:
-                break
-            ended_ns = now_ns
-            await asyncio.sleep(STEP_S)
-        recorder.record_observation(Operation(process, HOLD, key, weight), began_ns, ended_ns)
-        try:
-            await share.release()
-        except ClientError:
-            pass  # lost, or unknown: its session ends by itself
+        key, weight = f"{self.name}/0", draw.choice((1, 1, 2))
+        acquiring = self.acquire(client, weight, draw.choice((0.3, 1.0, 3.0)))
+        share = await self.context.recorder.perform(
+            Operation(process, ACQUIRE, key, weight), acquiring, result=lambda share: share.token
+        )
+        if share is not None:
+            await self.hold(Operation(process, HOLD, key, weight), lambda: share.valid_for > 0, draw)
+            with suppress(RaftKVError):  # lost, or unknown: its lease ends by itself
+                await share.release()
 
     @classmethod
     def check(cls, operations: Sequence[Operation]) -> list[Verdict]:
@@ -67,11 +56,10 @@ class Pools(Semaphores):
 
     _made = False
 
-    async def share(self, client: Client, weight: int) -> Share | None:
+    async def acquire(self, client: Client, weight: int, timeout_s: float) -> AsyncGrant:
+        pool = client.recipes.pool("jepsen")
         if not self._made:
-            try:
-                await client.recipes.make_pool("jepsen", CAPACITY)
-            except ClientError:
-                return None
+            with suppress(PoolExists):
+                await pool.create({"slot": CAPACITY})
             self._made = True
-        return client.recipes.pool("jepsen", weight, TTL_S)
+        return await pool.acquire({"slot": weight}, timeout=timeout_s, ttl=TTL_S)

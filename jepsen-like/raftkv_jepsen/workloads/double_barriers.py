@@ -33,7 +33,7 @@ class DoubleBarriers(Workload):
         number = max([self._rounds.get(process, 0) + 1, *self._rounds.values()])
         self._rounds[process] = number
         key, count = f"rendezvous/{number}", len(self.clients)
-        double_barrier = client.recipes.double_barrier(key, count, TTL_S)
+        double_barrier = client.recipes.double_barrier(key, count, ttl=TTL_S)
         entered = Operation(process, ENTER, key, count)
         await self.context.recorder.perform(entered, double_barrier.enter(TIMEOUT_S))
         if entered.outcome == OK:

@@ -41,7 +41,7 @@ class Locks(Workload):
             return
         try:
             if kind == "plain":
-                await self._hold(process, lock, key, draw)
+                await self.hold(Operation(process, HOLD, key), lambda: lock.surely_held, draw)
             else:
                 await self._write_on(process, lock, key, token, draw)
         finally:
@@ -49,19 +49,6 @@ class Locks(Workload):
                 await lock.release()
             except ClientError:
                 pass  # lost, or unknown: its lease ends by itself
-
-    async def _hold(self, process: int, lock: Lock, key: str, draw: random.Random) -> None:
-        """Records the time during which the owner could rely on the lock."""
-        recorder = self.context.recorder
-        began_ns = ended_ns = recorder.now_ns()
-        for _ in range(draw.randint(1, 15)):
-            # Read the clock before the question, so that a hold is never recorded for longer than it was promised.
-            now_ns = recorder.now_ns()
-            if not lock.surely_held:
-                break
-            ended_ns = now_ns
-            await asyncio.sleep(STEP_S)
-        recorder.record_observation(Operation(process, HOLD, key), began_ns, ended_ns)
 
     async def _write_on(self, process: int, lock: Lock, key: str, token: int, draw: random.Random) -> None:
         """Writes its token for as long as it is allowed; half of the time its lease is revoked meanwhile."""

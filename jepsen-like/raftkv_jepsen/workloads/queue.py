@@ -7,11 +7,14 @@ guard of their claims, also when they have lost them. Some jobs are cancelled.
 
 import asyncio
 import random
-from typing import Any, ClassVar, Final, Sequence
+from contextlib import suppress
+from typing import Any, Awaitable, ClassVar, Final, Sequence, TypeAlias
 
+from raftkv import AsyncClaim, AsyncJobClaim, AsyncJobs, AsyncQueue
+from raftkv.errors import RaftKVError
 from raftkv_jepsen.checkers.queues import ACKNOWLEDGE, CANCEL, CLAIM, PUT, WRITE, check_queue
 from raftkv_jepsen.checkers.verdict import Verdict
-from raftkv_jepsen.clients.base import RECIPES, Claim, Client, ClientError, JobQueue, Queue
+from raftkv_jepsen.clients.base import RECIPES, Client
 from raftkv_jepsen.history import FAIL, OK, Operation
 from raftkv_jepsen.workloads.base import Workload
 
@@ -22,6 +25,16 @@ WAITING_MAX: Final = 60
 LATE_WRITES: Final = 0.2
 """So many workers try to write after they have given up their claim."""
 CANCELLED: Final = 0.1
+ATTEMPTS: Final = 1_000
+"""Of a job: as good as unlimited."""
+
+Queue: TypeAlias = AsyncQueue | AsyncJobs
+Claim: TypeAlias = AsyncClaim | AsyncJobClaim
+
+
+def value_of(claim: Claim) -> str:
+    """What was put: an item's value, or a job's id."""
+    return claim.value.decode() if isinstance(claim, AsyncClaim) else claim.id
 
 
 class Queues(Workload):
@@ -43,7 +56,7 @@ class Queues(Workload):
 
     def open(self, client: Client) -> Queue:
         """The queue, for a worker or for a client that puts items."""
-        return client.recipes.queue(self.key, TTL_S)
+        return client.recipes.queue(self.key, ttl=TTL_S)
 
     @property
     def key(self) -> str:
@@ -55,14 +68,22 @@ class Queues(Workload):
         if process % 2:
             await self._work(process, queue, draw)
         elif self._waiting < WAITING_MAX:
-            put = Operation(process, PUT, self.key, str(self.fresh_value()))
-            await self.context.recorder.perform(put, queue.put(put.argument), result=lambda _: None)
-            self._waiting += put.outcome != FAIL
+            await self._put(process, queue)
+
+    async def _put(self, process: int, queue: Queue) -> str:
+        value = str(self.fresh_value())
+        put = Operation(process, PUT, self.key, value)
+        call = queue.put(value) if isinstance(queue, AsyncQueue) else queue.submit("x", job_id=value, attempts=ATTEMPTS)
+        await self.context.recorder.perform(put, call, result=lambda _: None)
+        self._waiting += put.outcome != FAIL
+        return value
+
+    async def _claim(self, operation: Operation, queue: Queue, timeout_s: float) -> Claim | None:
+        call: Awaitable[Claim] = queue.claim(timeout_s)
+        return await self.context.recorder.perform(operation, call, result=lambda claim: [value_of(claim), claim.token])
 
     async def _work(self, process: int, queue: Queue, draw: random.Random) -> None:
-        claim: Claim | None = await self.context.recorder.perform(
-            Operation(process, CLAIM, self.key), queue.claim(0.5), result=lambda claim: [claim.value, claim.token]
-        )
+        claim = await self._claim(Operation(process, CLAIM, self.key), queue, 0.5)
         if claim is None:
             return
         await asyncio.sleep(draw.uniform(0, 0.1))
@@ -71,31 +92,29 @@ class Queues(Workload):
         if lot < 0.75:
             await self._acknowledge(process, claim)
         elif lot < 0.9:
-            try:
-                await claim.give_back()
-            except ClientError:
-                pass  # the claim was lost: another worker has the item
+            with suppress(RaftKVError):  # the claim was lost: another worker has the item
+                await claim.nack()
         else:
             await self._walk_away(process)
         if draw.random() < LATE_WRITES:
             await self._write(process, claim)
 
     async def _write(self, process: int, claim: Claim) -> None:
-        operation = Operation(process, WRITE, self.key, claim.value)
-        await self.context.recorder.perform(operation, claim.write(), result=lambda _: claim.token)
+        operation = Operation(process, WRITE, self.key, value_of(claim))
+        call = claim.guard().put(f"written/{value_of(claim)}", str(claim.token))
+        await self.context.recorder.perform(operation, call, result=lambda _: claim.token)
 
     async def _acknowledge(self, process: int, claim: Claim) -> None:
-        operation = Operation(process, ACKNOWLEDGE, self.key, claim.value)
-        await self.context.recorder.perform(operation, claim.acknowledge(), result=lambda _: claim.token)
+        operation = Operation(process, ACKNOWLEDGE, self.key, value_of(claim))
+        call = claim.ack() if isinstance(claim, AsyncClaim) else claim.complete("done")
+        await self.context.recorder.perform(operation, call, result=lambda _: claim.token)
         self._waiting -= operation.outcome == OK
 
     async def _walk_away(self, process: int) -> None:
         """Abandons the item as a failed worker would, but faster: its session ends, and the item is given to another worker."""
         queue = self._queues.pop(process)
-        try:
+        with suppress(RaftKVError):  # the session expires by itself
             await queue.close()
-        except ClientError:
-            pass  # the session expires by itself
 
     async def finish(self) -> None:
         """Works off the rest. The queue is empty when one claim found nothing for longer than a claim without an owner lasts.
@@ -110,9 +129,7 @@ class Queues(Workload):
         deadline, is_drained = loop.time() + DRAIN_S, False
         while loop.time() < deadline and not is_drained:
             operation = Operation(process, CLAIM, self.key)
-            claim: Claim | None = await self.context.recorder.perform(
-                operation, queue.claim(2 * TTL_S), result=lambda claim: [claim.value, claim.token]
-            )
+            claim = await self._claim(operation, queue, 2 * TTL_S)
             if claim is not None:
                 await self._acknowledge(process, claim)
             is_drained = operation.outcome == FAIL and "not_acquired" in operation.error
@@ -134,19 +151,17 @@ class Jobs(Queues):
 
     name: ClassVar[str] = "jobs"
 
-    def open(self, client: Client) -> JobQueue:
+    def open(self, client: Client) -> AsyncJobs:
         """The jobs, for a worker or a submitter."""
-        return client.recipes.jobs(self.key, TTL_S)
+        return client.recipes.jobs(self.key, ttl=TTL_S)
 
     async def step(self, process: int, client: Client, draw: random.Random) -> None:
         if process % 2 or draw.random() > CANCELLED:
             await super().step(process, client, draw)
             return
-        put = Operation(process, PUT, self.key, str(self.fresh_value()))
         jobs = self.open(client)
-        await self.context.recorder.perform(put, jobs.put(put.argument), result=lambda _: None)
-        self._waiting += put.outcome != FAIL
+        value = await self._put(process, jobs)
         await asyncio.sleep(draw.uniform(0, 0.2))  # perhaps somebody works on it
-        cancel = Operation(process, CANCEL, self.key, put.argument)
-        await self.context.recorder.perform(cancel, jobs.cancel(put.argument), result=lambda _: None)
+        cancel = Operation(process, CANCEL, self.key, value)
+        await self.context.recorder.perform(cancel, jobs.cancel(value), result=lambda _: None)
         self._waiting -= cancel.outcome == OK

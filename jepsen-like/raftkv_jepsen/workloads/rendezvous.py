@@ -8,14 +8,17 @@ in each, numbers are given once and all workers see all addresses, and no worker
 """
 
 import random
+from contextlib import suppress
 from typing import Any, ClassVar, Final, Sequence
 
+from raftkv import AsyncStore
+from raftkv.errors import RaftKVError
 from raftkv_jepsen.checkers.double_barriers import ENTER, check_double_barriers
 from raftkv_jepsen.checkers.linearizability import check_linearizable
 from raftkv_jepsen.checkers.models import COUNTER, INCREMENT
 from raftkv_jepsen.checkers.rendezvous import READ_ADDRESSES, SET_ADDRESS, check_rendezvous
 from raftkv_jepsen.checkers.verdict import Verdict
-from raftkv_jepsen.clients.base import RECIPES, Client, ClientError, Store
+from raftkv_jepsen.clients.base import RECIPES, Client
 from raftkv_jepsen.history import OK, Operation
 from raftkv_jepsen.workloads.base import Workload
 
@@ -38,18 +41,16 @@ class Rendezvous(Workload):
         # A client that is behind joins the round of the others, because abandoned rounds are over.
         number = max([self._rounds.get(process, 0) + 1, *self._rounds.values()])
         self._rounds[process] = number
-        store = client.recipes.store("jepsen", number, TTL_S)
+        store = client.recipes.rendezvous("jepsen", number, ttl=TTL_S)
         try:
-            await self._take_part(process, store, f"ranks/{number}.{await store.enter()}")
-        except ClientError:
-            pass  # it could not join
+            with suppress(RaftKVError):  # it could not join
+                await store.__aenter__()
+                await self._take_part(process, store, f"ranks/{number}.{store.token}")
         finally:
-            try:
+            with suppress(RaftKVError):  # its lease ends by itself
                 await store.close()
-            except ClientError:
-                pass  # its lease ends by itself
 
-    async def _take_part(self, process: int, store: Store, key: str) -> None:
+    async def _take_part(self, process: int, store: AsyncStore, key: str) -> None:
         count = len(self.clients)
         perform = self.context.recorder.perform
         rank = await perform(Operation(process, INCREMENT, key, 1), store.add("ranks", 1))
@@ -61,7 +62,11 @@ class Rendezvous(Workload):
         if told.outcome != OK:
             return
         wanted = [f"address/{number}" for number in range(1, count + 1)]
-        await perform(Operation(process, READ_ADDRESSES, key, count), store.multi_get(wanted, TIMEOUT_S))
+        await perform(
+            Operation(process, READ_ADDRESSES, key, count),
+            store.multi_get(wanted, TIMEOUT_S),
+            result=lambda values: [value.decode() for value in values],
+        )
         await perform(
             Operation(process, ENTER, key, count), store.barrier("all", count, TIMEOUT_S), result=lambda _: None
         )
