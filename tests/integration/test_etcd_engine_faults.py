@@ -1,6 +1,4 @@
-"""Leaders of a three-member etcd are stopped and killed under both clients: nothing is lost, doubled, or heard twice. The recipes' own tests of
-that kind run in test_etcd_engine_recipes.py.
-"""
+"""Leaders of a three-member etcd are stopped and killed under both clients: nothing is lost, doubled, or heard twice."""
 
 import asyncio
 import threading
@@ -12,7 +10,9 @@ import raftkv
 from raftkv.errors import RaftKVError
 from tests.differential.real import binary
 
-from .harness.faults import kill_and_pause_leaders
+from .harness.faults import LeaderKilled, LeaderStopped, kill_and_pause_leaders
+from .harness.loads import LOADS
+from .harness.loads.driver import run_under
 from .harness.overetcd import OverEtcd
 
 pytestmark = [
@@ -29,6 +29,11 @@ def cluster() -> Iterator[OverEtcd]:
     with OverEtcd(3) as cluster:
         cluster.start()
         yield cluster
+
+
+@pytest.mark.parametrize("recipe", ["lock", "semaphore", "election", "double barrier", "queue", "counter", "jobs"])
+async def test_recipe(cluster: OverEtcd, recipe: str) -> None:
+    await run_under([LOADS[recipe]("load", 20)], cluster.endpoints, LeaderStopped(cluster), LeaderKilled(cluster))
 
 
 def test_threads_count_and_append_and_every_call_is_done_once(cluster: OverEtcd) -> None:

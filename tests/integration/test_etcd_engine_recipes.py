@@ -30,7 +30,6 @@ QUICK = {
     "test_compare_set",
 }
 NEEDS_RAFTKV = {
-    "test_exclusion_while_the_leader_is_cut_off",  # its cluster is one of namespaces
     "test_no_quorum_is_not_acquired",  # stops members of raftkv by their ways
 }
 store = test_recipes_rendezvous.store

@@ -1,23 +1,17 @@
-"""Elections, barriers, queues, counters and groups on three nodes, while leaders die and while members and workers do."""
+"""Elections, barriers, queues, counters and groups on three nodes. test_recipes_faults.py has them under faults."""
 
-import asyncio
-import random
 import threading
-from collections import Counter as Tally
 from typing import Iterator
 
 import pytest
 
 import raftkv
-from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotANumber, NotHeld, RaftKVError
+from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotANumber, NotHeld
 
 from .harness.cluster import Cluster
-from .harness.faults import kill_and_pause_leaders
 from .harness.process import run_raftkv
 from .harness.waiting import wait_until
 from .in_process import raftkv_
-from .struck_leaders import strike_leaders
-from .test_recipes_lock import expect_exclusion
 
 pytestmark = pytest.mark.integration
 
@@ -106,24 +100,6 @@ def test_an_observer_goes_on_when_the_history_is_compacted(kv: raftkv.Client) ->
     election.resign()
 
 
-@pytest.mark.long
-async def test_one_leader_at_a_time_while_nodes_die(cluster: Cluster) -> None:
-    class Candidate:
-        def __init__(self, kv: raftkv.AsyncClient) -> None:
-            self.election = kv.election("rivals", ttl=TTL_S)
-            self.guard = self.election.guard
-            self.release = self.election.resign
-
-        @property
-        def token(self) -> int:
-            return self.election.token
-
-        async def acquire(self, timeout: float) -> None:
-            await self.election.campaign("me", timeout)
-
-    await expect_exclusion(cluster, Candidate, lambda done: strike_leaders(cluster, done))
-
-
 def test_elect_on_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:
     code, out, _ = raftkv_(healthy, "elect", "cli", "me", "--", "sh", "-c", 'echo "$RAFTKV_ELECTION_TOKEN"; exit 5')
     assert (code, int(out) > 1) == (5, True)
@@ -166,32 +142,6 @@ def test_a_gate(healthy: Cluster, kv: raftkv.Client) -> None:
     with kv.lease(TTL_S) as lease:
         gate.close(lease=lease.id)
     assert not gate.is_closed(), "it opens when its closer ends"
-
-
-@pytest.mark.long
-async def test_rounds_of_a_meeting_point_while_nodes_die(cluster: Cluster) -> None:
-    """Forty meet again and again on one name: nobody is a round ahead of another, whatever happens to the nodes."""
-    count, rounds = 40, 6
-    where = [0] * count
-    opened = [raftkv.connect(cluster.endpoints, timeout=20) for _ in range(4)]
-
-    async def take_part(number: int) -> None:
-        for round_ in range(1, rounds + 1):
-            await asyncio.sleep(random.random() * 0.5)
-            point = opened[number % 4].double_barrier("meet", count, ttl=20)
-            await point.enter(60)
-            where[number] = round_
-            assert round_ - 1 <= min(where), "somebody is a whole round behind"
-            assert max(where) <= round_, "somebody is ahead"
-            await point.leave(60)
-            assert min(where) == round_, "nobody leaves before all were there"
-
-    async with asyncio.TaskGroup() as group:
-        for number in range(count):
-            group.create_task(take_part(number))
-        await kill_and_pause_leaders(cluster, between_s=1.0)
-    for client in opened:
-        await client.close()
 
 
 def test_a_meeting_point_is_not_held_up_by_the_dead(healthy: Cluster, kv: raftkv.Client) -> None:
@@ -291,61 +241,6 @@ def test_whoever_waits_is_woken_by_puts_and_by_lost_claims(kv: raftkv.Client) ->
         assert other.length() == 0
 
 
-async def test_no_item_is_lost_or_done_twice_while_nodes_and_workers_die(cluster):
-    """Workers vanish in the middle of an item. What was acknowledged was acknowledged once; everything is."""
-    acknowledged: Tally[bytes] = Tally()
-    uncertain: set[bytes] = set()
-    randomness = random.Random(7)
-    items = 0
-    struck, done = asyncio.Event(), asyncio.Event()
-
-    async def produce(kv):
-        nonlocal items
-        queue = kv.queue("work")
-        while not struck.is_set():
-            await queue.put(b"%d" % items, priority=items % 3)
-            items += 1
-
-    async def work(kv):
-        while not done.is_set():
-            queue = kv.queue("work", ttl=2.0)
-            try:
-                claim = await queue.claim(1)
-                if randomness.random() < 0.2:
-                    await queue.close()  # dies with the item in hand
-                    continue
-                value = claim.value
-                try:
-                    await claim.ack()
-                except LockLost:
-                    continue
-                except RaftKVError as error:
-                    if error.may_have_happened:
-                        uncertain.add(value)
-                    continue
-                acknowledged[value] += 1
-            except (NotAcquired, RaftKVError):
-                pass
-            finally:
-                await queue.close()
-
-    opened = [raftkv.connect(cluster.endpoints, timeout=20) for _ in range(3)]
-    async with asyncio.TaskGroup() as group:
-        producing = group.create_task(produce(opened[0]))
-        for number in range(12):
-            group.create_task(work(opened[number % 3]))
-        await strike_leaders(cluster, lambda: len(acknowledged))
-        struck.set()
-        await producing
-        while len(acknowledged.keys() | uncertain) < items or await opened[0].queue("work").length():
-            await asyncio.sleep(0.05)
-        done.set()
-    assert set(acknowledged) | uncertain == {b"%d" % number for number in range(items)}
-    assert max(acknowledged.values()) == 1, "an item was acknowledged twice"
-    for kv in opened:
-        await kv.close()
-
-
 def test_a_queue_on_the_command_line(healthy, kv):
     code, item, _ = raftkv_(healthy, "queue", "put", "cli", "-", "--priority", "2", stdin=b"work\xff")
     assert code == 0
@@ -363,34 +258,6 @@ def test_a_queue_on_the_command_line(healthy, kv):
 
 
 # Counter and group.
-
-
-async def test_no_increment_is_lost_or_done_twice_while_nodes_die(cluster: Cluster) -> None:
-    numbers: list[int] = []
-    uncertain = 0
-    ending = asyncio.Event()
-    opened = [raftkv.connect(cluster.endpoints, timeout=20) for _ in range(4)]
-
-    async def count(kv: raftkv.AsyncClient) -> None:
-        nonlocal uncertain
-        counter = kv.counter("builds")
-        while not ending.is_set():
-            try:
-                numbers.append(await counter.add())
-            except RaftKVError as error:
-                uncertain += error.may_have_happened
-
-    async with asyncio.TaskGroup() as group:
-        for number in range(40):
-            group.create_task(count(opened[number % 4]))
-        await strike_leaders(cluster, lambda: len(numbers), turns=100)
-        ending.set()
-    final = await opened[0].counter("builds").value()
-    assert len(set(numbers)) == len(numbers), "two were given one number"
-    assert len(numbers) <= final <= len(numbers) + uncertain
-    assert uncertain == 0, "with 20 s there was time to learn what became of each"
-    for kv in opened:
-        await kv.close()
 
 
 def test_a_counter_on_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:

@@ -4,18 +4,17 @@ What has to be true of a recipe is with its load (harness/loads), what happens t
 default run deals all recipes out to the faults; `pytest --seed=N` deals them another way.
 """
 
+import asyncio
 import random
 from pathlib import Path
-from typing import Iterator
 
 import pytest
 
-from .conftest import StartCluster
 from .harness.crew import run_hundreds
-from .harness.faults import FAULTS, LeaderFault
+from .harness.faults import FAULTS, LeaderCutOff, LeaderFault, LeaderKilled, LeaderStopped
 from .harness.loads import LOADS
+from .harness.loads.base import TTL_S
 from .harness.loads.driver import run_under
-from .harness.netns import NamespacesUnavailable, Network
 
 pytestmark = pytest.mark.integration
 
@@ -28,21 +27,12 @@ faults = pytest.mark.parametrize("fault", [pytest.param(name, marks=marks(name))
 
 
 @pytest.fixture
-def fault(request: pytest.FixtureRequest, make_cluster: StartCluster) -> Iterator[LeaderFault]:
+def fault(request: pytest.FixtureRequest) -> LeaderFault:
     """One of FAULTS, of a new cluster: in namespaces where it needs them."""
     kind = FAULTS[request.param]
-    if not kind.needs_network:
-        yield kind(make_cluster().start())
-        return
-    try:
-        network = Network(3)
-    except NamespacesUnavailable as error:
-        pytest.skip(f"no network namespaces: {error}")
-    try:
-        with network.entered():
-            yield kind(make_cluster(places=network.places()).start(), network)
-    finally:
-        network.close()
+    if kind.needs_network:
+        return kind(request.getfixturevalue("separated"), request.getfixturevalue("network"))
+    return kind(request.getfixturevalue("cluster"))
 
 
 def dealt_to(fault: str, seed: int) -> list[str]:
@@ -58,6 +48,29 @@ async def test_recipes_dealt_out_to_the_faults(fault: LeaderFault, request: pyte
     print(", ".join(names))
     loads = [LOADS[name](f"load-{number}", 12) for number, name in enumerate(names)]
     await run_under(loads, endpoints_of(fault), fault)
+
+
+async def test_the_main_recipes_while_one_leader_is_stopped_and_the_next_is_killed(cluster):
+    loads = {name: LOADS[name](name, 12) for name in ("lock", "queue", "counter", "jobs")}
+    loads["counter"].timeout_s = 20.0
+    await run_under([*loads.values()], cluster.endpoints, LeaderStopped(cluster), LeaderKilled(cluster))
+    assert loads["counter"].seen.uncertain == 0, "there was time to learn what became of each write"
+
+
+class LongCutOff(LeaderCutOff):
+    """What was held through the old leader expires meanwhile."""
+
+    async def begin(self) -> None:
+        await super().begin()
+        await asyncio.sleep(TTL_S)
+
+
+@pytest.mark.netns
+@pytest.mark.parametrize(
+    "recipe", ["lock", *(pytest.param(name, marks=pytest.mark.long) for name in ("semaphore", "pool"))]
+)
+async def test_exclusion_while_the_leader_is_cut_off_for_longer_than_the_ttl(network, separated, recipe):
+    await run_under([LOADS[recipe]("load", 20)], separated.endpoints, LongCutOff(separated, network))
 
 
 @pytest.mark.long

@@ -1,10 +1,7 @@
 """Jobs on three nodes: no job in two hands, none lost, no late word that counts, while nodes and workers die."""
 
-import asyncio
 import json
-import random
 import threading
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Iterator
 
@@ -17,7 +14,6 @@ from raftkv.errors import (
     JobNotFound,
     JobState,
     NotAcquired,
-    RaftKVError,
 )
 from raftkv.recipes.jobs_blocking import JobClaim
 
@@ -25,7 +21,6 @@ from .harness.cluster import Cluster
 from .harness.process import RAFTKV
 from .harness.waiting import wait_until
 from .in_process import raftkv_
-from .struck_leaders import strike_leaders
 
 pytestmark = pytest.mark.integration
 
@@ -221,70 +216,6 @@ def test_two_gangs_do_not_starve_each_other(kv: raftkv.Client) -> None:
         for thread in threads:
             thread.join()
     assert sorted(done) == ["first", "urgent"]
-
-
-async def test_every_job_is_done_once_while_nodes_and_workers_die(cluster):
-    """What is worked on is noted under the claim's guard: one successful note per attempt that ended well, and never two."""
-    count, workers = 0, 16
-    randomness = random.Random(3)
-    completed: Counter[str] = Counter()
-    uncertain: set[str] = set()
-    opened = [raftkv.connect(cluster.endpoints, timeout=20) for _ in range(4)]
-    boss = opened[0].jobs("all")
-    struck, done = asyncio.Event(), asyncio.Event()
-
-    async def submit_some():
-        nonlocal count
-        while not struck.is_set():
-            if count - len(completed) < 2 * workers:
-                await boss.submit("x", job_id=f"j{count}", attempts=50, priority=count % 3)
-                count += 1
-            else:
-                await asyncio.sleep(0.01)
-
-    async def work(number: int) -> None:
-        while not done.is_set():
-            jobs = opened[number % 4].jobs("all", ttl=2.0, worker=f"w{number}")
-            try:
-                claim = await jobs.claim(1)
-                if randomness.random() < 0.15:
-                    continue  # dies: `finally` ends its session
-                await claim.guard().append(f"notes/{claim.id}", f"{claim.token} ")
-                try:
-                    await claim.complete(str(number))
-                    completed[claim.id] += 1
-                except FencingTokenStale:
-                    uncertain.add(claim.id)  # perhaps its own first attempt to say so
-                except RaftKVError as error:
-                    if error.may_have_happened:
-                        uncertain.add(claim.id)
-            except RaftKVError:
-                pass
-            finally:
-                await jobs.close()
-
-    async with asyncio.TaskGroup() as group:
-        submitting = group.create_task(submit_some())
-        for number in range(workers):
-            group.create_task(work(number))
-        await strike_leaders(cluster, lambda: len(completed), turns=10)
-        struck.set()
-        await submitting
-        while len(await boss.list(state="succeeded")) < count:
-            await asyncio.sleep(0.2)
-        done.set()
-    finished = await boss.list()
-    assert {job.id for job in finished} == {f"j{number}" for number in range(count)}
-    assert {job.state for job in finished} == {"succeeded"}
-    assert max(completed.values()) == 1, "a job was completed twice"
-    assert len(completed.keys() | uncertain) == count
-    for job in finished:
-        runs = [line for line in job.history if line["state"] == "running"]
-        returned = [line for line in job.history if line.get("note") == "given back"]  # begun in doubt: no attempt
-        assert len(runs) == job.attempt + len(returned)
-        assert sorted({line["attempt"] for line in runs}) == list(range(1, job.attempt + 1))
-    for kv in opened:
-        await kv.close()
 
 
 def test_the_command_line(healthy):

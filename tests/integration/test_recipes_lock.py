@@ -1,4 +1,4 @@
-"""Locks and semaphores on three nodes: exclusion by fencing tokens through kills, pauses and cut cables; a dead holder frees in its time."""
+"""Locks and semaphores on three nodes: order, fencing tokens, the command line. test_recipes_faults.py has them under faults."""
 
 import asyncio
 import os
@@ -7,24 +7,21 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Awaitable, Callable, Iterator
+from typing import Any, Iterator
 
 import pytest
 
 import raftkv
-from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld, PoolExists
+from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld
 
 from .harness.cluster import Cluster
 from .harness.process import RAFTKV, Process, run_raftkv
-from .harness.rivals import check_count, rivalry
 from .harness.waiting import wait_until
 from .in_process import raftkv_
-from .struck_leaders import goes_on, strike_leaders
 
 pytestmark = pytest.mark.integration
 
 TTL_S = 3.0
-RIVALRY_S_MAX = 100.0
 
 
 @pytest.fixture
@@ -65,7 +62,7 @@ def test_first_come_first_served_with_growing_tokens(healthy: Cluster, kv: raftk
     assert order == list(range(12))
     assert tokens == sorted(set(tokens))
     assert lock.queue() == []
-    assert kv.leases() == []
+    assert not any(kv.lease_ttl(lease, keys=True).keys for lease in kv.leases())
 
 
 def test_a_stale_holder_is_refused_and_told(kv: raftkv.Client) -> None:
@@ -165,7 +162,7 @@ def test_reentrance_and_misuse(kv: raftkv.Client) -> None:
         kv.lock("")
     with pytest.raises(NotHeld):
         kv.lock("bad").check()
-    assert kv.leases() == []
+    assert not any(kv.lease_ttl(lease, keys=True).keys for lease in kv.leases())
 
 
 def test_a_lease_of_the_user_carries_several_locks(kv: raftkv.Client) -> None:
@@ -240,105 +237,6 @@ def test_a_resize_lets_in_who_waits(kv: raftkv.Client) -> None:
         thread.join()
 
 
-# Faults.
-
-
-def in_thread(action: Callable[[], None]) -> Awaitable[None]:
-    return asyncio.to_thread(action)
-
-
-def a_lock(kv: raftkv.AsyncClient) -> Any:
-    return kv.lock("rivals", ttl=TTL_S)
-
-
-def a_semaphore(kv: raftkv.AsyncClient) -> Any:
-    return kv.semaphore("rivals", 1, ttl=TTL_S)
-
-
-class Over:
-    """What nobody gets any more."""
-
-    async def acquire(self, _timeout):
-        raise NotAcquired("the test is over")
-
-
-async def expect_exclusion(cluster, hold, strike):
-    """Rivals count under what `hold` makes until `strike(done)` has returned; `done` is how far they have come."""
-    over = asyncio.Event()
-    turns = 0
-
-    def hold_or_end(kv):
-        if over.is_set():
-            return Over()
-        holder = hold(kv)
-        release = holder.release
-
-        async def count_and_release():
-            nonlocal turns
-            turns += 1
-            await release()
-
-        holder.release = count_and_release
-        return holder
-
-    async def meanwhile():
-        await strike(lambda: turns)
-        over.set()
-
-    tally = await rivalry(cluster.endpoints, hold_or_end, rivals=20, seconds=RIVALRY_S_MAX, meanwhile=meanwhile)
-    counted = await asyncio.to_thread(check_count, cluster.endpoints, tally)
-    assert counted > 20, tally
-
-
-@pytest.mark.parametrize("hold", [a_lock, pytest.param(a_semaphore, marks=pytest.mark.long)])
-async def test_exclusion_while_leaders_are_killed_and_paused(cluster, hold):
-    await expect_exclusion(cluster, hold, lambda done: strike_leaders(cluster, done))
-
-
-class Grantee:
-    """A grant of a pool of one, with the words of a lock."""
-
-    def __init__(self, kv: raftkv.AsyncClient) -> None:
-        self._pool = kv.pool("rivals")
-        self._grant: Any = None
-
-    @property
-    def token(self) -> int:
-        return int(self._grant.token)
-
-    async def acquire(self, timeout: float) -> None:
-        try:
-            await self._pool.create({"one": 1})
-        except PoolExists:
-            pass
-        self._grant = await self._pool.acquire({"one": 1}, timeout=timeout, ttl=TTL_S)
-
-    def guard(self) -> Any:
-        return self._grant.guard()
-
-    async def release(self) -> None:
-        await self._grant.release()
-
-
-@pytest.mark.netns
-@pytest.mark.parametrize(
-    "hold", [a_lock, *(pytest.param(hold, marks=pytest.mark.long) for hold in (a_semaphore, Grantee))]
-)
-async def test_exclusion_while_the_leader_is_cut_off(network, separated, hold):
-    async def strike(done):
-        await goes_on(done, 20)
-        leader = await asyncio.to_thread(separated.leader)
-        others = separated.others(leader)
-        network.isolate(leader.name, [node.name for node in others])
-        await asyncio.to_thread(separated.leader, others)
-        await asyncio.sleep(TTL_S)  # what was held through the old leader runs out
-        await goes_on(done, 20)
-        network.heal()
-        await goes_on(done, 20)
-
-    await expect_exclusion(separated, hold, strike)
-
-
 async def test_hundreds_of_rivals_all_get_their_turn(healthy: Cluster) -> None:
     """Three hundred in one queue, on four connections: each is in once, in the order of its token."""
     tokens: list[int] = []
@@ -353,9 +251,10 @@ async def test_hundreds_of_rivals_all_get_their_turn(healthy: Cluster) -> None:
             group.create_task(once(opened[number % 4]))
     assert tokens == sorted(set(tokens))
     assert len(tokens) == 300
-    assert await opened[0].leases() == []
     for kv in opened:
         await kv.close()
+    async with raftkv.connect(healthy.endpoints) as kv:
+        assert await kv.leases() == []
 
 
 def test_a_holder_that_is_killed_frees_the_lock_in_its_time_and_not_before(

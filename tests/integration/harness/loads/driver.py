@@ -13,8 +13,8 @@ CLIENTS = 4
 BEFORE, DURING, AFTER = 5, 15, 10
 
 
-async def run_under(loads: Sequence[Load], endpoints: str, fault: Fault) -> None:
-    """All loads at once, through one fault. Raises AssertionError when one stands still, or when what it promises does not hold."""
+async def run_under(loads: Sequence[Load], endpoints: str, *faults: Fault) -> None:
+    """All loads at once, through one fault after the other. Raises AssertionError when one stands still, or when what it promises does not hold."""
     async with AsyncExitStack() as stack:
         hands = []
         kv = await stack.enter_async_context(raftkv.connect(endpoints, timeout=max(load.timeout_s for load in loads)))
@@ -30,10 +30,11 @@ async def run_under(loads: Sequence[Load], endpoints: str, fault: Fault) -> None
                     group.create_task(load.hand(opened[number % CLIENTS], number)) for number in range(load.hands_count)
                 ]
             await progress(loads, BEFORE, "before the fault")
-            await fault.begin()
-            await progress(loads, DURING, "during the fault")
-            await fault.end()
-            await progress(loads, AFTER, "after the fault")
+            for fault in faults:
+                await fault.begin()
+                await progress(loads, DURING, "during the fault")
+                await fault.end()
+                await progress(loads, AFTER, "after the fault")
             for load in loads:
                 load.ending.set()
             for load in loads:

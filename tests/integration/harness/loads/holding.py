@@ -13,10 +13,10 @@ from typing import Any, ClassVar, Iterator
 
 import raftkv
 from raftkv.client.results import KeyValue
+from raftkv.client.txn import Put, Value, missing
 from raftkv.errors import FencingTokenStale, LockLost, PoolExists, RaftKVError
 from raftkv.recipes.lock import queue_entries, queue_order
 
-from ..rivals import count_under
 from .base import TTL_S, Load, Seen
 
 ACQUIRE_S = 30.0
@@ -302,6 +302,23 @@ class PoolLoad(Holding):
                 events.append(event)
         await grant.release()
         return events
+
+
+async def count_under(holder: Any, kv: raftkv.AsyncClient, seen: Seen, key: str) -> None:
+    """One step of the counter, guarded; the value is the history of tokens."""
+    before = await kv.get(key, b"")
+    mine = holder.guard()
+    condition = Value(key) == before if before else missing(key)
+    try:
+        written = await mine.txn().if_(condition).then(Put(key, before + b" %d" % holder.token)).commit(timeout=10)
+    except FencingTokenStale:
+        seen.lost += 1
+        return
+    except RaftKVError as error:
+        seen.uncertain += error.may_have_happened
+        return
+    assert written.succeeded, "somebody else wrote between our read and our write, under our lock"
+    seen.done += 1
 
 
 async def note_under(holder: Any, key: str, seen: Seen) -> None:

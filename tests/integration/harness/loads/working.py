@@ -236,6 +236,10 @@ class JobsLoad(Handing):
             assert job.state == "succeeded", job
             begun = [line["attempt"] for line in job.history if line["state"] == "running"]
             assert begun == sorted(begun), job.history
+            if self.workers == 1:
+                returned = [line for line in job.history if line.get("note") == "given back"]  # these are no attempts
+                assert len(begun) == job.attempt + len(returned), job.history
+                assert sorted(set(begun)) == list(range(1, job.attempt + 1)), job.history
             notes = (await kv.get(f"{self.place}/notes/{job.id}", b"")).split()
             assert len(notes) == len(set(notes)), f"{job.id} was worked on twice under one token: {notes}"
         await self.check_history(kv)
