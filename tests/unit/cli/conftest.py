@@ -1,4 +1,4 @@
-"""Runs the command line in this process, against the fake client."""
+"""Runs the command line in this process, against a cluster in memory."""
 
 import io
 import json
@@ -9,7 +9,7 @@ import pytest
 import raftkv
 from raftkv_cli.main import main
 
-from .fake_client import Cluster, FakeClient
+from .cluster import Cluster
 
 
 class Result(NamedTuple):
@@ -31,8 +31,7 @@ RunCli = Callable[..., Result]
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """The store behind every client that the command line opens in this test."""
     made = Cluster()
-    monkeypatch.setattr(FakeClient, "cluster", made, raising=False)
-    monkeypatch.setattr(raftkv, "Client", FakeClient, raising=False)
+    monkeypatch.setattr(raftkv, "Client", made.open, raising=False)
     return made
 
 

@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.auth_requests import Permission
-from raftkv.errors import AuthFailed, UserNotFound
+from raftkv.client.auth_requests import AuthStatus, Permission
+from raftkv.errors import AuthFailed
 from raftkv_cli import secrets
 
+from .cluster import Cluster
 from .conftest import RunCli
-from .fake_client import Cluster
 
 OK, FAILED, USAGE = 0, 1, 2
 
@@ -46,7 +46,7 @@ def test_the_login_comes_from_options_and_variables(
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert cli(*words, "put", "k", "v").code == OK
-    assert cluster.logins == [login]
+    assert cluster.options("user", "password") == [login]
 
 
 def test_a_password_is_asked_for_on_the_terminal(
@@ -60,13 +60,13 @@ def test_a_password_is_asked_for_on_the_terminal(
     monkeypatch.setattr(secrets, "TERMINAL", str(tmp_path / "tty"))
     monkeypatch.setattr("getpass.getpass", lambda prompt: f"answer to {prompt}")
     assert cli("--user", "ann", "put", "k", "v").code == OK
-    assert cluster.logins == [("ann", "answer to Password of ann: ")]
+    assert cluster.options("user", "password") == [("ann", "answer to Password of ann: ")]
 
 
 @pytest.mark.parametrize("words", [["--password", "x"], ["--user", ":x"], ["--user", ""]])
 def test_a_user_has_a_name(cli: RunCli, cluster: Cluster, words: list[str]) -> None:
     assert cli(*words, "get", "k").code == USAGE
-    assert cluster.logins == []
+    assert cluster.options("user", "password") == []
 
 
 def test_a_refused_login_is_one_line(cli: RunCli, cluster: Cluster) -> None:
@@ -99,6 +99,7 @@ def test_a_refused_login_is_one_line(cli: RunCli, cluster: Cluster) -> None:
 def test_changes_of_users_and_roles(
     cli: RunCli, cluster: Cluster, words: list[str], stdin: bytes, asked: tuple[str, dict[str, Any]]
 ) -> None:
+    cluster.instead[asked[0]] = lambda *_: None
     assert cli(*words, stdin=stdin) == (OK, b"OK\n", "")
     assert cluster.asked == [asked]
     assert cli(*words, "-o", "json", stdin=stdin).document == {"ok": True}
@@ -116,6 +117,7 @@ def test_changes_of_users_and_roles(
     ],
 )
 def test_permissions(cli: RunCli, cluster: Cluster, words: list[str], bounds: dict[str, Any]) -> None:
+    cluster.kv.role_add("r")
     assert cli("role", "grant-permission", "r", "readwrite", *words).code == OK
     assert cli("role", "revoke-permission", "r", *words).code == OK
     assert cluster.asked == [
@@ -125,21 +127,24 @@ def test_permissions(cli: RunCli, cluster: Cluster, words: list[str], bounds: di
 
 
 def test_output_of_users_roles_and_status(cli: RunCli, cluster: Cluster) -> None:
-    cluster.users = {"ann": ["jobs", "r"], "zoe": []}
-    cluster.roles = {
-        "r": [
-            Permission("read", b"k", b""),
-            Permission("write", b"a/", b"a0"),
-            Permission("read", b"a", b"c"),
-            Permission("readwrite", b"m", b"\0"),
-            Permission("readwrite", b"\0", b"\0"),
-        ]
-    }
+    for user in ("ann", "zoe"):
+        cluster.kv.user_add(user, None)
+    for role in ("jobs", "r"):
+        cluster.kv.role_add(role)
+        cluster.kv.user_grant_role("ann", role)
+    cluster.instead["role_get"] = lambda role: [
+        Permission("read", b"k", b""),
+        Permission("write", b"a/", b"a0"),
+        Permission("read", b"a", b"c"),
+        Permission("readwrite", b"m", b"\0"),
+        Permission("readwrite", b"\0", b"\0"),
+    ]
+    cluster.instead["auth_status"] = lambda: AuthStatus(True, 7)
     assert cli("user", "list") == (OK, b"ann\nzoe\n", "")
     assert cli("user", "get", "ann") == (OK, b"jobs\nr\n", "")
     assert cli("user", "get", "ann", "-o", "json").document == {"name": "ann", "roles": ["jobs", "r"]}
     assert cli("user", "get", "ann", "-o", "table").stdout == b"NAME  ROLES\nann   jobs, r\n"
-    assert cli("role", "list", "-o", "json").document == ["r"]
+    assert cli("role", "list", "-o", "json").document == ["jobs", "r"]
     assert cli("role", "get", "r").stdout.decode().splitlines() == [
         "read k",
         "write a/* (prefix)",
@@ -153,7 +158,6 @@ def test_output_of_users_roles_and_status(cli: RunCli, cluster: Cluster) -> None
     assert cli("auth", "status") == (OK, b"enabled\n", "")
     assert cli("auth", "status", "-o", "json").document == {"enabled": True, "revision": 7}
     assert cli("auth", "status", "-o", "table").stdout == b"ENABLED  REVISION\ntrue     7\n"
-    cluster.error = UserNotFound("there is no user 'bob'")
     assert cli("user", "get", "bob").code == FAILED
 
 
@@ -233,13 +237,8 @@ def test_a_new_password_is_typed_twice(cli: RunCli, cluster: Cluster, monkeypatc
         secrets.new_password("ann")
 
 
-def test_a_password_that_is_not_text_is_one_line(
-    cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def encode(name: str, password: str) -> None:
-        password.encode()
-
-    monkeypatch.setattr(cluster, "ask", lambda verb, **arguments: encode(**arguments))
+def test_a_password_that_is_not_text_is_one_line(cli: RunCli, cluster: Cluster) -> None:
+    cluster.instead["user_add"] = lambda name, password: password.encode()
     code, _, line = cli("user", "add", "ann:\udcc3")
     assert (code, line.count("\n")) == (USAGE, 1)
     assert "the encoding of the locale" in line

@@ -11,8 +11,8 @@ import pytest
 from raftkv_cli.spec import Option, Verb
 from raftkv_cli.verbs import VERBS, load_actions, load_verb
 
+from .cluster import Cluster
 from .conftest import RunCli
-from .fake_client import Cluster
 
 CONTRACT = [
     "put",

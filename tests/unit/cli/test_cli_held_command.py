@@ -17,8 +17,8 @@ from raftkv_cli.main import signals_as_exceptions
 from raftkv_cli.settings import Settings
 from raftkv_cli.spec import Call
 
+from .cluster import Cluster
 from .conftest import RunCli
-from .fake_client import Cluster
 
 HOLD = held_command.hold_until_signal.__code__
 

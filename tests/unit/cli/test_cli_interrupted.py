@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NotAcquired, NotHeld
+from raftkv_cli import holding
 from raftkv_cli.connect import open_client
 from raftkv_cli.main import main
 from raftkv_cli.settings import Settings
 
-from .fake_client import Cluster
+from .cluster import Cluster
 
 LINES = {
     "lock": ["lock", "name"],
@@ -77,10 +78,10 @@ def test_a_signal_right_after_acquiring_releases(
 ) -> None:
     """The signal arrives at the first line that the verb runs after acquiring."""
     held = Held()
-    here = importlib.import_module(f"raftkv_cli.commands.{name}").__file__
+    here = importlib.import_module(f"raftkv_cli.commands.{name}").__file__, holding.__file__
 
     def trace(frame: FrameType, event: str, _: Any) -> Any:
-        if event == "line" and held.did == ["acquired"] and frame.f_code.co_filename == here:
+        if event == "line" and held.did == ["acquired"] and frame.f_code.co_filename in here:
             held.did.append("told")
             os.kill(os.getpid(), number)
         return trace
@@ -107,10 +108,12 @@ def test_what_was_not_acquired_is_not_released(
 
 def test_an_interrupt_revokes_the_leases_of_the_client(cluster: Cluster) -> None:
     """The signal can arrive after the cluster has granted a lock and before the recipe has recorded it."""
+    timeouts: list[float] = []
+    cluster.instead["_revoke_kept"] = timeouts.append
     with pytest.raises(KeyboardInterrupt), open_client(Settings()):
         raise KeyboardInterrupt
-    assert len(cluster.kept_revoked_within) == 1
-    assert 0 < cluster.kept_revoked_within[0] <= 2.0
+    assert cluster.asked == [("_revoke_kept", {})]
+    assert timeouts == [2.0]
 
 
 def test_leases_are_not_revoked_otherwise(cluster: Cluster) -> None:
@@ -118,4 +121,4 @@ def test_leases_are_not_revoked_otherwise(cluster: Cluster) -> None:
         pass
     with pytest.raises(NotAcquired), open_client(Settings()):
         raise NotAcquired("it was not free")
-    assert cluster.kept_revoked_within == []
+    assert cluster.asked == []

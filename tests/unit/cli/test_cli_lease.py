@@ -1,4 +1,4 @@
-"""`raftkv lease` and `put --lease` against the fake client: output, requests and exit codes."""
+"""`raftkv lease` and `put --lease` against a cluster in memory: output, requests and exit codes."""
 
 from typing import Any
 
@@ -8,11 +8,27 @@ from raftkv.errors import NoQuorum
 from raftkv_cli.commands import lease as verb
 from raftkv_cli.leaseid import lease_name, parse_lease
 
+from .cluster import Cluster
 from .conftest import RunCli
-from .fake_client import Cluster, FakeClient
 
 OK, FAILED, USAGE, NOT_FOUND, NOT_DONE, INTERRUPTED = 0, 1, 2, 3, 4, 130
 ID = "000000000000007b"
+
+
+@pytest.fixture
+def cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """A lease that is granted has the id ID, two keys, and 1.5 s less."""
+    monkeypatch.setattr("raftkv.testing.STEP_S", 0.0)
+
+    def grant(ttl: float) -> Any:
+        lease = cluster.kv.lease_grant(ttl, lease_id=0x7B)
+        for key in (b"a", b"\xff"):
+            cluster.kv.put(key, "", lease=lease)
+        cluster.advance(1.5)
+        return lease
+
+    cluster.instead["lease_grant"] = grant
+    return cluster
 
 
 def test_a_lease_from_grant_to_revoke(cli: RunCli, cluster: Cluster) -> None:
@@ -84,8 +100,9 @@ def test_bad_input_is_one_line_and_sends_no_request(
 
 
 def test_put_with_a_lease(cli: RunCli, cluster: Cluster) -> None:
+    cli("lease", "grant", "9")
     assert cli("put", "k", "v", "--lease", ID).code == OK
-    assert cluster.asked == [("put", {"key": b"k", "value": b"v", "lease": 0x7B})]
+    assert cluster.kv.get_kv("k").lease == 0x7B
     assert cli("put", "k", "v", "--lease", "zz").code == USAGE
 
 
@@ -97,13 +114,13 @@ def test_ids_are_read_as_they_are_shown() -> None:
 def test_keep_alive_continues_until_the_lease_has_ended(
     cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.leases[0x7B] = 9.0
+    cli("lease", "grant", "9")
     pauses: list[float] = []
 
     def pause(seconds: float) -> None:
         pauses.append(seconds)
         if len(pauses) == 3:
-            cluster.leases.clear()
+            cluster.end_lease(0x7B)
 
     monkeypatch.setattr(verb, "sleep", pause)
     result = cli("lease", "keep-alive", ID)
@@ -114,19 +131,17 @@ def test_keep_alive_continues_until_the_lease_has_ended(
 def test_keep_alive_survives_a_short_outage_and_ends_on_ctrl_c(
     cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.leases[0x7B] = 9.0
-    asked = FakeClient.lease_keep_alive_once
     calls: list[int] = []
 
-    def renew(self: Any, lease_id: int) -> float:
+    def renew(lease_id: int) -> float:
         calls.append(lease_id)
         if len(calls) == 1:
-            return asked(self, lease_id)
+            return 9.0
         if len(calls) == 4:
             raise KeyboardInterrupt
         raise NoQuorum
 
-    monkeypatch.setattr(FakeClient, "lease_keep_alive_once", renew)
+    cluster.instead["lease_keep_alive_once"] = renew
     monkeypatch.setattr(verb, "sleep", lambda seconds: None)
     assert cli("lease", "keep-alive", ID).code == INTERRUPTED
     assert len(calls) == 4

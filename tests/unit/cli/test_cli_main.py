@@ -16,8 +16,8 @@ from raftkv_cli.settings import Settings
 from raftkv_cli.spec import Call
 from raftkv_cli.verbs import VERBS
 
+from .cluster import Cluster
 from .conftest import RunCli
-from .fake_client import Cluster
 
 BAD_USAGE = [
     ([], "a verb is missing"),
@@ -179,7 +179,7 @@ def test_control_characters_in_a_message_are_escaped(cli: RunCli, cluster: Clust
 
 
 def test_an_internal_error_is_one_line(cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster.members = None  # what a bug looks like
+    cluster.instead["status"] = lambda: None  # what a bug looks like
     code, _, stderr = cli("status")
     assert code == 1
     assert stderr.startswith("raftkv status: internal: TypeError")

@@ -4,8 +4,8 @@ import pytest
 
 from raftkv.client.tls import Tls
 
+from .cluster import Cluster
 from .conftest import RunCli
-from .fake_client import Cluster
 
 
 @pytest.fixture(autouse=True)
@@ -41,8 +41,8 @@ def test_options_and_variables_give_the_tls_settings(
     for name, value in variables.items():
         monkeypatch.setenv(f"RAFTKV_{name}", value)
     assert cli(*words, "put", "k", "v").code == 0
-    assert cluster.tls == [tls]
-    assert "://" not in cluster.opened_with[0][0]
+    assert cluster.options("tls") == [(tls,)]
+    assert "://" not in cluster.opened[0]["endpoints"]
 
 
 @pytest.mark.parametrize(
@@ -57,4 +57,4 @@ def test_contradictions_are_refused(cli: RunCli, cluster: Cluster, words: list[s
     result = cli(*words, "get", "k")
     assert result.code == 2
     assert complaint in result.stderr
-    assert not cluster.opened_with
+    assert not cluster.opened

@@ -1,4 +1,4 @@
-"""Verbs against the fake client: output in each format, requests and exit codes."""
+"""Verbs against a cluster in memory: output in each format, requests and exit codes."""
 
 import os
 import threading
@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from raftkv.errors import PermissionDenied
+from raftkv.errors import NoSpace, PermissionDenied
 from raftkv.recipes.pool import PoolRequest
 
+from .cluster import Cluster
 from .conftest import RunCli
-from .fake_client import Cluster
 
 OK, FAILED, USAGE, NOT_FOUND, NOT_DONE = 0, 1, 2, 3, 4
+TARGET = ("endpoints", "cluster_name", "timeout")
 
 
 def test_put_get_del(cli: RunCli, cluster: Cluster) -> None:
@@ -28,13 +29,13 @@ def test_put_get_del(cli: RunCli, cluster: Cluster) -> None:
 def test_put_reads_standard_input_as_it_is(cli: RunCli, cluster: Cluster) -> None:
     data = bytes(range(256)) + b"\n\n"
     assert cli("put", "k", "-", stdin=data).code == OK
-    assert cluster.store[b"k"].value == data
+    assert cluster.kv.get(b"k") == data
     assert cli("get", "k").stdout == data + b"\n"
 
 
 def test_bytes_of_the_shell_are_kept(cli: RunCli, cluster: Cluster) -> None:
     assert cli("put", os.fsdecode(b"k\xff"), os.fsdecode(b"v\xfe")).code == OK
-    assert cluster.store[b"k\xff"].value == b"v\xfe"
+    assert cluster.kv.get(b"k\xff") == b"v\xfe"
     document = cli("get", os.fsdecode(b"k\xff"), "-o", "json").document
     assert (document["key_b64"], document["value_b64"]) == ("a/8=", "dv4=")
     assert "key" not in document
@@ -67,7 +68,7 @@ def test_tables(cli: RunCli, cluster: Cluster) -> None:
 @pytest.fixture
 def three(cli: RunCli, cluster: Cluster) -> Cluster:
     for name in ("a/2", "a/1", "b"):
-        cluster.put(name.encode(), name.upper().encode())
+        cluster.kv.put(name.encode(), name.upper().encode())
     return cluster
 
 
@@ -88,22 +89,19 @@ def test_ranges(cli: RunCli, three: Cluster) -> None:
 
 def test_options_of_get_reach_the_client(cli: RunCli, three: Cluster) -> None:
     cli("get", "a", "--prefix", "--limit", "2", "--rev", "3", "--sort", "mod", "--order", "descend", "--stale")
-    assert three.asked[-1] == (
-        "range",
-        {"limit": 2, "revision": 3, "sort_by": "mod", "descending": True, "stale": True},
-    )
+    assert three.was_asked("range", limit=2, revision=3, sort_by="mod", descending=True, stale=True)
     cli("get", "b", "--stale")
-    assert three.asked[-1] == ("get_kv", {"key": b"b", "stale": True})
+    assert three.was_asked("get_kv", key=b"b", stale=True)
 
 
 def test_del_of_ranges(cli: RunCli, three: Cluster) -> None:
     assert cli("del", "a/", "--prefix") == (OK, b"2\n", "")
     assert cli("del", "a", "--range-end", "c") == (OK, b"1\n", "")
-    three.put(b"x", b"y")
+    three.kv.put(b"x", b"y")
     refused = cli("del", "", "--prefix")
     assert refused.code == USAGE
     assert "--all" in refused.stderr
-    assert three.store
+    assert three.kv.get("x")
     assert cli("del", "", "--prefix", "--all") == (OK, b"1\n", "")
 
 
@@ -148,10 +146,11 @@ def test_txn(cli: RunCli, cluster: Cluster) -> None:
     assert cli("txn", "-", stdin=TAKE + b"\nget lock\ndel l --prefix\n") == (OK, b"FAILURE\nlock\nme\n1\n", "")
 
 
-def test_txn_shows_ranges_whole_or_says_that_they_are_not(cli: RunCli, cluster: Cluster) -> None:
+def test_txn_shows_ranges_whole_or_says_that_they_are_not(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(range_reply_bytes_max=300)
+    monkeypatch.setattr("raftkv.Client", cluster.open)
     for number in range(5):
-        cluster.put(b"k%d" % number, b"v")
-    cluster.txn_keys_max = 2
+        cluster.kv.put(b"k%d" % number, b"v")
     whole = b"".join(b"k%d\nv\n" % number for number in range(5))
     assert cli("txn", stdin=b"\nget k --prefix\nget k0\nget k1 k9\n") == (
         OK,
@@ -185,7 +184,7 @@ def test_txn_typed_in_prompts_for_three_parts(cli: RunCli, cluster: Cluster) -> 
     result = cli("txn", "--interactive", stdin=TAKE)
     assert result.code == OK
     assert [line.split()[0] for line in result.stderr.splitlines()] == ["compares:", "success", "failure"]
-    assert cluster.store[b"lock"].value == b"me"
+    assert cluster.kv.get(b"lock") == b"me"
 
 
 def member(name: str, role: str, **more: Any) -> dict[str, Any]:
@@ -193,7 +192,7 @@ def member(name: str, role: str, **more: Any) -> dict[str, Any]:
 
 
 def test_status_points_people_to_the_doctor(cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster.members = [{"endpoint": "n2:2379", "role": "unreachable", "errors": ["refused"]}]
+    cluster.instead["status"] = lambda: [{"endpoint": "n2:2379", "role": "unreachable", "errors": ["refused"]}]
     assert cli("status").stderr == ""
     monkeypatch.setattr("raftkv_cli.commands.status.is_terminal", lambda: True)
     assert "raftkv doctor" in cli("status").stderr
@@ -205,7 +204,7 @@ def test_status(cli: RunCli, cluster: Cluster) -> None:
         "n1", "leader", term=3, leader="n1", commit_index=9, applied_index=9, revision=7, db_size_bytes=4096
     )
     gone = {"endpoint": "n2:2379", "role": "unreachable", "errors": ["refused"]}
-    cluster.members = [{**leader, "version": "0.1.0", "digest": 17}, gone]
+    cluster.instead["status"] = lambda: [{**leader, "version": "0.1.0", "digest": 17}, gone]
     documents = cli("status", "-o", "json").document
     assert documents[0]["commit_index"] == 9
     assert documents[0]["digest"] == 17
@@ -216,13 +215,14 @@ def test_status(cli: RunCli, cluster: Cluster) -> None:
     assert lines[1].split() == ["n1", "n1:2379", "leader", "3", "n1", "9", "9", "7", "4.0", "KiB", "0.1.0"]
     assert lines[2].split() == ["-", "n2:2379", "unreachable", *["-"] * 7, "refused"]
     assert cli("status", "-o", "value").stdout == b"n1 n1:2379 leader\n- n2:2379 unreachable\n"
-    cluster.members = [{**leader, "version": "0.2.0", "build": "compiled, optimized Python"}, gone]
+    cluster.instead["status"] = lambda: [{**leader, "version": "0.2.0", "build": "compiled, optimized Python"}, gone]
     assert cli("status").stdout.decode().splitlines()[1].endswith("0.2.0    compiled, optimized Python")
-    cluster.members = [gone]
+    cluster.instead["status"] = lambda: [gone]
     assert cli("status").code == NOT_DONE
 
 
 def test_move_leader(cli: RunCli, cluster: Cluster) -> None:
+    cluster.instead["move_leader"] = lambda name: {"id": 2, "name": name or "n2", "address": "127.0.0.1:2381"}
     assert cli("move-leader", "n3") == (OK, b"n3\n", "")
     assert cluster.asked[-1] == ("move_leader", {"name": "n3"})
     assert cli("move-leader").code == OK
@@ -237,24 +237,32 @@ def test_move_leader(cli: RunCli, cluster: Cluster) -> None:
 
 def test_defrag(cli: RunCli, cluster: Cluster) -> None:
     """The named members, or all of them. If one fails, the others are still defragmented."""
+    full: set[str] = set()
+
+    def defragment(address: str) -> dict[str, Any]:
+        if address in full:
+            raise NoSpace(f"{address} is full")
+        return {"before_bytes": 8192, "after_bytes": 4096, "seconds": 0.25}
+
+    cluster.instead["defragment"] = defragment
     assert cli("defrag", "--endpoints", "a:1,b:2", "-o", "value") == (
         OK,
         b"a:1 8192 4096 0.25\nb:2 8192 4096 0.25\n",
         "",
     )
     assert cluster.asked == [("defragment", {"address": "a:1"}), ("defragment", {"address": "b:2"})]
-    cluster.members = [{"name": f"n{number}", "endpoint": f"n{number}:2379"} for number in (1, 2, 3)]
+    cluster.instead["status"] = lambda: [{"name": f"n{number}", "endpoint": f"n{number}:2379"} for number in (1, 2, 3)]
     rows = cli("defrag", "--all", "-o", "json").document
     assert [row["endpoint"] for row in rows] == ["n1:2379", "n2:2379", "n3:2379"]
     assert rows[0] == {"endpoint": "n1:2379", "before_bytes": 8192, "after_bytes": 4096, "seconds": 0.25, "error": ""}
-    cluster.full = {"n2:2379"}
+    full = {"n2:2379"}
     code, stdout, stderr = cli("defrag", "--all")
     lines = stdout.decode().splitlines()
     assert lines[1].split() == ["n1:2379", "8.0", "KiB", "4.0", "KiB", "0.2"]
     assert lines[2].split() == ["n2:2379", "-", "-", "-", "no_space:", "n2:2379", "is", "full"]
     assert lines[3].startswith("n3:2379")
     assert (code, stderr) == (FAILED, "raftkv defrag: n2:2379: no_space: n2:2379 is full\n")
-    cluster.full = {"a:1"}
+    full = {"a:1"}
     assert cli("defrag", "--endpoints", "a:1", "-o", "value") == (FAILED, b"", "raftkv defrag: no_space: a:1 is full\n")
 
 
@@ -274,20 +282,21 @@ def test_global_options_on_both_sides_and_from_the_environment(
     cli("put", *options, "k", "v")
     cli("put", "k", "v", *options)
     cli("--endpoints", "z:1", "put", "k", "v", *options)
-    assert cluster.opened_with == [("a:1,b:2", "prod", 1.5)] * 4
+    assert cluster.options(*TARGET) == [("a:1,b:2", "prod", 1.5)] * 4
     monkeypatch.setenv("RAFTKV_ENDPOINTS", "e:1")
     monkeypatch.setenv("RAFTKV_CLUSTER_NAME", "dev")
     cli("put", "k", "v")
-    assert cluster.opened_with[-1] == ("e:1", "dev", 5.0)
+    assert cluster.options(*TARGET)[-1] == ("e:1", "dev", 5.0)
     cli("put", "k", "v", "--endpoints", "o:1")
-    assert cluster.opened_with[-1] == ("o:1", "dev", 5.0)
+    assert cluster.options(*TARGET)[-1] == ("o:1", "dev", 5.0)
 
 
 def test_compact(cli: RunCli, cluster: Cluster) -> None:
     cli("put", "k", "v")
     assert cli("compact", "2") == (OK, b"2\n", "")
     assert cluster.asked[-1] == ("compact", {"revision": 2})
-    assert cli("compact", "2", "-o", "json").document == {"compacted": 2, "revision": 2}
+    cli("put", "k", "w")
+    assert cli("compact", "3", "-o", "json").document == {"compacted": 3, "revision": 3}
     for bad in ("0", "x", "99999999999999999999"):
         assert cli("compact", bad).code == USAGE
 

@@ -1,14 +1,17 @@
-"""`raftkv watch` against the fake client: formats, options and exit code."""
+"""`raftkv watch` against a cluster in memory: formats, options and exit code."""
 
 import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Iterator
 
 import pytest
 
 from raftkv.client.results import KeyValue
 from raftkv.client.watch_state import Event, WatchBatch
 
+from .cluster import Cluster
 from .conftest import RunCli
-from .fake_client import Cluster
 
 OK, USAGE, INTERRUPTED = 0, 2, 130
 
@@ -17,11 +20,17 @@ OK, USAGE, INTERRUPTED = 0, 2, 130
 def busy(cluster: Cluster) -> Cluster:
     old, new = KeyValue(b"a", 2, 2, 1, 0, b"1"), KeyValue(b"a", 2, 3, 2, 0, b"2")
     gone = Event("delete", KeyValue(b"\xff", 0, 4, 0, 0, b""), None)
-    cluster.watched = [
+    batches = [
         WatchBatch(3, [Event("put", new, old)]),
         WatchBatch(4, [gone]),
         WatchBatch(9, []),
     ]
+
+    def until_ctrl_c() -> Iterator[WatchBatch]:
+        yield from batches
+        raise KeyboardInterrupt
+
+    cluster.instead["watch"] = lambda *_, **options: nullcontext(SimpleNamespace(batches=until_ctrl_c))
     return cluster
 
 
@@ -50,12 +59,11 @@ def test_limit_ends_it(cli: RunCli, busy: Cluster) -> None:
     assert cli("watch", "a", "--limit", "2").stdout.endswith(b"DELETE\n\xff\n")
 
 
-def test_what_is_asked_for(cli: RunCli, cluster: Cluster) -> None:
-    cli("watch", "a", "--range-end", "c", "--rev", "7", "--only", "delete")
-    asked = {"key": b"a", "range_end": b"c", "prefix": None, "start_revision": 7, "only": "delete"}
-    assert cluster.asked[-1] == ("watch", asked)
-    cli("watch", "", "--prefix")
-    assert cluster.asked[-1][1]["prefix"] == b""
+def test_what_is_asked_for(cli: RunCli, busy: Cluster) -> None:
+    cli("watch", "a", "--range-end", "c", "--rev", "7", "--only", "delete", "--limit", "1")
+    assert busy.was_asked("watch", key=b"a", range_end=b"c", prefix=None, start_revision=7, only="delete")
+    cli("watch", "", "--prefix", "--limit", "1")
+    assert busy.was_asked("watch", prefix=b"")
 
 
 @pytest.mark.parametrize(
