@@ -3,7 +3,7 @@
 from typing import Callable, Mapping, NamedTuple
 
 from raftkv_cli import exit_codes
-from raftkv_cli.output import write_json, write_line
+from raftkv_cli.output import write_json, write_line, write_table
 from raftkv_cli.parse import suggestion
 from raftkv_cli.spec import Call, UsageError
 
@@ -69,4 +69,16 @@ def print_ok(call: Call) -> int:
         write_json({"ok": True})
     else:
         write_line("OK")
+    return exit_codes.OK
+
+
+def print_names(call: Call, names: list[str]) -> int:
+    """Reports the result of an action that lists names."""
+    if call.output == "json":
+        write_json(names)
+    elif call.output == "table":
+        write_table(("name",), [(name,) for name in names])
+    else:
+        for name in names:
+            write_line(name)
     return exit_codes.OK

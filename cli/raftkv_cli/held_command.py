@@ -31,11 +31,8 @@ NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 TTL_SECONDS = 10.0
 """The default of --ttl."""
-
-
-def report_loss(call: Call, verb: str, text: str) -> None:
-    ttl = call.seconds("--ttl", TTL_SECONDS)
-    write_message(verb, f"lock_lost: {text}: its lease could not be renewed for {ttl:g} s, or was revoked")
+GRACE_SECONDS = 5.0
+"""The default of --grace."""
 
 
 @dataclass

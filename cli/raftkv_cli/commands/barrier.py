@@ -10,7 +10,7 @@ from raftkv.errors import NotHeld
 from raftkv_cli import exit_codes
 from raftkv_cli.actions import Action, perform, print_ok
 from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.held_command import run_while_held
+from raftkv_cli.held_command import GRACE_SECONDS, run_while_held
 from raftkv_cli.output import write_json, write_line
 from raftkv_cli.spec import (
     Argument,
@@ -25,8 +25,6 @@ from raftkv_cli.waiting import CONFLICT, VERBOSE, acquire_patiently
 
 if TYPE_CHECKING:
     from raftkv import Client
-
-GRACE_SECONDS = 5.0
 
 
 def run(call: Call) -> int:

@@ -18,7 +18,7 @@ from raftkv.recipes.job_reports import ENDING_SIGNALS
 from raftkv_cli import exit_codes
 from raftkv_cli.actions import Action, action_arguments, perform, print_ok
 from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.held_command import data_variables, is_runnable, run_while_held
+from raftkv_cli.held_command import GRACE_SECONDS, data_variables, is_runnable, run_while_held
 from raftkv_cli.input import read_text
 from raftkv_cli.local_time import local_time
 from raftkv_cli.output import at_once, clock, shortened, write_bytes, write_json, write_line, write_message, write_table
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from raftkv.recipes.jobs_blocking import JobClaim, Jobs
 
 DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", "--keep-failed")
-GRACE_SECONDS = 5.0
 PRIORITY_MAX = 10**9
 DRAINING = frozenset(getattr(signal, name) for name in ENDING_SIGNALS if hasattr(signal, name))
 """Signals that end a worker: that is no fault of its job."""

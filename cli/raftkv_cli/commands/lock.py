@@ -3,22 +3,21 @@
 Scripts rely on the exit codes: the command's own, 4 if the lock was not acquired, 1 if it was lost.
 """
 
-import os
 from typing import Any, Sequence
 
-from raftkv.errors import LockLost, NotAcquired, NotHeld, RaftKVError
+from raftkv.errors import NotAcquired, RaftKVError
 from raftkv.recipes.lock import Holder, Lock
 from raftkv.recipes.queue_entry import process_name
 from raftkv_cli import exit_codes
 from raftkv_cli.connect import key_bytes, open_client
 from raftkv_cli.console import answers, queue_times
-from raftkv_cli.held_command import TTL_SECONDS, hold_until_signal, report_loss, run_while_held
+from raftkv_cli.held_command import TTL_SECONDS
+from raftkv_cli.holding import Holding
 from raftkv_cli.leaseid import lease_name
 from raftkv_cli.output import clock, named_bytes, readable, write_json, write_table
-from raftkv_cli.spec import Argument, Call, Failed, Option, UsageError, Verb, positive_seconds, waiting_seconds
-from raftkv_cli.waiting import CONFLICT, VERBOSE, acquire_patiently
+from raftkv_cli.spec import Argument, Call, Failed, Option, UsageError, Verb
 
-GRACE_SECONDS = 5.0
+LOCK = Holding("lock", "RAFTKV_LOCK", "the lock", "the lock is released")
 
 
 def run(call: Call) -> int:
@@ -35,49 +34,17 @@ def run(call: Call) -> int:
     with open_client(call.settings) as client:
         lock = client.lock(name, ttl=call.seconds("--ttl", TTL_SECONDS), shared=call.flag("--shared"), owner=owner)
         try:
-            acquire_patiently(
-                call, "lock", client, name, lock.acquire, lambda: describe(call, name, lock.queue(), owner.encode())
+            return LOCK.run(
+                call,
+                client,
+                lock,
+                f"lock {readable(name)}",
+                lock.acquire,
+                lock.release,
+                lambda: describe(call, name, lock.queue(), owner.encode()),
             )
-            code = hold(call, lock, name)
         except NotAcquired as error:
             raise NotAcquired(error.message + held_since(call, name, lock), details=error.details) from None
-        finally:
-            was_lost = release(lock)
-    if was_lost:
-        report_loss(call, "lock", "the lock was lost")
-        return exit_codes.FAILED
-    return code
-
-
-def hold(call: Call, lock: Lock, name: bytes) -> int:
-    if not call.rest:
-        hold_until_signal(
-            call,
-            {**named_bytes("key", lock.key), "token": lock.token},
-            str(lock.token),
-            lock.lost,
-            f"lock {readable(name)}",
-        )
-        return exit_codes.OK
-    environment = {
-        "RAFTKV_LOCK_NAME": os.fsdecode(name),
-        "RAFTKV_LOCK_KEY": os.fsdecode(lock.key),
-        "RAFTKV_LOCK_TOKEN": str(lock.token),
-    }
-    return run_while_held(
-        call.rest, environment, lock.lost, call.seconds("--grace", GRACE_SECONDS), is_valid=lambda: lock.valid_for > 0
-    )
-
-
-def release(lock: Lock) -> bool:
-    """Returns whether the lock had already been lost."""
-    try:
-        lock.release()
-    except LockLost:
-        return True
-    except NotHeld:
-        pass  # it was not acquired
-    return False
 
 
 def describe(call: Call, name: bytes, line: Sequence[Holder], own: bytes) -> str:
@@ -169,22 +136,8 @@ VERB = Verb(
     run=run,
     arguments=(Argument("NAME", "name of the lock; only --queue can do without", required=False),),
     options=(
-        Option("--wait", "maximum time to wait (0: not at all; default: no limit)", "SECONDS", convert=waiting_seconds),
-        Option(
-            "--ttl",
-            "time until the lock is released if this process is killed (default 10)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
-        Option(
-            "--grace",
-            "when the lock is lost: time between SIGTERM and SIGKILL for COMMAND (default 5)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
+        *LOCK.options,
         Option("--shared", "acquire it as a reader: several readers can hold it, but never together with a writer"),
-        CONFLICT,
-        VERBOSE,
         Option("--queue", "print the holders of the lock and the waiting clients; without NAME, of all locks"),
     ),
     examples=(

@@ -11,7 +11,7 @@ from raftkv.errors import LockLost
 from raftkv_cli import exit_codes
 from raftkv_cli.actions import Action, perform
 from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.held_command import data_variables, is_runnable, run_while_held
+from raftkv_cli.held_command import GRACE_SECONDS, data_variables, is_runnable, run_while_held
 from raftkv_cli.input import read_bytes
 from raftkv_cli.output import named_bytes, readable, write_bytes, write_json, write_line, write_table
 from raftkv_cli.spec import Argument, Call, Option, Verb, integer_at_least, positive_seconds, waiting_seconds
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from raftkv import Client
     from raftkv.recipes.queue import Claim, Item, Queue
 
-GRACE_SECONDS = 5.0
 PRIORITY_MAX = 10**9
 
 

@@ -3,32 +3,20 @@
 The exit codes are those of `raftkv lock`: the command's own, 4 if the semaphore was not acquired, 1 if it was lost.
 """
 
-import os
-
-from raftkv.errors import LockLost, NotHeld
 from raftkv.recipes.queue_entry import process_name
 from raftkv.recipes.semaphore import Entry, Semaphore
 from raftkv_cli import exit_codes
 from raftkv_cli.actions import print_ok
-from raftkv_cli.commands.lock import GRACE_SECONDS
 from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.held_command import TTL_SECONDS, hold_until_signal, report_loss, run_while_held
+from raftkv_cli.held_command import TTL_SECONDS
+from raftkv_cli.holding import Holding
 from raftkv_cli.leaseid import lease_name
 from raftkv_cli.output import named_bytes, readable, write_json, write_table
-from raftkv_cli.spec import (
-    Argument,
-    Call,
-    Option,
-    UsageError,
-    Verb,
-    integer_at_least,
-    positive_seconds,
-    waiting_seconds,
-)
-from raftkv_cli.waiting import CONFLICT, VERBOSE, acquire_patiently
+from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb, integer_at_least
 
 PRIORITY_MAX = 2**31 - 1
 CAPACITY_MAX = 2**31 - 1
+SHARE = Holding("semaphore", "RAFTKV_SEMAPHORE", "the semaphore", "the semaphore is released")
 
 
 def run(call: Call) -> int:
@@ -59,17 +47,10 @@ def hold(call: Call, name: bytes, capacity: int, weight: int) -> int:
             ttl=call.seconds("--ttl", TTL_SECONDS),
             owner=owner,
         )
-        try:
-            acquire_patiently(
-                call, "semaphore", client, name, semaphore.acquire, lambda: describe(semaphore, call.arguments["NAME"])
-            )
-            code = while_held(call, semaphore, name)
-        finally:
-            was_lost = release(semaphore)
-    if was_lost:
-        report_loss(call, "semaphore", "the semaphore was lost")
-        return exit_codes.FAILED
-    return code
+        what, acquire, release = f"semaphore {readable(name)}", semaphore.acquire, semaphore.release
+        return SHARE.run(
+            call, client, semaphore, what, acquire, release, lambda: describe(semaphore, call.arguments["NAME"])
+        )
 
 
 def describe(semaphore: Semaphore, name: str) -> str:
@@ -77,41 +58,6 @@ def describe(semaphore: Semaphore, name: str) -> str:
     status = semaphore.status()
     owners = ", ".join(entry.owner for entry in status.held) or "nobody"
     return f"waiting for semaphore {name}: {status.used} of {status.capacity} held by {owners}"
-
-
-def while_held(call: Call, semaphore: Semaphore, name: bytes) -> int:
-    if not call.rest:
-        hold_until_signal(
-            call,
-            {**named_bytes("key", semaphore.key), "token": semaphore.token},
-            str(semaphore.token),
-            semaphore.lost,
-            f"semaphore {readable(name)}",
-        )
-        return exit_codes.OK
-    environment = {
-        "RAFTKV_SEMAPHORE_NAME": os.fsdecode(name),
-        "RAFTKV_SEMAPHORE_KEY": os.fsdecode(semaphore.key),
-        "RAFTKV_SEMAPHORE_TOKEN": str(semaphore.token),
-    }
-    return run_while_held(
-        call.rest,
-        environment,
-        semaphore.lost,
-        call.seconds("--grace", GRACE_SECONDS),
-        is_valid=lambda: semaphore.valid_for > 0,
-    )
-
-
-def release(semaphore: Semaphore) -> bool:
-    """Returns whether the semaphore had already been lost."""
-    try:
-        semaphore.release()
-    except LockLost:
-        return True
-    except NotHeld:
-        pass  # it was not acquired
-    return False
 
 
 def resize(call: Call, name: bytes) -> int:
@@ -176,21 +122,7 @@ VERB = Verb(
             "P",
             convert=integer_at_least(-PRIORITY_MAX, PRIORITY_MAX),
         ),
-        Option("--wait", "maximum time to wait (0: not at all; default: no limit)", "SECONDS", convert=waiting_seconds),
-        CONFLICT,
-        VERBOSE,
-        Option(
-            "--ttl",
-            "time until the semaphore is released if this process is killed (default 10)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
-        Option(
-            "--grace",
-            "when the semaphore is lost: time between SIGTERM and SIGKILL for COMMAND (default 5)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
+        *SHARE.options,
         Option("--queue", "print the holders and the waiting requests"),
         Option(
             "--resize",

@@ -4,7 +4,7 @@ The actions are named as in etcdctl.
 """
 
 from raftkv_cli import exit_codes
-from raftkv_cli.actions import Action, action_arguments, perform, print_ok
+from raftkv_cli.actions import Action, action_arguments, perform, print_names, print_ok
 from raftkv_cli.connect import open_client
 from raftkv_cli.output import at_once, write_json, write_line, write_table
 from raftkv_cli.secrets import new_password
@@ -75,14 +75,7 @@ def get(call: Call) -> int:
 def list_all(call: Call) -> int:
     with open_client(call.settings) as client:
         names = client.user_list()
-    if call.output == "json":
-        write_json(names)
-    elif call.output == "table":
-        write_table(("name",), [(name,) for name in names])
-    else:
-        for name in names:
-            write_line(name)
-    return exit_codes.OK
+    return print_names(call, names)
 
 
 def grant_role(call: Call) -> int:
