@@ -13,7 +13,7 @@ long as it runs (`Borrower`), and what it could not give back is free again for 
 import threading
 from _weakref import ref  # `weakref` would be one more import for the command line
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, Mapping, Self, Sequence, cast
+from typing import TYPE_CHECKING, Any, Coroutine, Mapping, Self, Sequence, TypeVar, cast
 
 import raftkv.client.at_exit  # noqa: F401  # before a program adds handlers of its own
 from raftkv.client.connection_blocking import (
@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from raftkv.client.watch_blocking import Watch
     from raftkv.client.watch_state import WatchState
 
+T = TypeVar("T")
 
 WAITS_MAX = 512  # threads of one client that wait at one member at the same time
 
@@ -138,10 +139,7 @@ class Client(Verbs):
     def close(self) -> None:
         """Release what is still held, and close all connections. Calls of other threads end with ClientClosed."""
         self._dispatcher.close()  # first: afterwards no call, watch or lease can start
-        if self._renewer is not None:
-            for lease_id in self._take_idle_leases():
-                self._renewer.drop(lease_id)
-            self._renewer.close()
+        self._close_renewer()
         for each in list(self._watches):
             if (watch := each()) is not None:
                 watch.abandon(ClientClosed())
@@ -204,6 +202,12 @@ class Client(Verbs):
                 self._renewer = LeaseRenewer(self._new_second_dispatcher(1), self._options.timeout_s)
             return self._renewer
 
+    def _close_renewer(self) -> None:
+        if self._renewer is not None:
+            for lease_id in self._take_idle_leases():
+                self._renewer.drop(lease_id)
+            self._renewer.close()
+
     def _revoke_kept(self, timeout: float) -> None:
         """Revoke the leases that are kept alive, for a program that is interrupted. A lease whose revocation fails expires by itself."""
         for lease_id in self._renewer.unshared_ids() if self._renewer is not None else ():
@@ -220,6 +224,17 @@ class Client(Verbs):
     def _new_second_dispatcher(self, connections_max: int) -> "BlockingDispatcher":
         """For requests that must not wait for a connection behind ordinary calls, nor take one from them."""
         return BlockingDispatcher(ClusterView(self.endpoints), self._options._replace(session=False), connections_max)
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that is written for both clients to its end. For this one, each of its waits blocks."""
+    try:
+        coroutine.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    coroutine.close()
+    raise AssertionError("a coroutine on the blocking client never suspends")
 
 
 class _Call(Borrower):

@@ -13,7 +13,7 @@ from raftkv.client.watch_state import is_transient
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 from raftkv.etcdclient.answers import watch_answer, watch_request
 from raftkv.etcdclient.channel import status_of
-from raftkv.etcdclient.dispatch import EtcdDispatcher
+from raftkv.etcdclient.dispatch import EtcdDispatcher, kept_open
 from raftkv.etcdclient.retry import Failure, Outcome, classify, with_login
 from raftkv.etcdclient.rpcs import log_in
 from raftkv.wire.commands import OK
@@ -100,7 +100,7 @@ class EtcdWatches:
         dispatcher = self._dispatcher
         if dispatcher.rotation.needs_login:
             await dispatcher.run(log_in(), dispatcher.timeout_s)
-        stream = dispatcher.stream(address, [watch_request(watch.command())])
+        stream = dispatcher.stream(address, kept_open([watch_request(watch.command())]))
         try:
             async with asyncio.timeout(dispatcher.options.attempt_timeout_s) as timeout:
                 async for response in stream:

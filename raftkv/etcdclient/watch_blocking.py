@@ -6,6 +6,7 @@ from typing import Any, Callable
 
 import grpc
 
+from raftkv.client.client_blocking import run
 from raftkv.client.requests import draw
 from raftkv.client.watch_blocking import Watch
 from raftkv.client.watch_state import WatchState, is_transient
@@ -63,9 +64,9 @@ class EtcdWatch(Watch):
         dispatcher = self._dispatcher
         self._address = dispatcher.rotation.current
         if dispatcher.rotation.needs_login:
-            dispatcher.run(log_in(), dispatcher.options.timeout_s)
+            run(dispatcher.run(log_in(), dispatcher.timeout_s))
         requests = StreamRequests([watch_request(self._state.command())])
-        stream = dispatcher.stream(self._address, requests, None)
+        stream = dispatcher.stream(self._address, iter(requests))
         self._timer = threading.Timer(dispatcher.options.attempt_timeout_s, stream.cancel)
         self._timer.daemon = True
         self._timer.start()

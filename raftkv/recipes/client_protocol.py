@@ -21,6 +21,8 @@ from typing import (
     cast,
 )
 
+from raftkv.client.client_blocking import Client
+from raftkv.client.client_blocking import run as run
 from raftkv.client.fork import inherited_error
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes
@@ -31,35 +33,21 @@ from raftkv.units import Revision
 from raftkv.wire.commands import Command
 
 if TYPE_CHECKING:
-    from raftkv.client.client_blocking import Client
     from raftkv.client.guarded import AsyncGuarded
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.verbs import AsyncVerbs
-    from raftkv.client.watch import AsyncWatch
     from raftkv.client.watch_state import Event
 
 T = TypeVar("T")
 
 
-# What recipes use. SyncAdapter, _BlockingLease and _BlockingWatch take the place of these classes for the blocking client.
+# What recipes use. SyncAdapter and _BlockingLease take the place of these classes for the blocking client.
 if TYPE_CHECKING:
     ClientOperations: TypeAlias = AsyncVerbs
     GuardedOperations: TypeAlias = AsyncGuarded
     LeaseHandle: TypeAlias = AsyncKeptLease
-    WatchHandle: TypeAlias = AsyncWatch
 else:
-    ClientOperations = GuardedOperations = LeaseHandle = WatchHandle = Any
-
-
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine of a recipe on SyncAdapter to completion."""
-    try:
-        coroutine.send(None)
-    except StopIteration as done:
-        result: T = done.value
-        return result
-    coroutine.close()
-    raise AssertionError("a recipe on SyncAdapter never suspends")
+    ClientOperations = GuardedOperations = LeaseHandle = Any
 
 
 def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -202,7 +190,7 @@ class _BlockingLease:
 
 
 class _BlockingWatch:
-    """Adapts a Watch of the blocking client to WatchHandle. A new iteration continues where the last one stopped."""
+    """Adapts a Watch of the blocking client to AsyncWatch. A new iteration continues where the last one stopped."""
 
     def __init__(self, watch: Any) -> None:
         self._watch = watch

@@ -30,8 +30,7 @@ class EtcdClient(Client):
 
     def close(self) -> None:
         """As the client's method."""
-        if self._renewer is not None:
-            self._renewer.close()  # first: it revokes its leases through the same connection
+        self._close_renewer()  # first: it revokes its leases through the same connection
         super().close()
 
     def _hash(self, password: str) -> str:
