@@ -130,6 +130,7 @@ FORWARDING = """from typing import Iterator, cast
 from raftkv.recipes.client_protocol import Blocking, BlockingHold, iterate, run
 from raftkv.recipes.worker import work
 if TYPE_CHECKING:
+    import threading
     from raftkv.client.guarded_blocking import Guarded"""
 CALLED = {"__aenter__", "__aexit__", "__aiter__", "_note_ranks"}
 """What has a twin although its name is not public."""
@@ -164,11 +165,15 @@ class Twin:
         for each, following in pairwise([] if is_made_by_client else inits[0].body):
             if isinstance(each, ast.AnnAssign) and isinstance(following, ast.Expr):  # a documented attribute
                 name = ast.unparse(each.target).removeprefix("self.")
+                kind, value = ast.unparse(each.annotation), f"self._async.{name}"
+                if blocking(kind) != kind:
+                    kind = f'"{blocking(kind)}"'
+                    value = f"cast({kind}, {value})"
                 parts += [
-                    f"    @property\n    def {name}(self) -> {ast.unparse(each.annotation)}:",
+                    f"    @property\n    def {name}(self) -> {kind}:",
                     self.raw(following),
+                    f"        return {value}",
                 ]
-                parts += [f"        return self._async.{name}"]
         for before, each in pairwise(node.body):
             if isinstance(each, ast.Assign) or (isinstance(each, ast.Expr) and isinstance(before, ast.Assign)):
                 parts += [self.raw(each)]  # an older name, or its docstring

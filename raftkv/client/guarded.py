@@ -25,6 +25,10 @@ class AsyncGuarded:
         self._send = write
         self._guards = guards
 
+    def __repr__(self) -> str:
+        guards = ", ".join(f"{key.decode(errors='replace')!r} with token {token}" for key, token in self._guards)
+        return f"<{type(self).__name__} by {guards}>"
+
     def guarded(self, key: Bytes, create_revision: Revision) -> "AsyncGuarded":
         """These writes with one more guard: all of them have to hold."""
         return AsyncGuarded(self._send, [*self._guards, (requests.as_bytes(key), create_revision)])

@@ -62,6 +62,16 @@ class HasLeaseId(Protocol):
     def id(self) -> int: ...
 
 
+class LiveLease(HasLeaseId, Protocol):
+    """A lease that somebody keeps alive, as `lease` returns it: what recipes take."""
+
+    @property
+    def valid_for(self) -> float: ...
+
+    @property
+    def lost(self) -> object: ...
+
+
 LeaseId: TypeAlias = int | HasLeaseId
 """The id of a lease, or the lease itself."""
 

@@ -210,6 +210,9 @@ class Txn(Generic[Result_co]):
         self._success: list[BranchItem] = []
         self._failure: list[BranchItem] = []
 
+    def __repr__(self) -> str:
+        return f"<Txn: {len(self._compares)} comparisons, then {self._success}, else {self._failure}>"
+
     def if_(self, *compares: Compare) -> "Txn[Result_co]":
         """All of these have to hold. Without any, the `then` branch is executed."""
         _check_kind(compares, (Compare,), "if_() takes comparisons such as Value(key) == value")

@@ -51,6 +51,9 @@ class AsyncWatch:
         self._timeout_s = timeout_s
         self._events: deque[Event] = deque()
 
+    def __repr__(self) -> str:
+        return self._feed.state.shown("AsyncWatch", is_closed=self._feed.closed or self._feed.error is not None)
+
     @property
     def next_revision(self) -> Revision:
         """Everything before it has been received. A watch that starts there gets the rest."""
@@ -443,7 +446,7 @@ class AsyncWatches:
             connection.send([WATCH_CANCEL, watch.request_id])
 
     def _end(self, watch: Feed, error: RaftKVError) -> None:
-        self._watches.pop(watch, None)
+        self.remove(watch)
         watch.fail(error)
 
     def on_answer(self, connection: _WatchConnection, watch: Feed, answer: Answer) -> None:

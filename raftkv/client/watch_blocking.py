@@ -47,6 +47,9 @@ class Watch(ABC):
         self._closed: RaftKVError | None = None
         self._quietly = False
 
+    def __repr__(self) -> str:
+        return self._state.shown("Watch", is_closed=self._closed is not None)
+
     @property
     def next_revision(self) -> Revision:
         """Everything before it has been received. A watch that starts there gets the rest."""

@@ -82,6 +82,11 @@ class WatchState:
         """The next revision to receive. 0: the current one, until a member has said which that is."""
         self.began = False
 
+    def shown(self, name: str, *, is_closed: bool) -> str:
+        """The `__repr__` of its watch: `<Watch 'models/': next revision 41>`."""
+        state = "closed" if is_closed else f"next revision {self.next_revision}" if self.began else "not started"
+        return f"<{name} {self._command[1].decode(errors='replace')!r}: {state}>"
+
     def command(self) -> Command:
         """The request for the next member."""
         self._partial = []

@@ -5,7 +5,7 @@ asyncio client cannot, because a property does not wait: it has watched the clai
 a short claim costs no request. From the first use on, a task or a thread waits for the loss.
 """
 
-from typing import Any, Final, Sequence
+from typing import TYPE_CHECKING, Any, Final, Sequence, cast
 
 from raftkv.client.requests import Until
 from raftkv.client.txn import CreateRevision, exists
@@ -21,6 +21,9 @@ from raftkv.recipes.client_protocol import (
 )
 from raftkv.recipes.queue_entry import Deadline, wait_keys
 from raftkv.units import Revision
+
+if TYPE_CHECKING:
+    import asyncio
 
 WATCHED_AFTER_S: Final = 1.0
 LOOK_S: Final = 1.0
@@ -48,12 +51,12 @@ class ClaimWatch:
             self._timer = asyncio.get_running_loop().call_later(WATCHED_AFTER_S, self._begin)
 
     @property
-    def lost(self) -> Any:
+    def lost(self) -> "asyncio.Event":
         """The event. In a forked child it is that of the lease, which counts as set."""
         if is_inherited(self._lease):
             return self._lease.lost
         self._begin()
-        return self._event
+        return cast("asyncio.Event", self._event)
 
     @property
     def is_lost(self) -> bool:

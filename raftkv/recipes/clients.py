@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Callable, Iterable, Mapping, ParamSpec, S
 
 from raftkv.client.options import DEFAULT_ENDPOINTS, DefaultEndpoints
 from raftkv.client.pickling import Remade, check_login
-from raftkv.client.requests import Bytes
+from raftkv.client.requests import Bytes, LiveLease
 from raftkv.recipes.starting import AsyncClient as PlainClient
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class AsyncClient(Remade, PlainClient):
         *,
         ttl: float = 10.0,
         timeout: float | None = None,
-        lease: Any = None,
+        lease: LiveLease | None = None,
         shared: bool = False,
         reentrant: bool = False,
         owner: Bytes = b"",
@@ -104,7 +104,7 @@ class AsyncClient(Remade, PlainClient):
         priority: int = 0,
         ttl: float = 10.0,
         timeout: float | None = None,
-        lease: Any = None,
+        lease: LiveLease | None = None,
         owner: str = "",
     ) -> "AsyncSemaphore":
         """A share of a semaphore: `async with kv.semaphore("gpu", 8, weight=2):`; see docs/recipes.md.
@@ -126,7 +126,7 @@ class AsyncClient(Remade, PlainClient):
             owner=owner,
         )
 
-    def election(self, name: Bytes, *, ttl: float = 10.0, lease: Any = None) -> "AsyncElection":
+    def election(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "AsyncElection":
         """Elects a leader among clients: `campaign`, `proclaim`, `observe`, `resign`; see docs/recipes.md. The arguments are those of `lock`."""
         from raftkv.recipes.election import AsyncElection
 
@@ -139,14 +139,22 @@ class AsyncClient(Remade, PlainClient):
         return AsyncBarrier(self, name)
 
     def double_barrier(
-        self, name: Bytes, count: int, *, ttl: float = 10.0, timeout: float | None = None, lease: Any = None
+        self,
+        name: Bytes,
+        count: int,
+        *,
+        ttl: float = 10.0,
+        timeout: float | None = None,
+        lease: LiveLease | None = None,
     ) -> "AsyncDoubleBarrier":
         """A double barrier: `count` participants enter together, and leave together; see docs/recipes.md."""
         from raftkv.recipes.barrier import AsyncDoubleBarrier
 
         return AsyncDoubleBarrier(self, name, count, ttl=ttl, timeout=timeout, lease=lease)
 
-    def queue(self, name: Bytes, *, ttl: float = 10.0, lease: Any = None, attempts: int = 0) -> "AsyncQueue":
+    def queue(
+        self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None, attempts: int = 0
+    ) -> "AsyncQueue":
         """A durable queue of items for workers, first in, first out or by priority; see docs/recipes.md.
 
         `attempts`: an item that was claimed so often without success is put aside (0: never).
@@ -161,7 +169,7 @@ class AsyncClient(Remade, PlainClient):
 
         return AsyncCounter(self, name)
 
-    def group(self, name: Bytes, *, ttl: float = 10.0, lease: Any = None) -> "AsyncGroup":
+    def group(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "AsyncGroup":
         """A group of processes and its current members: `join`, `members`, `changes`; see docs/recipes.md."""
         from raftkv.recipes.group import AsyncGroup
 
@@ -178,7 +186,7 @@ class AsyncClient(Remade, PlainClient):
         name: Bytes,
         *,
         ttl: float = 10.0,
-        lease: Any = None,
+        lease: LiveLease | None = None,
         worker: str = "",
         resources: Mapping[str, object] | None = None,
     ) -> "AsyncJobs":

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, Iterable, Mapping, Self
 
 from raftkv.client.options import DEFAULT_ENDPOINTS, DefaultEndpoints
 from raftkv.client.pickling import Remade, check_login
-from raftkv.client.requests import Bytes
+from raftkv.client.requests import Bytes, LiveLease
 from raftkv.recipes.starting_blocking import Client as PlainClient
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class Client(Remade, PlainClient):
         *,
         ttl: float = 10.0,
         timeout: float | None = None,
-        lease: Any = None,
+        lease: LiveLease | None = None,
         shared: bool = False,
         reentrant: bool = False,
         owner: Bytes = b"",
@@ -97,7 +97,7 @@ class Client(Remade, PlainClient):
         priority: int = 0,
         ttl: float = 10.0,
         timeout: float | None = None,
-        lease: Any = None,
+        lease: LiveLease | None = None,
         owner: str = "",
     ) -> "Semaphore":
         """A share of a semaphore: `with kv.semaphore("gpu", 8, weight=2):`; see docs/recipes.md.
@@ -119,7 +119,7 @@ class Client(Remade, PlainClient):
             owner=owner,
         )
 
-    def election(self, name: Bytes, *, ttl: float = 10.0, lease: Any = None) -> "Election":
+    def election(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "Election":
         """Elects a leader among clients: `campaign`, `proclaim`, `observe`, `resign`; see docs/recipes.md. The arguments are those of `lock`."""
         from raftkv.recipes.election import Election
 
@@ -132,14 +132,20 @@ class Client(Remade, PlainClient):
         return Barrier(self, name)
 
     def double_barrier(
-        self, name: Bytes, count: int, *, ttl: float = 10.0, timeout: float | None = None, lease: Any = None
+        self,
+        name: Bytes,
+        count: int,
+        *,
+        ttl: float = 10.0,
+        timeout: float | None = None,
+        lease: LiveLease | None = None,
     ) -> "DoubleBarrier":
         """A double barrier: `count` participants enter together, and leave together; see docs/recipes.md."""
         from raftkv.recipes.barrier import DoubleBarrier
 
         return DoubleBarrier(self, name, count, ttl=ttl, timeout=timeout, lease=lease)
 
-    def queue(self, name: Bytes, *, ttl: float = 10.0, lease: Any = None, attempts: int = 0) -> "Queue":
+    def queue(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None, attempts: int = 0) -> "Queue":
         """A durable queue of items for workers, first in, first out or by priority; see docs/recipes.md.
 
         `attempts`: an item that was claimed so often without success is put aside (0: never).
@@ -154,7 +160,7 @@ class Client(Remade, PlainClient):
 
         return Counter(self, name)
 
-    def group(self, name: Bytes, *, ttl: float = 10.0, lease: Any = None) -> "Group":
+    def group(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "Group":
         """A group of processes and its current members: `join`, `members`, `changes`; see docs/recipes.md."""
         from raftkv.recipes.group import Group
 
@@ -171,7 +177,7 @@ class Client(Remade, PlainClient):
         name: Bytes,
         *,
         ttl: float = 10.0,
-        lease: Any = None,
+        lease: LiveLease | None = None,
         worker: str = "",
         resources: Mapping[str, object] | None = None,
     ) -> "Jobs":

@@ -7,7 +7,7 @@ revision, so it reports every leader. The key layout is etcd's, so `etcdctl elec
 """
 
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, AsyncIterator, Coroutine, Iterator, NamedTuple
+from typing import Any, AsyncIterator, Coroutine, Iterator, NamedTuple
 
 from raftkv.client.requests import Bytes, as_bytes
 from raftkv.errors import Compacted
@@ -21,9 +21,6 @@ from raftkv.recipes.client_protocol import (
 from raftkv.recipes.lock import TTL_S, AsyncLock
 from raftkv.recipes.queue_entry import CANDIDATE, READER, WRITER, AsyncHeld, Held, oldest_entry, prefix_of, printable
 from raftkv.units import Revision
-
-if TYPE_CHECKING:
-    pass
 
 
 class Leader(NamedTuple):

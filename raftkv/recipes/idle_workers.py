@@ -50,7 +50,7 @@ class IdleWorker:
         return bool(self._key)
 
     def presence(self, lease: LeaseHandle, revision: Revision) -> list[Operation]:
-        """The operations by which this worker counts as one (count_workers) from now on, whatever it does until `leave`."""
+        """The operations by which this worker counts as one (worker_counts) from now on, whatever it does until `leave`."""
         if self._key:
             return []
         self._key = self._new_key(revision)
@@ -124,7 +124,7 @@ class IdleWorker:
     async def _wake(self, count: int, leases: Container[int] | None = None) -> int:
         part = page(self._prefix + b"idle/", limit=count + WOKEN_MAX)
         (idle,) = ranges_of(await self._kv.txn().then(part).commit())
-        # A woken worker still counts as one (count_workers), so its key stays. It ends with its lease, too.
+        # A woken worker still counts as one (worker_counts), so its key stays. It ends with its lease, too.
         sleeping = [kv for kv in idle.kvs if not kv.value and (leases is None or kv.lease in leases)][:count]
         if sleeping:
             await self._kv.txn().then(*(_wake_up(self._kv, kv.key) for kv in sleeping)).commit()
@@ -159,8 +159,3 @@ def _wake_up(kv: ClientOperations, key: bytes) -> BranchItem:
 def worker_counts(prefix: bytes) -> list[Operation]:
     """Operations that count the workers: the sum of their counts is about how many there are."""
     return [Range(prefix=prefix + table, count_only=True) for table in (b"c/", b"idle/", b"lookout")]
-
-
-async def count_workers(kv: ClientOperations, prefix: bytes) -> int:
-    """About how many workers there are: those with a claim, and those that wait."""
-    return sum(found.count for found in ranges_of(await kv.txn().then(*worker_counts(prefix)).commit()))

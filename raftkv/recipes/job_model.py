@@ -435,11 +435,6 @@ def queue_name_behind(name: bytes, jobs: int) -> bytes:
     return b"%s/%020d" % (priority, int(order) + jobs)
 
 
-def is_near(first: bytes, name: bytes, jobs: int) -> bool:
-    """Whether two jobs have the same priority, and the second one was submitted at most so many jobs after the first."""
-    return name[:11] == first[:11] and name[:31] <= queue_name_behind(first, jobs)
-
-
 def is_queue_name(name: bytes) -> bool:
     """Whether it is one of that index. A semaphore of the same name has keys of the same prefix."""
     return _QUEUE_NAME.match(name) is not None
@@ -473,14 +468,6 @@ def is_delay_name(name: bytes) -> bool:
 
 def id_of_delay_name(name: bytes) -> str:
     return name.split(b"/", 1)[1].decode()
-
-
-def claims_of(claims: Sequence[KeyValue], prefix: bytes) -> dict[str, list[KeyValue]]:
-    """The claims by job, oldest first: the index in the list is the worker's rank."""
-    found: dict[str, list[KeyValue]] = {}
-    for claim in sorted(claims, key=lambda claim: claim.create_revision):
-        found.setdefault(claim.key[len(prefix) :].split(b"/")[0].decode(), []).append(claim)
-    return found
 
 
 def is_filtered(job: Job, state: str | None, labels: Mapping[str, str] | None) -> bool:

@@ -73,6 +73,8 @@ from raftkv.recipes.worker import work_async
 from raftkv.units import Revision
 
 if TYPE_CHECKING:
+    import asyncio
+
     from raftkv.client.guarded import AsyncGuarded
 
 TTL_S = 10.0
@@ -130,7 +132,7 @@ class AsyncJobClaim:
         return self.job.id
 
     @property
-    def lost(self) -> Any:
+    def lost(self) -> "asyncio.Event":
         """An event, set when the job was cancelled, has exceeded a time limit, or was taken away in another way.
 
         Also set when the worker's lease is lost, or may have expired because it could not be renewed.

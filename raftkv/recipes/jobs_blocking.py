@@ -32,6 +32,8 @@ from raftkv.recipes.worker import work
 from raftkv.units import Revision
 
 if TYPE_CHECKING:
+    import threading
+
     from raftkv.client.guarded_blocking import Guarded
 
 if TYPE_CHECKING:
@@ -72,12 +74,12 @@ class JobClaim(BlockingHold):
         return self._async.id
 
     @property
-    def lost(self) -> Any:
+    def lost(self) -> "threading.Event":
         """An event, set when the job was cancelled, has exceeded a time limit, or was taken away in another way.
 
         Also set when the worker's lease is lost, or may have expired because it could not be renewed.
         """
-        return self._async.lost
+        return cast("threading.Event", self._async.lost)
 
     @property
     def valid_for(self) -> float:

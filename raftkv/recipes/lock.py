@@ -242,7 +242,7 @@ class AsyncLock(AsyncHeld):
             ahead = await self._key_ahead(key, created) if older is None and found.more else older and older.key
             got = await self._wait_turn(key, created, ahead, lease, deadline)
         except BaseException as error:
-            await leave(self._kv, key, created, lease, owns_lease)
+            await leave(self._kv, key, 0, lease, owns_lease)
             is_lost = isinstance(error, LockLost) and owns_lease and not deadline.has_passed
             if is_lost or has_ended_idle(lease, owns_lease, error):
                 return None

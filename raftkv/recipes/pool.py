@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence
 
 from raftkv.client.lease_schedule import lease_clock
 from raftkv.client.pickling import Remade, refuse_pickle
-from raftkv.client.requests import renamed_argument
+from raftkv.client.requests import LiveLease, renamed_argument
 from raftkv.client.shown import shown
 from raftkv.errors import (
     FencingTokenStale,
@@ -60,6 +60,8 @@ from raftkv.wire.pools import (
 )
 
 if TYPE_CHECKING:
+    import asyncio
+
     from raftkv.client.guarded import AsyncGuarded
 
 TTL_S = 10.0
@@ -214,14 +216,14 @@ class AsyncGrant:
         """The machine of each pool that has machines, by pool."""
         self.machine: str = self.machines.get(pool, "")
         """The machine of the pool that was asked; empty if it has none."""
-        self.preempted: Any = new_event(kv)
+        self.preempted: asyncio.Event = new_event(kv)
         """An event, set when the grant has reached its `max_run`: the cluster ends it after the pool's `grace`.
 
         Also set when it is lost.
         """
-        self.ending: Any = self.preempted
+        self.ending: asyncio.Event = self.preempted
         """The older name of `preempted`."""
-        self.lost: Any = new_event(kv)
+        self.lost: asyncio.Event = new_event(kv)
         """An event, set when the grant is lost, or when its lease may have expired because it could not be renewed."""
         self._watching: Any = None
         self._ends_at: float | None = None
@@ -416,7 +418,7 @@ class AsyncPool(Remade):
         max_run: float = 0.0,
         timeout: float | None = None,
         ttl: float = TTL_S,
-        lease: Any = None,
+        lease: LiveLease | None = None,
         request_id: str = "",
         klass: str = "",
     ) -> AsyncGrant:

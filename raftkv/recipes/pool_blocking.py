@@ -3,12 +3,15 @@
 from typing import TYPE_CHECKING, Any, Mapping, Sequence, cast
 
 from raftkv.client.pickling import refuse_pickle
+from raftkv.client.requests import LiveLease
 from raftkv.client.shown import shown
 from raftkv.recipes.client_protocol import Blocking, BlockingHold, run
 from raftkv.recipes.pool import TTL_S, Amounts, AsyncGrant, AsyncPool, PoolInfo, PoolMachine, PoolRequest
 from raftkv.units import Revision
 
 if TYPE_CHECKING:
+    import threading
+
     from raftkv.client.guarded_blocking import Guarded
 
 if TYPE_CHECKING:
@@ -45,22 +48,22 @@ class Grant(BlockingHold):
         return self._async.machine
 
     @property
-    def preempted(self) -> Any:
+    def preempted(self) -> "threading.Event":
         """An event, set when the grant has reached its `max_run`: the cluster ends it after the pool's `grace`.
 
         Also set when it is lost.
         """
-        return self._async.preempted
+        return cast("threading.Event", self._async.preempted)
 
     @property
-    def ending(self) -> Any:
+    def ending(self) -> "threading.Event":
         """The older name of `preempted`."""
-        return self._async.ending
+        return cast("threading.Event", self._async.ending)
 
     @property
-    def lost(self) -> Any:
+    def lost(self) -> "threading.Event":
         """An event, set when the grant is lost, or when its lease may have expired because it could not be renewed."""
-        return self._async.lost
+        return cast("threading.Event", self._async.lost)
 
     __reduce__ = refuse_pickle
     __repr__ = shown
@@ -188,7 +191,7 @@ class Pool(Blocking):
         max_run: float = 0.0,
         timeout: float | None = None,
         ttl: float = TTL_S,
-        lease: Any = None,
+        lease: LiveLease | None = None,
         request_id: str = "",
         klass: str = "",
     ) -> Grant:

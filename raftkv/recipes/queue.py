@@ -48,6 +48,9 @@ from raftkv.units import Revision
 from raftkv.wire.commands import IGNORE_VALUE
 
 if TYPE_CHECKING:
+    import asyncio
+    import threading
+
     from raftkv.client.guarded import AsyncGuarded
     from raftkv.client.guarded_blocking import Guarded
 
@@ -128,7 +131,7 @@ class AsyncClaim:
         return self._item.key[len(self._queue.prefix) + 2 :]
 
     @property
-    def lost(self) -> Any:
+    def lost(self) -> "asyncio.Event":
         """An event, set when the item was removed, or when the claim's lease has ended.
 
         Also set when the lease may have expired because it could not be renewed.
@@ -463,12 +466,12 @@ class Claim(BlockingHold):
         return self._async.id
 
     @property
-    def lost(self) -> Any:
+    def lost(self) -> "threading.Event":
         """An event, set when the item was removed, or when the claim's lease has ended.
 
         Also set when the lease may have expired because it could not be renewed.
         """
-        return self._async.lost
+        return cast("threading.Event", self._async.lost)
 
     @property
     def valid_for(self) -> float:

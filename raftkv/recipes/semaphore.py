@@ -11,7 +11,7 @@ it. The create revision of the key under h is the fencing token: it grows in the
 """
 
 import json
-from typing import TYPE_CHECKING, Any, Coroutine, Literal, NamedTuple, overload
+from typing import Any, Coroutine, Literal, NamedTuple, overload
 
 from raftkv.client.requests import Bytes, as_integer, check_number
 from raftkv.client.results import KeyValue, RangeResult
@@ -47,9 +47,6 @@ from raftkv.recipes.queue_entry import (
     wait_keys,
 )
 from raftkv.units import Revision
-
-if TYPE_CHECKING:
-    pass
 
 TTL_S = 10.0
 WATCHED_MAX = 1_000

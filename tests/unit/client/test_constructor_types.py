@@ -25,6 +25,11 @@ WRONG = {
     'KV.election("x").campaign(3)': "campaign",
     'KV.counter("x").add("1")': "add",
     'KV.pool("x").acquire("gpu")': "acquire",
+    'KV.lock("x", lease=7)': "lease",
+    'KV.pool("x").acquire({"gpu": 1}, lease=KV.lease_grant(10))': "lease",
+    'KV.queue("x").claim().lost.isset()': "isset",
+    'KV.jobs("x").claim().lost.wait("3")': "wait",
+    'KV.pool("x").acquire({"gpu": 1}).preempted.wait("3")': "wait",
 }
 RIGHT = """
 import raftkv
@@ -35,6 +40,9 @@ def merge(lock: raftkv.Lock, job: raftkv.AsyncJobClaim, error: raftkv.Unreachabl
 def types(kv: raftkv.Client) -> None:
     token: int = kv.lock("x").acquire(5)
     is_held: bool = kv.lock("x").acquire(blocking=False)
+    kv.lock("x", lease=kv.lease(10))
+    watch: raftkv.Watch = kv.watch("k")
+    guarded: raftkv.Guarded = kv.lock("x").guard()
     has_share: bool = kv.semaphore("x", 2).acquire(blocking=False)
 
 async def block(kv: raftkv.AsyncClient) -> None:

@@ -104,9 +104,10 @@ async def test_a_compacted_revision_ends_the_watch(kv: Any, cluster: FakeCluster
     async with kv.watch("k") as later:
         (await watched_by(cluster)).push(told(5, b"k"))
         assert await take(later, 1) == [(5, b"k")]
-        cluster.leader.push(failure(Compacted(details={"compact_revision": 60})))
+        (await watched_by(cluster)).push(failure(Compacted(details={"compact_revision": 60})))
         with pytest.raises(raftkv.WatchCompacted):
             await take(later, 1)
+        await eventually(lambda: not any(member.connections for member in cluster.members))
 
 
 async def test_bad_requests_are_refused_before_anything_is_sent(kv: Any, cluster: FakeCluster) -> None:

@@ -52,6 +52,8 @@ async def build(kv):
         await done(take(holder))
         await done(give_back(holder))
         scene.spent[recipe] = holder
+    for idle in kv._take_idle_leases():  # it would expire during the test
+        await done(kv.lease_revoke(idle))
     return scene
 
 

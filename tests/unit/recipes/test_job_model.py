@@ -16,7 +16,6 @@ from raftkv.recipes.job_model import (
     SUCCEEDED,
     TIMED_OUT,
     Job,
-    claims_of,
     id_of_queue_name,
     is_filtered,
     queue_name,
@@ -90,14 +89,6 @@ def test_a_document_comes_back_as_it_was() -> None:
 def test_the_order_of_the_queue() -> None:
     names = [queue_name(Job(name, "", priority=p, order=o)) for name, p, o in (("c", 0, 2), ("a", 0, 10), ("b", 7, 30))]
     assert [id_of_queue_name(name) for name in sorted(names)] == ["b", "c", "a"]
-
-
-def test_claims_by_job_and_age() -> None:
-    def claim(name: bytes, created: int) -> KeyValue:
-        return KeyValue(b"j/c/" + name, created, created, 1, 1, b"")
-
-    found = claims_of([claim(b"a/2", 9), claim(b"b/1", 4), claim(b"a/1", 3)], b"j/c/")
-    assert {name: [kv.create_revision for kv in row] for name, row in found.items()} == {"a": [3, 9], "b": [4]}
 
 
 def test_filters() -> None:

@@ -31,3 +31,14 @@ async def test_what_is_held(kv):
     await queue.put("x")
     async with queue.claim() as claim:
         assert re.fullmatch(rf"<AsyncClaim \S+: token {claim.token}>", repr(claim))
+
+
+async def test_watches_guards_and_transactions(raftkv_cluster):
+    kv = raftkv.connect()
+    assert repr(kv.guarded("k", 7)) == "<AsyncGuarded by 'k' with token 7>"
+    txn = kv.txn().if_(raftkv.exists("k")).then(raftkv.Delete("k"))
+    assert repr(txn) == "<Txn: 1 comparisons, then [<Delete b'k'>], else []>"
+    assert repr(raftkv.Client().watch("k")) == "<Watch 'k': not started>"
+    async with kv.watch(prefix="a/", start_revision=1) as watch:
+        assert repr(watch) == "<AsyncWatch 'a/': next revision 1>"
+    assert repr(watch) == "<AsyncWatch 'a/': closed>"
