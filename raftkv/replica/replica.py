@@ -1,13 +1,13 @@
-"""Executes what the consensus core asks for (`Effects`, etcd's Ready), in the order that Raft's safety needs.
+"""One turn of a member: the steps that have work (`RunQueue`), then what the consensus core asks for (`Effects`, etcd's Ready).
 
-That order is: send, save, send what had to wait for the save, apply, answer (see raft/effects.py). Slow work is behind
-a port (ports.py) and reports back, so this file runs unchanged in the daemon's event loop and in the simulator. Client
-requests are handled in service.py.
+Effects are executed in the order that Raft's safety needs: send, save, send what had to wait for the save, apply, answer
+(raft/effects.py). Slow work is behind a port (ports.py) and reports back, so this file runs unchanged in the daemon's event
+loop and in the simulator. Client requests are handled in service.py.
 """
 
 from collections import deque
 from functools import partial
-from typing import Protocol, Sequence
+from typing import Callable, Final, Protocol, Sequence
 
 from raftkv.limits import Limits
 from raftkv.raft.effects import Effects, ReadReady, RoleChange, SendSnapshotChunk
@@ -15,9 +15,50 @@ from raftkv.raft.messages import Entry, InstallSnapshot, Message, SnapshotMeta
 from raftkv.raft.node import Raft
 from raftkv.replica.digests import Digests
 from raftkv.replica.ports import Journal, Network, SnapshotReader, StateMachine
-from raftkv.replica.run_queue import APPLY, REQUESTS, RunQueue
 from raftkv.units import Milliseconds
 from raftkv.wire.commands import Answer
+
+LEASES: Final = 1
+WRITES: Final = 2
+READ_ROUNDS: Final = 4
+PORTIONS: Final = 8
+WATCHES: Final = 16
+APPLY: Final = 32  # committed entries are left for the next turn
+ALL: Final = 63
+REQUESTS: Final = LEASES | WRITES | READ_ROUNDS
+
+
+class RunQueue:
+    """Which steps have work in the next turn (`due`).
+
+    What creates work for a step, or removes what held the step up, schedules it. Nobody is asked whether there is work.
+    `Replica.turn` carries out the scheduled steps in this order:
+
+        LEASES      propose checkpoints of leases, ask for a round to end some: before the writes, because these commands go
+                    to the front of their queue
+        WRITES      propose what is queued as log entries
+        READ_ROUNDS start a ReadIndex round, and answer the reads and requests about leases whose index is applied
+        PORTIONS    go on with reads that have large answers
+        WATCHES     start watches, deliver events
+        then        what the core asks for: send, save, apply, answer; last, the sync of the journal
+
+    Applied entries let the next entry and the next round start, so a turn goes through the steps once more if they were
+    scheduled meanwhile. Each tick schedules all steps: this ends waits that end by time alone, like the pause after a
+    refused proposal.
+    """
+
+    __slots__ = ("due", "is_awake", "wake")
+
+    def __init__(self) -> None:
+        self.due = 0
+        self.is_awake = False  # set by the owner while a turn is scheduled or runs
+        self.wake: Callable[[], None] = lambda: None  # asks the owner for a turn soon
+
+    def schedule(self, steps: int = ALL) -> None:
+        """Without an argument all steps: a client reads its answers again, the disk has room, the role has changed."""
+        if not self.is_awake:
+            self.wake()
+        self.due |= steps
 
 
 class ReplicaListener(Protocol):
@@ -39,7 +80,7 @@ class ReplicaListener(Protocol):
 class Replica:
     """Drives a Raft core with a journal, a network and a state machine. One owner; nothing here blocks.
 
-    Inputs (`receive`, `on_*`) ask for a turn if there is something to do, see run_queue.py. After other calls on `raft` the owner does.
+    Inputs (`receive`, `on_*`) ask for a turn if there is something to do. After other calls on `raft` the owner does.
     """
 
     __slots__ = (
@@ -52,6 +93,7 @@ class Replica:
         "_limits",
         "_listener",
         "_making_snapshot",
+        "_must_sync",
         "_network",
         "_run_queue",
         "_snapshot",
@@ -86,6 +128,7 @@ class Replica:
         self._applies_in_parts = False  # the first entry of the backlog
         self._backlog: deque[Entry] = deque()  # committed, not applied
         self._unsaved: deque[tuple[int, int, list[Message]]] = deque()  # ticket, save id, messages to send then
+        self._must_sync = False  # there were saves since the last sync
         self._snapshot: SnapshotReader | None = None  # offered to the core; open while followers may need it
         self._making_snapshot = False
         self._installing: SnapshotMeta | None = None
@@ -153,7 +196,7 @@ class Replica:
         return len(self._unsaved)
 
     def turn(self, now_ms: Milliseconds) -> None:
-        """Carry out the steps that have work, and what the core asks for, in the order of run_queue.py. Then sync the journal.
+        """Carry out the steps that have work, and what the core asks for, in the order that RunQueue explains.
 
         Writes and reads that this completes are answered before it returns.
         """
@@ -164,7 +207,9 @@ class Replica:
                 self._apply_backlog()
                 self._carry_out_all()  # applying may cause new effects, as when a recorded member is added
             if not self._run_queue.due & REQUESTS:
-                return
+                break
+        if self._must_sync:
+            self._sync()  # last: it makes all of this durable at once, while the followers save the same entries
 
     def compare_digests(self) -> None:
         """Once per tick, before `Raft.tick`: report and compare digests. Raises Diverged: then this member must stop at once."""
@@ -212,7 +257,7 @@ class Replica:
         if effects.save_id:
             self._save(effects)
             if effects.entries and not self.raft.is_leader:
-                self._journal.sync()  # the leader waits for the acknowledgement, and nobody for what is applied here
+                self._sync()  # the leader waits for the acknowledgement, and nobody for what is applied here
         if effects.received_chunks:
             self._store_chunks(effects.received_chunks)
         if effects.snapshot_chunks:
@@ -247,6 +292,11 @@ class Replica:
             return
         ticket = self._journal.save(effects.hard_state, effects.entries, effects.restored)
         self._unsaved.append((ticket, effects.save_id, effects.send_after_save))
+        self._must_sync = True
+
+    def _sync(self) -> None:
+        self._must_sync = False
+        self._journal.sync()
 
     def _apply_backlog(self) -> None:
         """Apply committed entries, until the budget of the turn is used up.
@@ -256,23 +306,22 @@ class Replica:
         """
         if self._installing is not None:
             return
-        backlog, state_machine, listener = self._backlog, self.state_machine, self._listener
-        budget, note_digest = self._apply_budget_bytes, self.digests.note
-        while backlog and state_machine.store.has_room:
+        backlog, store, budget = self._backlog, self.state_machine.store, self._apply_budget_bytes
+        while backlog and store.has_room:
             if budget <= 0:
                 self._run_queue.schedule(APPLY)
                 return
             entry = backlog[0]
-            assert entry.index == state_machine.store.applied_index + 1, "entries are applied in order, once (3.5)"
-            answers = state_machine.apply(entry)
+            assert entry.index == store.applied_index + 1, "entries are applied in order, once (3.5)"
+            answers = store.apply_step(entry)
             if answers is None:
                 self._applies_in_parts = True
                 self._run_queue.schedule(APPLY)
                 return
             backlog.popleft()
-            note_digest(entry.index, state_machine.store.digest)
+            self.digests.note(entry.index, store.digest)
             budget -= len(entry.data) + 64
-            listener.on_applied(entry, answers)
+            self._listener.on_applied(entry, answers)
             if self._applies_in_parts:
                 self._applies_in_parts = False
                 self._run_queue.schedule()  # reads and watches have waited for the whole entry

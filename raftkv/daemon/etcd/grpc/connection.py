@@ -8,21 +8,20 @@ limited. Reading from the socket pauses while too many requests are in flight. T
 """
 
 import asyncio
-import logging
 from collections import deque
+from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Callable, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Callable, Final, cast
 
 from google.protobuf.message import DecodeError, Message
 
 from raftkv.daemon.api.answer_budget import AnswerHolder
 from raftkv.daemon.api.buffer_budget import BufferBudget, BufferingConnection
-from raftkv.daemon.api.request_turns import RequestTurns
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
 from raftkv.daemon.etcd.grpc.keepalive import KeepaliveMonitor
-from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, RpcHandler
-from raftkv.daemon.etcd.message_items import SMALL_BYTES, check_items
+from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcHandler, status_of_exception
+from raftkv.daemon.etcd.message_items import SMALL_BYTES, check_items, message_bytes_max
 from raftkv.daemon.etcd.rpc_stats import MethodCounts
 from raftkv.daemon.etcd.server import requires_leader
 from raftkv.daemon.etcd.services import PROCEDURES
@@ -32,7 +31,6 @@ from raftkv.etcd.methods import Method
 from raftkv.etcd.statuses import CANCELED, DEADLINE_PASSED, INTERNAL, RESOURCE_EXHAUSTED, UNKNOWN, Status, status_of
 from raftkv.http2 import frames
 from raftkv.http2.connection import Connection
-from raftkv.http2.flood_guard import TokenBucket
 from raftkv.http2.grpc import (
     OK_TRAILERS,
     RESPONSE_HEADERS,
@@ -53,22 +51,18 @@ from raftkv.http2.streams import Stream
 from raftkv.limits import MIB
 from raftkv.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.transport.socket_write import socket_of, write_now
+from raftkv.transport.tls import common_name_of
 from raftkv.units import Milliseconds
 from raftkv.wire.identity import ANONYMOUS, Caller
 
 if TYPE_CHECKING:
     from raftkv.daemon.etcd.grpc.server import GrpcServer
 
-__all__ = ["GrpcConnection"]
-
-logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S: Final = 1.0  # then a refused connection ends whose client does not read its last answers
-SLICES: Final = (
-    4  # the calls of one read take longer than requests of the native protocol, and gain more by being batched
-)
+# The calls of one read take longer than requests of the native protocol, and gain more by being batched.
+SLICES: Final = 4
 LARGE_READ_BYTES: Final = 32 * 1024
-MESSAGE_OVERHEAD_BYTES: Final = 512 * 1024  # etcd accepts messages this much larger than its request limit
 _SERVICES: Final = frozenset(path[1:].partition("/")[0] for path in PROCEDURES)
 _NO_MESSAGE: Final = Status(INTERNAL, "a request message is expected")
 _TOO_MANY: Final = Status(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
@@ -110,14 +104,6 @@ class RoutedRequest:
         self.wants_leader = requires_leader(head.metadata)
 
 
-class SharedBudgets(NamedTuple):
-    """Limits that all gRPC connections of a member share."""
-
-    buffer_budget: BufferBudget
-    inflate_budget: TokenBucket  # decompressed bytes: a compressed message of 2 KB can cost 5 ms
-    turns: RequestTurns
-
-
 class PendingAuthCall:
     """A call of a procedure whose caller is not authenticated yet."""
 
@@ -133,31 +119,19 @@ class PendingAuthCall:
         return len(self.data)
 
 
+@dataclass(slots=True, eq=False)
 class CommandCall:
     """A call that is one command. It is submitted when its message is complete and its caller is authenticated."""
 
-    __slots__ = (
-        "caller",
-        "counts",
-        "held_bytes",
-        "is_gzip",
-        "is_submitted",
-        "method",
-        "reader",
-        "request",
-        "timeout_ms",
-    )
-
-    def __init__(self, method: Method, counts: MethodCounts, head: RequestHead) -> None:
-        self.method = method
-        self.counts = counts
-        self.timeout_ms: Milliseconds = head.timeout_ms
-        self.is_gzip = head.is_gzip
-        self.caller: Caller | None = None  # not authenticated yet
-        self.reader: MessageReader | None = None  # only for a message that arrives in several parts
-        self.request: Any = None  # complete, and waits for authentication
-        self.held_bytes = 0
-        self.is_submitted = False
+    method: Method
+    counts: MethodCounts
+    timeout_ms: Milliseconds
+    is_gzip: bool
+    caller: Caller | None = None  # not authenticated yet
+    reader: MessageReader | None = None  # only for a message that arrives in several parts
+    request: Any = None  # complete, and waits for authentication
+    held_bytes: int = 0
+    is_submitted: bool = False
 
     @property
     def waiting_bytes(self) -> int:
@@ -210,11 +184,8 @@ class ProcedureCall:
             try:
                 check_items(data, self._procedure.request, self._connection.server.limits)
                 message = self._procedure.request.FromString(data)
-            except RaftKVError as error:
-                self.abort(status_of(error))
-                return
-            except DecodeError as error:
-                self.abort(decode_error_status(error, is_stream=is_stream(self._procedure)))
+            except (RaftKVError, DecodeError) as error:
+                self.abort(undecoded_status(error, self._procedure))
                 return
             self._run(partial(handler.on_message, message))
 
@@ -243,13 +214,8 @@ class ProcedureCall:
         """Run a step of the handler. An exception ends the call with its status."""
         try:
             step()
-        except RpcError as refused:
-            self.abort(refused.status)
-        except RaftKVError as error:
-            self.abort(status_of(error))
-        except Exception:
-            logger.exception("a procedure of the etcd API failed")
-            self.abort(Status(INTERNAL, "this is a bug in raftkv; the log has the details"))
+        except Exception as error:
+            self.abort(status_of_exception(error))
 
     def abort(self, status: Status) -> None:
         """End the call with `status`, and tell the handler that it is over."""
@@ -301,9 +267,11 @@ class ProcedureCall:
         self._connection.schedule_flush()
 
 
-def decode_error_status(error: Any, *, is_stream: bool = False) -> Status:
-    """For a message that cannot be decoded; the text is grpc-go's."""
-    what = "failed to unmarshal the received message" if is_stream else "error unmarshalling request:"
+def undecoded_status(error: Exception, procedure: Method | Procedure) -> Status:
+    """For a message with too many items, or that cannot be decoded; then the text is grpc-go's."""
+    if isinstance(error, RaftKVError):
+        return status_of(error)
+    what = "failed to unmarshal the received message" if is_stream(procedure) else "error unmarshalling request:"
     return Status(INTERNAL, f"grpc: {what} {error}")
 
 
@@ -323,17 +291,16 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def __init__(self, grpc_server: "GrpcServer") -> None:
         server = self.server = grpc_server.server
         limits = self._limits = server.limits
-        shared = grpc_server.shared
         self.loop: Final = asyncio.get_running_loop()
         self._grpc_server = grpc_server
         self._batcher = CommandBatcher(server, self, in_bytes=True)
         self._counts = server.calls
-        self._message_bytes_max = limits.request_bytes_max + MESSAGE_OVERHEAD_BYTES
+        self._message_bytes_max = message_bytes_max(limits)
         self._buffer_budget = BufferBudget(
-            limits.http2_partial_bytes_max, shared.buffer_budget, name="http2_partial_bytes_max"
+            limits.http2_partial_bytes_max, grpc_server.buffer_budget, name="http2_partial_bytes_max"
         )
-        self._inflate_budget = shared.inflate_budget
-        self._turns = shared.turns
+        self._inflate_budget = grpc_server.inflate_budget
+        self._turns = grpc_server.turns
         self._slice_ends_s = 0.0  # then the rest of what was received waits for a later turn of the event loop
         self._has_turn = False  # `_continue` will be called
         self._waiting_bytes = 0  # of frames, as counted in the budget
@@ -361,7 +328,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
         self._transport = stream
         self._descriptor = socket_of(stream)
-        self._certificate_name = self._grpc_server.certificate_name(stream)
+        self._certificate_name = common_name_of(stream)
         stream.set_write_buffer_limits(high=self._limits.connection_write_buffer_bytes_max)
         self._grpc_server.add(self)
         self._keepalive = KeepaliveMonitor(
@@ -535,7 +502,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         call = (
             PendingAuthCall(routed, counts)
             if isinstance(procedure, Procedure)
-            else CommandCall(procedure, counts, routed.head)
+            else CommandCall(procedure, counts, routed.head.timeout_ms, routed.head.is_gzip)
         )
         stream.context = call
         if stream.end_stream_received and type(call) is CommandCall:
@@ -633,11 +600,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if len(message) > SMALL_BYTES:
                 check_items(message, call.method.request, self._limits)
             request = call.method.request.FromString(message)
-        except RaftKVError as error:
-            self._end_call(stream, call, status_of(error))
-            return
-        except DecodeError as error:
-            self._end_call(stream, call, decode_error_status(error))
+        except (RaftKVError, DecodeError) as error:
+            self._end_call(stream, call, undecoded_status(error, call.method))
             return
         call.is_submitted = True
         if call.caller is not None:
