@@ -4,6 +4,7 @@ from typing import Callable, Generator, Iterator
 
 import pytest
 
+import raftkv
 from raftkv.limits import MIB
 
 from .harness.cluster import Cluster, ClusterOptions
@@ -79,6 +80,12 @@ def healthy(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Cluster:
         if node.paused:
             node.resume()
     return shared_cluster.start()
+
+
+@pytest.fixture
+def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
+    with raftkv.Client(healthy.endpoints) as client:
+        yield client
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ from typing import Any, Iterator
 
 import pytest
 
-import raftkv
 from tests.differential.real import binary
 
 from . import test_recipes, test_recipes_jobs, test_recipes_lock, test_recipes_rendezvous
@@ -54,12 +53,6 @@ def cluster() -> Iterator[OverEtcd]:
         cluster.start()
         yield cluster
         print(cluster.report())  # part of a failure's report
-
-
-@pytest.fixture
-def kv(healthy: OverEtcd) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
 
 
 def again(test: Any, module: ModuleType) -> Any:

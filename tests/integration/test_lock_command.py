@@ -21,12 +21,6 @@ StartLock = Callable[..., Process]
 
 
 @pytest.fixture
-def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
-
-
-@pytest.fixture
 def start(healthy: Cluster, tmp_path: Path) -> Iterator[StartLock]:
     """Starts `raftkv lock` in a process group of its own, as a shell would."""
     started: list[Process] = []

@@ -24,12 +24,6 @@ LOCK = " ".join((*RAFTKV, "lock"))
 
 
 @pytest.fixture
-def kv(healthy):
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
-
-
-@pytest.fixture
 def shell(healthy):
     shell = Shell({"RAFTKV_ENDPOINTS": healthy.endpoints})
     yield shell

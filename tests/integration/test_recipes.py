@@ -1,7 +1,6 @@
 """Elections, barriers, queues, counters and groups on three nodes. test_recipes_faults.py has them under faults."""
 
 import threading
-from typing import Iterator
 
 import pytest
 
@@ -17,12 +16,6 @@ pytestmark = pytest.mark.integration
 
 TTL_S = 3.0
 LATE_S = 3.0
-
-
-@pytest.fixture
-def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
 
 
 # Election.

@@ -3,7 +3,6 @@
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import Iterator
 
 import pytest
 
@@ -17,7 +16,6 @@ from raftkv.errors import (
 )
 from raftkv.recipes.jobs_blocking import JobClaim
 
-from .harness.cluster import Cluster
 from .harness.process import RAFTKV
 from .harness.waiting import wait_until
 from .in_process import raftkv_
@@ -26,12 +24,6 @@ pytestmark = pytest.mark.integration
 
 TTL_S = 3.0
 LATE_S = 3.0
-
-
-@pytest.fixture
-def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
 
 
 def idle(kv: raftkv.Client, name: str) -> int:

@@ -7,7 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Iterator
+from typing import Any
 
 import pytest
 
@@ -22,12 +22,6 @@ from .in_process import raftkv_
 pytestmark = pytest.mark.integration
 
 TTL_S = 3.0
-
-
-@pytest.fixture
-def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
 
 
 def test_first_come_first_served_with_growing_tokens(healthy: Cluster, kv: raftkv.Client) -> None:

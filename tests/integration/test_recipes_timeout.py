@@ -22,12 +22,6 @@ TAKE = {
 
 
 @pytest.fixture
-def kv(healthy):
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
-
-
-@pytest.fixture
 def held(kv, request):
     """The name of a lock and of a semaphore that are held, and of a barrier that nobody else enters."""
     name = request.node.name

@@ -1,13 +1,12 @@
 """The main job's judgement: planted losses, damage and double applications must be found, or its OK would mean nothing."""
 
-import asyncio
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftkv.client.results import KeyValue, RangeResult
-from raftkv.errors import NoQuorum, OutcomeUnknown, RaftKVError
+from raftkv.errors import NoQuorum, OutcomeUnknown
+from raftkv.testing import Cluster
 from stdlib_job.checking import agree, check_member
 from stdlib_job.dataset import PART_BYTES, Part, source_files, split
 from stdlib_job.loading import Ledger, load
@@ -15,97 +14,76 @@ from stdlib_job.loading import Ledger, load
 PARTS = [Part(b"stdlib/a.py", b"a"), Part(b"stdlib/b.py", b"b"), Part(b"stdlib/c.py", b"c")]
 
 
-class FakeCluster:
-    """As much of the client as the job uses; errors to raise are popped one per call."""
-
-    def __init__(self) -> None:
-        self.store: dict[bytes, KeyValue] = {}
-        self.errors: list[RaftKVError] = []
-
-    def write(self, key: bytes, value: bytes) -> None:
-        version = self.store[key].version + 1 if key in self.store else 1
-        self.store[key] = KeyValue(key, 1, 1, version, 0, value)
-
-    async def put(self, key: bytes, value: bytes) -> None:
-        if self.errors:
-            raise self.errors.pop()
-        self.write(key, value)
-
-    async def increment(self, key: str) -> int:
-        await asyncio.sleep(0)  # the others have their turn, as with a real client
-        value = int(self.store[key.encode()].value) + 1 if key.encode() in self.store else 1
-        self.write(key.encode(), b"%d" % value)
-        return value
-
-    async def range(self, *, prefix: str, stale: bool) -> RangeResult:
-        kvs = [kv for key, kv in sorted(self.store.items()) if key.startswith(prefix.encode())]
-        return RangeResult(kvs, False, len(kvs), 1)
+@pytest.fixture
+def kv() -> Any:
+    return Cluster().connect()
 
 
-async def loaded(cluster: Any) -> Ledger:
+async def loaded(kv: Any) -> Ledger:
     ledger = Ledger()
-    await load(cluster, PARTS, ledger, lanes=2, counters=1, on_progress=lambda acknowledged: None)
+    await load(kv, PARTS, ledger, lanes=2, counters=1, on_progress=lambda acknowledged: None)
     return ledger
 
 
-async def test_a_healthy_cluster_is_ok() -> None:
-    cluster: Any = FakeCluster()
-    ledger = await loaded(cluster)
-    verdict = await check_member(cluster, ledger, stale=True)
+async def test_a_healthy_cluster_is_ok(kv: Any) -> None:
+    ledger = await loaded(kv)
+    verdict = await check_member(kv, ledger, stale=True)
     assert verdict.ok
     assert verdict.verified == len(PARTS)
     assert ledger.increments >= 1
 
 
-async def test_a_loss_is_found() -> None:
-    cluster: Any = FakeCluster()
-    ledger = await loaded(cluster)
-    del cluster.store[b"stdlib/b.py"]
-    verdict = await check_member(cluster, ledger, stale=True)
+async def test_a_loss_is_found(kv: Any) -> None:
+    ledger = await loaded(kv)
+    await kv.delete("stdlib/b.py")
+    verdict = await check_member(kv, ledger, stale=True)
     assert verdict.missing == ["stdlib/b.py"]
     assert not verdict.ok
 
 
-async def test_damage_is_found() -> None:
-    cluster: Any = FakeCluster()
-    ledger = await loaded(cluster)
-    cluster.store[b"stdlib/b.py"] = cluster.store[b"stdlib/b.py"]._replace(value=b"B")
-    cluster.write(b"stdlib/never.py", b"x")
-    verdict = await check_member(cluster, ledger, stale=True)
+async def test_damage_is_found(kv: Any) -> None:
+    ledger = await loaded(kv)
+    await kv.delete("stdlib/b.py")
+    await kv.put("stdlib/b.py", "B")
+    await kv.put(b"stdlib/never.py", b"x")
+    verdict = await check_member(kv, ledger, stale=True)
     assert verdict.damaged == ["stdlib/b.py", "stdlib/never.py: was never written"]
 
 
-async def test_a_double_application_is_found() -> None:
-    cluster: Any = FakeCluster()
-    ledger = await loaded(cluster)
-    cluster.write(b"stdlib/b.py", b"b")
-    await cluster.increment("counter/0")
-    verdict = await check_member(cluster, ledger, stale=True)
+async def test_a_double_application_is_found(kv: Any) -> None:
+    ledger = await loaded(kv)
+    await kv.put(b"stdlib/b.py", b"b")
+    await kv.increment("counter/0")
+    verdict = await check_member(kv, ledger, stale=True)
     assert [fault.partition(":")[0] for fault in verdict.twice] == ["stdlib/b.py", "counter/0"]
 
 
-async def test_a_lost_increment_is_found() -> None:
-    cluster: Any = FakeCluster()
-    ledger = await loaded(cluster)
+async def test_a_lost_increment_is_found(kv: Any) -> None:
+    ledger = await loaded(kv)
     ledger.counters[0].acknowledged += 1
-    verdict = await check_member(cluster, ledger, stale=True)
+    verdict = await check_member(kv, ledger, stale=True)
     assert verdict.missing[0].startswith("counter/0")
 
 
-async def test_an_increment_whose_answer_jumps_is_found() -> None:
-    cluster: Any = FakeCluster()
-    cluster.write(b"counter/0", b"7")
-    verdict = await check_member(cluster, await loaded(cluster), stale=True)
+async def test_an_increment_whose_answer_jumps_is_found(kv: Any) -> None:
+    await kv.put(b"counter/0", b"7")
+    verdict = await check_member(kv, await loaded(kv), stale=True)
     assert any("the answer 8 is not within 1 and 1" in fault for fault in verdict.twice)
 
 
-async def test_unknown_outcomes_are_not_counted_as_acknowledged_and_refusals_are_repeated() -> None:
-    cluster: Any = FakeCluster()
-    cluster.errors = [OutcomeUnknown(), NoQuorum()]
-    ledger = await loaded(cluster)
+async def test_unknown_outcomes_are_not_counted_as_acknowledged_and_refusals_are_repeated(kv: Any) -> None:
+    errors, put = [OutcomeUnknown(), NoQuorum()], kv.put
+
+    async def failing_put(key: bytes, value: bytes) -> None:
+        if errors:
+            raise errors.pop()
+        await put(key, value)
+
+    kv.put = failing_put
+    ledger = await loaded(kv)
     assert len(ledger.unknown_keys) == 1
     assert len(ledger.digests) == len(PARTS) - 1
-    assert (await check_member(cluster, ledger, stale=True)).ok
+    assert (await check_member(kv, ledger, stale=True)).ok
 
 
 def test_the_gap_is_the_longest_silence_after_the_kill() -> None:

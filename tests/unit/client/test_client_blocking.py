@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -125,6 +126,35 @@ def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster: FakeClus
         over.set()
         thread.join()
         assert os.waitpid(child, 0)[1] == 0
+
+
+def test_a_request_that_is_larger_than_the_buffer_of_its_socket_is_sent_whole(cluster: FakeCluster) -> None:
+    value = os.urandom(500_000)
+    with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv:
+        kv.put("k", "v")
+        (place,) = kv._dispatcher._pool._all_places()
+        place.connection._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32_768)
+        kv.put("k", value)
+        assert kv.get("k") == value
+    assert cluster.members[0].connections_seen == 1
+
+
+def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster: FakeCluster) -> None:
+    leader = cluster.members[0]
+    with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv, ThreadPoolExecutor(1) as thread:
+        kv.put("k", "1")
+        leader.script.append("slow")
+        second = thread.submit(kv.put, "k", "2")
+        wait_until(lambda: leader.held, "the second write to arrive")
+        for value in "34":
+            kv.put("k", value)
+        (session,) = cluster.store.sessions.values()
+        assert session.ack_below == 2
+        leader.release()
+        second.result()
+        kv.put("k", "5")
+        (session,) = cluster.store.sessions.values()
+        assert session.ack_below == 5
 
 
 def test_writes_wait_for_a_full_window(cluster):

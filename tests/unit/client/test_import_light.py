@@ -15,6 +15,8 @@ HEAVY = [
     "lmdb",
     "uvloop",
     "rich",
+    "argparse",
+    "prometheus_client",
     "dataclasses",
     "inspect",
     "logging",
@@ -120,3 +122,19 @@ def test_the_package_has_each_name_that_a_program_uses() -> None:
         for recipe in (client.lock("x"), client.jobs("x"), client.pool("x"), client.queue("x")):
             assert getattr(raftkv, type(recipe).__name__) is type(recipe)
     assert not hasattr(raftkv, "Mapping")
+
+
+def test_the_common_verbs_import_nothing_heavy(closed_address: str) -> None:
+    modules = loaded_by(
+        f"""
+import raftkv_cli.commands.delete, raftkv_cli.commands.txn
+from raftkv_cli.main import main
+for words in (["get", "k"], ["put", "k", "v"]):
+    main([*words, "--endpoints", {closed_address!r}, "--timeout", "0.1"])
+"""
+    )
+    assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
+
+
+def test_the_table_of_verbs_imports_no_verb() -> None:
+    assert not [name for name in loaded_by("import raftkv_cli.main") if name.startswith("raftkv_cli.commands.")]

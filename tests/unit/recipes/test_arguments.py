@@ -7,17 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 import raftkv
-from raftkv.client.guarded import AsyncGuarded
-from raftkv.client.guarded_blocking import Guarded
-from raftkv.client.txn import Txn
-from raftkv.client.watch import AsyncWatch
-from raftkv.client.watch_blocking import Watch
 from raftkv.recipes.client_protocol import Blocking
-from raftkv.recipes.rendezvous import AsyncStore
-from raftkv.recipes.rendezvous_blocking import Store
 
 TWINS = {name.removeprefix("Async") for name in dir(raftkv) if re.match("Async[A-Z]", name)}
-RECIPES = [getattr(raftkv, prefix + name) for name in TWINS for prefix in ("Async", "")] + [AsyncStore, Store]
+RECIPES = [getattr(raftkv, prefix + name) for name in TWINS for prefix in ("Async", "")]
 
 
 def public(cls):
@@ -27,7 +20,7 @@ def public(cls):
 
 CALLS = [
     pytest.param(cls, name, id=f"{cls.__name__}.{name}")
-    for cls in (AsyncGuarded, Guarded, AsyncWatch, Watch, Txn, *sorted(RECIPES, key=str))
+    for cls in (raftkv.Txn, *sorted(RECIPES, key=str))
     for name, member in public(cls).items()
     if callable(member) and (name, cls.__name__.removeprefix("Async")) != ("set", "Pool")
 ]
