@@ -128,14 +128,21 @@ def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster: FakeClus
         assert os.waitpid(child, 0)[1] == 0
 
 
-def test_a_request_that_is_larger_than_the_buffer_of_its_socket_is_sent_whole(cluster: FakeCluster) -> None:
-    value = os.urandom(500_000)
-    with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv:
+@pytest.mark.parametrize("room", [0, 7])
+def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster: FakeCluster, monkeypatch, room: int) -> None:
+    real = socket.socket.send
+
+    def send(sock: socket.socket, data: bytes) -> int:
+        if threading.current_thread() is not threading.main_thread():  # a member
+            return real(sock, data)
+        if not room:
+            raise BlockingIOError
+        return real(sock, data[:room])
+
+    with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv, monkeypatch.context() as patch:
+        patch.setattr(socket.socket, "send", send)
         kv.put("k", "v")
-        (place,) = kv._dispatcher._pool._all_places()
-        place.connection._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32_768)
-        kv.put("k", value)
-        assert kv.get("k") == value
+        assert kv.get("k") == b"v"
     assert cluster.members[0].connections_seen == 1
 
 
