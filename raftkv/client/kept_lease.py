@@ -26,9 +26,8 @@ if TYPE_CHECKING:
 WITHDRAW_S: Final = 2.0  # for revoking a lease that is not needed any more; it also expires by itself
 IDLE_MAX: Final = 8  # leases for each TTL, and TTLs
 IDLE_TTL_S_MAX: Final = 60.0  # only `close` revokes an idle lease, so it has to expire soon
-FRESH: Final = (
-    0.9  # of its TTL: an idle lease with less time left is renewed first, as holders count on nearly all of it
-)
+FRESH: Final = 0.9
+"""Of its TTL: an idle lease with less time left is renewed first, because holders count on nearly all of it."""
 
 
 class AsyncKeptLease:

@@ -13,7 +13,7 @@ from .fakeserver import FakeCluster
 
 HERE = Path(__file__)
 CALLS = {
-    "get": (lambda kv: kv.get("k"), 16, 5),
+    "get": (lambda kv: kv.get("k"), 17, 5),
     "put": (lambda kv: kv.put("k", "v"), 20, 6),
 }
 
