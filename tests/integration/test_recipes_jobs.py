@@ -112,7 +112,7 @@ def test_a_cancelled_job_is_in_nobodys_hands(kv: raftkv.Client) -> None:
             jobs.claim(0)
 
 
-def test_a_dead_workers_job_goes_on_elsewhere_and_its_late_word_does_not_count(kv: raftkv.Client) -> None:
+def test_a_dead_workers_job_goes_on_elsewhere_and_its_late_word_does_not_count(healthy, kv) -> None:
     with kv.jobs("dead", worker="first") as jobs, kv.jobs("dead", worker="second") as others:
         jobs.submit("x", job_id="a", attempts=2)
         stale = jobs.claim(0)
@@ -131,6 +131,8 @@ def test_a_dead_workers_job_goes_on_elsewhere_and_its_late_word_does_not_count(k
         with pytest.raises(FencingTokenStale):
             stale.complete("from the grave")
         kv.lease_revoke(kv.get_prefix("dead/c/")[0].lease)
+        if healthy.endpoints.startswith("etcd://"):  # its leader knows nothing of jobs
+            jobs.reap()
         job = wait_until(lambda: (job := jobs.show("a")).has_ended and job, "the leader to end it")
         assert (job.state, job.dead) == ("failed", True)
         assert [line["who"] for line in job.history if line["state"] == "running"] == ["first", "second"]
