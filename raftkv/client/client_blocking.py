@@ -13,7 +13,7 @@ long as it runs (`Borrower`), and what it could not give back is free again for 
 import threading
 from _weakref import ref  # `weakref` would be one more import for the command line
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, Mapping, Self, Sequence, cast
+from typing import TYPE_CHECKING, Any, Coroutine, Mapping, Self, Sequence, TypeVar, cast
 
 import raftkv.client.at_exit  # noqa: F401  # before a program adds handlers of its own
 from raftkv.client.connection_blocking import (
@@ -37,7 +37,7 @@ from raftkv.client.options import (
     find_target,
     make_options,
 )
-from raftkv.client.protocol import ClientProtocol, failure_of
+from raftkv.client.protocol import failure_of
 from raftkv.client.requests import check_number, draw
 from raftkv.client.retry import (
     LONG_READ,
@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from raftkv.client.watch_blocking import Watch
     from raftkv.client.watch_state import WatchState
 
+T = TypeVar("T")
 
 WAITS_MAX = 512  # threads of one client that wait at one member at the same time
 
@@ -117,6 +118,7 @@ class Client(Verbs):
             raise ConfigError(f"connections_max is at least 1, not {connections_max!r}")
         self._cluster_view = ClusterView(parse_endpoints(target.endpoints))
         self._write_kind = WRITE if session else WRITE_WITHOUT_SESSION
+        self._idle_leases = {}
         self._dispatcher = self._new_dispatcher(connections_max)
         self._submit = self._dispatcher.call
         self._renewer: LeaseRenewer | None = None
@@ -137,8 +139,7 @@ class Client(Verbs):
     def close(self) -> None:
         """Release what is still held, and close all connections. Calls of other threads end with ClientClosed."""
         self._dispatcher.close()  # first: afterwards no call, watch or lease can start
-        if self._renewer is not None:
-            self._renewer.close()
+        self._close_renewer()
         for each in list(self._watches):
             if (watch := each()) is not None:
                 watch.abandon(ClientClosed())
@@ -201,6 +202,12 @@ class Client(Verbs):
                 self._renewer = LeaseRenewer(self._new_second_dispatcher(1), self._options.timeout_s)
             return self._renewer
 
+    def _close_renewer(self) -> None:
+        if self._renewer is not None:
+            for lease_id in self._take_idle_leases():
+                self._renewer.drop(lease_id)
+            self._renewer.close()
+
     def _revoke_kept(self, timeout: float) -> None:
         """Revoke the leases that are kept alive, for a program that is interrupted. A lease whose revocation fails expires by itself."""
         for lease_id in self._renewer.unshared_ids() if self._renewer is not None else ():
@@ -217,6 +224,17 @@ class Client(Verbs):
     def _new_second_dispatcher(self, connections_max: int) -> "BlockingDispatcher":
         """For requests that must not wait for a connection behind ordinary calls, nor take one from them."""
         return BlockingDispatcher(ClusterView(self.endpoints), self._options._replace(session=False), connections_max)
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that is written for both clients to its end. For this one, each of its waits blocks."""
+    try:
+        coroutine.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    coroutine.close()
+    raise AssertionError("a coroutine on the blocking client never suspends")
 
 
 class _Call(Borrower):
@@ -256,7 +274,7 @@ class BlockingDispatcher:
         self._is_waited_for = False
         """A write has had to wait for the end of others, so from now on they tell it."""
         self._writes: list[ref[_Call]] = []  # in flight, and perhaps some that are over
-        self._pool = Pool(self._options, self._new_wire, connections_max=self._connections_max)
+        self._pool = Pool(self._options, self._options.new_wire, connections_max=self._connections_max)
         self._leader = ""
         """The leader's address while it works: a call is sent there at once, and needs no Retry."""
 
@@ -340,31 +358,27 @@ class BlockingDispatcher:
                 if self._closed:
                     raise ClientClosed()
                 now = monotonic()
-                self._settle(sessions.current)
-                sessions.renew_if_stale(now)
                 session = call.session = sessions.current
+                # Acknowledge the writes that are over.
+                writes, ack_below = [], session.next_sequence
+                for each in self._writes:
+                    write = each()
+                    if write is not None and not write.is_over:
+                        writes.append(each)
+                        if 0 < write.sequence < ack_below and write.session is session:
+                            ack_below = write.sequence
+                self._writes, session.ack_below = writes, ack_below
                 call.sequence = session.next_sequence  # at least: a signal handler that writes must not acknowledge it
                 call.sequence = command[1] = session.open(now)
                 if call.sequence:
                     return
+                if sessions.renew_if_stale(now):
+                    continue
                 if now >= call.deadline:
                     raise window_full_error(timeout_s, session.window)
                 if self._is_waited_for:
                     self._write_ended.wait(min(call.deadline - now, RECHECK_S))
                 self._is_waited_for = True  # then it looks again: a write may have ended without telling it
-
-    def _settle(self, session: Session) -> None:
-        """Acknowledge the writes that are over."""
-        writes: list[ref[_Call]] = []
-        unfinished: list[int] = []
-        for each in self._writes:
-            write = each()
-            if write is not None and not write.is_over:
-                writes.append(each)
-                if write.sequence and write.session is session:
-                    unfinished.append(write.sequence)
-        self._writes = writes
-        session.settle(unfinished)
 
     def _new_retry(self, call: _Call) -> Retry:
         return Retry(
@@ -459,7 +473,8 @@ class BlockingDispatcher:
         sent_at = monotonic()
         try:
             request_id = connection.send(command, call.deadline - sent_at, attempt_deadline)
-            outcome = self._await_answer(call, connection, request_id, sent_at, attempt_deadline)
+            answer = connection.receive(request_id, (sent_at + attempt_deadline) / 2)
+            outcome = answer or self._await_late_answer(call, connection, request_id, sent_at, attempt_deadline)
         except (OSError, ConnectionLost) as error:
             connection.close()
             reason = error.reason if isinstance(error, ConnectionLost) else connection_lost_error(error)
@@ -475,21 +490,18 @@ class BlockingDispatcher:
             call.session.registered = True
         return outcome
 
-    def _await_answer(
-        self, call: _Call, connection: BlockingConnection, request_id: int, sent_at: float, attempt_deadline: float
+    def _await_late_answer(
+        self, call: _Call, connection: BlockingConnection, request_id: int, begun_at: float, attempt_deadline: float
     ) -> Answer | Decision:
-        """The answer, or the next decision when none arrives. Half-way through each attempt the member is pinged."""
-        begun_at = sent_at
+        """The answer, or the next decision when none arrives. It is called half-way through the attempt, when the member is pinged."""
+        middle = (begun_at + attempt_deadline) / 2
         while True:
-            middle = begun_at + (attempt_deadline - begun_at) / 2
-            answer = connection.receive(request_id, middle)
-            if answer is None and monotonic() < call.deadline:
+            if monotonic() < call.deadline:
                 # If this process was stalled, the member still gets its time to answer the ping.
                 attempt_deadline = min(call.deadline, max(attempt_deadline, monotonic() + (middle - begun_at) / 2))
                 connection.ping(attempt_deadline)
-                answer = connection.receive(request_id, attempt_deadline)
-            if answer is not None:
-                return answer
+                if answer := connection.receive(request_id, attempt_deadline):
+                    return answer
             begun_at = monotonic()
             with self._lock:
                 retry = self._retry_of(call, connection.address, attempt_deadline)
@@ -500,6 +512,9 @@ class BlockingDispatcher:
             if type(decision) is not ExtendAttempt:
                 return decision
             attempt_deadline = decision.attempt_deadline
+            middle = (begun_at + attempt_deadline) / 2
+            if answer := connection.receive(request_id, middle):
+                return answer
 
     def _on_refused(
         self, call: _Call, connection: BlockingConnection, answer: Answer, attempt_deadline: float
@@ -523,6 +538,3 @@ class BlockingDispatcher:
         if self._sessions is not None:
             self._sessions.renew()
         self._start_process()
-
-    def _new_wire(self, session: Session | None) -> ClientProtocol:
-        return self._options.new_wire(session)

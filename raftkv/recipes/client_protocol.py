@@ -21,6 +21,8 @@ from typing import (
     cast,
 )
 
+from raftkv.client.client_blocking import Client
+from raftkv.client.client_blocking import run as run
 from raftkv.client.fork import inherited_error
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes
@@ -31,35 +33,21 @@ from raftkv.units import Revision
 from raftkv.wire.commands import Command
 
 if TYPE_CHECKING:
-    from raftkv.client.client_blocking import Client
     from raftkv.client.guarded import AsyncGuarded
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.verbs import AsyncVerbs
-    from raftkv.client.watch import AsyncWatch
     from raftkv.client.watch_state import Event
 
 T = TypeVar("T")
 
 
-# What recipes use. SyncAdapter, _BlockingLease and _BlockingWatch take the place of these classes for the blocking client.
+# What recipes use. SyncAdapter and _BlockingLease take the place of these classes for the blocking client.
 if TYPE_CHECKING:
     ClientOperations: TypeAlias = AsyncVerbs
     GuardedOperations: TypeAlias = AsyncGuarded
     LeaseHandle: TypeAlias = AsyncKeptLease
-    WatchHandle: TypeAlias = AsyncWatch
 else:
-    ClientOperations = GuardedOperations = LeaseHandle = WatchHandle = Any
-
-
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine of a recipe on SyncAdapter to completion."""
-    try:
-        coroutine.send(None)
-    except StopIteration as done:
-        result: T = done.value
-        return result
-    coroutine.close()
-    raise AssertionError("a recipe on SyncAdapter never suspends")
+    ClientOperations = GuardedOperations = LeaseHandle = Any
 
 
 def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -77,7 +65,7 @@ def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T
         # Another thread may have acquired what this one releases.
         lease = getattr(adapter.own, "lease", adapter.last_lease)
         if lease is not None:
-            lease.abandon()
+            lease._abandon()
         raise
 
 
@@ -186,40 +174,23 @@ class _BlockingLease:
 
     def __init__(self, lease: Any) -> None:
         self._lease = lease
-        self.id: int
-        self.lost: Any = lease.lost
-        self.at_risk: Any = at_risk_flag(lease)
 
-    @property
-    def ttl(self) -> float:
-        return float(self._lease.ttl)
-
-    @property
-    def valid_for(self) -> float:
-        return float(self._lease.valid_for)
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._lease, name)
 
     async def __aenter__(self) -> "_BlockingLease":
         self._lease.__enter__()
-        self.id = self._lease.id
         return self
 
     async def revoke(self) -> None:
         self._lease.revoke()
 
-    async def _end(self) -> int | None:
-        keys: int | None = self._lease._end()
-        return keys
-
-    def _drop(self) -> None:
-        self._lease._drop()
-
-    def abandon(self) -> None:
-        """Report it as lost, and let it expire."""
-        self._lease._abandon()
+    async def _end(self, *entry: Any) -> Any:
+        return self._lease._end(*entry)
 
 
 class _BlockingWatch:
-    """Adapts a Watch of the blocking client to WatchHandle. A new iteration continues where the last one stopped."""
+    """Adapts a Watch of the blocking client to AsyncWatch. A new iteration continues where the last one stopped."""
 
     def __init__(self, watch: Any) -> None:
         self._watch = watch
@@ -245,12 +216,7 @@ class _BlockingWatch:
 
 def as_lease_handle(lease: Any) -> LeaseHandle:
     """A lease that the caller has entered, of either client, as recipes use it."""
-    if hasattr(lease, "__aenter__"):
-        asynchronous: LeaseHandle = lease
-        return asynchronous
-    adapted: Any = _BlockingLease(lease)
-    adapted.id = lease.id
-    return cast(LeaseHandle, adapted)
+    return cast(LeaseHandle, lease if hasattr(lease, "__aenter__") else _BlockingLease(lease))
 
 
 class SyncAdapter(Remade):
