@@ -44,7 +44,7 @@ from raftkv.transport.handshake import FOUNDED, UNKNOWN, Refused
 from raftkv.transport.handshake import Identity as PeerIdentity
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.peers import PeerTransport
-from raftkv.wal.record import Identity
+from raftkv.wal.frame import Identity
 from raftkv.wal.wal import Wal
 from raftkv.wire.commands import Answer, failure
 from raftkv.wire.settings import settings_of

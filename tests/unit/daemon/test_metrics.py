@@ -15,7 +15,7 @@ from raftkv.daemon.member import Member
 from raftkv.daemon.metrics.etcd_metrics import ETCD_NAMES
 from raftkv.daemon.metrics.histograms import DISK_BUCKETS, Histogram, RecentMaximum
 from raftkv.daemon.storage.data_directory import DataDirectory
-from raftkv.transport.links import PeerStatistics
+from raftkv.transport.peers import PeerStatistics
 
 pytestmark = pytest.mark.asyncio
 
