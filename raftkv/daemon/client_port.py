@@ -28,10 +28,10 @@ from raftkv.daemon.api.http import (
 )
 from raftkv.daemon.api.http_auth import make_authorizer
 from raftkv.daemon.api.native import NativeConnection, RequestBuffers
+from raftkv.daemon.host.memory_limits import answer_bytes_max
 from raftkv.daemon.logs import LogLimiter
 from raftkv.daemon.member_reports import MemberReports
 from raftkv.daemon.member_status import MemberStatusView
-from raftkv.daemon.memory_limits import answer_bytes_max
 from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
 from raftkv.http2 import frames
 from raftkv.limits import MIB, Limits

@@ -26,10 +26,10 @@ from typing import Any, Final
 import msgpack
 
 from raftkv.daemon.config import DaemonConfig
+from raftkv.daemon.host.systemd import notify
 from raftkv.daemon.storage import json_files
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import Membership, load_membership, save_membership
-from raftkv.daemon.systemd import notify
 from raftkv.daemon.tls_config import client_tls
 from raftkv.errors import (
     AuthFailed,

@@ -26,18 +26,18 @@ import uvloop
 from raftkv import __version__
 from raftkv.daemon.build import BUILD
 from raftkv.daemon.config import DaemonConfig
-from raftkv.daemon.control_group import read_memory, read_memory_used
-from raftkv.daemon.descriptors import raise_open_files_limit, with_fitting_connections
+from raftkv.daemon.host.control_group import read_memory, read_memory_used
+from raftkv.daemon.host.descriptors import raise_open_files_limit, with_fitting_connections
+from raftkv.daemon.host.memory_limits import with_fitting_buffers
+from raftkv.daemon.host.preflight import run_preflight
+from raftkv.daemon.host.systemd import notify
+from raftkv.daemon.host.time_slice import shorten_time_slice
 from raftkv.daemon.joining import forget_membership, found, prepare_membership
 from raftkv.daemon.logs import cycle_level, set_up_logging
 from raftkv.daemon.member import Member
-from raftkv.daemon.memory_limits import with_fitting_buffers
-from raftkv.daemon.preflight import run_preflight
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import Membership, load_membership
 from raftkv.daemon.storage.self_repair import repair
-from raftkv.daemon.systemd import notify
-from raftkv.daemon.time_slice import shorten_time_slice
 from raftkv.errors import Corruption, Diverged, NoSpace, RaftKVError
 from raftkv.repairs import with_repair
 

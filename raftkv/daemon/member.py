@@ -12,12 +12,12 @@ import raftkv
 from raftkv.daemon.auth.authenticator import Authenticator
 from raftkv.daemon.client_port import build_client_port, build_etcd_server, build_health_port
 from raftkv.daemon.config import DaemonConfig
-from raftkv.daemon.control_group import CpuQuota
+from raftkv.daemon.host.control_group import CpuQuota
+from raftkv.daemon.host.memory import MemoryTrimmer, find_trim
+from raftkv.daemon.host.memory_limits import MemoryCheck
 from raftkv.daemon.loop import PeerNetwork, ReplicaLoop, monotonic_ms
 from raftkv.daemon.member_reports import MemberReports
 from raftkv.daemon.member_status import MemberStatusView
-from raftkv.daemon.memory import MemoryTrimmer, find_trim
-from raftkv.daemon.memory_limits import MemoryCheck
 from raftkv.daemon.metrics.metrics import Counters
 from raftkv.daemon.metrics.recent import RecentSamples
 from raftkv.daemon.peer_registry import PeerRegistry

@@ -13,7 +13,7 @@ import msgpack
 import pytest
 
 import raftkv
-from raftkv.daemon.control_group import THROTTLED_PERCENT_MAX, read_memory_used
+from raftkv.daemon.host.control_group import THROTTLED_PERCENT_MAX, read_memory_used
 from raftkv.limits import MIB
 from raftkv.wire import commands
 

@@ -50,7 +50,7 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
 def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     """Like check_cluster. The member may run or not; its log is read only if it does not run."""
     with names_missing_package("raftkv doctor --data-dir"):
-        from raftkv.daemon import preflight
+        from raftkv.daemon.host import preflight
         from raftkv.daemon.storage.damage_notes import read as read_notes
         from raftkv.daemon.storage.member_file import Incarnations, load_membership
         from raftkv.daemon.storage.recovery import inspect_survivor

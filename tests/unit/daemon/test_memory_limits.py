@@ -2,8 +2,8 @@
 
 from dataclasses import fields
 
-from raftkv.daemon.control_group import GroupMemory
-from raftkv.daemon.memory_limits import MemoryCheck, with_fitting_buffers
+from raftkv.daemon.host.control_group import GroupMemory
+from raftkv.daemon.host.memory_limits import MemoryCheck, with_fitting_buffers
 from raftkv.limits import DEFAULT_LIMITS, GIB, MIB
 from raftkv.wire.settings import settings_of
 

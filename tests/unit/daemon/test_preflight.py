@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.daemon import preflight
-from raftkv.daemon.preflight import Facts, Finding
+from raftkv.daemon.host import preflight
+from raftkv.daemon.host.preflight import Facts, Finding
 from raftkv.errors import ConfigError
 from raftkv.limits import DEFAULT_LIMITS, GIB, MIB, Limits
 

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Callable, Final, Sequence
 
-from raftkv.daemon.control_group import read_memory
-from raftkv.daemon.descriptors import RESERVED, soft_limit
-from raftkv.daemon.proc_files import mounts_in, read_text
+from raftkv.daemon.host.control_group import read_memory
+from raftkv.daemon.host.descriptors import RESERVED, soft_limit
+from raftkv.daemon.host.proc_files import mounts_in, read_text
 from raftkv.errors import ConfigError
 from raftkv.limits import GIB, MIB, Limits
 from raftkv.repairs import with_repair

@@ -8,8 +8,8 @@ import posixpath
 import re
 from typing import Callable, Final, NamedTuple
 
+from raftkv.daemon.host.proc_files import mounts_in, read_text
 from raftkv.daemon.logs import LogLimiter
-from raftkv.daemon.proc_files import mounts_in, read_text
 
 log = logging.getLogger("raftkv.cpu")
 

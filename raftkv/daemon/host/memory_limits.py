@@ -9,7 +9,7 @@ import os
 from dataclasses import replace
 from typing import Callable, Final
 
-from raftkv.daemon.control_group import GroupMemory, read_memory, read_memory_used
+from raftkv.daemon.host.control_group import GroupMemory, read_memory, read_memory_used
 from raftkv.errors import Overloaded
 from raftkv.limits import MIB, Limits
 

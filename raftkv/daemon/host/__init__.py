@@ -1,0 +1,1 @@
+"""The machine that a member runs on, and its limits."""
