@@ -29,9 +29,9 @@ from raftkv.daemon.api.http import (
 from raftkv.daemon.api.http_auth import make_authorizer
 from raftkv.daemon.api.native import NativeConnection, RequestBuffers
 from raftkv.daemon.host.memory_limits import answer_bytes_max
-from raftkv.daemon.logs import LogLimiter
-from raftkv.daemon.member_reports import MemberReports
-from raftkv.daemon.member_status import MemberStatusView
+from raftkv.daemon.observe.logs import LogLimiter
+from raftkv.daemon.observe.member_reports import MemberReports
+from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
 from raftkv.http2 import frames
 from raftkv.limits import MIB, Limits

@@ -12,11 +12,11 @@ from typing import Any, Callable, Mapping, Sequence
 
 import lmdb
 
-from raftkv.daemon.divergence_report import DivergenceReporter
 from raftkv.daemon.host.memory_limits import MemoryCheck
 from raftkv.daemon.leadership import Leadership
-from raftkv.daemon.logs import LogLimiter
 from raftkv.daemon.metrics.metrics import Counters
+from raftkv.daemon.observe.divergence_report import DivergenceReporter
+from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.storage.journal import WalJournal
 from raftkv.daemon.storage.storage import Storage
 from raftkv.errors import Corruption, DiskFailure, Internal, NoSpace, RaftKVError

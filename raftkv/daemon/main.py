@@ -33,8 +33,8 @@ from raftkv.daemon.host.preflight import run_preflight
 from raftkv.daemon.host.systemd import notify
 from raftkv.daemon.host.time_slice import shorten_time_slice
 from raftkv.daemon.joining import forget_membership, found, prepare_membership
-from raftkv.daemon.logs import cycle_level, set_up_logging
 from raftkv.daemon.member import Member
+from raftkv.daemon.observe.logs import cycle_level, set_up_logging
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import Membership, load_membership
 from raftkv.daemon.storage.self_repair import repair

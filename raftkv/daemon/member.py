@@ -16,13 +16,13 @@ from raftkv.daemon.host.control_group import CpuQuota
 from raftkv.daemon.host.memory import MemoryTrimmer, find_trim
 from raftkv.daemon.host.memory_limits import MemoryCheck
 from raftkv.daemon.loop import PeerNetwork, ReplicaLoop, monotonic_ms
-from raftkv.daemon.member_reports import MemberReports
-from raftkv.daemon.member_status import MemberStatusView
 from raftkv.daemon.metrics.metrics import Counters
 from raftkv.daemon.metrics.recent import RecentSamples
+from raftkv.daemon.observe.member_reports import MemberReports
+from raftkv.daemon.observe.member_status import MemberStatusView
+from raftkv.daemon.observe.quorum_report import QuorumReporter
+from raftkv.daemon.observe.raft_trace import log_decisions
 from raftkv.daemon.peer_registry import PeerRegistry
-from raftkv.daemon.quorum_report import QuorumReporter
-from raftkv.daemon.raft_trace import log_decisions
 from raftkv.daemon.startup import reconcile
 from raftkv.daemon.storage.backups import Backups
 from raftkv.daemon.storage.comparison import Comparison

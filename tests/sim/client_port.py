@@ -174,7 +174,7 @@ class ClientPort:
         self.connections.clear()
 
     def hello(self) -> dict[str, Any]:
-        """As daemon/member_status.py says it."""
+        """As daemon/observe/member_status.py says it."""
         process, limits = self._process, self._limits
         return {
             "protocol": PROTOCOL_VERSION,

@@ -19,7 +19,7 @@ from typing import Any, Awaitable, Callable, Final, Mapping, TypeAlias
 from aiohttp import web
 
 import raftkv
-from raftkv.daemon.member_status import MemberStatusView
+from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import Overloaded, RaftKVError
 from raftkv.etcd.versions import version_document
 from raftkv.wire.alarms import CORRUPT, NOSPACE

@@ -30,7 +30,7 @@ from raftkv.daemon.api.health_checks import health, livez, readyz, single_check,
 from raftkv.daemon.api.http_auth import Authorizer
 from raftkv.daemon.api.json_body import BODY_BYTES_MAX, read_json
 from raftkv.daemon.api.received_bytes import ReceivedBytes, received_by
-from raftkv.daemon.member_status import MemberStatusView
+from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import InvalidRequest, Overloaded, PermissionDenied, RaftKVError
 from raftkv.limits import DEFAULT_LIMITS, KIB
 from raftkv.transport.tls import common_name_of

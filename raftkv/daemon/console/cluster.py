@@ -7,8 +7,8 @@ from typing import Any, Final
 from raftkv.client.diagnosis import PROBLEM, UNREACHABLE, Finding, diagnose
 from raftkv.client.results import member as member_of
 from raftkv.daemon.console.call import Call, Json
-from raftkv.daemon.member_reports import MemberReport
 from raftkv.daemon.metrics.recent import STEP_S, STEPS_KEPT
+from raftkv.daemon.observe.member_reports import MemberReport
 from raftkv.errors import InvalidRequest
 from raftkv.units import NodeId
 from raftkv.wire.protocol import MEMBERS, STATUS

@@ -24,7 +24,7 @@ from raftkv.daemon.console.responses import (
 from raftkv.daemon.console.session import Session
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.daemon.member_client import MemberClient
-from raftkv.daemon.member_reports import MemberReports
+from raftkv.daemon.observe.member_reports import MemberReports
 from raftkv.errors import InvalidRequest, NoQuorum, RaftKVError
 from raftkv.wire.identity import Caller
 

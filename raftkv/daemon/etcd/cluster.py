@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from raftkv.daemon.etcd.admin_requests import authorize, barrier, change_members
 from raftkv.daemon.etcd.handlers import Call, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.daemon.member_status import MemberStatusView
+from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import Internal, MemberNotFound, NotALearner, PeerAddressTaken, RaftKVError
 from raftkv.etcd.statuses import FAILED_PRECONDITION, INVALID_ARGUMENT, Status
 from raftkv.etcdpb import rpc_pb2 as rpc

@@ -7,7 +7,7 @@ from raftkv.daemon.etcd.admin_requests import admin_request, authorize, barrier
 from raftkv.daemon.etcd.cluster import is_learner
 from raftkv.daemon.etcd.handlers import Call, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.daemon.member_status import MemberStatus
+from raftkv.daemon.observe.member_status import MemberStatus
 from raftkv.etcd.responses import HeaderIds, header
 from raftkv.etcd.snapshots import SnapshotStream
 from raftkv.etcd.statuses import FAILED_PRECONDITION, INVALID_ARGUMENT, Status

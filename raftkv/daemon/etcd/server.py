@@ -10,8 +10,8 @@ from raftkv.daemon.api.answer_budget import AnswerBudget
 from raftkv.daemon.auth.authenticator import OnCaller
 from raftkv.daemon.etcd.keepalive import KeepAliveBatcher
 from raftkv.daemon.etcd.rpc_stats import CallCounts
-from raftkv.daemon.logs import LogLimiter
-from raftkv.daemon.member_status import MemberStatusView
+from raftkv.daemon.observe.logs import LogLimiter
+from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import DeadlineExceeded, NotLeader, Overloaded, RaftKVError, ShuttingDown
 from raftkv.etcd.responses import HeaderIds, header
 from raftkv.etcd.statuses import Status, status_of

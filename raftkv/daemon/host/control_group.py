@@ -9,7 +9,7 @@ import re
 from typing import Callable, Final, NamedTuple
 
 from raftkv.daemon.host.proc_files import mounts_in, read_text
-from raftkv.daemon.logs import LogLimiter
+from raftkv.daemon.observe.logs import LogLimiter
 
 log = logging.getLogger("raftkv.cpu")
 

@@ -10,7 +10,7 @@ import logging
 from collections import defaultdict
 from typing import Awaitable, Callable, Final
 
-from raftkv.daemon.logs import LogLimiter
+from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.storage.storage import Storage
 from raftkv.errors import Compacted, Diverged, FutureRevision, Overloaded
 from raftkv.raft.messages import Configuration

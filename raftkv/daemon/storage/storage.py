@@ -15,8 +15,8 @@ from typing import Any, Awaitable, Callable, TypeVar
 
 from msgpack.exceptions import UnpackException
 
-from raftkv.daemon.logs import LogLimiter
 from raftkv.daemon.metrics.histograms import Timings
+from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.storage.data_directory import TEMPORARY_SUFFIX
 from raftkv.daemon.storage.scrub import Scrub
 from raftkv.daemon.storage.snapshots import IncomingSnapshot, ThreadedReader

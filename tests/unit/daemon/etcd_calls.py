@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcHandler
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.daemon.etcd.services import PROCEDURES
-from raftkv.daemon.member_status import MemberStatus
+from raftkv.daemon.observe.member_status import MemberStatus
 from raftkv.etcd.long_ranges import LongRange, protobuf_parts
 from raftkv.etcd.statuses import Status
 from raftkv.etcdpb import rpc_pb2 as rpc

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.divergence_report import DivergenceReporter
+from raftkv.daemon.observe.divergence_report import DivergenceReporter
 from raftkv.raft.effects import PeerDigest
 from raftkv.replica.digests import Digests
 

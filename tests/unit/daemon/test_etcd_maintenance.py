@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.daemon.etcd import maintenance
 from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.daemon.member_status import MemberStatus
+from raftkv.daemon.observe.member_status import MemberStatus
 from raftkv.errors import Corruption, Overloaded
 from raftkv.etcd.responses import HeaderIds
 from raftkv.etcd.statuses import Status

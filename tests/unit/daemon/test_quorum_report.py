@@ -4,7 +4,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.daemon.quorum_report import LOST_SECONDS, QuorumReporter
+from raftkv.daemon.observe.quorum_report import LOST_SECONDS, QuorumReporter
 from raftkv.raft.messages import Configuration
 
 

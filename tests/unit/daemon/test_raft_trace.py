@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from raftkv.daemon.loop import PeerNetwork, _log_dropped_write
-from raftkv.daemon.raft_trace import log_decisions
+from raftkv.daemon.observe.raft_trace import log_decisions
 from raftkv.errors import LeadershipLost, NotLeader
 from raftkv.replica.groups import Group
 from tests.unit.raft.cluster import TIMEOUT, Cluster, Disk

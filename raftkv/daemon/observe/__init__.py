@@ -1,0 +1,1 @@
+"""What a member says about itself: status, reports and logs. Metrics are in daemon/metrics."""
