@@ -15,9 +15,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import uvloop
 
-from raftkv.daemon.api.http import build_http_server
 from raftkv.daemon.etcd.gateway.gateway import Gateway
 from raftkv.daemon.etcd.services import GATEWAY
+from raftkv.daemon.http.server import build_http_server
 from tests.unit.daemon.etcd_calls import ServerRig
 
 REQUESTS = 4_000

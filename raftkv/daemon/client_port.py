@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Any, Callable, Final, cast
 from raftkv.daemon.answer_waiter import AnswerWaiter
 from raftkv.daemon.api.answer_budget import AnswerBudget
 from raftkv.daemon.api.buffer_budget import SMALL_BYTES, BufferBudget, BufferingConnection
-from raftkv.daemon.api.http import (
+from raftkv.daemon.api.native import NativeConnection, RequestBuffers
+from raftkv.daemon.host.memory_limits import answer_bytes_max
+from raftkv.daemon.http.auth import make_authorizer
+from raftkv.daemon.http.server import (
     HttpServer,
     LoadConsole,
     build_health_server,
     build_http_server,
     refusal_bytes,
 )
-from raftkv.daemon.api.http_auth import make_authorizer
-from raftkv.daemon.api.native import NativeConnection, RequestBuffers
-from raftkv.daemon.host.memory_limits import answer_bytes_max
 from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.observe.member_reports import MemberReports
 from raftkv.daemon.observe.member_status import MemberStatusView
@@ -141,7 +141,7 @@ class ClientPort:
     async def begin_shutdown(self) -> None:
         """Accept no new connections, so that clients go to other members, and ask gRPC clients to open new calls there.
 
-        Requests on open connections are served. HTTP responses end their connection (daemon/api/http.py).
+        Requests on open connections are served. HTTP responses end their connection (daemon/http/server.py).
         """
         self._stop_accepting()
         if self._http2_server is not None:

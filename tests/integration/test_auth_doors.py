@@ -26,9 +26,9 @@ from .test_auth import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
 
-from raftkv.daemon.api.http import PAGES  # noqa: E402
 from raftkv.daemon.etcd.handlers import Procedure  # noqa: E402
 from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES  # noqa: E402
+from raftkv.daemon.http.server import PAGES  # noqa: E402
 from raftkv.etcdpb import kv_pb2 as kv  # noqa: E402
 from raftkv.etcdpb import rpc_pb2 as rpc  # noqa: E402
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Final, Iterator, Protocol
 
 from aiohttp import web
 
-from raftkv.daemon.api.cors import SERVER
 from raftkv.daemon.console.call import from_id, may_read, readable, to_id
 from raftkv.daemon.console.catalog import JOBS, LOCKS, POOLS, TRAINING
 from raftkv.daemon.console.responses import HEADERS, NOT_STORED
+from raftkv.daemon.http.cors import SERVER
 from raftkv.errors import AuthOldRevision, InvalidRequest, Overloaded, PermissionDenied, RaftKVError, UserEmpty
 from raftkv.replica.watch_service import Batch
 from raftkv.units import Revision

@@ -9,7 +9,6 @@ from typing import Any, Awaitable, Callable, Coroutine, Final, Hashable, Mapping
 
 from aiohttp import web
 
-from raftkv.daemon.api.json_body import read_json
 from raftkv.daemon.console import cluster, events, jobs, keys, locks, pools, runs
 from raftkv.daemon.console.call import Call, Json
 from raftkv.daemon.console.catalog import Catalog
@@ -23,6 +22,7 @@ from raftkv.daemon.console.responses import (
 )
 from raftkv.daemon.console.session import Session
 from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.daemon.http.json_body import read_json
 from raftkv.daemon.member_client import MemberClient
 from raftkv.daemon.observe.member_reports import MemberReports
 from raftkv.errors import InvalidRequest, NoQuorum, RaftKVError

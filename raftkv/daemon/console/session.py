@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 import raftkv
-from raftkv.daemon.api.http_auth import caller_of
 from raftkv.daemon.console.call import Json
+from raftkv.daemon.http.auth import caller_of
 from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
 from raftkv.transport.tls import common_name_of
 from raftkv.wire.identity import ANONYMOUS, Caller

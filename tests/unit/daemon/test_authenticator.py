@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftkv.daemon.api.http_auth import caller_of, make_authorizer
 from raftkv.daemon.auth import authenticator, password_verifier
 from raftkv.daemon.auth.authenticator import Authenticator
 from raftkv.daemon.auth.tokens import Tokens, digest_of, draw_token, index_of
+from raftkv.daemon.http.auth import caller_of, make_authorizer
 from raftkv.errors import (
     AuthFailed,
     AuthNotEnabled,

@@ -14,8 +14,8 @@ import msgpack
 import pytest
 
 import raftkv
-from raftkv.daemon.api.http import PAGES, build_http_server
 from raftkv.daemon.client_port import SURPLUS_CONNECTIONS_MAX, ClientPort, build_health_port, detect_protocol
+from raftkv.daemon.http.server import PAGES, build_http_server
 from raftkv.daemon.observe.member_status import HealthCheckStats, MemberStatus
 from raftkv.errors import (
     Diverged,

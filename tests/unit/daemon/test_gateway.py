@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.api.http import build_http_server
 from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
 from raftkv.daemon.etcd.gateway import http as gateway_http
 from raftkv.daemon.etcd.gateway.gateway import Gateway
 from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
 from raftkv.daemon.etcd.server import EtcdServer, token_of
 from raftkv.daemon.etcd.services import GATEWAY
+from raftkv.daemon.http.server import build_http_server
 from raftkv.errors import InvalidAuthToken
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.limits import Limits

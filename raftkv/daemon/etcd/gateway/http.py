@@ -8,11 +8,11 @@ from typing import Final, Mapping
 from aiohttp import web
 from google.protobuf.message import Message
 
-from raftkv.daemon.api.received_bytes import check_received
 from raftkv.daemon.auth.authenticator import caller_from
 from raftkv.daemon.etcd.handlers import RpcError
 from raftkv.daemon.etcd.message_items import check_json_items, message_bytes_max
 from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.daemon.http.received_bytes import check_received
 from raftkv.errors import Overloaded, RaftKVError
 from raftkv.etcd.json_in import BadJson, read_message
 from raftkv.etcd.json_out import write_string

@@ -11,11 +11,11 @@ from typing import Any, Final, Mapping
 from aiohttp import HttpVersion11, WSMsgType, web
 from google.protobuf.message import Message
 
-from raftkv.daemon.api.cors import CORS_HEADERS, SERVER
-from raftkv.daemon.api.received_bytes import check_received, received_by, release_received
 from raftkv.daemon.etcd.gateway import http
 from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, RpcHandler, status_of_exception
 from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.daemon.http.cors import CORS_HEADERS, SERVER
+from raftkv.daemon.http.received_bytes import check_received, received_by, release_received
 from raftkv.errors import RaftKVError, ShuttingDown
 from raftkv.etcd.json_in import BadJson, MessageStream
 from raftkv.etcd.json_out import write_message

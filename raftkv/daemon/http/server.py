@@ -25,11 +25,11 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from raftkv.daemon.api.buffer_budget import BufferBudget, BufferingConnection
-from raftkv.daemon.api.cors import SERVER, is_of_console, is_preflight, with_cors
-from raftkv.daemon.api.health_checks import health, livez, readyz, single_check, version
-from raftkv.daemon.api.http_auth import Authorizer
-from raftkv.daemon.api.json_body import BODY_BYTES_MAX, read_json
-from raftkv.daemon.api.received_bytes import ReceivedBytes, received_by
+from raftkv.daemon.http.auth import Authorizer
+from raftkv.daemon.http.cors import SERVER, is_of_console, is_preflight, with_cors
+from raftkv.daemon.http.health_checks import health, livez, readyz, single_check, version
+from raftkv.daemon.http.json_body import BODY_BYTES_MAX, read_json
+from raftkv.daemon.http.received_bytes import ReceivedBytes, received_by
 from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import InvalidRequest, Overloaded, PermissionDenied, RaftKVError
 from raftkv.limits import DEFAULT_LIMITS, KIB

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from raftkv.daemon.api.received_bytes import check_received
+from raftkv.daemon.http.received_bytes import check_received
 from raftkv.errors import InvalidRequest
 
 BODY_BYTES_MAX: Final = 65_536
