@@ -1,1 +1,1 @@
-"""The protocols of the client port: native, and HTTP/1.1 with health checks and metrics. gRPC and the JSON gateway are in daemon/etcd/."""
+"""The native protocol, and the budgets that all protocols of the client port share. The others are in daemon/http and daemon/etcd."""
