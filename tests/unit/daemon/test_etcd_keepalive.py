@@ -5,11 +5,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from raftkv.daemon.etcd.keepalive_batcher import _Batch
 
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
 from raftkv.daemon.etcd.handlers import RpcError
-from raftkv.daemon.etcd.keepalive import KeepAliveStream
+from raftkv.daemon.etcd.keepalive import KeepAliveStream, _Batch
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import DeadlineExceeded, LeadershipLost, NoQuorum, NotLeader, OutcomeUnknown, ShuttingDown
 from raftkv.etcd.methods import BY_PATH
