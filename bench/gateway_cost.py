@@ -9,6 +9,7 @@ import asyncio
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -64,7 +65,7 @@ def request(path: str, body: str) -> bytes:
 
 async def measure(connections: int) -> None:
     rig = ServerRig()
-    unused: Any = None
+    unused: Any = SimpleNamespace(is_closing=False)
     http = build_http_server(unused, unused, unused, Gateway(rig.server, GATEWAY))
     left, finished = 0, asyncio.Event()
 
