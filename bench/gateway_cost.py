@@ -9,15 +9,16 @@ import asyncio
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import uvloop
 
-from raftkv.daemon.api.http import build_http_server
 from raftkv.daemon.etcd.gateway.gateway import Gateway
 from raftkv.daemon.etcd.services import GATEWAY
+from raftkv.daemon.http.server import build_http_server
 from tests.unit.daemon.etcd_calls import ServerRig
 
 REQUESTS = 4_000
@@ -64,7 +65,7 @@ def request(path: str, body: str) -> bytes:
 
 async def measure(connections: int) -> None:
     rig = ServerRig()
-    unused: Any = None
+    unused: Any = SimpleNamespace(is_closing=False)
     http = build_http_server(unused, unused, unused, Gateway(rig.server, GATEWAY))
     left, finished = 0, asyncio.Event()
 
