@@ -13,7 +13,7 @@ from raftkv.raft.effects import RoleChange
 from raftkv.raft.node import Raft
 from raftkv.raft.state import CANDIDATE
 from raftkv.replica.leader_transfer import LeaderPriorityPolicy, UnhealthyLeaderPolicy
-from raftkv.replica.reconfiguration import name_of, with_names
+from raftkv.replica.reconfiguration import name_of
 from raftkv.replica.service import LEADER, Service
 from raftkv.units import NO_NODE, NodeId
 from raftkv.wire.commands import OK, Answer, failure
@@ -68,7 +68,7 @@ class Leadership:
         try:
             self._raft.transfer_leadership(target)
         except TransferRefused as refusal:
-            done(failure(TransferRefused(self._with_names(refusal.message))))
+            done(failure(refusal))
             return
         if target == self._raft.node_id:
             done([OK, {"leader": self._service.leader_hint()}])
@@ -108,9 +108,6 @@ class Leadership:
     def _name(self, node_id: NodeId) -> str:
         return name_of(node_id, self._members())
 
-    def _with_names(self, message: str) -> str:
-        return with_names(message, self._members())
-
     # By this member itself.
 
     def start_transfer(self, reason: str) -> bool:
@@ -120,7 +117,7 @@ class Leadership:
         try:
             self._raft.transfer_leadership()
         except RaftKVError as refusal:
-            log.warning("cannot transfer leadership although %s: %s", reason, self._with_names(refusal.message))
+            log.warning("cannot transfer leadership although %s: %s", reason, refusal.message)
             return False
         log.warning("transferring leadership: %s", reason)
         self._on_started()
@@ -147,7 +144,7 @@ class Leadership:
         try:
             is_started = self._unhealthy_leader.transfer_if_unhealthy(now_ms, reason)
         except TransferRefused as refusal:
-            log.warning("cannot transfer leadership although %s: %s", reason, self._with_names(refusal.message))
+            log.warning("cannot transfer leadership although %s: %s", reason, refusal.message)
             return
         if is_started:
             log.warning("transferring leadership: %s", reason)

@@ -126,10 +126,10 @@ class ReplicaLoop:
             raft,
             service,
             now=loop.time,
-            members=storage.store.members,
+            members=lambda: storage.store.members(),  # a snapshot or a defragmentation replaces the store
             is_stopped=lambda: self._stopped,
         )
-        self.divergence = DivergenceReporter(raft, replica.digests, storage.store.members)
+        self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
         self.on_housekeeping: Callable[[], None] = lambda: None
         self.before_first_election: Callable[[], None] = lambda: None  # stops this member if the cluster exists
         self.failed: asyncio.Future[BaseException] = loop.create_future()

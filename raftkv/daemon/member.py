@@ -37,6 +37,7 @@ from raftkv.daemon.upkeep import JobUpkeep
 from raftkv.errors import ClusterMismatch, ConfigError, NoSpace, Overloaded, ShuttingDown, TransferRefused
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.node import Raft
+from raftkv.replica.reconfiguration import name_of
 from raftkv.replica.replica import Replica
 from raftkv.replica.service import LACKS_STORE, LEADER, Service
 from raftkv.replica.system_proposals import BootstrapRecord
@@ -227,6 +228,7 @@ class Member:
             snapshot_bytes_per_tick=-(-config.snapshot_bytes_per_second_max * TICK_MS // 1000),
             clock_ms=monotonic_ms,
             limits=config.limits,
+            name_of=lambda node_id: name_of(node_id, self.storage.store.members()),
             trace=log_decisions(lambda: self.peer_registry.names()),
         )
         self.raft = Raft(raft_config, saved, draw_ticks)

@@ -8,7 +8,7 @@ the election, transfer leadership first.
 """
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Iterable
+from typing import TYPE_CHECKING, Callable, Iterable
 
 from raftkv.errors import (
     LearnerNotReady,
@@ -43,10 +43,10 @@ class Change:
         return [*self.learn, *self.promote, *self.demote, *self.remove]
 
 
-def next_configuration(now: Configuration, change: Change) -> Configuration:
+def next_configuration(now: Configuration, change: Change, name_of: Callable[[NodeId], str] = str) -> Configuration:
     """What follows on a configuration that is not joint. Raises MembershipRefused for a change that makes no sense on it."""
     assert not now.voters_outgoing, "a joint configuration is left before the next change (4.3)"
-    _check_sense(now, change)
+    _check_sense(now, change, name_of)
     voters = (now.voters | change.promote) - change.demote - change.remove
     learners = (now.learners | change.learn) - change.promote - change.remove
     if not voters:
@@ -57,7 +57,7 @@ def next_configuration(now: Configuration, change: Change) -> Configuration:
     return Configuration(voters, now.voters, learners, change.demote, auto_leave=True)
 
 
-def _check_sense(now: Configuration, change: Change) -> None:
+def _check_sense(now: Configuration, change: Change, name_of: Callable[[NodeId], str]) -> None:
     named = change.member_ids()
     if not named:
         raise MembershipRefused("the change names no member")
@@ -65,13 +65,13 @@ def _check_sense(now: Configuration, change: Change) -> None:
         raise MembershipRefused("the change names a member twice")
     members = now.members()
     for node_id in sorted(change.learn & members):
-        raise MembershipRefused(f"member {node_id} is already part of the cluster")
+        raise MembershipRefused(f"member {name_of(node_id)} is already part of the cluster")
     for node_id in sorted((change.promote | change.demote | change.remove) - members):
-        raise MemberNotFound(f"member {node_id} is not part of the cluster")
+        raise MemberNotFound(f"member {name_of(node_id)} is not part of the cluster")
     for node_id in sorted(change.promote & now.voters):
-        raise NotALearner(f"member {node_id} already has a vote")
+        raise NotALearner(f"member {name_of(node_id)} already has a vote")
     for node_id in sorted(change.demote - now.voters):
-        raise MembershipRefused(f"member {node_id} is already a learner")
+        raise MembershipRefused(f"member {name_of(node_id)} is already a learner")
 
 
 def check(state: "State", change: Change, *, force: bool) -> Configuration:
@@ -82,12 +82,12 @@ def check(state: "State", change: Change, *, force: bool) -> Configuration:
     if not state.is_leader:
         raise NotLeader
     if state.transfer is not None:
-        raise NotLeader(f"leadership is being transferred to member {state.transfer.target}")
+        raise NotLeader(f"leadership is being transferred to member {state.config.name_of(state.transfer.target)}")
     if state.history.latest_index > state.commit_index or state.configuration.voters_outgoing:
         raise MembershipBusy("another membership change is not finished: try again in a moment")
     if not state.committed_in_term:
         raise MembershipBusy("this leader has not committed anything yet: try again in a moment")
-    following = next_configuration(state.configuration, change)
+    following = next_configuration(state.configuration, change, state.config.name_of)
     for node_id in sorted(change.promote):
         _check_caught_up(state, node_id)
     if not force:
@@ -96,18 +96,18 @@ def check(state: "State", change: Change, *, force: bool) -> Configuration:
 
 
 def _check_caught_up(state: "State", node_id: NodeId) -> None:
-    progress = state.progress[node_id]
+    progress, name = state.progress[node_id], state.config.name_of(node_id)
     if not state.is_active(progress):
         silent_ms = (state.ticks - progress.answered_tick) * state.config.tick_ms
-        raise LearnerNotReady(f"member {node_id} cannot get a vote: it has not answered for {silent_ms} ms")
+        raise LearnerNotReady(f"member {name} cannot get a vote: it has not answered for {silent_ms} ms")
     if progress.unfit:
-        raise LearnerNotReady(f"member {node_id} cannot get a vote: its disk is full or stalled")
+        raise LearnerNotReady(f"member {name} cannot get a vote: its disk is full or stalled")
     if progress.state == SNAPSHOT:
-        raise LearnerNotReady(f"member {node_id} cannot get a vote yet: it is being sent a snapshot")
+        raise LearnerNotReady(f"member {name} cannot get a vote yet: it is being sent a snapshot")
     lag, lag_max = state.log.last_index - progress.match_index, state.limits.promotion_lag_entries_max
     if lag > lag_max or progress.match_index == 0:
         raise LearnerNotReady(
-            f"member {node_id} cannot get a vote yet: it is {lag} entries behind ({progress.match_index} of"
+            f"member {name} cannot get a vote yet: it is {lag} entries behind ({progress.match_index} of"
             f" {state.log.last_index}), at most {lag_max} may be left (promotion_lag_entries_max)"
         )
 
@@ -126,13 +126,15 @@ def _check_quorum(state: "State", following: Configuration) -> None:
     votes = following.voters | following.voters_outgoing
     unknown = {peer for peer, follower in active.items() if follower.is_unknown()}
     if has_quorum(following, present | unknown):
-        raise MembershipBusy(f"this leader has no answer from {_listed(votes & unknown)} yet: try again in a moment")
-    silent = _listed(votes - present)
+        raise MembershipBusy(
+            f"this leader has no answer from {_listed(state, votes & unknown)} yet: try again in a moment"
+        )
+    silent = _listed(state, votes - present)
     raise QuorumWouldBeLost(f"the cluster would lose its quorum: of {len(votes)} voters {silent} would not answer")
 
 
-def _listed(node_ids: Iterable[NodeId]) -> str:
-    return ", ".join(f"member {node_id}" for node_id in sorted(node_ids))
+def _listed(state: "State", node_ids: Iterable[NodeId]) -> str:
+    return ", ".join(f"member {state.config.name_of(node_id)}" for node_id in sorted(node_ids))
 
 
 __all__ = ["Change", "check", "next_configuration"]

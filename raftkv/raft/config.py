@@ -31,6 +31,7 @@ class RaftConfig:
     clock_drift_percent_max: int = 10  # a lease is shortened by this much
     snapshot_bytes_per_tick: int = 0  # sent to all followers together; 0: no bound
     limits: Limits = field(default_factory=lambda: DEFAULT_LIMITS)
+    name_of: Callable[[NodeId], str] = str  # of a member, for refusals
     trace: Callable[..., None] = no_trace
     """Called for rare decisions: text for %-formatting, and its values. `peer`, `leader`, `vote` and `voters` are ids of members."""
 

@@ -102,7 +102,7 @@ class Raft(State):
         if not self.is_leader:
             raise NotLeader
         if self.transfer is not None:
-            raise NotLeader(f"leadership is being transferred to member {self.transfer.target}")
+            raise NotLeader(f"leadership is being transferred to member {self.config.name_of(self.transfer.target)}")
         if kind == ENTRY_CONFIGURATION and (self.configuration_index > self.commit_index or not self.committed_in_term):
             raise InvalidRequest("another configuration change is not finished")
         entry = replication.append(self, kind, data)

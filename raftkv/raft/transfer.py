@@ -47,33 +47,34 @@ def start(state: "State", target: NodeId | None, avoid: Collection[NodeId] = ())
 
 
 def _check_target(state: "State", target: NodeId) -> None:
-    progress = state.progress.get(target)
+    progress, name = state.progress.get(target), state.config.name_of(target)
     if progress is None:
-        raise TransferRefused(f"member {target} is not part of the cluster")
+        raise TransferRefused(f"member {name} is not part of the cluster")
     if target not in state.configuration.voters:
-        raise TransferRefused(f"member {target} has no vote in the configuration, so it cannot lead")
+        raise TransferRefused(f"member {name} has no vote in the configuration, so it cannot lead")
     if state.transfer is not None:
         if state.transfer.target == target:
             return
-        raise TransferRefused(f"a transfer to member {state.transfer.target} is running")
+        raise TransferRefused(f"a transfer to member {state.config.name_of(state.transfer.target)} is running")
     if target in state.stopping:
-        raise TransferRefused(f"member {target} is stopping")
+        raise TransferRefused(f"member {name} is stopping")
     if not state.is_active(progress):
         silent_ms = (state.ticks - progress.answered_tick) * state.config.tick_ms
-        raise TransferRefused(f"member {target} has not answered for {silent_ms} ms")
+        raise TransferRefused(f"member {name} has not answered for {silent_ms} ms")
     _check_lag(state, progress)
 
 
 def _check_lag(state: "State", progress: Progress) -> None:
     """A target that is far behind would block all writes until the transfer times out."""
+    name = state.config.name_of(progress.node_id)
     if progress.state == SNAPSHOT:
-        raise TransferRefused(f"member {progress.node_id} is so far behind that it is being sent a snapshot")
+        raise TransferRefused(f"member {name} is so far behind that it is being sent a snapshot")
     if progress.is_unknown():
         return
     lag = state.log.last_index - progress.match_index
     if lag > state.limits.transfer_lag_entries_max:
         raise TransferRefused(
-            f"member {progress.node_id} is {lag} entries behind, at most {state.limits.transfer_lag_entries_max} may be left"
+            f"member {name} is {lag} entries behind, at most {state.limits.transfer_lag_entries_max} may be left"
             " (transfer_lag_entries_max):"
             " try again when it has caught up"
         )

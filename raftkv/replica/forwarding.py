@@ -16,7 +16,7 @@ from raftkv.wire.commands import FAILED, OK, Answer, error_of
 from raftkv.wire.identity import Caller
 
 REPORT: Final = 126
-"""A question to another member, which is forwarded like a write: op, what is asked (daemon/member_reports.py).
+"""A question to another member, which is forwarded like a write: op, what is asked (daemon/observe/member_reports.py).
 
 Clients cannot send it. Members that do not know it refuse it like any unknown write.
 """

@@ -34,7 +34,6 @@ from raftkv.wire.names import NAME_RULE, is_name
 SIZE_BYTES: Final = 256  # estimated size of a command
 NAME_BYTES_MAX: Final = 256
 
-_MEMBER_ID: Final = re.compile(r"\bmember (\d+)\b")
 _ADDRESS: Final = re.compile(r"[^\s/@]+:\d{1,5}\Z")
 _LISTS: Final = ("promote", "demote", "remove")
 
@@ -146,11 +145,6 @@ def name_of(node_id: NodeId, members: Sequence[Mapping[str, Any]]) -> str:
     return next((member["name"] for member in members if member["id"] == node_id), "") or str(node_id)
 
 
-def with_names(message: str, members: Sequence[Mapping[str, Any]]) -> str:
-    """Replace member ids by names in a refusal of the consensus core, which knows only ids."""
-    return _MEMBER_ID.sub(lambda found: f"member {name_of(int(found[1]), members)}", message)
-
-
 class Reconfiguration:
     """Executes membership changes on the leader. It is also the sink of the records that it proposes."""
 
@@ -188,7 +182,7 @@ class Reconfiguration:
                 self._start(self.job, now_ms)
             except RaftKVError as error:
                 self.job = None
-                done(failure(self._with_names(error)))
+                done(failure(error))
 
     def change_for_group(self, group: Group, access: Access, now_ms: Milliseconds) -> None:
         """Execute the CHANGE_MEMBERS in a group that another member forwarded, or whose client cannot be redirected."""
@@ -312,11 +306,7 @@ class Reconfiguration:
     def _fail(self, error: RaftKVError) -> None:
         job, self.job = self.job, None
         if job is not None:
-            job.done(failure(self._with_names(error)))
-
-    def _with_names(self, error: RaftKVError) -> RaftKVError:
-        named = with_names(error.message, self._state_machine.store.members())
-        return type(error)(named, details=error.details, may_have_happened=error.may_have_happened)
+            job.done(failure(error))
 
     # Events.
 

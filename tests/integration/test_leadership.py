@@ -122,3 +122,15 @@ def test_transfers_that_cannot_succeed_are_refused_with_numbers(
         connection.put(b"after", b"x")
         status = connection.status()
     assert (status["role"], status["term"]) == ("leader", term)
+
+
+def test_a_leader_whose_store_was_replaced_sees_new_priorities(make_cluster: StartCluster) -> None:
+    cluster = make_cluster().start()
+    leader = cluster.leader()
+    preferred = cluster.others(leader)[0]
+    with raftkv.Client(leader.client_endpoint, timeout=20) as kv:
+        kv.defragment(leader.client_endpoint)
+    preferred.kill()
+    preferred.environment["RAFTKV_PRIORITY"] = "10"
+    preferred.start()
+    wait_leader(cluster, preferred)

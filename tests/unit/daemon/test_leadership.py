@@ -68,7 +68,7 @@ class Bench:
 
 
 def leading(**settings: Any) -> Bench:
-    solo = Solo(**settings)
+    solo = Solo(name_of="n{}".format, **settings)
     solo.lead()
     return Bench(solo)
 
@@ -231,11 +231,6 @@ async def test_a_shutdown_does_not_wait_after_a_fatal_error():
         await bench.leadership.drain(10.0)
     finally:
         FakeService.is_idle = idle
-
-
-def test_names_replace_whole_ids_only():
-    bench = leading()
-    assert bench.leadership._with_names("member 1 and member 12") == "member n1 and member 12"
 
 
 async def test_a_candidate_that_stops_transfers_once_it_is_elected():

@@ -110,7 +110,7 @@ class Member:
         self.storage = MemoryStorage(limits)
         self.storage.member = self
         members = frozenset(cluster.ids)
-        config = RaftConfig(node_id=node_id, limits=limits, tick_ms=TICK_MS)
+        config = RaftConfig(node_id=node_id, limits=limits, tick_ms=TICK_MS, name_of="n{}".format)
         self.raft = Raft(config, SavedState(configuration=Configuration(members)), lambda low, high: low + node_id % 3)
         self.service = Service(
             raft=self.raft,
