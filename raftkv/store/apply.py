@@ -202,7 +202,7 @@ def _next_plain_puts(state: State, commands: list[Any], start: int) -> list[Comm
     Empty if only one command is left: looking would cost more than it saves.
     """
     cluster = state.cluster
-    if len(commands) - start < 2 or cluster.full or cluster.alarms:
+    if len(commands) - start < 2 or cluster.alarms:
         return []
     end = start + count_plain_puts(commands, start, state.key_bytes_max, state.fast_value_bytes_max)
     if state.auth_enabled:
@@ -251,7 +251,7 @@ def _run(state: State, command: Any) -> Any:
         if state.auth_enabled:
             check_access(state, command)
         cluster = state.cluster
-        if cluster.full or cluster.alarms:
+        if cluster.alarms:
             check_alarms(command, cluster)
         return handler(state, command)
     except Corruption:

@@ -22,6 +22,8 @@ _REMOVED_MAX: Final = 1000  # ids of former members; above this number, the olde
 _NAME_BYTES_MAX: Final = 1024
 _INT64_MAX: Final = 2**63 - 1
 
+OVER_QUOTA: Final = 0  # the kind of alarm that a member raises and clears itself. Clients see it as NOSPACE
+
 
 class Cluster:
     """The cluster record. `cluster_id` is 0 until CREATE_CLUSTER is applied."""
@@ -32,8 +34,7 @@ class Cluster:
         self.settings = settings
         self.members: dict[NodeId, dict[str, Any]] = {}
         self.removed: dict[NodeId, None] = {}  # ids of former members, in the order of their removal
-        self.full: set[NodeId] = set()  # members whose store is over its quota
-        self.alarms: set[tuple[int, int]] = set()  # raised by an operator: member id, kind
+        self.alarms: set[tuple[int, int]] = set()  # member id and kind: OVER_QUOTA, or one that an operator raises
         self.downgrade = ""  # the announced version, or empty
         self.configuration = b""  # data of the last applied ENTRY_CONFIGURATION; empty before the first one
 
@@ -117,21 +118,25 @@ class Cluster:
             raise InvalidRequest("SET_ALARM needs an id above 0 and a flag")
         node_id, on = command[2:]
         if on and node_id in self.members:
-            self.full.add(node_id)
+            self.alarms.add((node_id, OVER_QUOTA))
         elif not on:
-            self.full.discard(node_id)
+            self.alarms.discard((node_id, OVER_QUOTA))
 
-    def full_names(self) -> list[str]:
-        """The names of the members whose store is over its quota."""
-        return sorted(self._name_of(node_id) for node_id in self.full)
+    def over_quota(self) -> list[NodeId]:
+        """The members whose store is over its quota, sorted."""
+        return sorted(node_id for node_id, kind in self.alarms if kind == OVER_QUOTA)
+
+    def operator_alarms(self) -> list[tuple[int, int]]:
+        """Member id and kind of the other alarms, sorted."""
+        return sorted(alarm for alarm in self.alarms if alarm[1] != OVER_QUOTA)
 
     def alarm_names(self, kind: int) -> list[str]:
         """The names of the members with an alarm of this kind."""
-        return sorted(self._name_of(node_id) for node_id, its_kind in self.all_alarms() if its_kind == kind)
+        return sorted(self.name_of(node_id) for node_id, its_kind in self.all_alarms() if its_kind == kind)
 
     def all_alarms(self) -> list[tuple[int, int]]:
-        """Member id and kind of every alarm, sorted."""
-        return sorted({*((node_id, NOSPACE) for node_id in self.full), *self.alarms})
+        """Member id and kind of every alarm as clients see it, sorted."""
+        return sorted({(node_id, NOSPACE if kind == OVER_QUOTA else kind) for node_id, kind in self.alarms})
 
     def raise_alarm(self, member: int, kind: int, on: bool) -> bool:
         """A valid ALARM command: raise or clear an alarm. Returns False if there was nothing to clear.
@@ -146,7 +151,7 @@ class Cluster:
         was_raised = alarm in self.all_alarms()
         self.alarms.discard(alarm)
         if kind == NOSPACE:
-            self.full.discard(member)
+            self.alarms.discard((member, OVER_QUOTA))
         return was_raised
 
     def announce_downgrade(self, target: str) -> bool:
@@ -156,7 +161,8 @@ class Cluster:
         self.downgrade = target
         return True
 
-    def _name_of(self, node_id: int) -> str:
+    def name_of(self, node_id: int) -> str:
+        """For messages about alarms, which may be raised for any number."""
         member = self.members.get(node_id)
         return (member["name"] if member is not None else "") or f"{node_id:x}"
 
@@ -179,14 +185,13 @@ class Cluster:
         """Turn this record into that of a new cluster with one member. The settings stay."""
         self.removed.update(dict.fromkeys(self.members))
         self.cluster_id, self.cluster_name, self.configuration = cluster_id, cluster_name, configuration
-        self.full.clear()
         self.alarms.clear()
         self.downgrade = ""
         self.members = {node_id: _member(node_id, name, None, "", peer_address, "")}
 
     def _remove(self, node_id: NodeId) -> None:
         del self.members[node_id]
-        self.full.discard(node_id)
+        self.alarms.discard((node_id, OVER_QUOTA))
         self.removed[node_id] = None
         if len(self.removed) > _REMOVED_MAX:
             del self.removed[next(iter(self.removed))]
@@ -200,8 +205,8 @@ class Cluster:
     def pack(self) -> bytes:
         """The record as bytes, the same on every member. The digest covers them."""
         members = [self.members[node_id] for node_id in sorted(self.members)]
-        # Absent in most clusters.
-        later = [sorted(self.alarms), self.downgrade] if self.alarms or self.downgrade else []
+        raised = self.operator_alarms()
+        later = [raised, self.downgrade] if raised or self.downgrade else []  # absent in most clusters
         packed: bytes = msgpack.packb(
             [
                 self.cluster_id,
@@ -210,7 +215,7 @@ class Cluster:
                 members,
                 self.configuration,
                 list(self.removed),
-                sorted(self.full),
+                self.over_quota(),
                 *later,
             ],
             use_bin_type=True,
@@ -227,9 +232,8 @@ def unpack_cluster(data: bytes) -> Cluster:
     cluster.cluster_id, cluster.cluster_name, cluster.configuration = cluster_id, name, configuration
     cluster.members = {member["id"]: member for member in members}
     cluster.removed = dict.fromkeys(removed)
-    cluster.full = set(full)
-    if later:
-        cluster.alarms, cluster.downgrade = {(member, kind) for member, kind in later[0]}, later[1]
+    raised, cluster.downgrade = later[:2] or ([], "")
+    cluster.alarms = {(member, kind) for member, kind in raised} | {(member, OVER_QUOTA) for member in full}
     return cluster
 
 

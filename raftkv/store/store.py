@@ -215,7 +215,7 @@ class Store:
     @property
     def full_members(self) -> frozenset[NodeId]:
         """Members whose store is over its quota. While there is one, writes that need space are refused."""
-        return frozenset(self._state.cluster.full)
+        return frozenset(self._state.cluster.over_quota())
 
     @property
     def cluster(self) -> Cluster:

@@ -229,12 +229,10 @@ class MemberStatusView:
         """Problems that an operator should look at; empty if there are none."""
         found = self._own_errors()
         cluster = self._storage.store.cluster
-        if over := cluster.full_names():
+        if over := sorted(map(cluster.name_of, cluster.over_quota())):
             found.append(f"no_space: over the quota: {', '.join(over)}")
-        if cluster.alarms:
-            raised = [
-                f"{'corrupt' if kind == CORRUPT else 'no_space'} of {number:x}" for number, kind in cluster.alarms
-            ]
+        if alarms := cluster.operator_alarms():
+            raised = [f"{'corrupt' if kind == CORRUPT else 'no_space'} of {number:x}" for number, kind in alarms]
             found.append(f"alarm: raised by an operator: {', '.join(sorted(raised))}")
         if self._raft.leader == NO_NODE:
             found.append("no_leader" if self._raft.has_quorum_contact() else "no_quorum")
