@@ -12,13 +12,13 @@ from typing import Any, Callable, Mapping, Sequence
 
 import lmdb
 
-from raftkv.daemon.divergence_report import DivergenceReporter
+from raftkv.daemon.host.memory_limits import MemoryCheck
 from raftkv.daemon.leadership import Leadership
-from raftkv.daemon.logs import LogLimiter
-from raftkv.daemon.memory_limits import MemoryCheck
 from raftkv.daemon.metrics.metrics import Counters
+from raftkv.daemon.observe.divergence_report import DivergenceReporter
+from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.storage.journal import WalJournal
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.errors import Corruption, DiskFailure, Internal, NoSpace, RaftKVError
 from raftkv.raft.effects import RoleChange
 from raftkv.raft.messages import AppendEntries, Message, SnapshotMeta
@@ -93,7 +93,7 @@ class ReplicaLoop:
         raft: Raft,
         replica: Replica,
         service: Service,
-        storage: Storage,
+        storage: StoreDriver,
         journal: WalJournal,
         tick_ms: int,
         fsync_stall_ms_max: int,
@@ -126,10 +126,10 @@ class ReplicaLoop:
             raft,
             service,
             now=loop.time,
-            members=storage.store.members,
+            members=lambda: storage.store.members(),  # a snapshot or a defragmentation replaces the store
             is_stopped=lambda: self._stopped,
         )
-        self.divergence = DivergenceReporter(raft, replica.digests, storage.store.members)
+        self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
         self.on_housekeeping: Callable[[], None] = lambda: None
         self.before_first_election: Callable[[], None] = lambda: None  # stops this member if the cluster exists
         self.failed: asyncio.Future[BaseException] = loop.create_future()

@@ -12,17 +12,17 @@ import raftkv
 from raftkv.daemon.auth.authenticator import Authenticator
 from raftkv.daemon.client_port import build_client_port, build_etcd_server, build_health_port
 from raftkv.daemon.config import DaemonConfig
-from raftkv.daemon.control_group import CpuQuota
+from raftkv.daemon.host.control_group import CpuQuota
+from raftkv.daemon.host.memory import MemoryTrimmer, find_trim
+from raftkv.daemon.host.memory_limits import MemoryCheck
 from raftkv.daemon.loop import PeerNetwork, ReplicaLoop, monotonic_ms
-from raftkv.daemon.member_reports import MemberReports
-from raftkv.daemon.member_status import MemberStatusView
-from raftkv.daemon.memory import MemoryTrimmer, find_trim
-from raftkv.daemon.memory_limits import MemoryCheck
 from raftkv.daemon.metrics.metrics import Counters
 from raftkv.daemon.metrics.recent import RecentSamples
+from raftkv.daemon.observe.member_reports import MemberReports
+from raftkv.daemon.observe.member_status import MemberStatusView
+from raftkv.daemon.observe.quorum_report import QuorumReporter
+from raftkv.daemon.observe.raft_trace import log_decisions
 from raftkv.daemon.peer_registry import PeerRegistry
-from raftkv.daemon.quorum_report import QuorumReporter
-from raftkv.daemon.raft_trace import log_decisions
 from raftkv.daemon.startup import reconcile
 from raftkv.daemon.storage.backups import Backups
 from raftkv.daemon.storage.comparison import Comparison
@@ -31,12 +31,13 @@ from raftkv.daemon.storage.defrag import Defragmentation
 from raftkv.daemon.storage.journal import WalJournal
 from raftkv.daemon.storage.member_file import Membership, save_membership
 from raftkv.daemon.storage.self_repair import free_space, has_others, on_whole
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
 from raftkv.errors import ClusterMismatch, ConfigError, NoSpace, Overloaded, ShuttingDown, TransferRefused
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.node import Raft
+from raftkv.replica.reconfiguration import name_of
 from raftkv.replica.replica import Replica
 from raftkv.replica.service import LACKS_STORE, LEADER, Service
 from raftkv.replica.system_proposals import BootstrapRecord
@@ -198,7 +199,7 @@ class Member:
         wal, recovered = directory.open_log(identity, config.limits)
         with contextlib.ExitStack() as on_error:
             on_error.callback(wal.close)
-            self.storage = Storage(
+            self.storage = StoreDriver(
                 loop=self._loop,
                 store_file=directory.store_file,
                 snapshots_path=directory.snapshots_path,
@@ -227,6 +228,7 @@ class Member:
             snapshot_bytes_per_tick=-(-config.snapshot_bytes_per_second_max * TICK_MS // 1000),
             clock_ms=monotonic_ms,
             limits=config.limits,
+            name_of=lambda node_id: name_of(node_id, self.storage.store.members()),
             trace=log_decisions(lambda: self.peer_registry.names()),
         )
         self.raft = Raft(raft_config, saved, draw_ticks)

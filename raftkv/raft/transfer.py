@@ -47,33 +47,34 @@ def start(state: "State", target: NodeId | None, avoid: Collection[NodeId] = ())
 
 
 def _check_target(state: "State", target: NodeId) -> None:
-    progress = state.progress.get(target)
+    progress, name = state.progress.get(target), state.config.name_of(target)
     if progress is None:
-        raise TransferRefused(f"member {target} is not part of the cluster")
+        raise TransferRefused(f"member {name} is not part of the cluster")
     if target not in state.configuration.voters:
-        raise TransferRefused(f"member {target} has no vote in the configuration, so it cannot lead")
+        raise TransferRefused(f"member {name} has no vote in the configuration, so it cannot lead")
     if state.transfer is not None:
         if state.transfer.target == target:
             return
-        raise TransferRefused(f"a transfer to member {state.transfer.target} is running")
+        raise TransferRefused(f"a transfer to member {state.config.name_of(state.transfer.target)} is running")
     if target in state.stopping:
-        raise TransferRefused(f"member {target} is stopping")
+        raise TransferRefused(f"member {name} is stopping")
     if not state.is_active(progress):
         silent_ms = (state.ticks - progress.answered_tick) * state.config.tick_ms
-        raise TransferRefused(f"member {target} has not answered for {silent_ms} ms")
+        raise TransferRefused(f"member {name} has not answered for {silent_ms} ms")
     _check_lag(state, progress)
 
 
 def _check_lag(state: "State", progress: Progress) -> None:
     """A target that is far behind would block all writes until the transfer times out."""
+    name = state.config.name_of(progress.node_id)
     if progress.state == SNAPSHOT:
-        raise TransferRefused(f"member {progress.node_id} is so far behind that it is being sent a snapshot")
+        raise TransferRefused(f"member {name} is so far behind that it is being sent a snapshot")
     if progress.is_unknown():
         return
     lag = state.log.last_index - progress.match_index
     if lag > state.limits.transfer_lag_entries_max:
         raise TransferRefused(
-            f"member {progress.node_id} is {lag} entries behind, at most {state.limits.transfer_lag_entries_max} may be left"
+            f"member {name} is {lag} entries behind, at most {state.limits.transfer_lag_entries_max} may be left"
             " (transfer_lag_entries_max):"
             " try again when it has caught up"
         )
@@ -97,11 +98,12 @@ def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
     if not candidates:
         raise TransferRefused("every reachable voter was already tried")
     enough = state.log.last_index - state.limits.transfer_lag_entries_max
-    well = [progress for progress in candidates if not progress.unfit and progress.match_index >= enough]
+    healthy = [progress for progress in candidates if not progress.unhealthy and progress.match_index >= enough]
     # A follower is probed after its connection broke. So is every follower of a new leader, until its first answer.
-    connected = [progress for progress in well if progress.state != PROBE]
+    connected = [progress for progress in healthy if progress.state != PROBE]
     ranks = {
-        progress.node_id: (progress.match_index, progress.answered_tick) for progress in connected or well or candidates
+        progress.node_id: (progress.match_index, progress.answered_tick)
+        for progress in connected or healthy or candidates
     }
     best = max(ranks.values())
     equal = sorted(node_id for node_id, rank in ranks.items() if rank == best)
@@ -135,7 +137,9 @@ def hand_over_without_store(state: "State") -> None:
     """One tick of a leader that has lost its store: the first voter with a store that has the whole log takes over."""
     if state.transfer is None and state.committed_in_term:
         for progress in state.progress.values():
-            is_whole = progress.match_index == state.log.last_index and progress.acked_round > 0 and not progress.unfit
+            is_whole = (
+                progress.match_index == state.log.last_index and progress.acked_round > 0 and not progress.unhealthy
+            )
             if is_whole and progress.node_id in state.configuration.voters and state.is_active(progress):
                 start(state, progress.node_id)
                 return

@@ -11,7 +11,7 @@ it. The create revision of the key under h is the fencing token: it grows in the
 """
 
 import json
-from typing import TYPE_CHECKING, Any, Coroutine, Literal, NamedTuple, overload
+from typing import Any, Coroutine, Literal, NamedTuple, overload
 
 from raftkv.client.requests import Bytes, as_integer, check_number
 from raftkv.client.results import KeyValue, RangeResult
@@ -35,6 +35,7 @@ from raftkv.recipes.queue_entry import (
     enter_lease,
     entries_before,
     fail_acquisition,
+    has_ended_idle,
     is_entry,
     leave,
     leave_lost,
@@ -46,9 +47,6 @@ from raftkv.recipes.queue_entry import (
     wait_keys,
 )
 from raftkv.units import Revision
-
-if TYPE_CHECKING:
-    pass
 
 TTL_S = 10.0
 WATCHED_MAX = 1_000
@@ -255,7 +253,7 @@ class AsyncSemaphore(AsyncHeld):
 
     async def _enqueue(self, deadline: Deadline, timeout: float | None) -> QueueEntry | None:
         """Join the queue and wait for a share. Returns None when the lease was lost meanwhile. Raises NotAcquired."""
-        lease, owns_lease = await enter_lease(self._kv, self._ttl, self._lease, timeout)
+        lease, owns_lease = await enter_lease(self._kv, self._ttl, self._lease, timeout, reuses=True)
         tail = f"{lease.id:x}-{nonce()}".encode()
         waiting, holding = self._prefix + b"q/" + tail, self._prefix + b"h/" + tail
         token: Revision = 0
@@ -267,7 +265,8 @@ class AsyncSemaphore(AsyncHeld):
             await leave(self._kv, waiting, 0, lease, owns_lease)
             if not owns_lease:
                 await leave(self._kv, holding, 0, lease, owns_lease)  # the move may have happened
-            if isinstance(error, LockLost) and owns_lease and not deadline.has_passed:
+            is_lost = isinstance(error, LockLost) and owns_lease and not deadline.has_passed
+            if is_lost or has_ended_idle(lease, owns_lease, error):
                 return None
             if isinstance(error, RaftKVError):
                 fail_acquisition(error, f"semaphore {printable(self._name)!r}")

@@ -9,7 +9,6 @@ from typing import Any, Iterator
 
 import pytest
 
-import raftkv
 from tests.differential.real import binary
 
 from . import test_recipes, test_recipes_jobs, test_recipes_lock, test_recipes_rendezvous
@@ -30,7 +29,6 @@ QUICK = {
     "test_compare_set",
 }
 NEEDS_RAFTKV = {
-    "test_exclusion_while_the_leader_is_cut_off",  # its cluster is one of namespaces
     "test_no_quorum_is_not_acquired",  # stops members of raftkv by their ways
 }
 store = test_recipes_rendezvous.store
@@ -55,12 +53,6 @@ def cluster() -> Iterator[OverEtcd]:
         cluster.start()
         yield cluster
         print(cluster.report())  # part of a failure's report
-
-
-@pytest.fixture
-def kv(healthy: OverEtcd) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
 
 
 def again(test: Any, module: ModuleType) -> Any:

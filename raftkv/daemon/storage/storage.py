@@ -15,8 +15,8 @@ from typing import Any, Awaitable, Callable, TypeVar
 
 from msgpack.exceptions import UnpackException
 
-from raftkv.daemon.logs import LogLimiter
 from raftkv.daemon.metrics.histograms import Timings
+from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.storage.data_directory import TEMPORARY_SUFFIX
 from raftkv.daemon.storage.scrub import Scrub
 from raftkv.daemon.storage.snapshots import IncomingSnapshot, ThreadedReader
@@ -43,7 +43,7 @@ SNAPSHOT_FAILURE_SECONDS = 10.0  # while a snapshot is needed, the next attempt 
 SNAPSHOT_LOG_SECONDS = 30.0  # between messages about snapshots that fail
 
 
-class Storage:
+class StoreDriver:
     """Implements replica.ports.StateMachine. Used by the event loop only."""
 
     def __init__(
@@ -386,4 +386,4 @@ class Storage:
         self.store.close()
 
 
-__all__ = ["Storage"]
+__all__ = ["StoreDriver"]

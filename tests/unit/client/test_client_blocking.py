@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -125,6 +126,42 @@ def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster: FakeClus
         over.set()
         thread.join()
         assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.parametrize("room", [0, 7])
+def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster: FakeCluster, monkeypatch, room: int) -> None:
+    real = socket.socket.send
+
+    def send(sock: socket.socket, data: bytes) -> int:
+        if threading.current_thread() is not threading.main_thread():  # a member
+            return real(sock, data)
+        if not room:
+            raise BlockingIOError
+        return real(sock, data[:room])
+
+    with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv, monkeypatch.context() as patch:
+        patch.setattr(socket.socket, "send", send)
+        kv.put("k", "v")
+        assert kv.get("k") == b"v"
+    assert cluster.members[0].connections_seen == 1
+
+
+def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster: FakeCluster) -> None:
+    leader = cluster.members[0]
+    with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv, ThreadPoolExecutor(1) as thread:
+        kv.put("k", "1")
+        leader.script.append("slow")
+        second = thread.submit(kv.put, "k", "2")
+        wait_until(lambda: leader.held, "the second write to arrive")
+        for value in "34":
+            kv.put("k", value)
+        (session,) = cluster.store.sessions.values()
+        assert session.ack_below == 2
+        leader.release()
+        second.result()
+        kv.put("k", "5")
+        (session,) = cluster.store.sessions.values()
+        assert session.ack_below == 5
 
 
 def test_writes_wait_for_a_full_window(cluster):
