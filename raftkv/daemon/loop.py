@@ -18,7 +18,7 @@ from raftkv.daemon.metrics.metrics import Counters
 from raftkv.daemon.observe.divergence_report import DivergenceReporter
 from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.storage.journal import WalJournal
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.errors import Corruption, DiskFailure, Internal, NoSpace, RaftKVError
 from raftkv.raft.effects import RoleChange
 from raftkv.raft.messages import AppendEntries, Message, SnapshotMeta
@@ -93,7 +93,7 @@ class ReplicaLoop:
         raft: Raft,
         replica: Replica,
         service: Service,
-        storage: Storage,
+        storage: StoreDriver,
         journal: WalJournal,
         tick_ms: int,
         fsync_stall_ms_max: int,

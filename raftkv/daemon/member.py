@@ -31,7 +31,7 @@ from raftkv.daemon.storage.defrag import Defragmentation
 from raftkv.daemon.storage.journal import WalJournal
 from raftkv.daemon.storage.member_file import Membership, save_membership
 from raftkv.daemon.storage.self_repair import free_space, has_others, on_whole
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
 from raftkv.errors import ClusterMismatch, ConfigError, NoSpace, Overloaded, ShuttingDown, TransferRefused
@@ -199,7 +199,7 @@ class Member:
         wal, recovered = directory.open_log(identity, config.limits)
         with contextlib.ExitStack() as on_error:
             on_error.callback(wal.close)
-            self.storage = Storage(
+            self.storage = StoreDriver(
                 loop=self._loop,
                 store_file=directory.store_file,
                 snapshots_path=directory.snapshots_path,

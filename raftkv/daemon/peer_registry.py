@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Callable, Collection
 
 from raftkv.daemon.storage.member_file import Incarnations, Membership
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.raft.node import Raft
 from raftkv.transport.frames import Hello
 from raftkv.transport.handshake import DISK_REPLACED, FOUNDED, REMOVED, SAME_NAME, UNKNOWN, WORDS, Refused
@@ -26,7 +26,7 @@ class PeerRegistry:
         self,
         membership: Membership,
         directory: Path,
-        storage: Storage,
+        storage: StoreDriver,
         raft: Raft,
         *,
         on_refused: Callable[[Refused], None],

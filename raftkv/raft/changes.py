@@ -100,7 +100,7 @@ def _check_caught_up(state: "State", node_id: NodeId) -> None:
     if not state.is_active(progress):
         silent_ms = (state.ticks - progress.answered_tick) * state.config.tick_ms
         raise LearnerNotReady(f"member {name} cannot get a vote: it has not answered for {silent_ms} ms")
-    if progress.unfit:
+    if progress.unhealthy:
         raise LearnerNotReady(f"member {name} cannot get a vote: its disk is full or stalled")
     if progress.state == SNAPSHOT:
         raise LearnerNotReady(f"member {name} cannot get a vote yet: it is being sent a snapshot")

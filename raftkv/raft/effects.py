@@ -1,6 +1,6 @@
 """Effects (etcd: Ready): what the consensus core asks its owner to do, one object per batch of inputs.
 
-The driver (replica/replica.py) calls `Raft.take_effects()` after a batch of inputs and then, in this order:
+The caller (replica/replica.py) calls `Raft.take_effects()` after a batch of inputs and then, in this order:
 
 1. sends `send_now` (a leader's entries go out while its own disk works: dissertation 10.2.1),
 2. hands `hard_state`, `entries` and, if set, `restored` to the journal as one save,

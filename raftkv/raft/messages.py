@@ -142,7 +142,7 @@ class Heartbeat:
 class HeartbeatResponse:
     """`digest`: of the sender's store at `digest_index` (0: none).
 
-    `unfit`: its disk is full or stalled, so it should not lead.
+    `unhealthy`: its disk is full or stalled, so it should not lead.
     """
 
     term: Term
@@ -152,7 +152,7 @@ class HeartbeatResponse:
     promise_ms: int = 0
     digest_index: Index = 0
     digest: int = 0
-    unfit: bool = False
+    unhealthy: bool = False
 
 
 @dataclass(slots=True)

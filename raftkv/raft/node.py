@@ -189,7 +189,7 @@ class Raft(State):
     def on_snapshot_installed(self, meta: SnapshotMeta, ok: bool) -> None:
         """The state machine holds the snapshot durably (or could not take it).
 
-        The driver installs none at or below what it has applied, and applies nothing while one is being installed.
+        The caller installs none at or below what it has applied, and applies nothing while one is being installed.
         """
         snapshot.on_installed(self, meta, ok)
 
@@ -202,12 +202,12 @@ class Raft(State):
         """Report this member's digest at `index` with the next heartbeat response, once (0: nothing to report)."""
         self.digest_report = (index, digest)
 
-    def report_unfit(self, unfit: bool) -> None:
+    def report_unhealthy(self, unhealthy: bool) -> None:
         """Tell leaders from now on whether this disk is full or stalled.
 
         Then a learner is not promoted, and transfers prefer others.
         """
-        self.unfit = unfit
+        self.unhealthy = unhealthy
 
     @property
     def wants_digest(self) -> bool:

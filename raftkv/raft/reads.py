@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftkv.raft.state import State
 
 Reader: TypeAlias = tuple[NodeId, int]
-"""The follower that asked (NO_NODE: this member's own driver), and the context of its read."""
+"""The follower that asked (NO_NODE: this member itself), and the context of its read."""
 
 SEND_TIMES_KEPT_MAX: Final = 256
 """Rounds whose sending time is remembered; a lease is not extended by answers to older ones."""
@@ -68,7 +68,7 @@ class ReadRounds:
 
 
 def register(state: "State", context: int) -> None:
-    """A read of this member, under a context that its driver never uses again, not even after a restart."""
+    """A read of this member, under a context that its caller never uses again, not even after a restart."""
     if state.is_leader:
         _serve(state, (NO_NODE, context))
     elif state.leader == NO_NODE or len(state.reads.unasked) >= state.limits.pending_reads_max:

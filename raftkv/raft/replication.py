@@ -197,7 +197,7 @@ def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
     if progress is None:
         return
     progress.answered_tick = state.ticks
-    progress.unfit = message.unfit
+    progress.unhealthy = message.unhealthy
     reads.on_round_answered(state, progress, message)
     if message.digest_index:
         state.effects.digests.append(PeerDigest(message.source, message.digest_index, message.digest, agreed=False))
@@ -315,10 +315,10 @@ def on_heartbeat(state: State, message: Heartbeat) -> None:
     if message.digest_index:
         state.effects.digests.append(PeerDigest(message.source, message.digest_index, message.digest, agreed=True))
     report, state.digest_report = state.digest_report, NO_DIGEST
-    unfit = state.unfit or state.lacks_store or state.lacks_before > 0
+    unhealthy = state.unhealthy or state.lacks_store or state.lacks_before > 0
     state.answer(
         HeartbeatResponse(
-            state.term, state.node_id, message.source, message.read_round, state.promise_ms, *report, unfit
+            state.term, state.node_id, message.source, message.read_round, state.promise_ms, *report, unhealthy
         )
     )
     if state.lacks_store:

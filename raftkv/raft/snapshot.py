@@ -1,8 +1,8 @@
 """Snapshots (chapter 5): log compaction, and catching up followers whose next entry is compacted.
 
-The core never sees the state itself. The leader asks its driver for a snapshot (`need_snapshot`), is offered one, and
+The core never sees the state itself. The leader asks its caller for a snapshot (`need_snapshot`), is offered one, and
 then asks for chunks of it to be sent, a few in flight per follower and no more per tick than the configured budget,
-which the followers share. The follower's driver stores them and reports the next offset that it needs. If a follower
+which the followers share. The follower's caller stores them and reports the next offset that it needs. If a follower
 stops answering, its transfer is kept for a while and continues where it was.
 
 The log is not compacted beyond a snapshot that is being sent, nor beyond what a follower needs that has just installed
@@ -64,7 +64,7 @@ def is_in_use(state: "State") -> bool:
 
 
 def offer(state: "State", meta: SnapshotMeta) -> None:
-    """The driver holds this snapshot ready; transfers of an older one start over with it."""
+    """The caller holds this snapshot ready; transfers of an older one start over with it."""
     state.offered_snapshot = meta
     state.snapshot_wanted = False
     state.has_effects = True
@@ -75,7 +75,7 @@ def offer(state: "State", meta: SnapshotMeta) -> None:
 
 
 def withdraw(state: "State") -> None:
-    """The driver has no snapshot (any more, or could not make one); what still needs one asks again at the next tick."""
+    """The caller has no snapshot (any more, or could not make one); what still needs one asks again at the next tick."""
     state.offered_snapshot = None
     state.snapshot_wanted = False
     for progress in state.progress.values():
@@ -266,7 +266,7 @@ def on_install_snapshot(state: "State", message: InstallSnapshot) -> None:
 
 
 def on_chunk_stored(state: "State", message: InstallSnapshot, next_offset: int) -> None:
-    """The driver stored a chunk, or dropped one that does not fit: tell the leader what comes next."""
+    """The caller stored a chunk, or dropped one that does not fit: tell the leader what comes next."""
     if state.leader == message.source and not state.is_leader:
         state.answer(
             InstallSnapshotResponse(

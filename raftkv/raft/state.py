@@ -87,7 +87,7 @@ class State:
         "timeouts_waited",
         "trace",
         "transfer",
-        "unfit",
+        "unhealthy",
         "vote",
         "votes",
     )
@@ -131,12 +131,11 @@ class State:
         self.snapshot_wanted = False
         # Digests of the store, only passed on: what a leader announces with heartbeats, and what a follower reports once.
         self.digest_agreed = self.digest_report = NO_DIGEST
-        self.unfit = False
+        self.unhealthy = False
         self.is_stopping = False
         self.stopping: set[NodeId] = set()  # other members that have announced that they stop
-        self.snapshot_budget_bytes = (
-            0  # what may be sent until the next tick; below 0: a chunk was larger than what was left
-        )
+        # What may be sent until the next tick. Below 0: a chunk was larger than what was left.
+        self.snapshot_budget_bytes = 0
 
     def _restart_from(self, saved: SavedState) -> None:
         """Take over what survived (3.8)."""
@@ -359,7 +358,7 @@ class State:
         self.has_effects = True
 
     def refuse_read(self, source: NodeId, context: int) -> None:
-        """Tell the member that asked that the read cannot be confirmed. NO_NODE stands for this member's own driver."""
+        """Tell the member that asked that the read cannot be confirmed. NO_NODE stands for this member itself."""
         if source == NO_NODE:
             self.effects.reads_failed.append(context)
         else:

@@ -98,11 +98,12 @@ def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
     if not candidates:
         raise TransferRefused("every reachable voter was already tried")
     enough = state.log.last_index - state.limits.transfer_lag_entries_max
-    well = [progress for progress in candidates if not progress.unfit and progress.match_index >= enough]
+    healthy = [progress for progress in candidates if not progress.unhealthy and progress.match_index >= enough]
     # A follower is probed after its connection broke. So is every follower of a new leader, until its first answer.
-    connected = [progress for progress in well if progress.state != PROBE]
+    connected = [progress for progress in healthy if progress.state != PROBE]
     ranks = {
-        progress.node_id: (progress.match_index, progress.answered_tick) for progress in connected or well or candidates
+        progress.node_id: (progress.match_index, progress.answered_tick)
+        for progress in connected or healthy or candidates
     }
     best = max(ranks.values())
     equal = sorted(node_id for node_id, rank in ranks.items() if rank == best)
@@ -136,7 +137,9 @@ def hand_over_without_store(state: "State") -> None:
     """One tick of a leader that has lost its store: the first voter with a store that has the whole log takes over."""
     if state.transfer is None and state.committed_in_term:
         for progress in state.progress.values():
-            is_whole = progress.match_index == state.log.last_index and progress.acked_round > 0 and not progress.unfit
+            is_whole = (
+                progress.match_index == state.log.last_index and progress.acked_round > 0 and not progress.unhealthy
+            )
             if is_whole and progress.node_id in state.configuration.voters and state.is_active(progress):
                 start(state, progress.node_id)
                 return

@@ -3,7 +3,7 @@
 A forwarded group is never retried here: it may have been proposed, and only a client with a session can safely retry.
 """
 
-from typing import Final, NamedTuple, Protocol, Sequence
+from typing import NamedTuple, Protocol, Sequence
 
 import msgpack
 
@@ -14,12 +14,6 @@ from raftkv.replica.groups import Group
 from raftkv.units import Milliseconds, NodeId
 from raftkv.wire.commands import FAILED, OK, Answer, error_of
 from raftkv.wire.identity import Caller
-
-REPORT: Final = 126
-"""A question to another member, which is forwarded like a write: op, what is asked (daemon/observe/member_reports.py).
-
-Clients cannot send it. Members that do not know it refuse it like any unknown write.
-"""
 
 
 class Forwarder(Protocol):

@@ -54,7 +54,7 @@ class UnhealthyLeaderPolicy:
         Raises TransferRefused if no other voter can take over. Whether a transfer succeeded shows at a later call.
         """
         raft = self._raft
-        raft.report_unfit(bool(reason))
+        raft.report_unhealthy(bool(reason))
         others = raft.configuration.voters - {raft.node_id}
         if not reason:
             self._not_before_ms = 0

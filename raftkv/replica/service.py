@@ -27,7 +27,7 @@ from raftkv.raft.effects import ReadReady, RoleChange
 from raftkv.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.raft.node import Raft
 from raftkv.replica.admission import refusal_of_reads, refusal_of_writes
-from raftkv.replica.forwarding import REPORT, Forwarder, Forwarding
+from raftkv.replica.forwarding import Forwarder, Forwarding
 from raftkv.replica.groups import LEADER_ONLY, Group
 from raftkv.replica.leader_wait import LeaderWait
 from raftkv.replica.lessor import Lessor
@@ -41,7 +41,7 @@ from raftkv.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
 from raftkv.store.auth.access import Access
 from raftkv.units import NO_NODE, Milliseconds, NodeId
 from raftkv.wire.commands import READS, SERIALIZABLE, SYSTEM_WRITES, Answer, Command, encode_batch, failure
-from raftkv.wire.protocol import CHANGE_MEMBERS
+from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
 from raftkv.wire.versions import FIRST_RELEASE, SINCE, Version, read_version, show_version
 
 __all__ = ["Service", "VersionGate"]

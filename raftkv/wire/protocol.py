@@ -70,7 +70,9 @@ BACKUP_READ: Final = 119
 BACKUP_CLOSE: Final = 120
 DEFRAGMENT: Final = 121
 AUTHENTICATE: Final = 125
-# 126 is the REPORT of replica/forwarding.py.
+# A question to another member, which is forwarded like a write: op, what is asked (daemon/observe/member_reports.py). Clients
+# cannot send it. Members that do not know it refuse it like any unknown write.
+REPORT: Final = 126
 
 SESSION_ID_BYTES: Final = 16
 

@@ -23,9 +23,9 @@ from raftkv.daemon.console.server import ROUTES
 from raftkv.recipes import job_model
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.rendezvous_runs import TorchrunRecord
-from raftkv.replica.forwarding import REPORT
 from raftkv.torch import Lighthouse
 from raftkv.wire import commands, protocol
+from raftkv.wire.protocol import REPORT
 
 from .conftest import StartCluster
 from .harness.cluster import Cluster

@@ -189,7 +189,7 @@ def test_rather_a_member_whose_disk_is_well() -> None:
         cluster = Cluster(3)
         cluster.elect(1)
         for node_id in ill:
-            cluster[node_id].report_unfit(True)
+            cluster[node_id].report_unhealthy(True)
         cluster.tick(TIMEOUT)
         cluster[1].transfer_leadership()
         assert cluster[1].transfer_target == expected
@@ -203,7 +203,7 @@ def test_not_one_that_is_well_and_far_behind() -> None:
         solo.raft.propose(1, b"x")
     solo.drain()
     solo.step(solo.accept(2, solo.raft.log.last_index))
-    solo.step(HeartbeatResponse(solo.raft.term, 2, 1, unfit=True), HeartbeatResponse(solo.raft.term, 3, 1))
+    solo.step(HeartbeatResponse(solo.raft.term, 2, 1, unhealthy=True), HeartbeatResponse(solo.raft.term, 3, 1))
     solo.raft.transfer_leadership()
     assert solo.raft.transfer_target == 2
 

@@ -581,9 +581,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _answer_now(self, request_id: int, answer: Answer) -> None:
         if self._transport is None:
             return
-        if (
-            type(answer) is WaitAnswer
-        ):  # it may have megabytes and go to a thousand ranks: encode it once, copy it never
+        if type(answer) is WaitAnswer:
+            # It may have megabytes and go to a thousand ranks: it is encoded once, and never copied.
             answer.encoded = answer.encoded or self._pack(answer)
             self._transport.writelines((b"\x92" + self._pack(request_id), answer.encoded))
         else:

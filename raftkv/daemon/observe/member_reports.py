@@ -14,10 +14,10 @@ from raftkv.daemon.answer_waiter import AnswerWaiter
 from raftkv.daemon.metrics.recent import RevisionTimes
 from raftkv.daemon.storage.comparison import Piece
 from raftkv.errors import Internal, NotLeader, RaftKVError, Unsupported, UserEmpty
-from raftkv.replica.forwarding import REPORT
 from raftkv.replica.groups import Group
 from raftkv.units import Milliseconds, NodeId, Revision
 from raftkv.wire.commands import OK, Answer, Command, failure
+from raftkv.wire.protocol import REPORT
 
 if TYPE_CHECKING:
     from raftkv.daemon.member import Member

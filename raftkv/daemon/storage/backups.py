@@ -15,7 +15,7 @@ from typing import Callable, Final
 
 from raftkv.daemon.storage.data_directory import TEMPORARY_SUFFIX
 from raftkv.daemon.storage.snapshots import ThreadedReader
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.errors import Corruption, InvalidRequest, NoSpace, Overloaded, RaftKVError
 from raftkv.raft.messages import Configuration, SnapshotMeta
 from raftkv.store.snapshot import SnapshotFile, SnapshotFileReader
@@ -47,7 +47,7 @@ class Backups:
 
     def __init__(
         self,
-        storage: Storage,
+        storage: StoreDriver,
         directory: Path,
         *,
         loop: asyncio.AbstractEventLoop,

@@ -11,7 +11,7 @@ from collections import defaultdict
 from typing import Awaitable, Callable, Final
 
 from raftkv.daemon.observe.logs import LogLimiter
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.errors import Compacted, Diverged, FutureRevision, Overloaded
 from raftkv.raft.messages import Configuration
 from raftkv.raft.quorum import has_quorum
@@ -35,7 +35,7 @@ class Comparison:
 
     def __init__(
         self,
-        storage: Storage,
+        storage: StoreDriver,
         node_id: NodeId,
         configuration: Callable[[], Configuration],
         ask: Callable[[NodeId, Revision, bytes], Awaitable[Piece | None]],

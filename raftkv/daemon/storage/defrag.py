@@ -1,7 +1,7 @@
 """Online defragmentation: copies the store, lets the copy catch up from the log, and switches to it.
 
 LMDB reuses free pages but never shrinks its file. So a thread makes a compact copy of the committed store, which then
-applies newer log entries in short steps. The log keeps these entries (`Storage.hold_index`), so after a crash at any
+applies newer log entries in short steps. The log keeps these entries (`StoreDriver.hold_index`), so after a crash at any
 moment the old or the new file is complete together with the log. The steps:
 
     copy -> catch up -> rename the copy to the store's name, durably -> catch up -> switch within one loop iteration
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Callable, Final
 
 from raftkv.daemon.storage.data_directory import TEMPORARY_SUFFIX, DataDirectory
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.errors import DiskFailure, Internal, NoSpace, Overloaded, RaftKVError
 from raftkv.limits import MIB, Limits
 from raftkv.raft.node import Raft
@@ -49,7 +49,7 @@ class Defragmentation:
 
     def __init__(
         self,
-        storage: Storage,
+        storage: StoreDriver,
         directory: DataDirectory,
         *,
         loop: asyncio.AbstractEventLoop,

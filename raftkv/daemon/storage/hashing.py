@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.errors import Overloaded
 from raftkv.store.mvcc.hashing import ContentHash
 from raftkv.units import Revision
@@ -15,7 +15,7 @@ REQUESTS_MAX: Final = 16  # each reads the whole store, so the last one waits fo
 class Hashing:
     """Used by the event loop only."""
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: StoreDriver) -> None:
         self._storage = storage
         self._lock = asyncio.Lock()  # two at a time would block the loop twice as long
         self._requests = 0

@@ -43,7 +43,7 @@ SNAPSHOT_FAILURE_SECONDS = 10.0  # while a snapshot is needed, the next attempt 
 SNAPSHOT_LOG_SECONDS = 30.0  # between messages about snapshots that fail
 
 
-class Storage:
+class StoreDriver:
     """Implements replica.ports.StateMachine. Used by the event loop only."""
 
     def __init__(
@@ -386,4 +386,4 @@ class Storage:
         self.store.close()
 
 
-__all__ = ["Storage"]
+__all__ = ["StoreDriver"]

@@ -1,4 +1,4 @@
-"""A Storage on real LMDB files, with a fake log, for tests."""
+"""A StoreDriver on real LMDB files, with a fake log, for tests."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -8,7 +8,7 @@ from typing import Any
 from raftkv.daemon.metrics.histograms import Timings
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.defrag import Defragmentation
-from raftkv.daemon.storage.storage import Storage
+from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.errors import ShuttingDown
 from raftkv.limits import KIB, MIB, Limits
 from raftkv.raft.messages import ENTRY_COMMANDS, Entry
@@ -42,7 +42,7 @@ class Rig:
         self.limits = limits
         self.log = FakeLog()
         self.failed: list[BaseException] = []
-        self.storage = Storage(
+        self.storage = StoreDriver(
             loop=self.loop,
             store_file=self.directory.store_file,
             snapshots_path=self.directory.snapshots_path,

@@ -129,11 +129,11 @@ def test_a_learner_that_lags_is_refused_with_figures() -> None:
 def test_a_learner_with_a_bad_disk_gets_no_vote():
     """It answers, and has the log: found by the simulator, where its vote was then the one that a majority lacked."""
     cluster = leading()
-    cluster[4].report_unfit(True)
+    cluster[4].report_unhealthy(True)
     cluster.tick(TIMEOUT)
     with pytest.raises(MembershipRefused, match="member 4 cannot get a vote: its disk is full or stalled"):
         cluster[1].propose_change(Change(promote=ids(4)))
-    cluster[4].report_unfit(False)
+    cluster[4].report_unhealthy(False)
     cluster.tick(TIMEOUT)
     cluster[1].propose_change(Change(promote=ids(4)))
     cluster.settle()

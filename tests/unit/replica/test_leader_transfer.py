@@ -56,7 +56,7 @@ def test_a_member_reports_its_full_disk_to_the_leader():
     for now_ms, reason in enumerate(("", FULL, FULL, "")):
         UnhealthyLeaderPolicy(solo.raft).transfer_if_unhealthy(now_ms, reason)
         (answer,) = of_kind(HeartbeatResponse, solo.step(solo.heartbeat(1)))
-        said.append(answer.unfit)
+        said.append(answer.unhealthy)
     assert said == [False, True, True, False]
 
 
