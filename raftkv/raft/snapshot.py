@@ -2,7 +2,7 @@
 
 The core never sees the state itself. The leader asks its caller for a snapshot (`need_snapshot`), is offered one, and
 then asks for chunks of it to be sent, a few in flight per follower and no more per tick than the configured budget,
-which the followers share. The follower's driver stores them and reports the next offset that it needs. If a follower
+which the followers share. The follower's caller stores them and reports the next offset that it needs. If a follower
 stops answering, its transfer is kept for a while and continues where it was.
 
 The log is not compacted beyond a snapshot that is being sent, nor beyond what a follower needs that has just installed
