@@ -64,8 +64,9 @@ def list_segments(disk: Disk, directory: str) -> list[tuple[int, str]]:
             raise corruption(join(directory, name), 0, what)
     if found and NEWEST_NAME in names:
         sequence, name = found[-1]
-        newest = _read(disk, join(directory, NEWEST_NAME))
-        if newest.isdigit() and int(newest) > sequence:
+        # The number stands there twice, so that a flipped bit is not taken for a lost segment. Older versions wrote it once.
+        newest, *copies = _read(disk, join(directory, NEWEST_NAME)).split(b"\n")
+        if newest.isdigit() and copies in ([], [newest]) and int(newest) > sequence:
             raise corruption(join(directory, name), 0, f"segment {sequence + 1} after it is missing")
     return found
 
@@ -78,7 +79,7 @@ def record_newest(disk: Disk, directory: str, sequence: int) -> None:
     try:
         file = disk.open(join(directory, NEWEST_NAME), create=True)
         try:
-            file.pwritev((b"%d" % sequence,), 0)
+            file.pwritev((b"%d\n%d" % (sequence, sequence),), 0)
         finally:
             file.close()
     except OSError as error:
@@ -113,6 +114,7 @@ def recover(disk: Disk, directory: str) -> tuple[Recovered, Tail]:
         if end.repaired:
             _write_repaired(file, end)
         _make_durable(disk, directory, file, end.data, end)
+        record_newest(disk, directory, sequence)  # it may be missing, behind or damaged
     except BaseException:
         file.close()
         raise

@@ -230,6 +230,18 @@ def test_the_number_of_the_last_segment_is_not_needed(content: bytes | None) -> 
     assert len(recovered(disk).entries) == 59
 
 
+def test_no_flipped_bit_in_the_number_of_the_last_segment_is_taken_for_a_lost_segment() -> None:
+    disk, paths = many_segments()
+    path = f"{DIRECTORY}/{NEWEST_NAME}"
+    right = disk.open(path).pread(100, 0)
+    for bit in range(8 * len(right)):
+        disk.open(path).pwritev(((int.from_bytes(right) ^ 1 << bit).to_bytes(len(right)),), 0)
+        assert len(recovered(disk).entries) == 59
+        assert disk.open(path).pread(100, 0) == right
+    disk.open(path, create=True).pwritev((b"%d" % (len(paths) + 1),), 0)
+    assert "after it is missing" in refusal(disk).message, "as earlier versions wrote it"
+
+
 def test_two_segments_of_one_number_are_corruption() -> None:
     disk, paths = many_segments()
     disk.open(paths[1].replace(".wal", "")[:-1] + "0.wal", create=True)
