@@ -1,7 +1,8 @@
 """Runs one member's Replica in the asyncio event loop: ticks, events and errors.
 
 Events (messages, requests, completed saves and commits, ticks) only schedule work (RunQueue). One turn per
-iteration of the event loop does it, so that everything that arrived together forms one batch. An error in the core stops the
+iteration of the event loop does it, so that everything that arrived together forms one batch; what comes alone gets
+its turn at once. An error in the core stops the
 member, because a replica that broke an invariant must not vote.
 """
 
@@ -114,7 +115,7 @@ class ReplicaLoop:
         self._limiter = LogLimiter()
         self._journal = journal
         self._run_queue = service.run_queue
-        self._run_queue.wake = self._wake
+        self._run_queue.wake, self._run_queue.turn = self._wake, self._turn
         self._stopped = False
         self._wants_commit = False
         self._ticks = 0
@@ -171,6 +172,9 @@ class ReplicaLoop:
         """All messages of one read from a peer's socket."""
         if self._stopped:
             return
+        # A turn that is scheduled already takes these messages along. Otherwise it follows here, not in the next iteration.
+        run_queue = self._run_queue
+        was_idle, run_queue.is_awake = not run_queue.is_awake, True
         try:
             core: list[Message] = []
             for message in messages:
@@ -192,6 +196,10 @@ class ReplicaLoop:
                 self._replica.receive(core)
         except BaseException as error:
             self.fail(error)
+        if was_idle and (run_queue.due or self._raft.has_effects):
+            self._turn()
+        elif was_idle:
+            run_queue.is_awake = False
 
     def on_peer_connected(self, node_id: NodeId) -> None:
         """A link to that peer is open: the first election of a new cluster begins soon."""

@@ -47,12 +47,13 @@ class RunQueue:
     refused proposal.
     """
 
-    __slots__ = ("due", "is_awake", "wake")
+    __slots__ = ("due", "is_awake", "turn", "wake")
 
     def __init__(self) -> None:
         self.due = 0
-        self.is_awake = False  # set by the owner while a turn is scheduled or runs
+        self.is_awake = False  # a turn is scheduled or runs
         self.wake: Callable[[], None] = lambda: None  # asks the owner for a turn soon
+        self.turn: Callable[[], None] | None = None  # a turn at once, for whoever has set `is_awake` itself
 
     def schedule(self, steps: int = ALL) -> None:
         """Without an argument all steps: a client reads its answers again, the disk has room, the role has changed."""

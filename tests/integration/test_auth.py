@@ -98,7 +98,7 @@ OTHER_OPERATIONS = {
     if name.isupper()
     and name[0] != "_"
     and type(number) is int
-    and name not in ELSEWHERE | {"PROTOCOL_VERSION", "SESSION_ID_BYTES"}
+    and name not in ELSEWHERE | {"PROTOCOL_VERSION", "SESSION_ID_BYTES", "REPORT"}
 }
 NOT_IN_THE_NATIVE_PROTOCOL = {"ALARM", "DOWNGRADE"}  # of the doors of etcd, as commands like any other
 

@@ -120,6 +120,7 @@ class RequestBuffers:
         self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
         self.turns = turns or RequestTurns()
         self.spare: msgpack.Unpacker | None = None
+        self.last_sender = 0  # id of the connection that was read last
 
     def take_unpacker(self) -> msgpack.Unpacker:
         """An unpacker without any data. Put it back as `spare` if it is in this state again."""
@@ -191,10 +192,20 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._waiting += data
             self._count_held(len(self._waiting))
             return
+        buffers, run_queue = self._buffers, self._service.run_queue
+        is_alone, buffers.last_sender = buffers.last_sender == id(self), id(self)
         if self._part is None and len(data) < _LARGE_READ_BYTES:
-            self._receive_requests(data)
+            if not is_alone or run_queue.is_awake or run_queue.turn is None:
+                self._receive_requests(
+                    data
+                )  # the turn comes when all connections were read, so that they share a batch
+                return
+            run_queue.is_awake = True
+            try:
+                self._receive_requests(data)
+            finally:
+                run_queue.turn()
             return
-        buffers = self._buffers
         if self._part is None and buffers.turns.is_over and buffers.budget.has_room(len(data)):
             self._wait(data)
             self._update_reading()
