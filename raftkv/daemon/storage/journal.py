@@ -37,6 +37,8 @@ SLOW_SYNC_SECONDS = 0.010  # the longest acceptable block of the loop: such a sy
 STALLED_SYNC_SECONDS = 0.100  # delays a heartbeat: the disk must then be fast for longer
 QUICK_SYNCS_MIN = 128  # fast syncs in a row before the loop takes over
 QUICK_SYNCS_MAX = 16_384  # the same after repeated stalls
+# A reading of ProcessorWait before each sync would cost 4 % of a single put. An older one excuses up to this much of a slow sync.
+WAIT_READING_SECONDS = 0.005
 SERIES_MAX = 4  # so many series of fast syncs count, and so many slow syncs in a row may block the loop
 
 
@@ -77,9 +79,10 @@ class _ThreadCommand(enum.Enum):
 class ProcessorWait:
     """How long the thread that created it has been ready to run and has waited for a processor, in seconds."""
 
-    __slots__ = ("_file",)
+    __slots__ = ("_file", "_read_at", "_read_seconds")
 
     def __init__(self) -> None:
+        self._read_at, self._read_seconds = -WAIT_READING_SECONDS, 0.0
         try:
             self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:  # the kernel does not measure it
@@ -88,6 +91,12 @@ class ProcessorWait:
     def seconds(self) -> float:
         """Since the thread began; 0 if the kernel does not measure it."""
         return int(os.pread(self._file, 64, 0).split()[1]) / 1e9 if self._file >= 0 else 0.0
+
+    def recent_seconds(self, now: float) -> float:
+        """As `seconds`, at most WAIT_READING_SECONDS ago."""
+        if now - self._read_at >= WAIT_READING_SECONDS:
+            self._read_at, self._read_seconds = now, self.seconds()
+        return self._read_seconds
 
     def close(self) -> None:
         if self._file >= 0:
@@ -320,8 +329,9 @@ class WalJournal:
 
         `waits`: of this thread, and of the loop if that may hold the interpreter lock meanwhile.
         """
-        waited = sum([wait.seconds() for wait in waits])
-        started = time.perf_counter()
+        started, waited = time.perf_counter(), 0.0
+        for wait in waits:
+            waited += wait.recent_seconds(started)
         try:
             self.written_bytes += self._wal.sync()
         except NoSpace as error:
