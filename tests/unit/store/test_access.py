@@ -16,6 +16,7 @@ from raftkv.wire.users import AUTH_READS, AUTH_WRITES, READ, READWRITE, WRITE
 # Requests that only concern the connection itself, or that are checked by their contents. They have no rule.
 FREE = {"HELLO", "ACK", "PING", "FORWARD", "WATCH_EVENTS", "AUTHENTICATE"}
 NO_OPERATIONS = {"PROTOCOL_VERSION", "SESSION_ID_BYTES", "REPORT"}  # of clients
+AS_ANOTHER = {"WAIT_VALUES"}  # it is checked as the WAIT that it stands for: tests/integration/test_auth.py
 
 POOL_PERMISSIONS = [(WRITE, b"raftkv.pools/p/mine", b""), (WRITE, b"raftkv.pools/g/mine/", b"raftkv.pools/g/mine0")]
 LEASE, OTHER_LEASE = 7, 8  # with the key b"rw" and with b"w" and b"none"
@@ -173,7 +174,7 @@ def operations() -> dict[str, int]:
     found = {
         name: value
         for name, value in vars(protocol).items()
-        if name.isupper() and name[0] != "_" and type(value) is int and name not in NO_OPERATIONS | FREE
+        if name.isupper() and name[0] != "_" and type(value) is int and name not in NO_OPERATIONS | FREE | AS_ANOTHER
     }
     known = CLIENT_WRITES | READS | AUTH_WRITES | AUTH_READS | {commands.LEASE_TTL}
     return found | {f"operation {operation}": operation for operation in known}
