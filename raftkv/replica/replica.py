@@ -27,6 +27,9 @@ APPLY: Final = 32  # committed entries are left for the next turn
 ALL: Final = 63
 REQUESTS: Final = LEASES | WRITES | READ_ROUNDS
 
+DEFERRED_ENTRIES_MAX: Final = 32
+DEFERRED_ENTRY_BYTES_MAX: Final = 1024
+
 
 class RunQueue:
     """Which steps have work in the next turn (`due`).
@@ -67,6 +70,9 @@ class ReplicaListener(Protocol):
 
     run_queue: RunQueue
 
+    @property
+    def waits_for_apply(self) -> bool: ...
+
     def step(self, now_ms: Milliseconds) -> None: ...
 
     def on_applied(self, entry: Entry, answers: Sequence[Sequence[Answer]]) -> None: ...
@@ -89,6 +95,8 @@ class Replica:
         "_apply_budget_bytes",
         "_backlog",
         "_compacted_index",
+        "_defers_apply",
+        "_has_steps",
         "_installing",
         "_journal",
         "_limits",
@@ -127,6 +135,8 @@ class Replica:
         # Per turn, so that a follower that catches up does not block the loop.
         self._apply_budget_bytes = apply_budget_bytes
         self._applies_in_parts = False  # the first entry of the backlog
+        self._defers_apply = False  # the backlog waits, see `_may_defer_apply`
+        self._has_steps = False  # this turn: of a tick or of requests
         self._backlog: deque[Entry] = deque()  # committed, not applied
         self._unsaved: deque[tuple[int, int, list[Message]]] = deque()  # ticket, save id, messages to send then
         self._must_sync = False  # there were saves since the last sync
@@ -201,10 +211,13 @@ class Replica:
 
         Writes and reads that this completes are answered before it returns.
         """
+        self._has_steps = bool(self._run_queue.due)
+        if self._has_steps:
+            self._defers_apply = False
         for _ in range(2):  # applied entries let the next entry and the next read round start
             self._listener.step(now_ms)
             self._carry_out_all()
-            if self._backlog:
+            if self._backlog and not self._defers_apply:
                 self._apply_backlog()
                 self._carry_out_all()  # applying may cause new effects, as when a recorded member is added
             if not self._run_queue.due & REQUESTS:
@@ -270,7 +283,9 @@ class Replica:
             self.state_machine.begin_snapshot(configuration)
         if effects.committed:
             self._backlog.extend(effects.committed)
-            self._apply_backlog()
+            self._defers_apply = not self.raft.is_leader and self._may_defer_apply(effects)
+            if not self._defers_apply:
+                self._apply_backlog()
         if effects.reads:
             self._listener.on_reads_ready(effects.reads)
         if effects.reads_failed:
@@ -298,6 +313,19 @@ class Replica:
     def _sync(self) -> None:
         self._must_sync = False
         self._journal.sync()
+
+    def _may_defer_apply(self, effects: Effects) -> bool:
+        """A follower that gets one small entry after the other applies them together, if no client of it waits for them.
+
+        One by one they take longer, and take the processor just when the leader needs it for its answer. They are applied
+        with the next tick or request, or with the message that commits the last one and brings no new entry.
+        """
+        return (
+            len(effects.entries) == len(effects.committed) == 1
+            and len(effects.committed[0].data) <= DEFERRED_ENTRY_BYTES_MAX
+            and len(self._backlog) <= DEFERRED_ENTRIES_MAX
+            and not (self._has_steps or self._listener.waits_for_apply)
+        )
 
     def _apply_backlog(self) -> None:
         """Apply committed entries, until the budget of the turn is used up.

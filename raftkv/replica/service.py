@@ -459,6 +459,11 @@ class Service:
 
     # Called by Replica (ReplicaListener).
 
+    @property
+    def waits_for_apply(self) -> bool:
+        """Whether a read, a watch or a wait may need the next entry."""
+        return bool(self._pending_reads.pending_commands) or self._state_machine.watches.is_active
+
     def on_applied(self, entry: Entry, answers: Sequence[Sequence[Answer]]) -> None:
         """An entry was applied: answer its writes."""
         raft, store = self._raft, self._state_machine.store

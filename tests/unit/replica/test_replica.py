@@ -1,9 +1,15 @@
 """The order of save, send, apply and answer, with the real core and store: what is durable before what is said."""
 
+import pytest
+
 from raftkv.errors import NoQuorum
 from raftkv.limits import Limits
 from raftkv.raft.messages import AppendEntriesResponse, RequestVoteResponse
-from tests.unit.replica.minicluster import MiniCluster
+from raftkv.replica.replica import DEFERRED_ENTRIES_MAX
+from raftkv.replica.watch_service import Waiter
+from raftkv.wire.protocol import WAIT
+from raftkv.wire.watching import UNTIL_EXISTS
+from tests.unit.replica.minicluster import TICK_MS, MiniCluster
 from tests.unit.replica.response_sinks import ResponseRecorder, get_group, put_group
 
 
@@ -47,12 +53,34 @@ def test_a_follower_syncs_a_new_entry_before_it_applies_the_one_before() -> None
     follower = cluster.followers()[0]
     before = follower.storage.store.applied_index
     applied: list[int] = []
+    follower.service.watch_service.wait([WAIT, UNTIL_EXISTS, True, [b"never"], 0], Waiter(print), 1 << 40)
+    cluster.settle()
     follower.journal.sync = lambda: applied.append(follower.storage.store.applied_index)
     for key in "ab":  # the second entry brings the news that the first one is committed
         leader.service.submit_writes(put_group(sink, key))
         cluster.settle()
     assert applied == [before, before]
     assert follower.storage.store.applied_index == before + 1
+
+
+@pytest.mark.parametrize("end", ["tick", "read", "many"])
+def test_a_follower_applies_small_entries_together_while_nobody_waits_for_them(end: str) -> None:
+    cluster, sink = MiniCluster(), ResponseRecorder()
+    leader = cluster.elect()
+    cluster.pass_time(200)
+    follower = cluster.followers()[0]
+    before = follower.storage.store.applied_index
+    for number in range(DEFERRED_ENTRIES_MAX + 2 if end == "many" else 4):
+        assert follower.storage.store.applied_index == before
+        leader.service.submit_writes(put_group(sink, f"k{number}"))
+        cluster.settle(only_busy=True)
+    if end == "tick":
+        cluster.pass_time(TICK_MS)
+    elif end == "read":
+        follower.service.submit_reads(get_group(sink, "k3"))
+        cluster.settle(only_busy=True)
+        assert sink.answers[-1][0][2][0] == b"k3"
+    assert follower.storage.store.applied_index == follower.raft.commit_index > before
 
 
 def test_the_leader_sends_before_its_own_disk_is_done_and_commits_by_others() -> None:
