@@ -40,20 +40,20 @@ class Line(NamedTuple):
 
 
 LINES = (
-    Line("put, 1 in flight", "put", 1, 1.5),
+    Line("put, 1 in flight", "put", 1, 1.7),
     Line("linearizable get, 1 in flight", "get", 1, 2.0),
-    Line("put, 1 in flight, all cores busy with other programs", "put", 1, 1.0, is_busy=True),
-    Line("put, 128 in flight", "put", 128, 4.5),
-    Line("linearizable get, 128 in flight", "get", 128, 6.0),
-    Line("put by grpcio, 1 in flight", "put", 1, 1.2, ours="etcd-grpcio", theirs="etcd-grpcio"),
-    Line("put by grpcio, 128 in flight", "put", 128, 1.8, ours="etcd-grpcio", theirs="etcd-grpcio"),
+    Line("put, 1 in flight, all cores busy with other programs", "put", 1, 1.1, is_busy=True),
+    Line("put, 128 in flight", "put", 128, 5.0),
+    Line("linearizable get, 128 in flight", "get", 128, 4.0),
+    Line("put by grpcio, 1 in flight", "put", 1, 1.3, ours="etcd-grpcio", theirs="etcd-grpcio"),
+    Line("put by grpcio, 128 in flight", "put", 128, 2.2, ours="etcd-grpcio", theirs="etcd-grpcio"),
 )
 GO_LINES = (
-    Line("put by a Go client, 1 in flight", "put", 1, 1.2, ours=go_client.DRIVER, theirs=go_client.DRIVER),
-    Line("put by a Go client, 128 in flight", "put", 128, 1.8, ours=go_client.DRIVER, theirs=go_client.DRIVER),
+    Line("put by a Go client, 1 in flight", "put", 1, 1.3, ours=go_client.DRIVER, theirs=go_client.DRIVER),
+    Line("put by a Go client, 128 in flight", "put", 128, 2.2, ours=go_client.DRIVER, theirs=go_client.DRIVER),
 )
 CHECK_PERF_LINE = "put by etcdctl check perf, 1,000 in flight"  # without Go
-CHECK_PERF_GOAL = 1.8
+CHECK_PERF_GOAL = 2.2
 PAUSE_GOAL_MS = 100.0
 OLD_CPU_GOAL = 0.6
 
