@@ -19,7 +19,7 @@ from typing import Any
 import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+sys.path.append(str(Path(__file__).resolve().parent.parent))  # last, so that an installed raftkv is measured
 
 from drivers.raftkv_raw import RaftkvRawTarget
 from machine import machine

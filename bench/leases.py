@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, AsyncIterator, Awaitable, Callable
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+sys.path.append(str(Path(__file__).resolve().parent.parent))  # last, so that an installed raftkv is measured
 
 import grpc.aio
 from drivers.raftkv_raw import RaftkvRawTarget

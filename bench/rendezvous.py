@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any, Iterator
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+sys.path.append(str(Path(__file__).resolve().parent.parent))  # last, so that an installed raftkv is measured
 
 from drivers.rank_worker import GO, GO_VALUE, Job
 from drivers.ranks import RaftkvRank, TcpStoreRank

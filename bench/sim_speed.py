@@ -17,7 +17,7 @@ from typing import Any
 
 from machine import machine
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
+sys.path.append(str(Path(__file__).parent.parent))  # last, so that an installed raftkv is measured
 
 from tests.sim.world import World
 

@@ -14,7 +14,7 @@ from typing import Sequence
 import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # last, so that an installed raftkv is measured
 
 from processes import raise_open_files
 

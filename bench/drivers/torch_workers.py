@@ -13,7 +13,7 @@ from pathlib import Path
 import torch.distributed as dist
 from torch.distributed import rpc
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # last, so that an installed raftkv is measured
 
 import raftkv.torch  # noqa: F401 -- registers raftkv://
 
