@@ -342,7 +342,7 @@ class WalJournal:
         seconds = time.perf_counter() - started
         self._observe_sync_seconds(seconds)
         if seconds > QUICK_SYNC_SECONDS:
-            seconds -= sum([wait.seconds() for wait in waits]) - waited
+            seconds = max(0.0, seconds - (sum([wait.seconds() for wait in waits]) - waited))
         if seconds <= QUICK_SYNC_SECONDS:
             self._quick_syncs = min(self._quick_syncs + 1, SERIES_MAX * self._quick_syncs_needed)
         elif seconds >= SLOW_SYNC_SECONDS:
