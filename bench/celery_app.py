@@ -11,7 +11,6 @@ def new_app(url: str) -> Celery:
     confirm = not url.endswith("/unconfirmed")
     app = Celery("celery_app", broker=url, backend=url, set_as_current=False)
     app.conf.broker_transport_options = {"confirm_publish": confirm}
-    app.conf.result_backend_transport_options = {"confirm_results": confirm}
     return app
 
 

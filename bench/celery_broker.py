@@ -3,8 +3,7 @@
     python bench/celery_broker.py [--rounds 3] [--tasks 600] [--processes 4,8]
 
 Needs redis-server (Debian: apt install redis-server) and `pip install redis`. Redis keeps its data in memory only, raftkv on the disks of a majority. Both
-listen on loopback, and are ended with this program. Trust the ratios of one run only. "Unconfirmed" is raftkv with `confirm_publish` and
-`confirm_results` off.
+listen on loopback, and are ended with this program. Trust the ratios of one run only. "Unconfirmed" is raftkv with `confirm_publish` off.
 """
 
 import argparse

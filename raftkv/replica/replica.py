@@ -136,7 +136,7 @@ class Replica:
         self._apply_budget_bytes = apply_budget_bytes
         self._applies_in_parts = False  # the first entry of the backlog
         self._defers_apply = False  # the backlog waits, see `_may_defer_apply`
-        self._has_steps = False  # this turn: of a tick or of requests
+        self._has_steps = False  # a tick or a request has scheduled steps for this turn
         self._backlog: deque[Entry] = deque()  # committed, not applied
         self._unsaved: deque[tuple[int, int, list[Message]]] = deque()  # ticket, save id, messages to send then
         self._must_sync = False  # there were saves since the last sync

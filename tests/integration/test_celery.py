@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-import threading
 import time
 from contextlib import closing, suppress
 from functools import partial
@@ -130,49 +129,6 @@ def test_a_short_timeout_gives_the_result_that_is_there(tasks, timeout):
             tasks.app.AsyncResult(task_id).get(timeout=timeout)
     backend.store_result(task_id, 7, "SUCCESS")
     assert tasks.app.AsyncResult(task_id).get(timeout=timeout) == 7
-
-
-def test_only_results_that_nothing_relies_on_are_written_in_the_background(healthy, kv):
-    from celery import Celery
-    from celery.app.task import Context
-
-    from raftkv.integrations.celery.transport import flush
-
-    app = Celery(backend=f"raftkv://{healthy.endpoints}/unconfirmed", set_as_current=False)
-    app.conf.result_backend_transport_options = {"confirm_results": False}
-
-    @app.task(name="early", shared=False)
-    def early():
-        pass
-
-    @app.task(name="late", acks_late=True, shared=False)
-    def late():
-        pass
-
-    backend, gate = app.backend, threading.Event()
-
-    async def stop_background(_):
-        gate.wait(60)
-
-    backend.kv.start(stop_background)
-    for task_id, value, request in (
-        ("early", 1, Context(task="early")),
-        ("late", 1, Context(task="late")),
-        ("part", 1, Context(task="early", chord={"task": "late"})),
-        ("large", "x" * 100_000, Context(task="early")),
-        ("outside", 1, None),
-    ):
-        backend.store_result(task_id, value, "SUCCESS", request=request)
-        assert (kv.get(f"unconfirmed/r/celery-task-meta-{task_id}") is None) == (task_id == "early")
-    gate.set()
-    assert app.AsyncResult("early").get(timeout=20) == 1
-
-    kv.lease_revoke(kv.get_kv("unconfirmed/r/celery-task-meta-early").lease)
-    for task_id in ("lost", "next"):
-        backend.store_result(task_id, 2, "SUCCESS", request=Context(task="early"))
-        flush()
-        backend.kv.start(lambda kv: kv.ping()).result()  # the sender has heard of the failure
-    assert app.AsyncResult("next").get(timeout=20) == 2
 
 
 def test_priorities_eta_revoke_and_remote_control(tasks, kv):

@@ -196,9 +196,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         is_alone, buffers.last_sender = buffers.last_sender == id(self), id(self)
         if self._part is None and len(data) < _LARGE_READ_BYTES:
             if not is_alone or run_queue.is_awake or run_queue.turn is None:
-                self._receive_requests(
-                    data
-                )  # the turn comes when all connections were read, so that they share a batch
+                # The turn comes when all connections were read, so that they share a batch.
+                self._receive_requests(data)
                 return
             run_queue.is_awake = True
             try:

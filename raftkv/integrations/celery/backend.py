@@ -1,7 +1,6 @@
 """The results of Celery's tasks. Each is a key that expires by its lease, and a client that asks for one waits at the cluster instead of polling."""
 
 import threading
-from concurrent.futures import Future
 from contextlib import suppress
 from time import monotonic, sleep
 from typing import Any, Callable, Final, Iterable, Iterator, cast
@@ -10,14 +9,13 @@ from celery import states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.signals import worker_process_shutdown
-from kombu.utils.encoding import ensure_bytes
 
 import raftkv
 from raftkv import Get, Put, Range, RangeResult, exists
 from raftkv.client import fork
 from raftkv.errors import LeaseNotFound
 from raftkv.integrations.celery.address import find, without_password
-from raftkv.integrations.celery.transport import CONNECTION_ERRORS, Write, flush, logger, sender_of
+from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush
 
 RESULTS_PER_LEASE: Final = 5_000
 LEASE_USED: Final = 0.05
@@ -25,8 +23,6 @@ LEASE_USED: Final = 0.05
 READS_MAX: Final = 100  # in one transaction
 KEYS_MAX: Final = 1_000  # in one wait
 WAIT_S: Final = 20.0
-UNCONFIRMED_BYTES_MAX: Final = 64 * 1024
-"""Larger results are always confirmed, so that one which the cluster refuses fails its task."""
 RESULTS_PER_S: Final = 2_000
 """How fast it reads results again that are not ready. One is returned at once, a thousand of them in groups."""
 
@@ -71,7 +67,6 @@ class Backend(KeyValueStoreBackend):
         super().__init__(app, url=url, expires=expires, **options)
         self.kv, prefix = find(url or "", app.conf.result_backend_transport_options)
         self._prefix = prefix + b"r/"
-        self._confirm_results = (app.conf.result_backend_transport_options or {}).get("confirm_results", True)
         self._parts = 0  # of the chord that this thread completes
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
@@ -130,25 +125,8 @@ class Backend(KeyValueStoreBackend):
         if state != states.SUCCESS:  # it must not replace a success, so this reads first
             return super()._store_result(task_id, result, state, traceback=traceback, request=request, **options)
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
-        key, value = self.get_key_for_task(task_id), ensure_bytes(self.encode({**meta, "task_id": task_id}))
-        if self._needs_confirmation(request) or len(value) > UNCONFIRMED_BYTES_MAX:
-            self.set(key, value)
-        else:
-            written = sender_of(self.kv).send(Write(self._prefix + key, value, self._lease_id()))
-            written.add_done_callback(self._on_written)
+        self.set(self.get_key_for_task(task_id), self.encode({**meta, "task_id": task_id}))
         return result
-
-    def _needs_confirmation(self, request: Any) -> bool:
-        """Whether something follows that relies on the result: a late acknowledgement, or the callback of a chord."""
-        if self._confirm_results:
-            return True
-        task = self.app.tasks.get(getattr(request, "task", None))
-        return task is None or bool(task.acks_late or request.chord)
-
-    def _on_written(self, written: "Future[None]") -> None:
-        if isinstance(written.exception(), LeaseNotFound):  # the sender logs all other errors
-            self._shared_lease().forget()
-            logger.error("a result was not written, because its lease was revoked")
 
     # Waiting.
 
