@@ -30,6 +30,7 @@ class PendingReads:
         "_in_round",
         "_new",
         "_next_context",
+        "_order",
         "lease_commands",
         "pending_commands",
         "round_since_ms",
@@ -43,7 +44,8 @@ class PendingReads:
         self._context = 0
         self._new: list[Group] = []
         self._in_round: list[Group] = []
-        self._confirmed: list[tuple[Index, int, list[Group]]] = []  # a heap of index, context and groups
+        self._confirmed: list[tuple[Index, int, list[Group]]] = []  # a heap of index, order and groups
+        self._order = 0
         self.round_since_ms: Milliseconds = 0  # start of the last round
         self.rounds_slow = 0  # repeated because no answer came in time
         self.rounds_failed = 0
@@ -71,13 +73,14 @@ class PendingReads:
         if context != self._context:
             return False
         self._context = 0
+        self._order += 1
         groups, self._in_round = self._in_round, []
         if self.lease_commands:
             # Keep-alives need no entry but those of earlier terms, and must get through while apply is held up. LEASE_TTL
             # lists the keys of the lease, which another member may have shown already.
             keep_alives = _take(groups, _only_renews)
-            heapq.heappush(self._confirmed, (-1, context, keep_alives))
-        heapq.heappush(self._confirmed, (index, context, groups))
+            heapq.heappush(self._confirmed, (-1, self._order, keep_alives))
+        heapq.heappush(self._confirmed, (index, self._order, groups))
         return True
 
     def on_failed(self, context: int, error: RaftKVError) -> None:

@@ -100,7 +100,7 @@ def failed_fsync_tried_again() -> Iterator[None]:
     "the checksum of a frame is not compared, so half a write counts as a whole one",
     "a log comes back with what was written, or without it (3.8)",
     knobs={**CRASHES, "disasters": ("power_loss",), "sync_us": (500, 40_000), "sector_bytes": 64},
-    seed=3,
+    seed=50,
 )
 def torn_tail_accepted() -> Iterator[None]:
     def decode(data: memoryview, offset: int) -> Frame | None:
