@@ -117,7 +117,6 @@ class ReplicaLoop:
         self._run_queue = service.run_queue
         self._run_queue.wake, self._run_queue.turn = self._wake, self._turn
         self._stopped = False
-        self._wants_commit = False
         self._ticks = 0
         self._next_tick_at = 0.0
         self._tick_handle: asyncio.TimerHandle | None = None
@@ -291,9 +290,6 @@ class ReplicaLoop:
             return
         try:
             self._replica.turn(monotonic_ms())
-            if self._wants_commit:
-                self._wants_commit = False
-                self._storage.commit_if_due(self._journal.durable_index)
         except BaseException as error:
             self.fail(error)
             return
@@ -320,6 +316,7 @@ class ReplicaLoop:
         self._tick_handle = self._loop.call_at(self._next_tick_at, self._on_tick)
         self._ticks += 1
         try:
+            self._storage.commit_if_due(self._journal.durable_index)
             if self._ticks % HOUSEKEEPING_TICKS == 0:
                 # Before the core's tick: it may create heartbeats on each of these ticks, and the log is not compacted
                 # while there are effects to carry out.
@@ -330,12 +327,10 @@ class ReplicaLoop:
             self._raft.tick()
             self.leadership.tick()
             self._service.tick(monotonic_ms())
-            self._wants_commit = self._storage.wants_commit
         except BaseException as error:
             self.fail(error)
 
     def _housekeeping(self) -> None:
-        self._storage.commit_if_due(self._journal.durable_index)
         self._replica.compact_log()
         self._replica.release_snapshot()
         self._check_resources()

@@ -62,7 +62,7 @@ class Lessor:
         self._run_queue = run_queue
         self.takes_answers = True
         self.is_leading = False
-        self._wants_round = False  # its own keep-alive is in `rounds`
+        self._awaits_round = False  # its own keep-alive is in `rounds`
         self._waiting: list[Group] = []  # confirmed requests that cannot be answered yet
         self.pending_commands = 0  # of those
         self.renewed = 0  # leases, since the start
@@ -310,9 +310,9 @@ class Lessor:
             for lease_id, remaining_ms in rows:
                 self._deadlines[lease_id] = now_ms + remaining_ms
             self._propose_command(CHECKPOINT, [CHECKPOINT_LEASES, 0, self._term, rows], [row[0] for row in rows])
-        elif due == EXPIRE and not self._wants_round:
+        elif due == EXPIRE and not self._awaits_round:
             # Leases end in `serve`. A keep-alive without leases gets it a round, also if no client asks for one.
-            self._wants_round = True
+            self._awaits_round = True
             self._rounds.add(Group(self, [0], [[KEEP_ALIVE, []]], deadline_ms=NEVER_MS))
             self._run_queue.schedule(READ_ROUNDS)
 
@@ -339,7 +339,7 @@ class Lessor:
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         """The command was applied, or refused, or its outcome is unknown. Leases that it did not delete stay in `_expired`."""
         if group.commands[0][0] == KEEP_ALIVE:
-            self._wants_round = False
+            self._awaits_round = False
             return
         error = error_of(answers[0]) if answers[0][0] == FAILED else None
         if error is not None:

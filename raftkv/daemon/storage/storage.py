@@ -114,16 +114,8 @@ class StoreDriver:
 
     # Commits.
 
-    @property
-    def wants_commit(self) -> bool:
-        """Whether to commit before the interval has passed. Cheap."""
-        store = self.store
-        return self._committing is None and (
-            store.overlay_bytes >= self._limits.commit_bytes or store.compaction.wants_commit
-        )
-
     def commit_if_due(self, journal_durable_index: Index) -> None:
-        """Start a commit if the interval has passed or the overlay is large.
+        """Start a commit if the interval has passed, the overlay is large, or compaction needs one.
 
         The log must be durable up to the applied index.
         """
