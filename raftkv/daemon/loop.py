@@ -396,6 +396,3 @@ def _log_dropped_write(group: Group, error: RaftKVError) -> None:
         log.debug(
             "dropped a write of %d commands: %s: %s (%s)", len(group.commands), error.code, error.message, outcome
         )
-
-
-__all__ = ["PeerNetwork", "ReplicaLoop", "monotonic_ms"]

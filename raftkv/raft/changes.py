@@ -135,6 +135,3 @@ def _check_quorum(state: "State", following: Configuration) -> None:
 
 def _listed(state: "State", node_ids: Iterable[NodeId]) -> str:
     return ", ".join(f"member {state.config.name_of(node_id)}" for node_id in sorted(node_ids))
-
-
-__all__ = ["Change", "check", "next_configuration"]

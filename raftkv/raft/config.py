@@ -53,6 +53,3 @@ class SavedState:
     applied_index: Index = 0  # durable in the state machine; at least log_start_index
     lacks_before: Term = 0  # the log may lack entries that this member acknowledged, all of them of earlier terms
     lacks_store: bool = False  # the state machine is lost, and the log does not go back to its beginning
-
-
-__all__ = ["RaftConfig", "SavedState"]

@@ -187,6 +187,3 @@ class Digests:
                 details={"index": index, "digest": own, "agreed_digest": agreed_digest},
             )
         self.agreed_index = max(self.agreed_index, index)
-
-
-__all__ = ["Digests", "Mismatch", "most_aligned_index"]

@@ -77,6 +77,3 @@ class StateMachine(Protocol):
     def begin_install(self, meta: SnapshotMeta) -> None:
         """All chunks are stored: verify the snapshot and replace the store; see `Replica.on_snapshot_installed(meta, ok)`."""
         ...
-
-
-__all__ = ["Journal", "Network", "SnapshotReader", "StateMachine"]

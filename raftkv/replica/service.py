@@ -44,8 +44,6 @@ from raftkv.wire.commands import READS, SERIALIZABLE, SYSTEM_WRITES, Answer, Com
 from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
 from raftkv.wire.versions import FIRST_RELEASE, SINCE, Version, read_version, show_version
 
-__all__ = ["Service", "VersionGate"]
-
 
 class ServiceStats(NamedTuple):
     """Counters since the start of the process; `pending_commands` is the current value."""

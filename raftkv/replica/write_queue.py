@@ -9,8 +9,6 @@ from raftkv.replica.groups import NEVER_MS, NOBODY, Group
 from raftkv.units import Index, Milliseconds, Term
 from raftkv.wire.commands import Answer
 
-__all__ = ["COMMIT_LATENCIES_LEFT_MIN", "OnDropped", "WriteQueue"]
-
 OnDropped = Callable[[Group, RaftKVError], None]
 """Called for each group that ends without answers, with the error that its sink gets."""
 

@@ -378,6 +378,3 @@ def damage(path: str, what: str, offset: int | None = None) -> Corruption:
     if offset is not None:
         details["offset"] = offset
     return Corruption(f"{path} is damaged ({what}): {REPLACE_MEMBER}", details=details)
-
-
-__all__ = ["PAGES_PER_STEP", "SUMS_SUFFIX", "PageSums", "damage", "remove_sums"]

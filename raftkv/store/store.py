@@ -494,6 +494,3 @@ def _decode(entry: Entry) -> tuple[Milliseconds, list[Any]]:
     if type(time_ms) is not int or type(groups) is not list:
         raise Corruption(f"log entry {entry.index} is not a valid batch of commands")
     return time_ms, groups
-
-
-__all__ = ["CommitJob", "Store"]

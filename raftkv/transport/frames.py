@@ -363,21 +363,3 @@ def _decode_snapshot(items: _Items) -> raft.SnapshotMeta:
     voters, voters_outgoing, learners, learners_next = map(frozenset, member_lists)
     configuration = raft.Configuration(voters, voters_outgoing, learners, learners_next, auto_leave)
     return raft.SnapshotMeta(index, term, configuration, size_bytes, checksum, snapshot_id)
-
-
-__all__ = [
-    "FRAME_OVERHEAD_BYTES",
-    "Forward",
-    "ForwardAnswer",
-    "FrameReader",
-    "Goodbye",
-    "Hello",
-    "PackedEntries",
-    "PeerMessage",
-    "Refusal",
-    "RoutedMessage",
-    "encode_frame",
-    "encode_message",
-    "frame_of",
-    "frames_of",
-]

@@ -293,6 +293,3 @@ class IncomingConnection(asyncio.Protocol):
 
     def _remote_host(self) -> str:
         return remote_host(self._transport and self._transport.get_extra_info("peername"))
-
-
-__all__ = ["IncomingConnection", "Listener", "ListenerOwner"]

@@ -84,6 +84,3 @@ def _cut_at(disk: Disk, directory: str, path: str, offset: int) -> None:
 
 def _segments(disk: Disk, directory: str) -> list[str]:
     return sorted(name for name in disk.list(directory) if parse_name(name) is not None)
-
-
-__all__ = ["can_cut", "cut", "is_cut"]

@@ -158,6 +158,3 @@ class RealDisk:
     def free_bytes(self, directory: str) -> int:
         figures = os.statvfs(directory)
         return figures.f_bavail * figures.f_frsize
-
-
-__all__ = ["Disk", "File", "RealDisk", "RealFile"]

@@ -44,6 +44,3 @@ def _with_other_body(damaged: bytes, offset: int) -> bytes | None:
     difference = frame.checksum_of(whole) ^ int.from_bytes(whole[_CHECKSUM_AT : frame.HEADER_BYTES], "little")
     bit = find(difference, end - frame.HEADER_BYTES)
     return None if bit is None else flip(whole, 8 * frame.HEADER_BYTES + bit)
-
-
-__all__ = ["FRAME_BYTES_MAX", "repaired"]

@@ -101,6 +101,3 @@ class NextSegment:
             return self._disk.free_bytes(self._directory)
         except OSError:
             return 0
-
-
-__all__ = ["NextSegment", "is_full"]

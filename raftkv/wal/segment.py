@@ -60,16 +60,3 @@ def corruption(path: str, offset: int, what: str, *, is_damage: bool = True) -> 
         f"the log file {path} is damaged at byte {offset} ({what}); {ADVICE}",
         details={"file": path, "offset": offset, "advice": ADVICE, "is_damage": is_damage},
     )
-
-
-__all__ = [
-    "ADVICE",
-    "NEWEST_NAME",
-    "NEXT_NAME",
-    "PROBE_NAME",
-    "RESERVE_BYTES",
-    "Segment",
-    "corruption",
-    "parse_name",
-    "segment_name",
-]

@@ -120,6 +120,3 @@ def open_file(disk: Disk, directory: str) -> File | None:
             raise
         return None
     return file
-
-
-__all__ = ["NAME", "Vote", "open_file", "read", "write", "write_configuration"]

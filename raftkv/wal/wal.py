@@ -506,6 +506,3 @@ class Wal:
 
 def _startup_error(what: str, error: OSError) -> NoSpace | DiskFailure:
     return (NoSpace if is_full(error) else DiskFailure)(f"{what}: {with_repair(error)}")
-
-
-__all__ = ["Identity", "Recovered", "Wal"]

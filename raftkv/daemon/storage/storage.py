@@ -24,10 +24,11 @@ from raftkv.errors import Corruption, NoSpace, Overloaded, RaftKVError
 from raftkv.limits import Limits
 from raftkv.raft.configurations import decode_configuration
 from raftkv.raft.messages import Configuration, SnapshotMeta
+from raftkv.store.commit import CommitJob
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.page_sums import PAGES_PER_STEP, damage
 from raftkv.store.snapshot import SnapshotFile, SnapshotFileReader, install, write
-from raftkv.store.store import CommitJob, Store
+from raftkv.store.store import Store
 from raftkv.store.watch.delivery import WatchHub
 from raftkv.units import Index
 
@@ -376,6 +377,3 @@ class StoreDriver:
         self.chunk_thread.shutdown()
         self._incoming.close()
         self.store.close()
-
-
-__all__ = ["StoreDriver"]
