@@ -65,10 +65,18 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    if importlib.util.find_spec("raftkv__mypyc"):
+        skip = pytest.mark.skip(
+            "compiled code calls its own functions directly, where no test can replace or count them"
+        )
+        for item in items:
+            if item.get_closest_marker("plain_build"):
+                item.add_marker(skip)
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item):
-    if item.get_closest_marker("plain_build") and importlib.util.find_spec("raftkv__mypyc"):
-        pytest.skip("compiled code calls its own functions directly, where no test can replace or count them")
     random.seed(f"{item.config.getoption('seed')} {item.nodeid}")  # fixtures draw, too
     with deadline(item):
         return (yield)

@@ -130,15 +130,18 @@ def test_a_stopped_command_goes_on_with_fg(shell, kv, sleep):
     assert not is_held(kv, "stopped")
 
 
-@pytest.mark.parametrize("line", ["lock loop -- {}", "lock loop -- sh -c '{}; true'", "watch loop"])
-def test_ctrl_c_ends_a_loop(shell, sleep, tmp_path, line):
+@pytest.mark.parametrize("line", ["lock loop -- {}", "lock loop -- sh -c '{}; true'", "watch watched --rev {revision}"])
+def test_ctrl_c_ends_a_loop(shell, sleep, tmp_path, line, kv):
     """A shell goes on unless the signal has ended the command, and has reached the shell, too."""
     loop = tmp_path / "loop"
-    loop.write_text(f"for i in 1 2; do echo round $i; {' '.join(RAFTKV)} {line.format(sleep)}; done\n")
+    command = line.format(sleep, revision=kv.put("watched", "an event").revision)
+    loop.write_text(f"for i in 1 2; do echo round $i; {' '.join(RAFTKV)} {command}; done\n")
     shell.type(f"bash {loop}\n")
     shell.wait("round 1")
     if "lock" in line:
         wait_until(lambda: is_running(sleep), "the command to run")
+    else:
+        shell.wait("an event")  # Python itself exits with 1 at a Ctrl-C during its start
     shell.type("\x03")
     assert "round 2" not in shell.wait(PROMPT)
 

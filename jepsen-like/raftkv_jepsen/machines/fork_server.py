@@ -74,7 +74,7 @@ class ForkServer:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "raftkv_jepsen.machines.fork_server", str(theirs.fileno())],
+                [sys.executable, "-P", "-m", "raftkv_jepsen.machines.fork_server", str(theirs.fileno())],
                 env={**environment, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)},
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,

@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import IO, Mapping, Sequence
 
+import raftkv
 from raftkv_jepsen.machines.fork_server import PROGRAM, ForkedProcess, ForkServer
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -24,7 +25,8 @@ LOG_TAIL_BYTES = 6_000
 def raftkv_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     """The environment of a raftkv process: none of the caller's RAFTKV_* settings, and this checkout's code."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
-    paths = os.pathsep.join((str(REPOSITORY), str(REPOSITORY / "cli")))
+    build = Path(raftkv.__file__).resolve().parents[1]  # the checkout itself, or where it was compiled to
+    paths = os.pathsep.join(map(str, dict.fromkeys((build, REPOSITORY, REPOSITORY / "cli"))))
     return {**inherited, "PYTHONPATH": paths, "PYTHONUNBUFFERED": "1", **(extra or {})}
 
 

@@ -1,0 +1,11 @@
+"""Members of the tests run the build that the tests themselves import: `make test-compiled` relies on it."""
+
+import pytest
+
+from raftkv.daemon.build import BUILD
+
+pytestmark = pytest.mark.integration
+
+
+def test_members_run_the_build_under_test(healthy) -> None:
+    assert {status["build"] for status in healthy.statuses().values()} == {BUILD}
