@@ -56,7 +56,7 @@ class RunQueue:
         self.due = 0
         self.is_awake = False  # a turn is scheduled or runs
         self.wake: Callable[[], None] = lambda: None  # asks the owner for a turn soon
-        self.turn: Callable[[], None] | None = None  # a turn at once, for whoever has set `is_awake` itself
+        self.turn: Callable[[], None] | None = None  # runs a turn at once; the caller sets `is_awake` first
 
     def schedule(self, steps: int = ALL) -> None:
         """Without an argument all steps: a client reads its answers again, the disk has room, the role has changed."""

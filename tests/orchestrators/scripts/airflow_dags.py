@@ -1,4 +1,4 @@
-"""The DAGs of test_airflow.py. A run has the name of its pool, and its task is told by keys when to end."""
+"""The DAGs of test_airflow.py. A run has the name of its pool, and its task ends when a key is written."""
 
 import os
 

@@ -23,7 +23,7 @@ async def idle(kv, make):
     assert await kv.leases() == [], "a program with a single lock leaves nothing behind"
     async with make("second") as second:
         lost = second.lost
-    assert lost.is_set(), "whoever waits for the end of the lock learns of it"
+    assert lost.is_set(), "a caller that waits for the end of the lock wakes up"
     (lease_id,) = await kv.leases()
     return lease_id
 
