@@ -68,8 +68,6 @@ class Call(NamedTuple):
 class Verb(NamedTuple):
     """One verb of the command line."""
 
-    name: str
-    summary: str
     run: Callable[[Call], int]
     arguments: tuple[Argument, ...] = ()
     options: tuple[Option, ...] = ()
@@ -84,6 +82,9 @@ class Verb(NamedTuple):
     parses_itself: bool = False
     takes_command: bool = False
     """The words after `--` are a command to run; they are the call's `rest`."""
+    name: str = ""
+    summary: str = ""
+    """Both come from the table in verbs.py."""
 
 
 def integer_at_least(minimum: int, maximum: int = 2**63 - 1) -> Callable[[str], int]:

@@ -54,10 +54,7 @@ def load_verb(name: str) -> Verb:
     module_name, summary = VERBS[name]
     verb = import_module(f"raftkv_cli.commands.{module_name}").VERB
     assert isinstance(verb, Verb), f"commands/{module_name}.py must define VERB"
-    assert (verb.name, verb.summary) == (name, summary), (
-        f"commands/{module_name}.py must have the name and summary of this table"
-    )
-    return verb
+    return verb._replace(name=name, summary=summary)
 
 
 def load_actions(name: str) -> Mapping[str, "Action"]:

@@ -38,8 +38,6 @@ def status(call: Call) -> int:
 ACTIONS = {"enable": Action(enable), "disable": Action(disable), "status": Action(status)}
 
 VERB = Verb(
-    name="auth",
-    summary="enable or disable authentication",
     description="Actions: enable, disable, status. enable needs a user root that has the role root. See docs/auth.md.",
     run=run,
     arguments=(Argument("ACTION", f"one of {', '.join(ACTIONS)}"),),

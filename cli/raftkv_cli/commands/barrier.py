@@ -85,8 +85,6 @@ ACTIONS = {
 }
 
 VERB = Verb(
-    name="barrier",
-    summary="block scripts until a barrier opens, or until all have arrived",
     description=(
         "close NAME closes a barrier, open NAME opens it, wait NAME waits until it is open (exit code 4 if it is still closed after --wait). "
         "meet NAME COUNT waits until COUNT participants have arrived, runs COMMAND if there is one, and waits until all participants have finished."

@@ -227,8 +227,6 @@ def print_result(result: dict[str, Any], output: str) -> None:
 
 
 VERB = Verb(
-    name="bench",
-    summary="measure a cluster's throughput and latency",
     description=(
         "Keeps a fixed number of requests in flight, then prints operations per second and latency percentiles. Errors are counted and do\n"
         f"not end the run. The keys start with {KEY_PREFIX} and stay in the store: `raftkv del {KEY_PREFIX} --prefix` deletes them."

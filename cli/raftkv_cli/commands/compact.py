@@ -23,8 +23,6 @@ def run(call: Call) -> int:
 
 
 VERB = Verb(
-    name="compact",
-    summary="delete history older than a revision",
     description=(
         "Prints the current revision. Reads and watches at REVISION and later still work. The cluster compacts automatically by age and by\n"
         "number of revisions; use this command to free space earlier."

@@ -133,8 +133,6 @@ def options_of(verb: Verb) -> Sequence[Option]:
 
 
 VERB = Verb(
-    name="completion",
-    summary="print a script for the completion of your shell",
     run=run,
     arguments=(Argument("SHELL", f"one of {', '.join(SCRIPTS)}"),),
     examples=(

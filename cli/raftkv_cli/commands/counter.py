@@ -39,8 +39,6 @@ def delta_of(text: str) -> int:
 
 
 VERB = Verb(
-    name="counter",
-    summary="increment and read a counter",
     description="Adds DELTA, which can be negative, to the counter NAME and prints the new value. Without DELTA it prints the current value.",
     run=run,
     arguments=(Argument("NAME", "name of the counter"), Argument("DELTA", "the number to add", required=False)),

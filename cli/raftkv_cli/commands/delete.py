@@ -40,8 +40,6 @@ def run(call: Call) -> int:
 
 
 VERB = Verb(
-    name="del",
-    summary="delete a key or a range",
     description="Prints the number of deleted keys. Exit code 3: none were deleted."
     f" More than {BATCH_KEYS} keys are deleted in batches, unless --atomic or --guard is given.",
     run=run,

@@ -159,8 +159,6 @@ def print_line(line: str) -> None:
 
 
 VERB = Verb(
-    name="dev",
-    summary="run a local cluster for development",
     description=(
         "Starts the members n1, n2, ... as child processes and prints `ready` when all can serve requests. Ctrl-C or SIGTERM stops them, and\n"
         "SIGUSR1 starts those again that have ended.\n"

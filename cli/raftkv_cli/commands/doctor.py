@@ -121,8 +121,6 @@ def find_foreign_files(path: Path) -> list[Finding]:
 
 
 VERB = Verb(
-    name="doctor",
-    summary="say what is wrong with a cluster or a data directory, and how to repair it",
     description=(
         "Checks the members in --endpoints and the others of their cluster, or the data directory in --data-dir. Each finding comes with the\n"
         "command or step that repairs it. Nothing is changed. Exit code 0: no problems; 1: problems were found; 4: no member answered."

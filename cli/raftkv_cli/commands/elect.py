@@ -69,8 +69,6 @@ def show(call: Call, leader: "Leader") -> None:
 
 
 VERB = Verb(
-    name="elect",
-    summary="campaign in a leader election, or show its leader",
     description=(
         "Campaigns in the election NAME and publishes VALUE when elected (default host:pid). Leads while COMMAND runs; without COMMAND it prints "
         "the fencing token and leads until Ctrl-C. If leadership is lost, COMMAND is terminated and the exit code is 1. Exit code 4: not elected "

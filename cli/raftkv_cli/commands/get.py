@@ -115,8 +115,6 @@ def print_count(count: int, output: str) -> None:
 
 
 VERB = Verb(
-    name="get",
-    summary="read a key or a range",
     description=(
         "Prints the raw value and a newline. If the key does not exist, it prints nothing and the exit code is 3. For a range it prints\n"
         "two lines per key: the key and the value. Reads are linearizable unless --stale is given."

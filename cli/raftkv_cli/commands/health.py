@@ -89,8 +89,6 @@ def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:
 
 
 VERB = Verb(
-    name="health",
-    summary="check whether the endpoints can serve requests",
     description="Asks every endpoint whether it has a leader and is caught up. Exit code 0: all are healthy; 1: some are not; 4: none answered.",
     run=run,
     examples=(

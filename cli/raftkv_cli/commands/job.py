@@ -496,8 +496,6 @@ ACTIONS = {
 }
 
 VERB = Verb(
-    name="job",
-    summary="submit jobs, run them on workers, and track their state",
     description=(
         "submit PAYLOAD creates a job and prints its id; submit -- COMMAND quotes the words of COMMAND for the shell. claim -- COMMAND claims the next job and runs COMMAND with RAFTKV_JOB (the payload, unless it has more than 100,000 bytes), "
         "RAFTKV_JOB_FILE (the path of a file with the payload), RAFTKV_JOB_ID, RAFTKV_JOB_TOKEN, RAFTKV_JOB_ATTEMPT "

@@ -172,8 +172,6 @@ ACTIONS: dict[str, Callable[[Call], int]] = {
 }
 
 VERB = Verb(
-    name="lease",
-    summary="grant, renew, revoke and list leases",
     description=(
         "grant TTL creates a lease that expires after TTL seconds, and prints its id. Keys that were put with --lease are deleted when it ends. "
         "keep-alive ID renews it until Ctrl-C, ttl ID prints the remaining seconds, revoke ID ends it now. Ids are hexadecimal."

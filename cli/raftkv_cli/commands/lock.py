@@ -126,8 +126,6 @@ def document(holder: Holder) -> dict[str, object]:
 
 
 VERB = Verb(
-    name="lock",
-    summary="run a command while holding a lock",
     description=(
         "Acquires the lock NAME, runs COMMAND, releases the lock and returns COMMAND's exit code. Exit code 4: not acquired within --wait. Exit "
         "code 1: the lock was lost, and COMMAND was terminated. COMMAND gets RAFTKV_LOCK_NAME, RAFTKV_LOCK_KEY and RAFTKV_LOCK_TOKEN (the fencing "

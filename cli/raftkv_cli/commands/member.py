@@ -90,8 +90,6 @@ ACTIONS: dict[str, tuple[Handler, int, int, str]] = {
 }
 
 VERB = Verb(
-    name="member",
-    summary="list, add, remove, promote and replace members",
     description=(
         "Actions: list; add NAME HOST:PEERPORT; remove NAME...; promote NAME...; demote NAME...; replace OLD,... NEW,...\n"
         "Several names are changed in one step. `raftkv serve --join` adds its member automatically."

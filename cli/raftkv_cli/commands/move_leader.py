@@ -22,8 +22,6 @@ def run(call: Call) -> int:
 
 
 VERB = Verb(
-    name="move-leader",
-    summary="transfer leadership to another member",
     description="Prints the name of the new leader. Without NAME the most up-to-date member becomes leader.",
     run=run,
     arguments=(Argument("NAME", "the new leader", required=False),),

@@ -364,8 +364,6 @@ def on_or_off(text: str) -> bool:
 WEIGHT = integer_at_least(0, 10**9)
 
 VERB = Verb(
-    name="pool",
-    summary="share machines, memory and licences, with priorities",
     description=(
         "create NAME gpu=8,mem=512 creates a pool; set changes it, also while it is in use; delete removes it; list prints all pools. "
         "With --machines, each machine has its own capacity, and a grant one of them (RAFTKV_GRANT_MACHINE); machines NAME lists them. "

@@ -27,8 +27,6 @@ def run(call: Call) -> int:
 
 
 VERB = Verb(
-    name="put",
-    summary="set a key",
     description="Prints OK when the write is durable on a majority of the members. If VALUE is `-`, the value is read from standard input unchanged.",
     run=run,
     arguments=(Argument("KEY", "the key"), Argument("VALUE", "the value, or - for standard input")),

@@ -175,8 +175,6 @@ ACTIONS = {
 }
 
 VERB = Verb(
-    name="queue",
-    summary="distribute items to workers, each item to one worker at a time",
     description=(
         "put NAME VALUE appends an item (- reads it from standard input) and prints its id. claim NAME claims the next item and runs COMMAND with "
         "RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with the item, for items of more than 100,000 bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and "

@@ -152,8 +152,6 @@ def report(call: Call, done: "Recovery") -> None:
 
 
 VERB = Verb(
-    name="recover",
-    summary="after losing the quorum for good, start a new cluster from one member's data",
     description=(
         "Turns the data directory of a stopped member into a new cluster of one member. Use it only if the quorum, or every root password, is lost for good. "
         "It refuses to run while the old cluster still has a quorum. You confirm it by typing the name of the member."

@@ -147,8 +147,6 @@ ACTIONS = {
 }
 
 VERB = Verb(
-    name="rendezvous",
-    summary="list, show and close the runs of training jobs",
     description=(
         "The runs of torchrun's backend, of torch-lighthouse, of the init method raftkv://, and of kv.rendezvous or torch-proxy (kind `store`, with unknown participants). "
         "list prints them, with PREFIX only those whose ids start with it. show prints who takes part, who is missing, and why the round began. "

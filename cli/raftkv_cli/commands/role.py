@@ -123,8 +123,6 @@ ACTIONS = {
 }
 
 VERB = Verb(
-    name="role",
-    summary="manage roles and their permissions",
     description=(
         "Actions: add ROLE; delete ROLE; get ROLE; list; grant-permission ROLE KIND KEY [RANGE_END]; revoke-permission ROLE KEY [RANGE_END].\n"
         "KIND is read, write or readwrite. revoke-permission needs exactly the range that was granted."

@@ -98,8 +98,6 @@ def document(state: str, entry: Entry) -> dict[str, object]:
 
 
 VERB = Verb(
-    name="semaphore",
-    summary="run a command while holding a share of a limited capacity",
     description=(
         "Waits until --weight fits into the free capacity, runs COMMAND and returns its exit code. Requests are served in order: a small one does "
         "not overtake a large one. Exit code 4: not acquired within --wait. Exit code 1: the semaphore was lost, and COMMAND was terminated. COMMAND "

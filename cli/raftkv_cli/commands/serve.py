@@ -61,4 +61,4 @@ def serve(config: DaemonConfig) -> int:
     return run_daemon(config)
 
 
-VERB = Verb(name="serve", summary="run one member", run=run, uses_cluster=False, parses_itself=True)
+VERB = Verb(run=run, uses_cluster=False, parses_itself=True)

@@ -160,8 +160,6 @@ def existing_file(path: str) -> str:
 ACTIONS = {"save": save, "status": status, "restore": restore}
 
 VERB = Verb(
-    name="snapshot",
-    summary="save a member's data to a file, inspect the file, or start a new cluster from it",
     description=(
         "save FILE saves the current data of the member at --endpoints (-: to standard output; a folder: a file named after the time in it). status FILE verifies a saved file and describes its content.\n"
         "restore FILE creates a data directory for a new cluster with one member; others can then --join it. The revision is raised\n"

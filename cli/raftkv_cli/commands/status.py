@@ -99,8 +99,6 @@ def size_text(size_bytes: object) -> str:
 
 
 VERB = Verb(
-    name="status",
-    summary="show the state of every member",
     description="Asks every member: those in --endpoints and the other members of their cluster. Exit code 0 if any member answered, 4 if none did.",
     run=run,
     examples=(

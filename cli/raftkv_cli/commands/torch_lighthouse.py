@@ -79,8 +79,6 @@ NUMBERS = (
 )
 
 VERB = Verb(
-    name="torch-lighthouse",
-    summary="coordinate the replicas of a torchft job, without a single point of failure",
     run=run,
     options=(
         Option("--job", "id of the job; required, and the same on all its hosts", "ID"),

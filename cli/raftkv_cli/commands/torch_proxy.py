@@ -66,8 +66,6 @@ async def serve(call: Call, host: str, port: int, run_id: str, user: str | None,
 
 
 VERB = Verb(
-    name="torch-proxy",
-    summary="serve PyTorch's TCPStore protocol on this machine",
     run=run,
     options=(
         Option("--listen", f"address to listen on (default {DEFAULT_LISTEN}); port 0 selects a free port", "HOST:PORT"),

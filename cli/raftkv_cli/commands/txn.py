@@ -154,8 +154,6 @@ def response_bytes(response: OperationResult) -> bytes:
 
 
 VERB = Verb(
-    name="txn",
-    summary="run a conditional transaction",
     description=(
         "A transaction has three parts, separated by empty lines: the comparisons, the operations to run if all of them are true, and the\n"
         "operations to run otherwise:\n\n"

@@ -103,8 +103,6 @@ ACTIONS = {
 }
 
 VERB = Verb(
-    name="user",
-    summary="manage users and their roles",
     description=(
         "Actions: add NAME[:PASSWORD]; delete NAME; get NAME; list; passwd NAME; grant-role NAME ROLE; revoke-role NAME ROLE.\n"
         "A new password is prompted for on a terminal, otherwise read as a line from standard input. To get started, see docs/auth.md."

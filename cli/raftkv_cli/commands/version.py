@@ -21,8 +21,6 @@ def run(call: Call) -> int:
 
 
 VERB = Verb(
-    name="version",
-    summary="print the version",
     run=run,
     uses_cluster=False,
     examples=(("raftkv version -o json", "for scripts"),),

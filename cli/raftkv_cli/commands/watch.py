@@ -96,8 +96,6 @@ def show_progress(revision: int, output: str) -> None:
 
 
 VERB = Verb(
-    name="watch",
-    summary="print changes as they happen",
     description=(
         "For each change it prints PUT, the key and the value, or DELETE and the key, each on its own line, until Ctrl-C. If a member or the\n"
         "leader fails, the watch continues on another member and still prints every change exactly once. Exit code 1: changes that it has not\n"
