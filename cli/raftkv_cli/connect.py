@@ -1,11 +1,12 @@
 """Opens the client for a verb from the settings."""
 
+import os
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Iterator
+from typing import TYPE_CHECKING, Any, Iterator
 
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.settings import Settings
-from raftkv_cli.spec import Failed, UsageError
+from raftkv_cli.spec import Failed
 
 if TYPE_CHECKING:
     from raftkv import Client
@@ -28,19 +29,9 @@ def open_client(settings: Settings) -> "Iterator[Client]":
     from raftkv import Client
 
     if is_etcd(settings):
-        import os
-
         # Some verbs fork to run a command. gRPC's fork handlers, on by default, sometimes abort the child before exec.
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    user, password = login(settings)
-    with Client(
-        ",".join(settings.endpoints),
-        cluster_name=settings.cluster_name,
-        timeout=settings.timeout_seconds,
-        user=user,
-        password=password,
-        tls=settings.tls,
-    ) as client:
+    with Client(**client_arguments(settings)) as client:
         try:
             with silence_reported(client, settings) if is_terminal() else nullcontext():
                 yield client
@@ -72,6 +63,19 @@ def silence_reported(client: "Client", settings: Settings) -> Iterator[None]:
         is_over.set()
 
 
+def client_arguments(settings: Settings) -> dict[str, Any]:
+    """The settings as arguments of a client, by name. Prompts for a missing password. Raises UsageError."""
+    user, password = login(settings)
+    return {
+        "endpoints": ",".join(settings.endpoints),
+        "cluster_name": settings.cluster_name,
+        "timeout": settings.timeout_seconds,
+        "user": user,
+        "password": password,
+        "tls": settings.tls,
+    }
+
+
 def login(settings: Settings) -> tuple[str | None, str]:
     """Returns user and password. Prompts for a missing password. Raises UsageError."""
     if settings.user is None:
@@ -92,17 +96,3 @@ def require_raftkv(settings: Settings, verb: str, instead: str) -> None:
     """Raises Failed if the endpoints belong to an etcd cluster, for verbs that need raftkv's own protocol."""
     if is_etcd(settings):
         raise Failed(f"{verb} works only with raftkv, and these endpoints belong to an etcd cluster: use {instead}")
-
-
-def key_bytes(text: str, name: str = "KEY") -> bytes:
-    """Returns the bytes of an argument as the shell passed them, whatever the locale.
-
-    Raises UsageError if it is empty.
-    """
-    import os
-
-    if not text:
-        raise UsageError(f"{name} is empty")
-    if (text[-1] == "\r" or text[0] == "\ufeff") and text.strip("\r\ufeff").isprintable():
-        write_message("", f"{name} {text!r} has invisible characters: does it come from a file of Windows?")
-    return os.fsencode(text)

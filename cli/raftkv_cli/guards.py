@@ -3,7 +3,8 @@
 import os
 from typing import TYPE_CHECKING, Union
 
-from raftkv_cli.spec import Call, Option
+from raftkv_cli.call import Call
+from raftkv_cli.spec import Option
 
 if TYPE_CHECKING:
     from raftkv import Client
@@ -26,7 +27,7 @@ GUARD = Option(
 )
 
 
-def writer(call: Call, client: "Client") -> Union["Client", "Guarded"]:
+def writer(call: Call) -> Union["Client", "Guarded"]:
     """Returns the client, or with --guard an object whose writes check the guard."""
     guard = call.options.get(GUARD.name)
-    return client if guard is None else client.guarded(*guard)
+    return call.client if guard is None else call.client.guarded(*guard)

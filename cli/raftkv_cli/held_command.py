@@ -19,8 +19,9 @@ from types import FrameType
 from typing import Callable, Iterator, Mapping, Sequence
 
 from raftkv_cli import exit_codes, process_tree
-from raftkv_cli.output import is_interactive, write_json, write_line, write_message
-from raftkv_cli.spec import Call, Failed
+from raftkv_cli.call import Call
+from raftkv_cli.output import is_interactive, write_message
+from raftkv_cli.spec import Failed
 
 FORWARDED = [
     getattr(signal, name)
@@ -29,10 +30,6 @@ FORWARDED = [
 ]
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
-TTL_SECONDS = 10.0
-"""The default of --ttl."""
-GRACE_SECONDS = 5.0
-"""The default of --grace."""
 
 
 @dataclass
@@ -329,11 +326,7 @@ def hold_until_signal(call: Call, document: Mapping[str, object], text: str, los
         over.set()
 
     try:
-        if call.output == "json":
-            write_json(document)
-        else:
-            write_line(text)
-        sys.stdout.flush()
+        call.show(document, text)
         if is_interactive():
             write_message("", f"holding {what} until Ctrl-C; to run a command meanwhile, write it after --")
         threading.Thread(target=end_when_lost, daemon=True).start()

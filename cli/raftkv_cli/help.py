@@ -6,10 +6,9 @@ from shutil import get_terminal_size
 from textwrap import fill
 from typing import Mapping, Sequence
 
-from raftkv_cli.actions import Action
 from raftkv_cli.output import BOLD, coloured
-from raftkv_cli.parse import GLOBAL_OPTIONS, HELP
-from raftkv_cli.spec import Argument, Option, Verb
+from raftkv_cli.parse import GLOBAL_OPTIONS, HELP, options_of_others
+from raftkv_cli.spec import Action, Argument, Option, Verb
 from raftkv_cli.verbs import VERBS
 
 WIDTH_MIN, WIDTH_MAX = 60, 100
@@ -46,7 +45,7 @@ def overview() -> str:
             ],
         ),
     ]
-    return "\n\n".join(sections) + "\n"
+    return page(sections)
 
 
 def verb_help(verb: Verb) -> str:
@@ -65,15 +64,12 @@ def verb_help(verb: Verb) -> str:
         own = {option.name for option in verb.options}
         rows = [option_row(option) for option in (*GLOBAL_OPTIONS, HELP) if option.name not in own]
         sections.append(section("global options", rows))
-    if verb.examples:
-        lines = [f"  {command}\n      {meaning}" for command, meaning in verb.examples]
-        sections.append(coloured("examples:", BOLD) + "\n" + "\n".join(lines))
-    return "\n\n".join(sections) + "\n"
+    return page(sections, verb.examples)
 
 
-def action_help(verb: Verb, actions: Mapping[str, Action], name: str) -> str:
+def action_help(verb: Verb, name: str) -> str:
     """`raftkv VERB ACTION --help`: what `raftkv VERB --help` says of this action."""
-    action = actions[name]
+    actions, action = verb.actions, verb.actions[name]
     words = [*action.needs, *(f"[{argument}]" for argument in action.may_have), "[OPTIONS]"]
     command = ["--", "COMMAND", "[ARGUMENTS]"] if action.command else []
     sections = [usage(["raftkv", verb.name, name, *words, *command])]
@@ -83,19 +79,19 @@ def action_help(verb: Verb, actions: Mapping[str, Action], name: str) -> str:
     rows = [row for row in zip([*action.needs, *action.may_have], meanings, strict=False) if row[1] not in ("", row[0])]
     if rows:
         sections.append(section("arguments", rows))
-    of_others = {option for other in actions.values() for option in other.options} - {*action.options}
-    options = [option_row(option) for option in verb.options if option.name not in of_others]
+    options = [option_row(option) for option in verb.options if option.name not in options_of_others(action, actions)]
     rows = [(left, text) for left, right in options if (text := text_for(name, right, actions))]
     if rows:
         sections.append(section("options", rows))
     sections.append(f"`raftkv {verb.name} --help` shows the other actions, and the global options.")
     examples = [example for example in verb.examples if example[0].startswith(f"raftkv {verb.name} {name} ")]
+    return page(sections, examples)
+
+
+def page(sections: list[str], examples: Sequence[tuple[str, str]] = ()) -> str:
     if examples:
-        sections.append(
-            coloured("examples:", BOLD)
-            + "\n"
-            + "\n".join(f"  {command}\n      {meaning}" for command, meaning in examples)
-        )
+        lines = [f"  {command}\n      {meaning}" for command, meaning in examples]
+        sections = [*sections, "\n".join([coloured("examples:", BOLD), *lines])]
     return "\n\n".join(sections) + "\n"
 
 

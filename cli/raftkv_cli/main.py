@@ -14,13 +14,22 @@ from typing import Iterator, NamedTuple, NoReturn, Sequence
 
 from raftkv.errors import RaftKVError
 from raftkv_cli import exit_codes
-from raftkv_cli.leaseid import lease_name
-from raftkv_cli.output import is_interactive, write_message
-from raftkv_cli.parse import GLOBAL_OPTIONS, HELP, ParsedArgs, bind_arguments, parse_args, suggestion, verb_options
+from raftkv_cli.call import Call
+from raftkv_cli.output import is_interactive, lease_name, write_message
+from raftkv_cli.parse import (
+    GLOBAL_OPTIONS,
+    HELP,
+    ParsedArgs,
+    bind_action,
+    bind_arguments,
+    parse_args,
+    suggestion,
+    verb_options,
+)
 from raftkv_cli.settings import Settings, resolve_settings
 from raftkv_cli.signals import ReaderGone, prompt_handlers
-from raftkv_cli.spec import Call, Failed, Option, UsageError, Verb
-from raftkv_cli.verbs import VERBS, load_actions, load_verb
+from raftkv_cli.spec import Failed, Option, UsageError, Verb
+from raftkv_cli.verbs import VERBS, load_verb
 
 VERSION = Option("--version", "print the version")
 
@@ -88,8 +97,9 @@ def main(argv: Sequence[str]) -> int:
             code = plan.code
         else:
             writes, call = plan.verb.writes, plan.call
-            with nullcontext() if plan.verb.parses_itself else signals_as_exceptions():
-                code = plan.verb.run(call)
+            assert plan.verb.run is not None, "the function of the verb, or of its action"
+            with nullcontext() if plan.verb.parses_itself else signals_as_exceptions(), call.opened:
+                code = plan.verb.run(call) or exit_codes.OK
         sys.stdout.flush()
         return code
     except Terminated as ended:
@@ -224,7 +234,10 @@ def make_plan(before: ParsedArgs) -> Plan:
         str(options.get("--output", verb.default_output)),
         cluster_settings(options) if verb.uses_cluster else Settings(),
         tuple(after.rest),
+        name,
     )
+    if verb.actions:
+        verb = verb._replace(run=bind_action(call, verb.actions).run)
     return Plan(verb, call)
 
 
@@ -248,8 +261,7 @@ def help_plan(verb: Verb, action: str = "") -> Plan:
 
     if verb.parses_itself:
         return Plan(verb, Call({}, {}, "value", Settings(), ("--help",)))
-    actions = load_actions(verb.name)
-    return Plan(None, None, action_help(verb, actions, action) if action in actions else verb_help(verb))
+    return Plan(None, None, action_help(verb, action) if action in verb.actions else verb_help(verb))
 
 
 def print_refusal(name: str, error: RaftKVError, writes: bool, call: Call | None) -> int:

@@ -5,10 +5,12 @@ is not printable (raftkv/printable.py). Tables do not use rich, because importin
 """
 
 import errno
+import os
 import sys
 from contextlib import contextmanager
-from typing import Any, Iterator, Sequence
+from typing import Any, Iterable, Iterator, Sequence
 
+from raftkv.client.results import KeyValue
 from raftkv.printable import json_line, printable
 
 CELL_CHARACTERS_MAX = 80  # on a terminal: enough for a SHA-256 and for most error messages
@@ -70,7 +72,7 @@ def write_json(document: Any) -> None:
     write_bytes(json_line(document).encode() + b"\n")
 
 
-def write_table(headings: Sequence[str], rows: Sequence[Sequence[object]], optional: Sequence[str] = ()) -> None:
+def write_table(headings: Sequence[str], rows: Iterable[Sequence[object]], optional: Sequence[str] = ()) -> None:
     """Writes aligned columns, with two spaces between them. Without rows, only the headings.
 
     Cells are escaped here, so pass the text as it is. On a terminal that is too narrow, the `optional` columns are left out,
@@ -100,8 +102,6 @@ def write_table(headings: Sequence[str], rows: Sequence[Sequence[object]], optio
 
 def coloured(text: str, style: str) -> str:
     """The text with this style if standard output is a terminal that people did not set to NO_COLOR."""
-    import os
-
     if not style or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb" or not terminal_width():
         return text
     word = text.rstrip()
@@ -134,8 +134,6 @@ def padded(text: str, width: int) -> str:
 
 def terminal_width() -> int:
     """The number of columns of the terminal; 0 if standard output is none."""
-    import os
-
     try:
         return os.get_terminal_size(sys.stdout.fileno()).columns
     except (OSError, ValueError):
@@ -189,3 +187,21 @@ def named_bytes(name: str, data: bytes) -> dict[str, str]:
         from base64 import b64encode
 
         return {f"{name}_b64": b64encode(data).decode("ascii")}
+
+
+def lease_name(lease_id: int) -> str:
+    """The id of a lease in hexadecimal, as etcdctl prints it."""
+    return f"{lease_id:016x}"
+
+
+def kv_document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, Any]:
+    """Returns one key-value as JSON. Key and value are text if they are UTF-8, otherwise base64."""
+    document: dict[str, Any] = named_bytes("key", kv.key)
+    if not keys_only:
+        document.update(named_bytes("value", kv.value))
+    document.update(
+        create_revision=kv.create_revision, mod_revision=kv.mod_revision, version=kv.version, lease=kv.lease
+    )
+    if kv.lease:
+        document["lease_id"] = lease_name(kv.lease)  # many programs round large numbers
+    return document

@@ -7,15 +7,16 @@ counts.
 
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
+from raftkv_cli.call import Call
 from raftkv_cli.habits import OPTIONS, SEVERAL
 from raftkv_cli.habits import OUTPUTS as OUTPUT_HABITS
 from raftkv_cli.settings import DEFAULT_ENDPOINTS
-from raftkv_cli.spec import Argument, OneOf, Option, UsageError, Verb, positive_seconds
+from raftkv_cli.spec import Action, Argument, OneOf, Option, UsageError, Verb, converted, positive_seconds
 
 OUTPUTS = ("value", "table", "json")
-
-
-OUTPUT = Option("--output", f"output format: {', '.join(OUTPUTS)}", "FORMAT", "-o", OneOf(OUTPUTS, OUTPUT_HABITS))
+OUTPUT = Option(
+    "--output", f"output format: {', '.join(OUTPUTS)}", "FORMAT", "-o", OneOf(*OUTPUTS, habits=OUTPUT_HABITS)
+)
 GLOBAL_OPTIONS = (
     Option(
         "--endpoints",
@@ -33,6 +34,9 @@ GLOBAL_OPTIONS = (
     OUTPUT,
 )
 HELP = Option("--help", "show this help", short="-h")
+ACTION_ARGUMENTS_MAX = 4
+NEVER_EMPTY = frozenset({"NAME", "ROLE", "ID"})
+"""Arguments of actions. An empty one is usually an unset variable."""
 
 
 class ParsedArgs(NamedTuple):
@@ -80,7 +84,7 @@ def parse_args(
                     raise UsageError(f"{option.name} needs a value ({option.metavar})")
                 inline = words[position]
                 position += 1
-            values[option.name] = converted(option, inline)
+            values[option.name] = converted(option.name, inline, option.convert)
     return ParsedArgs(values, arguments, list(words[position:]))
 
 
@@ -126,13 +130,6 @@ def no_value(option: Option, inline: str | None) -> bool:
     return True
 
 
-def converted(option: Option, text: str) -> Any:
-    try:
-        return option.convert(text)
-    except ValueError as error:
-        raise UsageError(f"{option.name} {text!r} {error}") from None
-
-
 def bind_arguments(
     words: Sequence[str], arguments: Sequence[Argument], *, takes_command: bool = False, name: str = ""
 ) -> dict[str, str]:
@@ -145,6 +142,40 @@ def bind_arguments(
         advice = "write -- before a command" if takes_command else SEVERAL.get(name, "quote a value that has spaces")
         raise UsageError(f"unexpected argument {words[len(arguments)]!r} ({advice})")
     return bound
+
+
+def bind_action(call: Call, actions: Mapping[str, Action]) -> Action:
+    """Finds the action, checks the call against it, and gives the arguments the action's names. Raises UsageError."""
+    name, *words = call.arguments.values()
+    action = actions.get(name)
+    if action is None:
+        raise UsageError(f"unknown action {name!r}{suggestion(name, actions)}: {', '.join(actions)}")
+    if call.rest and not action.command:  # after --, a value can start with a dash
+        words, call.rest = [*words, *call.rest], ()
+        if len(words) > ACTION_ARGUMENTS_MAX:
+            raise UsageError(f"{name} does not run a command")
+    wanted = (*action.needs, *action.may_have)
+    if len(words) < len(action.needs):
+        raise UsageError(f"{name} needs {action.needs[len(words)]}")
+    if len(words) > len(wanted):
+        # Without the arguments, which can be a password.
+        advice = " (write -- before a command)" if action.command else ""
+        raise UsageError(
+            f"{name} takes {' '.join(wanted) or 'no arguments'}, but {len(words)} arguments were given{advice}"
+        )
+    call.arguments = {"ACTION": name, **dict(zip(wanted, words, strict=False))}
+    for argument in wanted:
+        if argument in NEVER_EMPTY and call.arguments.get(argument) == "":
+            raise UsageError(f"{argument} is empty")
+    for option in call.options:
+        if option in options_of_others(action, actions):
+            raise UsageError(f"{option} is not an option of {name}")
+    return action
+
+
+def options_of_others(action: Action, actions: Mapping[str, Action]) -> set[str]:
+    """The options of a verb that this action does not accept."""
+    return {option for other in actions.values() for option in other.options} - {*action.options}
 
 
 def verb_options(verb: Verb) -> tuple[Option, ...]:

@@ -4,9 +4,12 @@ The parser, the help and the test that compares docs/cli.md with the code use it
 importing `dataclasses` would make `raftkv get` too slow.
 """
 
-from typing import Any, Callable, Mapping, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, TypeVar
 
-from raftkv_cli.settings import Settings
+if TYPE_CHECKING:
+    from raftkv_cli.call import Call
+
+T = TypeVar("T")
 
 
 class UsageError(Exception):
@@ -27,6 +30,10 @@ class Option(NamedTuple):
     convert: Callable[[str], Any] = str
     """Converts the text. Raises ValueError with the end of a sentence that starts with "--option VALUE"."""
 
+    def of(self, actions: str) -> "Option":
+        """The same option, with a help that names the actions that have it."""
+        return self._replace(help=f"{actions}: {self.help}")
+
 
 class Argument(NamedTuple):
     """One positional argument."""
@@ -36,39 +43,29 @@ class Argument(NamedTuple):
     required: bool = True
 
 
-class Call(NamedTuple):
-    """A parsed and checked command line of one verb."""
+Run = Callable[["Call"], int | None]
+"""The function of a verb or an action. It returns the exit code; None is success."""
 
-    arguments: Mapping[str, str]
-    options: Mapping[str, Any]
-    output: str
-    settings: Settings
-    rest: tuple[str, ...] = ()
-    """The command after `--`; for a verb with `parses_itself`, all words after the verb."""
 
-    def flag(self, name: str) -> bool:
-        return bool(self.options.get(name, False))
+class Action(NamedTuple):
+    """One action of a verb, such as `put` of `raftkv queue`."""
 
-    def text(self, name: str, default: str = "") -> str:
-        value = self.options.get(name, default)
-        assert isinstance(value, str), f"{name} is a text"
-        return value
-
-    def number(self, name: str, default: int = 0) -> int:
-        value = self.options.get(name, default)
-        assert isinstance(value, int), f"{name} is an integer"
-        return value
-
-    def seconds(self, name: str, default: float) -> float:
-        value = self.options.get(name, default)
-        assert isinstance(value, (int, float)), f"{name} is a number of seconds"
-        return float(value)
+    run: Run
+    needs: tuple[str, ...] = ()
+    may_have: tuple[str, ...] = ()
+    """The names of its required and optional arguments. The call has them under these names."""
+    options: tuple[str, ...] = ()
+    """Those of the verb that only some actions accept."""
+    command: bool = False
+    """It runs a COMMAND."""
 
 
 class Verb(NamedTuple):
-    """One verb of the command line."""
+    """One verb of the command line. It has either `run` or `actions`."""
 
-    run: Callable[[Call], int]
+    run: Run | None = None
+    actions: Mapping[str, Action] = {}
+    """By name, which is the first argument, ACTION."""
     arguments: tuple[Argument, ...] = ()
     options: tuple[Option, ...] = ()
     description: str = ""
@@ -85,6 +82,14 @@ class Verb(NamedTuple):
     name: str = ""
     summary: str = ""
     """Both come from the table in verbs.py."""
+
+
+def converted(name: str, text: str, convert: Callable[[str], T]) -> T:
+    """Converts the text of an option or argument. Raises UsageError."""
+    try:
+        return convert(text)
+    except ValueError as error:
+        raise UsageError(f"{name} {text!r} {error}") from None
 
 
 def integer_at_least(minimum: int, maximum: int = 2**63 - 1) -> Callable[[str], int]:
@@ -105,6 +110,23 @@ def integer_at_least(minimum: int, maximum: int = 2**63 - 1) -> Callable[[str], 
 def split_list(text: str, separator: str = ",") -> list[str]:
     """The parts of a list, without the blanks around them: `a, b` is `a,b`."""
     return [part.strip() for part in text.split(separator)]
+
+
+def fencing_token(text: str) -> int:
+    if not text.isdecimal():
+        raise ValueError("is not a whole number")
+    return int(text)
+
+
+def parse_lease(text: str) -> int:
+    """Converts the id of a lease, which is hexadecimal as in etcdctl."""
+    try:
+        lease_id = int(text, 16)
+    except ValueError:
+        raise ValueError("is not a lease id in hexadecimal") from None
+    if not lease_id or not -(2**63) <= lease_id < 2**63:
+        raise ValueError("is not a lease id: it must have at most 16 hexadecimal digits and must not be 0")
+    return lease_id
 
 
 UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -143,7 +165,7 @@ def waiting_seconds(text: str) -> float:
 class OneOf:
     """A converter that accepts only `choices`. The shell offers them after Tab."""
 
-    def __init__(self, choices: tuple[str, ...], habits: Mapping[str, str] | None = None) -> None:
+    def __init__(self, *choices: str, habits: Mapping[str, str] | None = None) -> None:
         self.choices = choices
         self._habits = habits or {}
         """What other tools call them."""
@@ -153,8 +175,3 @@ class OneOf:
         if text not in self.choices:
             raise ValueError(f"is not one of {', '.join(self.choices)}")
         return text
-
-
-def one_of(*choices: str) -> OneOf:
-    """Returns a converter that accepts only `choices`."""
-    return OneOf(choices)

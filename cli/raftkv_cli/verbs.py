@@ -1,12 +1,8 @@
 """All verbs with their modules and summaries. `raftkv --help` lists them without importing the modules."""
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Mapping
 
 from raftkv_cli.spec import Verb
-
-if TYPE_CHECKING:
-    from raftkv_cli.actions import Action
 
 VERBS: dict[str, tuple[str, str]] = {
     "put": ("put", "set a key"),
@@ -55,9 +51,3 @@ def load_verb(name: str) -> Verb:
     verb = import_module(f"raftkv_cli.commands.{module_name}").VERB
     assert isinstance(verb, Verb), f"commands/{module_name}.py must define VERB"
     return verb._replace(name=name, summary=summary)
-
-
-def load_actions(name: str) -> Mapping[str, "Action"]:
-    """The actions of a verb that have their own help, such as `submit` of `raftkv job`; none for most verbs."""
-    actions = getattr(import_module(f"raftkv_cli.commands.{VERBS[name][0]}"), "ACTIONS", {})
-    return {action: each for action, each in actions.items() if hasattr(each, "needs")}

@@ -5,17 +5,16 @@ On a terminal, or with --verbose, it says after a second what it waits for.
 
 from contextlib import contextmanager
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Callable, Iterator, TypeVar
+from typing import Callable, Iterator, TypeVar
 
 from raftkv.errors import RaftKVError
+from raftkv_cli.call import Call
 from raftkv_cli.output import is_terminal, write_message
-from raftkv_cli.spec import Call, Option, integer_at_least
-
-if TYPE_CHECKING:
-    from raftkv import Client
+from raftkv_cli.spec import Option, integer_at_least, waiting_seconds
 
 PAUSE_SECONDS = 1.0
 SILENT_SECONDS = 1.0
+WAIT = Option("--wait", "maximum time to wait (0: not at all; default: no limit)", "SECONDS", convert=waiting_seconds)
 VERBOSE = Option(
     "--verbose", "say on stderr who is waited for, and when the waiting ends (default on a terminal)", short="-v"
 )
@@ -31,21 +30,14 @@ CONFLICT = Option(
 T = TypeVar("T")
 
 
-def acquire_patiently(
-    call: Call,
-    verb: str,
-    client: "Client",
-    name: bytes,
-    acquire: Callable[[float | None], T],
-    describe: Callable[[], str],
-) -> T:
+def acquire_patiently(call: Call, name: bytes, acquire: Callable[[float | None], T], describe: Callable[[], str]) -> T:
     """Returns what `acquire(timeout)` returns within --wait, and calls it again after an outage.
 
     `name`: that of the recipe. First the cluster has to answer a read below it, so that a wrong address is not waited for without end. `describe` says what
     it waits for. It is called in a thread.
     """
     seconds = call.options.get("--wait")
-    client.get(name + b"/")
+    call.client.get(name + b"/")
     deadline = float("inf") if seconds is None else monotonic() + seconds
     remaining, is_told = seconds, False
     # In flock and consul, --timeout is the maximum time to wait. Here it would wait without end, and without a word.
@@ -55,7 +47,7 @@ def acquire_patiently(
         else ""
     )
     is_wanted = VERBOSE.name in call.options or is_terminal() or bool(hint)
-    with described(verb, lambda: describe() + hint, is_wanted=is_wanted):
+    with described(call.verb, lambda: describe() + hint, is_wanted=is_wanted):
         while True:
             try:
                 return acquire(remaining)
@@ -64,7 +56,7 @@ def acquire_patiently(
                 if not passes or monotonic() >= deadline:
                     raise
                 if not is_told:
-                    write_message(verb, f"{error.code}: {error.message}; still waiting")
+                    write_message(call.verb, f"{error.code}: {error.message}; still waiting")
                 is_told = True
             sleep(min(PAUSE_SECONDS, max(0.0, deadline - monotonic())))
             remaining = None if seconds is None else max(0.0, deadline - monotonic())

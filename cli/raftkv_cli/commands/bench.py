@@ -17,10 +17,11 @@ from raftkv.errors import from_code
 from raftkv_cli import exit_codes, parent_death
 from raftkv_cli.bench_live import Progress
 from raftkv_cli.bench_plan import KEY_PREFIX, BenchPlan, shares
+from raftkv_cli.call import Call
 from raftkv_cli.connect import login
 from raftkv_cli.histogram import Histogram
 from raftkv_cli.output import at_once, write_json, write_line, write_table
-from raftkv_cli.spec import Argument, Call, Failed, Option, UsageError, Verb, integer_at_least, positive_seconds
+from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, integer_at_least, positive_seconds
 
 KINDS = ("put", "get")
 PREPARE_SECONDS_MAX = 600.0

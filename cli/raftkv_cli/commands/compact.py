@@ -1,25 +1,17 @@
 """`raftkv compact REVISION`: deletes history older than a revision."""
 
-from raftkv_cli import exit_codes
-from raftkv_cli.connect import open_client
-from raftkv_cli.output import write_json, write_line, write_table
-from raftkv_cli.spec import Argument, Call, UsageError, Verb, integer_at_least
+from raftkv_cli.call import Call, one_row
+from raftkv_cli.spec import Argument, UsageError, Verb, integer_at_least
 
 
-def run(call: Call) -> int:
+def run(call: Call) -> None:
     try:
         revision = integer_at_least(1)(call.arguments["REVISION"])
     except ValueError as error:
         raise UsageError(f"REVISION {call.arguments['REVISION']} {error}") from None
-    with open_client(call.settings) as client:
-        reached = client.compact(revision)
-    if call.output == "json":
-        write_json({"compacted": revision, "revision": reached})
-    elif call.output == "table":
-        write_table(("compacted", "revision"), [(revision, reached)])
-    else:
-        write_line(str(reached))
-    return exit_codes.OK
+    reached = call.client.compact(revision)
+    result = {"compacted": revision, "revision": reached}
+    call.show(result, str(reached), table=one_row(result))
 
 
 VERB = Verb(

@@ -7,12 +7,12 @@ import os
 from importlib import import_module
 from typing import Any, Mapping, Sequence
 
-from raftkv_cli import exit_codes
+from raftkv_cli.call import Call
 from raftkv_cli.output import write_bytes, write_line
 from raftkv_cli.parse import GLOBAL_OPTIONS, parse_args, verb_options
 from raftkv_cli.settings import resolve_settings
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb
-from raftkv_cli.verbs import VERBS, load_actions, load_verb
+from raftkv_cli.spec import Argument, OneOf, Option, UsageError, Verb
+from raftkv_cli.verbs import VERBS, load_verb
 
 SCRIPTS = {
     "bash": """\
@@ -57,16 +57,12 @@ ROUTES = {
 """Where members list the names that an argument or option can be, and of which kind they are."""
 
 
-def run(call: Call) -> int:
-    shell = call.arguments["SHELL"]
-    if shell == "words":
+def run(call: Call) -> None:
+    if call.arguments["SHELL"] == "words":
         for word in completions(call.rest):
             write_line(word)
-    elif shell in SCRIPTS:
-        write_bytes(SCRIPTS[shell].encode())
     else:
-        raise UsageError(f"SHELL {shell!r} is not one of {', '.join(SCRIPTS)}")
-    return exit_codes.OK
+        write_bytes(SCRIPTS[call.argument("SHELL", OneOf(*SCRIPTS))].encode())
 
 
 def completions(words: Sequence[str]) -> list[str]:
@@ -113,7 +109,7 @@ def names(verb: str, options: Sequence[Option], typed: Sequence[str], option: st
 
 def next_argument(verb: str, given: Sequence[str]) -> str:
     """The name of the argument after the given ones. Raises LookupError."""
-    action = load_actions(verb).get(given[0]) if given else None
+    action = load_verb(verb).actions.get(given[0]) if given else None
     if action is not None:
         return (*action.needs, *action.may_have)[len(given) - 1]
     return load_verb(verb).arguments[len(given)].name

@@ -3,46 +3,31 @@
 A call counts once, even if the client had to retry it.
 """
 
-from raftkv_cli import exit_codes
-from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.output import write_json, write_line
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb, integer_at_least
+from raftkv_cli.call import Call
+from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
 
-INT64_MAX = 2**63 - 1
+INT64 = integer_at_least(-(2**63))
 
 
-def run(call: Call) -> int:
-    text = call.arguments.get("DELTA")
-    if text is not None and "--set" in call.options:
+def run(call: Call) -> None:
+    if "DELTA" in call.arguments and "--set" in call.options:
         raise UsageError("DELTA and --set exclude each other")
-    with open_client(call.settings) as client:
-        counter = client.counter(key_bytes(call.arguments["NAME"], "NAME"))
-        if "--set" in call.options:
-            number = call.number("--set")
-            counter.set(number)
-        elif text is None:
-            number = counter.value()
-        else:
-            number = counter.add(delta_of(text))
-    if call.output == "json":
-        write_json({"value": number})
+    counter = call.client.counter(call.key("NAME"))
+    if "--set" in call.options:
+        number = call.number("--set")
+        counter.set(number)
+    elif "DELTA" in call.arguments:
+        number = counter.add(call.argument("DELTA", lambda text: INT64(text.removeprefix("+"))))
     else:
-        write_line(str(number))
-    return exit_codes.OK
-
-
-def delta_of(text: str) -> int:
-    try:
-        return integer_at_least(-INT64_MAX - 1)(text.removeprefix("+"))
-    except ValueError as error:
-        raise UsageError(f"DELTA {text!r} {error}") from None
+        number = counter.value()
+    call.show({"value": number}, str(number))
 
 
 VERB = Verb(
     description="Adds DELTA, which can be negative, to the counter NAME and prints the new value. Without DELTA it prints the current value.",
     run=run,
     arguments=(Argument("NAME", "name of the counter"), Argument("DELTA", "the number to add", required=False)),
-    options=(Option("--set", "set the counter to this value", "NUMBER", convert=integer_at_least(-INT64_MAX - 1)),),
+    options=(Option("--set", "set the counter to this value", "NUMBER", convert=INT64),),
     examples=(("raftkv counter builds 1", "prints a unique build number"),),
     writes=True,
 )

@@ -3,41 +3,35 @@
 from typing import Any
 
 from raftkv.errors import RaftKVError
-from raftkv_cli import exit_codes
+from raftkv_cli.call import Call
 from raftkv_cli.commands.status import size_text
-from raftkv_cli.connect import open_client
-from raftkv_cli.output import write_json, write_line, write_table
-from raftkv_cli.spec import Call, Failed, Option, Verb
+from raftkv_cli.output import write_line
+from raftkv_cli.spec import Failed, Option, Verb
 
 HEADINGS = ("endpoint", "before", "after", "seconds", "error")
 
 
-def run(call: Call) -> int:
+def run(call: Call) -> None:
     rows: list[dict[str, Any]] = []
     failed: list[RaftKVError] = []
-    with open_client(call.settings) as client:
-        endpoints = list(call.settings.endpoints)
-        if call.flag("--all"):
-            endpoints = [str(member["endpoint"]) for member in client.status()]
-        for endpoint in endpoints:
-            row = {"endpoint": endpoint, "before_bytes": None, "after_bytes": None, "seconds": None, "error": ""}
-            try:
-                row.update(client.defragment(endpoint))
-            except RaftKVError as error:
-                failed.append(error)
-                row["error"] = f"{error.code}: {error.message}"
-            rows.append(row)
-            if call.output == "value" and not row["error"]:
-                write_line(f"{endpoint} {row['before_bytes']} {row['after_bytes']} {row['seconds']}")
-    if call.output == "json":
-        write_json(rows)
-    elif call.output == "table":
-        write_table(HEADINGS, [table_row(row) for row in rows])
-    if not failed:
-        return exit_codes.OK
-    if len(rows) == 1:
+    client, endpoints = call.client, list(call.settings.endpoints)
+    if call.flag("--all"):
+        endpoints = [str(member["endpoint"]) for member in client.status()]
+    for endpoint in endpoints:
+        row = {"endpoint": endpoint, "before_bytes": None, "after_bytes": None, "seconds": None, "error": ""}
+        try:
+            row.update(client.defragment(endpoint))
+        except RaftKVError as error:
+            failed.append(error)
+            row["error"] = f"{error.code}: {error.message}"
+        rows.append(row)
+        if call.output == "value" and not row["error"]:  # at once, because the next member can take an hour
+            write_line(f"{endpoint} {row['before_bytes']} {row['after_bytes']} {row['seconds']}")
+    call.show(rows, [], table=(HEADINGS, map(table_row, rows)))
+    if failed and len(rows) == 1:
         raise failed[0]
-    raise Failed("; ".join(f"{row['endpoint']}: {row['error']}" for row in rows if row["error"]))
+    if failed:
+        raise Failed("; ".join(f"{row['endpoint']}: {row['error']}" for row in rows if row["error"]))
 
 
 def table_row(row: dict[str, Any]) -> list[str]:

@@ -4,10 +4,10 @@ import os
 
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes
-from raftkv_cli.connect import OPEN_END, key_bytes, open_client
+from raftkv_cli.call import Call, one_row
+from raftkv_cli.connect import OPEN_END
 from raftkv_cli.guards import GUARD, writer
-from raftkv_cli.output import write_json, write_line, write_table
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb
+from raftkv_cli.spec import Argument, Option, UsageError, Verb
 
 BATCH_KEYS = 1_000
 
@@ -19,23 +19,18 @@ def run(call: Call) -> int:
     text = call.arguments["KEY"]
     if (prefix or from_key) and not text and not call.flag("--all"):
         raise UsageError("an empty KEY deletes every key; confirm with --all")
-    key = os.fsencode(text) if prefix or from_key else key_bytes(text)
+    key = os.fsencode(text) if prefix or from_key else call.key()
     range_end = b""
     if prefix or from_key:
         key, range_end = key or OPEN_END, prefix_range_end(key) if prefix else OPEN_END
     elif "--range-end" in call.options:
-        range_end = key_bytes(call.text("--range-end"), "--range-end")
-    with open_client(call.settings) as client:
-        if call.flag("--atomic") or GUARD.name in call.options:
-            result = writer(call, client).delete_range(key, range_end)
-        else:
-            result = client.delete_range(key, range_end, batch_keys=BATCH_KEYS)
-    if call.output == "json":
-        write_json({"deleted": result.deleted, "revision": result.revision})
-    elif call.output == "table":
-        write_table(("deleted", "revision"), [(result.deleted, result.revision)])
+        range_end = call.key("--range-end")
+    if call.flag("--atomic") or GUARD.name in call.options:
+        result = writer(call).delete_range(key, range_end)
     else:
-        write_line(str(result.deleted))
+        result = call.client.delete_range(key, range_end, batch_keys=BATCH_KEYS)
+    document = {"deleted": result.deleted, "revision": result.revision}
+    call.show(document, str(result.deleted), table=one_row(document))
     return exit_codes.OK if result.deleted else exit_codes.NOT_FOUND
 
 

@@ -12,11 +12,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from raftkv_cli import exit_codes
+from raftkv_cli.call import Call
 from raftkv_cli.extras import require_server
 from raftkv_cli.local_cluster import Layout, LocalCluster, Member, consecutive_ports, free_ports, load_layout
 from raftkv_cli.output import is_interactive
 from raftkv_cli.signals import SignalInbox
-from raftkv_cli.spec import Call, Failed, Option, UsageError, Verb, integer_at_least
+from raftkv_cli.spec import Failed, Option, UsageError, Verb, integer_at_least
 
 READY_SECONDS_MAX = 60.0
 DEFAULT_CLUSTER_NAME = "dev"

@@ -5,13 +5,12 @@ from pathlib import Path
 from raftkv.client.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose
 from raftkv.errors import Corruption, DataDirectoryInUse, RaftKVError
 from raftkv_cli import exit_codes
-from raftkv_cli.connect import open_client, require_raftkv
+from raftkv_cli.call import Call
+from raftkv_cli.connect import require_raftkv
 from raftkv_cli.extras import names_missing_package
-from raftkv_cli.output import at_once, write_json, write_line
-from raftkv_cli.spec import Call, Option, UsageError, Verb
+from raftkv_cli.spec import Option, UsageError, Verb
 
 
-@at_once()
 def run(call: Call) -> int:
     if "--data-dir" in call.options:
         if not call.text("--data-dir"):
@@ -19,15 +18,12 @@ def run(call: Call) -> int:
         subject, findings, answered = check_directory(Path(call.text("--data-dir")).absolute())
     else:
         subject, findings, answered = check_cluster(call)
-    if call.output == "json":
-        write_json([finding._asdict() for finding in findings])
-    else:
-        for finding in findings:
-            write_line(f"{finding.level}: {finding.subject}: {finding.text}")
-            if finding.repair:
-                write_line(f"    {finding.repair}")
-        if not findings:
-            write_line(f"{subject}: no problems found")
+    lines = []
+    for finding in findings:
+        lines.append(f"{finding.level}: {finding.subject}: {finding.text}")
+        if finding.repair:
+            lines.append(f"    {finding.repair}")
+    call.show([finding._asdict() for finding in findings], lines or f"{subject}: no problems found")
     if not answered:
         return exit_codes.NOT_DONE
     return exit_codes.FAILED if any(finding.level == PROBLEM for finding in findings) else exit_codes.OK
@@ -36,13 +32,12 @@ def run(call: Call) -> int:
 def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
     """Returns what was checked, the findings, and whether any member answered."""
     require_raftkv(call.settings, "doctor", "`etcdctl endpoint status`")
-    with open_client(call.settings) as client:
-        rows = client.status()
-        answered = any(row["role"] != UNREACHABLE for row in rows)
-        try:
-            members = client.members() if answered else []
-        except RaftKVError:
-            members = []  # no leader, or not allowed: the status says enough
+    rows = call.client.status()
+    answered = any(row["role"] != UNREACHABLE for row in rows)
+    try:
+        members = call.client.members() if answered else []
+    except RaftKVError:
+        members = []  # no leader, or not allowed: the status says enough
     names = ", ".join(str(row["name"]) for row in rows if row["name"])
     return f"{len(rows)} members ({names})", diagnose(rows, members), answered
 

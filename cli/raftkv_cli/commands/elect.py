@@ -4,68 +4,53 @@
 """
 
 import os
-from typing import TYPE_CHECKING
+from functools import partial
 
+from raftkv.recipes.election import Election, Leader
 from raftkv.recipes.queue_entry import process_name
 from raftkv_cli import exit_codes
-from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.held_command import TTL_SECONDS
-from raftkv_cli.holding import Holding
-from raftkv_cli.output import named_bytes, readable, write_bytes, write_json
+from raftkv_cli.call import Call
+from raftkv_cli.holding import TTL_SECONDS, Holding
+from raftkv_cli.output import named_bytes, readable
 from raftkv_cli.signals import while_output_is_read
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb
+from raftkv_cli.spec import Argument, Option, UsageError, Verb
 
-if TYPE_CHECKING:
-    from raftkv.recipes.election import Election, Leader
-
-LEAD = Holding("elect", "RAFTKV_ELECTION", "leadership", "another candidate can win")
+LEAD = Holding("RAFTKV_ELECTION", "leadership", "another candidate can win")
 
 
-def run(call: Call) -> int:
-    name = key_bytes(call.arguments["NAME"], "NAME")
+def run(call: Call) -> int | None:
+    name = call.key("NAME")
     if call.flag("--listen") or call.flag("--leader"):
         if call.rest or "VALUE" in call.arguments:
             raise UsageError("--listen and --leader cannot be combined with VALUE or a command")
-        return show_leader(call, name)
+        return show_leader(call, call.client.election(name))
     value = os.fsencode(call.arguments.get("VALUE", process_name()))
-    with open_client(call.settings) as client:
-        election = client.election(name, ttl=call.seconds("--ttl", TTL_SECONDS))
-        return LEAD.run(
-            call,
-            client,
-            election,
-            "the leadership",
-            lambda wait: election.campaign(value, wait),
-            election.resign,
-            lambda: describe(election, call.arguments["NAME"]),
-        )
+    election = call.client.election(name, ttl=call.seconds("--ttl", TTL_SECONDS))
+
+    def describe() -> str:
+        leader = election.leader()
+        now = readable(leader.value) if leader else "nobody"
+        return f"waiting to become the leader of {call.arguments['NAME']}, now {now}"
+
+    campaign = partial(election.campaign, value)
+    return LEAD.run(call, election, "the leadership", campaign, election.resign, describe)
 
 
-def describe(election: "Election", name: str) -> str:
-    """What a new candidate waits for."""
-    leader = election.leader()
-    return f"waiting to become the leader of {name}, now {readable(leader.value) if leader else 'nobody'}"
-
-
-def show_leader(call: Call, name: bytes) -> int:
-    with open_client(call.settings) as client:
-        election = client.election(name)
-        if call.flag("--listen"):
-            with while_output_is_read():
-                for leader in election.observe():
-                    show(call, leader)
-        leader_now = election.leader()
+def show_leader(call: Call, election: Election) -> int:
+    if call.flag("--listen"):
+        with while_output_is_read():
+            for leader in election.observe():
+                show(call, leader)
+    leader_now = election.leader()
     if leader_now is None:
         return exit_codes.NOT_FOUND
     show(call, leader_now)
     return exit_codes.OK
 
 
-def show(call: Call, leader: "Leader") -> None:
-    if call.output == "json":
-        write_json({**named_bytes("key", leader.key), **named_bytes("value", leader.value), "token": leader.token})
-    else:
-        write_bytes(leader.value + b"\n")
+def show(call: Call, leader: Leader) -> None:
+    document = {**named_bytes("key", leader.key), **named_bytes("value", leader.value), "token": leader.token}
+    call.show(document, leader.value + b"\n")
 
 
 VERB = Verb(

@@ -6,16 +6,15 @@ It uses HTTP instead of the native protocol, so that it sees what load balancers
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import ClusterMismatch, RaftKVError
 from raftkv_cli import exit_codes
+from raftkv_cli.call import Call
 from raftkv_cli.connect import require_raftkv
-from raftkv_cli.output import at_once, write_json, write_line, write_table
 from raftkv_cli.probe import ProbeReply, probe_all
 from raftkv_cli.settings import Settings
-from raftkv_cli.spec import Call, Verb
+from raftkv_cli.spec import Verb
 
 MISDIRECTED = 421  # the status of HTTP for a server that is not responsible
 
 
-@at_once()
 def run(call: Call) -> int:
     endpoints, settings = call.settings.endpoints, call.settings
     require_raftkv(settings, "health", "`raftkv status` or `etcdctl endpoint health`")
@@ -23,17 +22,13 @@ def run(call: Call) -> int:
     replies = list(zip(endpoints, probe_all(endpoints, "/readyz", settings.timeout_seconds, tls), strict=True))
     if settings.cluster_name is not None:
         replies = [(endpoint, with_name_checked(settings, endpoint, reply)) for endpoint, reply in replies]
-    healthy_count = sum(reply.ok for _, reply in replies)
-    if call.output == "json":
-        write_json([document(endpoint, reply) for endpoint, reply in replies])
-    elif call.output == "table":
-        rows = [(endpoint, health_text(reply), took_ms(reply), reason(reply)) for endpoint, reply in replies]
-        write_table(("endpoint", "health", "took ms", "reason"), rows)
-    else:
-        for endpoint, reply in replies:
-            why = f": {reason(reply)}" if reason(reply) else ""
-            write_line(f"{endpoint} {health_text(reply)} ({took_ms(reply)} ms){why}")
-    if healthy_count == len(replies):
+    rows = [(endpoint, health_text(reply), f"{reply.seconds * 1000:.1f}", reason(reply)) for endpoint, reply in replies]
+    call.show(
+        [document(endpoint, reply) for endpoint, reply in replies],
+        [f"{endpoint} {health} ({ms} ms)" + (f": {why}" if why else "") for endpoint, health, ms, why in rows],
+        table=(("endpoint", "health", "took ms", "reason"), rows),
+    )
+    if all(reply.ok for _, reply in replies):
         return exit_codes.OK
     return exit_codes.FAILED if any(reply.status for _, reply in replies) else exit_codes.NOT_DONE
 
@@ -72,10 +67,6 @@ def reason(reply: ProbeReply) -> str:
     checks = reply.text.split("[")
     failed = [check.removeprefix("-]").strip() for check in checks if check.startswith("-]")]
     return "; ".join(failed) or reply.text
-
-
-def took_ms(reply: ProbeReply) -> str:
-    return f"{reply.seconds * 1000:.1f}"
 
 
 def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:

@@ -11,41 +11,37 @@ import tempfile
 import threading
 from dataclasses import asdict
 from time import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from raftkv import Client
 from raftkv.errors import FencingTokenStale, JobNotFound
+from raftkv.recipes.job_model import Job
 from raftkv.recipes.job_reports import ENDING_SIGNALS
+from raftkv.recipes.jobs_blocking import JobClaim, Jobs
 from raftkv_cli import exit_codes
-from raftkv_cli.actions import Action, action_arguments, perform, print_ok
-from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.held_command import GRACE_SECONDS, data_variables, is_runnable, run_while_held
+from raftkv_cli.call import Call
+from raftkv_cli.held_command import data_variables, is_runnable
+from raftkv_cli.holding import TTL_SECONDS, grace_option, run_command, ttl_option
 from raftkv_cli.input import read_text
 from raftkv_cli.local_time import local_time
-from raftkv_cli.output import at_once, clock, shortened, write_bytes, write_json, write_line, write_message, write_table
+from raftkv_cli.output import at_once, clock, shortened, write_json, write_line, write_message, write_table
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import (
+    Action,
     Argument,
-    Call,
     Failed,
+    OneOf,
     Option,
     UsageError,
     Verb,
+    fencing_token,
     in_seconds,
     integer_at_least,
-    one_of,
-    positive_seconds,
-    split_list,
-    waiting_seconds,
 )
-from raftkv_cli.waiting import CONFLICT, acquire_patiently
-
-if TYPE_CHECKING:
-    from raftkv import Client
-    from raftkv.recipes.job_model import Job
-    from raftkv.recipes.jobs_blocking import JobClaim, Jobs
+from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
 
 DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", "--keep-failed")
-PRIORITY_MAX = 10**9
+PRIORITY = integer_at_least(-(10**9), 10**9)
 DRAINING = frozenset(getattr(signal, name) for name in ENDING_SIGNALS if hasattr(signal, name))
 """Signals that end a worker: that is no fault of its job."""
 RESULT_BYTES_MAX = 1024 * 1024
@@ -55,21 +51,17 @@ STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", 
 class BareLease:
     """A lease that is not renewed in the background: it outlives this process, and `heartbeat` renews it."""
 
-    def __init__(self, client: "Client", ttl: float) -> None:
+    def __init__(self, client: Client, ttl: float) -> None:
         granted = client.lease_grant(ttl)
         self.id, self.ttl, self.valid_for = granted.id, granted.ttl, granted.ttl
         self.lost = threading.Event()
         self.at_risk = threading.Event()
 
 
-def run(call: Call) -> int:
-    return perform(call, ACTIONS)
-
-
-def jobs_of(client: "Client", call: Call, lease: BareLease | None = None) -> "Jobs":
-    name = key_bytes(call.text("--queue", "jobs"), "--queue")
+def jobs_of(call: Call, lease: BareLease | None = None) -> Jobs:
+    name, ttl = call.key("--queue", "jobs"), call.seconds("--ttl", TTL_SECONDS)
     has = resources(call) if call.arguments["ACTION"] == "claim" else None
-    return client.jobs(name, ttl=call.seconds("--ttl", 10.0), lease=lease, worker=call.text("--worker"), resources=has)
+    return call.client.jobs(name, ttl=ttl, lease=lease, worker=call.text("--worker"), resources=has)
 
 
 def labels(call: Call) -> dict[str, str] | None:
@@ -89,16 +81,12 @@ def resources(call: Call) -> dict[str, object]:
 
 def named_values(call: Call, option: str) -> dict[str, str]:
     found: dict[str, str] = {}
-    for part in names(call, option):
+    for part in call.parts(option):
         name, equals, value = part.partition("=")
         if not (name and equals):
             raise UsageError(f"{option} {part!r} is not NAME=VALUE")
         found[name] = value
     return found
-
-
-def names(call: Call, option: str) -> list[str]:
-    return split_list(call.text(option)) if option in call.options else []
 
 
 def duration(text: str) -> float:
@@ -112,14 +100,22 @@ def duration(text: str) -> float:
     return seconds
 
 
+def duration_option(name: str, text: str) -> Option:
+    return Option(name, text, "DURATION", convert=duration)
+
+
 def text_of(data: bytes) -> str:
     """Text of any bytes, which a worker gets unchanged."""
     return data.decode("utf-8", "surrogateescape")
 
 
+def bytes_of(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
+
+
 def payloads_of(call: Call) -> list[str]:
     """PAYLOAD, the words after -- as a line for the shell, or each line of standard input. Raises UsageError."""
-    words = [*action_arguments(call), *call.rest]
+    words = [call.arguments["PAYLOAD"], *call.rest] if "PAYLOAD" in call.arguments else [*call.rest]
     if call.flag("--lines"):
         if words not in ([], ["-"]):
             raise UsageError("--lines reads the payloads from standard input, and takes no PAYLOAD")
@@ -131,9 +127,8 @@ def payloads_of(call: Call) -> list[str]:
     return [text_of(os.fsencode(words[0] if len(words) == 1 else shlex.join(words)))]
 
 
-def submit(call: Call) -> int:
-    if "--after" in call.options and "--at" in call.options:
-        raise UsageError("--after and --at exclude each other")
+def submit(call: Call) -> None:
+    call.at_most_one("--after", "--at")
     payloads, job_id = payloads_of(call), call.text("--id")
     options: dict[str, Any] = {
         "priority": call.number("--priority"),
@@ -143,62 +138,43 @@ def submit(call: Call) -> int:
         "resources": resources(call),
         "hold": call.flag("--hold"),
         "retry_timed_out": call.flag("--retry-timed-out"),
-        "needs": names(call, "--needs"),
-        "follows": names(call, "--follows"),
-        "after": max(call.seconds("--at", 0.0) - time(), 0.0) or call.seconds("--after", 0.0),
-        **{name.strip("-").replace("-", "_"): call.seconds(name, 0.0) for name in DURATIONS},
+        "needs": call.parts("--needs"),
+        "follows": call.parts("--follows"),
+        "after": max(call.seconds("--at") - time(), 0.0) or call.seconds("--after"),
+        **{name.strip("-").replace("-", "_"): call.seconds(name) for name in DURATIONS},
     }
-    found = []
-    with open_client(call.settings) as client:
-        jobs = jobs_of(client, call)
-        for number, payload in enumerate(payloads, 1):
-            own_id = f"{job_id}.{number}" if job_id and call.flag("--lines") else job_id
-            job = jobs.submit(payload, job_id=own_id, **options)
-            if job.has_ended:
-                again = "" if job.state == "succeeded" else f"; {run_again(call, job.id)}"
-                write_message("job", f"job {job.id} has already ended ({job.state}): nothing was submitted{again}")
-            if call.output != "json":
-                write_line(job.id)
-            found.append(job)
+    jobs, found = jobs_of(call), []
+    for number, payload in enumerate(payloads, 1):
+        own_id = f"{job_id}.{number}" if job_id and call.flag("--lines") else job_id
+        job = jobs.submit(payload, job_id=own_id, **options)
+        if job.has_ended:
+            again = "" if job.state == "succeeded" else f"; {run_again(call, job.id)}"
+            write_message("job", f"job {job.id} has already ended ({job.state}): nothing was submitted{again}")
+        if call.output != "json":
+            write_line(job.id)
+        found.append(job)
     if call.output == "json":
         write_json([asdict(job) for job in found] if call.flag("--lines") else asdict(found[0]))
-    return exit_codes.OK
-
-
-def command(call: Call, action: str, job_id: str) -> str:
-    """The command line for another action, for messages."""
-    queue = ["--queue", call.text("--queue")] if "--queue" in call.options else []
-    return f"`{shlex.join(['raftkv', 'job', action, job_id, *queue])}`"
 
 
 def run_again(call: Call, job_id: str) -> str:
-    return f"{command(call, 'retry', job_id)} runs it again"
+    """The command line for that, for messages."""
+    queue = ["--queue", call.text("--queue")] if "--queue" in call.options else []
+    return f"`{shlex.join(['raftkv', 'job', 'retry', job_id, *queue])}` runs it again"
 
 
-def list_(call: Call) -> int:
-    with open_client(call.settings) as client:
-        found = jobs_of(client, call).list(
-            state=call.options.get("--state"), labels=labels(call), limit=call.number("--limit")
-        )
-    if call.output == "json":
-        write_json([asdict(job) for job in found])
-        return exit_codes.OK
-    rows = [
-        (
-            job.id,
-            job.state + (" (dead)" if job.dead else ""),
-            f"{job.attempt}/{job.attempts_max}",
-            ",".join(job.owners),
-            situation(job),
-            shortened(job.payload),
-        )
-        for job in found
-    ]
-    write_table(("id", "state", "attempt", "worker", "progress", "payload"), rows)
-    return exit_codes.OK
+def list_(call: Call) -> None:
+    found = jobs_of(call).list(state=call.options.get("--state"), labels=labels(call), limit=call.number("--limit"))
+    headings = ("id", "state", "attempt", "worker", "progress", "payload")
+    call.show(map(asdict, found), table=(headings, map(table_row, found)))
 
 
-def situation(job: "Job") -> str:
+def table_row(job: Job) -> tuple[str, ...]:
+    state, attempt = job.state + (" (dead)" if job.dead else ""), f"{job.attempt}/{job.attempts_max}"
+    return job.id, state, attempt, ",".join(job.owners), situation(job), shortened(job.payload)
+
+
+def situation(job: Job) -> str:
     """What a running job reports, or what another one waits for."""
     if job.state != "submitted":
         return " ".join(filter(None, (job.progress, job.link)))
@@ -210,13 +186,12 @@ def situation(job: "Job") -> str:
 
 
 @at_once()
-def show(call: Call) -> int:
-    with open_client(call.settings) as client:
-        jobs = jobs_of(client, call)
-        job, why = jobs.show(call.arguments["NAME"]), jobs.explain(call.arguments["NAME"])
+def show(call: Call) -> None:
+    jobs = jobs_of(call)
+    job, why = jobs.show(call.arguments["ID"]), jobs.explain(call.arguments["ID"])
     if call.output == "json":
         write_json(asdict(job) | {"why": why})
-        return exit_codes.OK
+        return
     write_line(f"{job.id} {job.state}, attempt {job.attempt} of {job.attempts_max}")
     if why and job.has_ended and job.state != "succeeded" and not job.every:
         why = f"{why} {run_again(call, job.id)}."
@@ -226,45 +201,51 @@ def show(call: Call) -> int:
     for name, text in rows.items():
         if text:
             write_line(f"{name}: {text}")
-    write_table(
-        ("when", "state", "attempt", "who", "note"),
-        [
-            (clock(line["when"]), line["state"], line["attempt"], line["who"], line.get("note", ""))
-            for line in job.history
-        ],
-    )
-    return exit_codes.OK
+    history = [
+        (clock(line["when"]), line["state"], line["attempt"], line["who"], line.get("note", "")) for line in job.history
+    ]
+    write_table(("when", "state", "attempt", "who", "note"), history)
 
 
 def claim(call: Call) -> int:
-    if call.rest and (problem := is_runnable(call.rest)):
-        return problem
-    with open_client(call.settings) as client:
-        if call.rest:
-            name = call.text("--queue", "jobs")
-            with jobs_of(client, call) as jobs:
-                claimed = acquire_patiently(
-                    call, "job", client, key_bytes(name, "--queue"), jobs.claim, lambda: f"waiting for a job of {name}"
-                )
-                with claimed as held:
-                    return work(call, jobs, held)
-        lease = BareLease(client, call.seconds("--ttl", 10.0))
-        try:
-            held = jobs_of(client, call, lease).claim(call.options.get("--wait"))
-        except BaseException:
-            client.lease_revoke(lease.id)
-            raise
-        if call.output == "json":
-            write_json({"id": held.id, "token": held.token, "payload": held.job.payload, "attempt": held.job.attempt})
-        else:
-            write_bytes(f"{held.id} {held.token} {held.job.payload}\n".encode("utf-8", "surrogateescape"))
+    if call.rest:
+        return is_runnable(call.rest) or work(call)
+    lease = BareLease(call.client, call.seconds("--ttl", TTL_SECONDS))
+    try:
+        held = jobs_of(call, lease).claim(call.options.get("--wait"))
+    except BaseException:
+        call.client.lease_revoke(lease.id)
+        raise
+    document = {"id": held.id, "token": held.token, "payload": held.job.payload, "attempt": held.job.attempt}
+    call.show(document, bytes_of(f"{held.id} {held.token} {held.job.payload}\n"))
     return exit_codes.OK
 
 
-def work(call: Call, jobs: "Jobs", held: "JobClaim") -> int:
-    received: list[int] = []
+def work(call: Call) -> int:
+    """Claims a job, runs COMMAND, and reports how that has ended."""
+    name, waiting = call.key("--queue", "jobs"), f"waiting for a job of {call.text('--queue', 'jobs')}"
+    with jobs_of(call) as jobs, acquire_patiently(call, name, jobs.claim, lambda: waiting) as held:
+        received: list[int] = []
+        code, report = run_job(call, held, received)
+        try:
+            if code == exit_codes.OK:
+                held.complete(report)
+            elif DRAINING & {*received, code - exit_codes.SIGNALLED}:
+                held.nack()
+            else:
+                held.fail(f"exit code {code}" + (f": {report}" if report else ""))
+        except FencingTokenStale as error:
+            if is_completed(jobs, held):
+                return exit_codes.OK
+            write_message("job", f"fencing_token_stale: {error.message}")
+            return exit_codes.FAILED
+        return code
+
+
+def run_job(call: Call, held: JobClaim, received: list[int]) -> tuple[int, str]:
+    """Returns the exit code of COMMAND, and what it has written to its result file."""
     with (
-        data_variables("RAFTKV_JOB", held.job.payload.encode("utf-8", "surrogateescape")) as variables,
+        data_variables("RAFTKV_JOB", bytes_of(held.job.payload)) as variables,
         tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as folder,
     ):
         result = os.path.join(folder, "result")
@@ -276,40 +257,15 @@ def work(call: Call, jobs: "Jobs", held: "JobClaim") -> int:
             "RAFTKV_JOB_RANK": str(held.rank),
             "RAFTKV_JOB_RESULT_FILE": result,
         }
-        code = run_while_held(
-            call.rest,
-            environment,
-            held.lost,
-            call.seconds("--grace", GRACE_SECONDS),
-            is_valid=lambda: held.valid_for > 0,
-            received=received,
-        )
-        report = report_in(result)
-    try:
-        if code == exit_codes.OK:
-            held.complete(report)
-        elif DRAINING & {*received, code - exit_codes.SIGNALLED}:
-            held.nack()
-        else:
-            held.fail(f"exit code {code}" + (f": {report}" if report else ""))
-    except FencingTokenStale as error:
-        if is_completed(jobs, held):
-            return exit_codes.OK
-        sys.stderr.write(f"raftkv job: fencing_token_stale: {error.message}\n")
-        return exit_codes.FAILED
-    return code
+        code = run_command(call, held, environment, received=received)
+        try:
+            with open(result, "rb") as file:  # the cluster refuses more than RESULT_BYTES_MAX
+                return code, file.read(RESULT_BYTES_MAX + 1).decode("utf-8", "replace").strip()
+        except FileNotFoundError:
+            return code, ""
 
 
-def report_in(name: str) -> str:
-    """What a COMMAND has written to its result file. The cluster refuses more than RESULT_BYTES_MAX."""
-    try:
-        with open(name, "rb") as file:
-            return file.read(RESULT_BYTES_MAX + 1).decode("utf-8", "replace").strip()
-    except FileNotFoundError:
-        return ""
-
-
-def is_completed(jobs: "Jobs", held: "JobClaim") -> bool:
+def is_completed(jobs: Jobs, held: JobClaim) -> bool:
     """Whether COMMAND has completed the job itself, with `raftkv job complete`."""
     try:
         job = jobs.show(held.id)
@@ -318,85 +274,62 @@ def is_completed(jobs: "Jobs", held: "JobClaim") -> bool:
     return job.state == "succeeded" and job.attempt == held.job.attempt
 
 
-def token_of(call: Call) -> int:
-    text = call.arguments["VALUE"]
-    if not text.isdecimal():
-        raise UsageError(f"TOKEN {text!r} is not a whole number")
-    return int(text)
+def id_and_token(call: Call) -> tuple[str, int]:
+    return call.arguments["ID"], call.argument("TOKEN", fencing_token)
 
 
-def heartbeat(call: Call) -> int:
-    with open_client(call.settings) as client:
-        progress, link = call.arguments.get("MORE", ""), call.text("--link")
-        job = jobs_of(client, call).heartbeat(call.arguments["NAME"], token_of(call), progress, link=link)
-    return show_job(call, job, short="OK")
+def heartbeat(call: Call) -> None:
+    job = jobs_of(call).heartbeat(*id_and_token(call), call.arguments.get("PROGRESS", ""), link=call.text("--link"))
+    call.show(asdict(job), "OK")
 
 
-def complete(call: Call) -> int:
-    with open_client(call.settings) as client:
-        job = jobs_of(client, call).complete(call.arguments["NAME"], token_of(call), call.arguments.get("MORE", ""))
-    return show_job(call, job, short=job.state)
+def complete(call: Call) -> None:
+    show_state(call, jobs_of(call).complete(*id_and_token(call), call.arguments.get("RESULT", "")))
 
 
-def fail(call: Call) -> int:
-    with open_client(call.settings) as client:
-        job = jobs_of(client, call).fail(
-            call.arguments["NAME"],
-            token_of(call),
-            call.arguments.get("MORE", "failed"),
-            retry=not call.flag("--no-retry"),
-        )
-    return show_job(call, job, short=job.state)
+def fail(call: Call) -> None:
+    error = call.arguments.get("ERROR", "failed")
+    show_state(call, jobs_of(call).fail(*id_and_token(call), error, retry=not call.flag("--no-retry")))
 
 
-def nack(call: Call) -> int:
-    with open_client(call.settings) as client:
-        job = jobs_of(client, call).nack(call.arguments["NAME"], token_of(call), delay=call.seconds("--delay", 0.0))
-    return show_job(call, job, short=job.state)
+def nack(call: Call) -> None:
+    show_state(call, jobs_of(call).nack(*id_and_token(call), delay=call.seconds("--delay")))
 
 
 def change(call: Call) -> int:
     """cancel, release, retry or remove: one job, or all with --state and --label. Exit code 3 if there is none."""
     action, chosen_by = call.arguments["ACTION"], {"--state", "--label"} & call.options.keys()
-    if bool(chosen_by) == ("NAME" in call.arguments):
+    if bool(chosen_by) == ("ID" in call.arguments):
         raise UsageError(f"{action} needs either ID, or --state or --label for all such jobs")
-    with open_client(call.settings) as client:
-        jobs = jobs_of(client, call)
-        if not chosen_by:
-            job: Job | None = getattr(jobs, action)(call.arguments["NAME"])
-            return print_ok(call) if job is None else show_job(call, job, short=job.state)
-        changed = jobs.change_all(action, state=call.options.get("--state"), labels=labels(call))  # type: ignore[arg-type]
-    if call.output == "json":
-        write_json(changed)
+    if chosen_by:
+        changed = jobs_of(call).change_all(action, state=call.options.get("--state"), labels=labels(call))  # type: ignore[arg-type]
+        call.show(changed, changed)
+        return exit_codes.OK if changed else exit_codes.NOT_FOUND
+    job: Job | None = getattr(jobs_of(call), action)(call.arguments["ID"])
+    if job is None:
+        call.show_ok()
     else:
-        for job_id in changed:
-            write_line(job_id)
-    return exit_codes.OK if changed else exit_codes.NOT_FOUND
+        show_state(call, job)
+    return exit_codes.OK
 
 
-def prioritize(call: Call) -> int:
-    try:
-        priority = integer_at_least(-PRIORITY_MAX, PRIORITY_MAX)(call.arguments["VALUE"])
-    except ValueError as error:
-        raise UsageError(f"PRIORITY {call.arguments['VALUE']!r} {error}") from None
-    with open_client(call.settings) as client:
-        job = jobs_of(client, call).prioritize(call.arguments["NAME"], priority)
-    return show_job(call, job, short=job.state)
+def prioritize(call: Call) -> None:
+    priority = call.argument("PRIORITY", PRIORITY)
+    show_state(call, jobs_of(call).prioritize(call.arguments["ID"], priority))
 
 
-def pause(call: Call) -> int:
+def show_state(call: Call, job: Job) -> None:
+    call.show(asdict(job), job.state)
+
+
+def pause(call: Call) -> None:
     """pause or resume: the whole queue."""
-    with open_client(call.settings) as client:
-        getattr(jobs_of(client, call), call.arguments["ACTION"])()
-    return print_ok(call)
+    getattr(jobs_of(call), call.arguments["ACTION"])()
+    call.show_ok()
 
 
-def workers(call: Call) -> int:
-    with open_client(call.settings) as client:
-        found = jobs_of(client, call).workers()
-    if call.output == "json":
-        write_json([worker._asdict() for worker in found])
-        return exit_codes.OK
+def workers(call: Call) -> None:
+    found = jobs_of(call).workers()
     rows = [
         (
             worker.name,
@@ -407,40 +340,33 @@ def workers(call: Call) -> int:
         )
         for worker in found
     ]
-    write_table(("worker", "state", "failures", "jobs", "resources"), rows)
-    return exit_codes.OK
+    call.show(
+        [worker._asdict() for worker in found], table=(("worker", "state", "failures", "jobs", "resources"), rows)
+    )
 
 
-def reinstate(call: Call) -> int:
-    with open_client(call.settings) as client:
-        jobs_of(client, call).reinstate(call.arguments["NAME"])
-    return print_ok(call)
+def reinstate(call: Call) -> None:
+    jobs_of(call).reinstate(call.arguments["WORKER"])
+    call.show_ok()
 
 
-def watch(call: Call) -> int:
-    with while_output_is_read(), open_client(call.settings) as client:
-        for job in jobs_of(client, call).watch(call.arguments.get("NAME", "")):
+def watch(call: Call) -> None:
+    with while_output_is_read():
+        for job in jobs_of(call).watch(call.arguments.get("ID", "")):
             # Scripts split this line, so the link is only for people.
             what = situation(job) if sys.stdout.isatty() else job.progress
-            show_job(call, job, short=f"{job.id} {job.state} {what}".rstrip())
-    return exit_codes.OK
+            call.show(asdict(job), f"{job.id} {job.state} {what}".rstrip())
 
 
-def wait(call: Call) -> int:
+def wait(call: Call) -> None:
     """Waits for the end of a job. Raises Failed unless it has succeeded, and JobNotFound if it was removed before."""
-    job_id = call.arguments["NAME"]
-    with open_client(call.settings) as client:
-        job = at_end(call, jobs_of(client, call), job_id)
-    if call.output == "json":
-        write_json(asdict(job))
-    elif job.result:
-        write_bytes(job.result.encode("utf-8", "surrogateescape") + b"\n")
+    job = at_end(call, jobs_of(call), call.arguments["ID"])
+    call.show(asdict(job), bytes_of(f"{job.result}\n") if job.result else b"")
     if job.state != "succeeded":
-        raise Failed(f"job {job_id} is {job.state}" + (f": {job.error}" if job.error else ""))
-    return exit_codes.OK
+        raise Failed(f"job {job.id} is {job.state}" + (f": {job.error}" if job.error else ""))
 
 
-def at_end(call: Call, jobs: "Jobs", job_id: str) -> "Job":
+def at_end(call: Call, jobs: Jobs, job_id: str) -> Job:
     """The job when it has ended. Raises Failed if it cannot start, because a job that it needs has not succeeded."""
     for job in jobs.watch(job_id):
         if job.has_ended:
@@ -454,14 +380,6 @@ def at_end(call: Call, jobs: "Jobs", job_id: str) -> "Job":
             if state != "succeeded" and needed in job.needs:
                 raise Failed(f"job {job_id} waits for {needed}, which is {state}: {run_again(call, needed)}")
     raise JobNotFound(f"job {job_id!r} was removed")
-
-
-def show_job(call: Call, job: "Job", *, short: str) -> int:
-    if call.output == "json":
-        write_json(asdict(job))
-    else:
-        write_line(short)
-    return exit_codes.OK
 
 
 ACTIONS = {
@@ -505,7 +423,7 @@ VERB = Verb(
         "fail ID TOKEN. An outdated token is refused. wait ID waits for the end of a job, and prints its result; exit code 1: it has not succeeded. "
         "pause starts no more jobs of the queue until resume. workers lists the workers, and which machines are set aside because job after job has failed there; reinstate WORKER gives one jobs again."
     ),
-    run=run,
+    actions=ACTIONS,
     arguments=(
         Argument(
             "ACTION",
@@ -528,27 +446,15 @@ VERB = Verb(
         Option("--queue", "name of the job queue (default jobs)", "NAME"),
         Option("--worker", "name of this worker in the history (default host:pid)", "NAME"),
         Option("--id", "submit: id of the job; submitting the same id again does not create a second job", "ID"),
-        Option(
-            "--priority",
-            "submit: jobs with a larger priority run first (default 0)",
-            "NUMBER",
-            convert=integer_at_least(-PRIORITY_MAX, PRIORITY_MAX),
-        ),
+        Option("--priority", "submit: jobs with a larger priority run first (default 0)", "NUMBER", convert=PRIORITY),
         Option(
             "--attempts", "submit: maximum number of attempts (default 3)", "NUMBER", convert=integer_at_least(1, 10**6)
         ),
-        Option(
-            "--run-limit",
-            "submit: maximum time of one attempt, as 90, 10m, 2h or 7d (default: no limit)",
-            "DURATION",
-            convert=duration,
-        ),
+        duration_option("--run-limit", "submit: maximum time of one attempt, as 90, 10m, 2h or 7d (default: no limit)"),
         Option("--retry-timed-out", "submit: after an attempt that took longer than --run-limit, make another one"),
-        Option(
+        duration_option(
             "--progress-limit",
             "submit: an attempt has failed if its worker reports no progress for so long (default: no limit)",
-            "DURATION",
-            convert=duration,
         ),
         Option(
             "--resources",
@@ -568,67 +474,41 @@ VERB = Verb(
             "NAME=VALUE,...",
         ),
         Option("--hold", "submit: keep the job on hold until `release ID`"),
-        Option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d", "DURATION", convert=duration),
+        duration_option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d"),
         Option(
             "--at",
             "submit: queue the job at this local time, as 23:30 (the next one) or 2030-12-31T23:30",
             "TIME",
             convert=local_time,
         ),
-        Option(
+        duration_option(
             "--every",
             "submit: make a new job with this payload each time so much time has passed, and the last one has ended",
-            "DURATION",
-            convert=duration,
         ),
         Option("--needs", "submit: queue the job when these jobs have succeeded", "ID,..."),
         Option("--follows", "submit: queue the job when these jobs have ended, also without success", "ID,..."),
-        Option(
-            "--pause",
-            "submit: time between a failed attempt and the next one, doubled each time (default: none)",
-            "DURATION",
-            convert=duration,
+        duration_option(
+            "--pause", "submit: time between a failed attempt and the next one, doubled each time (default: none)"
         ),
-        Option(
-            "--keep",
-            "submit: remove the job so long after it has succeeded or was cancelled (default: never)",
-            "DURATION",
-            convert=duration,
+        duration_option(
+            "--keep", "submit: remove the job so long after it has succeeded or was cancelled (default: never)"
         ),
-        Option(
-            "--keep-failed",
-            "submit: remove the job so long after it has failed or timed out (default: never)",
-            "DURATION",
-            convert=duration,
+        duration_option(
+            "--keep-failed", "submit: remove the job so long after it has failed or timed out (default: never)"
         ),
-        Option("--delay", "nack: let the job wait so long (default: none)", "DURATION", convert=duration),
+        duration_option("--delay", "nack: let the job wait so long (default: none)"),
         Option("--link", "heartbeat: where to see more, such as the URL of a log; `list` and `watch` show it", "URL"),
         Option("--limit", "list: print only so many jobs, the oldest", "NUMBER", convert=integer_at_least(1)),
         Option(
             "--state",
             "list, cancel, release, retry, remove: all jobs in this state",
             "STATE",
-            convert=one_of(*STATES),
+            convert=OneOf(*STATES),
         ),
-        Option(
-            "--wait",
-            "claim: maximum time to wait (0: not at all; default: no limit)",
-            "SECONDS",
-            convert=waiting_seconds,
-        ),
+        WAIT.of("claim"),
         CONFLICT,
-        Option(
-            "--ttl",
-            "claim: time until the claim expires without a heartbeat, or after this process dies (default 10)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
-        Option(
-            "--grace",
-            "claim: when the claim is lost: time between SIGTERM and SIGKILL for COMMAND (default 5)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
+        ttl_option("the claim expires without a heartbeat, or after this process dies").of("claim"),
+        grace_option("the claim is lost").of("claim"),
         Option("--no-retry", "fail: do not try the job again"),
     ),
     examples=(

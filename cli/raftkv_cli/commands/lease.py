@@ -3,25 +3,18 @@
 Ids are hexadecimal, as in etcdctl.
 """
 
-import sys
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Callable
 
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv_cli import exit_codes
-from raftkv_cli.connect import open_client
-from raftkv_cli.leaseid import lease_name, parse_lease
-from raftkv_cli.output import at_once, named_bytes, readable, write_bytes, write_json, write_line, write_table
+from raftkv_cli.call import Call, one_column, one_row
+from raftkv_cli.output import lease_name, named_bytes, readable
 from raftkv_cli.parse import suggestion
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb, in_seconds
-
-if TYPE_CHECKING:
-    from raftkv import Client
+from raftkv_cli.spec import Argument, Option, UsageError, Verb, converted, in_seconds, parse_lease
 
 RETRY_SECONDS = 0.5
 
 
-def run(call: Call) -> int:
+def run(call: Call) -> None:
     action = call.arguments["ACTION"]
     perform = ACTIONS.get(action)
     if perform is None:
@@ -34,85 +27,48 @@ def run(call: Call) -> int:
         raise UsageError("--keys belongs to ttl")
     if action == "list" and "VALUE" in call.arguments:
         raise UsageError("list takes no more arguments")
-    return perform(call)
+    perform(call)
 
 
-def grant(call: Call) -> int:
+def grant(call: Call) -> None:
     ttl = seconds(call)
-    with open_client(call.settings) as client:
-        granted = client.lease_grant(ttl)
+    granted = call.client.lease_grant(ttl)
     name = lease_name(granted.id)
-    if call.output == "json":
-        write_json({"id": name, "lease": granted.id, "ttl": granted.ttl})
-    elif call.output == "table":
-        write_table(("id", "ttl"), [(name, f"{granted.ttl:g}")])
-    else:
-        write_line(name)
-    return exit_codes.OK
+    call.show(document(granted.id, ttl=granted.ttl), name, table=one_row({"id": name, "ttl": f"{granted.ttl:g}"}))
 
 
-def revoke(call: Call) -> int:
+def revoke(call: Call) -> None:
     lease_id = wanted_lease(call)
-    with open_client(call.settings) as client:
-        deleted = client.lease_revoke(lease_id)
-    if call.output == "json":
-        write_json({"id": lease_name(lease_id), "lease": lease_id, "deleted": deleted})
-    elif call.output == "table":
-        write_table(("id", "deleted"), [(lease_name(lease_id), deleted)])
-    else:
-        write_line("OK")
-    return exit_codes.OK
+    deleted = call.client.lease_revoke(lease_id)
+    call.show(
+        document(lease_id, deleted=deleted), "OK", table=one_row({"id": lease_name(lease_id), "deleted": deleted})
+    )
 
 
-@at_once()
-def time_to_live(call: Call) -> int:
+def time_to_live(call: Call) -> None:
     lease_id = wanted_lease(call)
-    with open_client(call.settings) as client:
-        info = client.lease_ttl(lease_id, keys=call.flag("--keys"))
-    if call.output == "json":
-        document = {"id": lease_name(info.id), "lease": info.id, "remaining": info.remaining, "ttl": info.ttl}
-        if call.flag("--keys"):
-            document["keys"] = [named_bytes("key", key) for key in info.keys]
-        write_json(document)
-    elif call.output == "table":
-        keys = ", ".join(map(readable, info.keys))
-        write_table(
-            ("id", "remaining", "ttl", "keys"), [(lease_name(info.id), f"{info.remaining:g}", f"{info.ttl:g}", keys)]
-        )
-    else:
-        write_line(f"{info.remaining:g}")
-        for key in info.keys:
-            write_bytes(key + b"\n")
-    return exit_codes.OK
+    info = call.client.lease_ttl(lease_id, keys=call.flag("--keys"))
+    keys = {"keys": [named_bytes("key", key) for key in info.keys]} if call.flag("--keys") else {}
+    row = (lease_name(info.id), f"{info.remaining:g}", f"{info.ttl:g}", ", ".join(map(readable, info.keys)))
+    call.show(
+        document(info.id, remaining=info.remaining, ttl=info.ttl, **keys),
+        [f"{info.remaining:g}", *(key + b"\n" for key in info.keys)],
+        table=(("id", "remaining", "ttl", "keys"), [row]),
+    )
 
 
-@at_once()
-def list_all(call: Call) -> int:
-    with open_client(call.settings) as client:
-        found = client.leases()
-    if call.output == "json":
-        write_json([{"id": lease_name(lease_id), "lease": lease_id} for lease_id in found])
-    elif call.output == "table":
-        write_table(("id",), [(lease_name(lease_id),) for lease_id in found])
-    else:
-        for lease_id in found:
-            write_line(lease_name(lease_id))
-    return exit_codes.OK
+def list_all(call: Call) -> None:
+    found = call.client.leases()
+    names = [lease_name(lease_id) for lease_id in found]
+    call.show(map(document, found), names, table=one_column("id", names))
 
 
-def keep_alive(call: Call) -> int:
-    lease_id = wanted_lease(call)
-    with open_client(call.settings) as client:
-        renew_until_ended(client, lease_id, call)
-    return exit_codes.OK
-
-
-def renew_until_ended(client: "Client", lease_id: int, call: Call) -> None:
+def keep_alive(call: Call) -> None:
     """Renews the lease whenever a third of its TTL has passed.
 
     Raises LeaseNotFound when it has ended. With --once it returns after one renewal.
     """
-    valid_until = 0.0
+    lease_id, client, valid_until = wanted_lease(call), call.client, 0.0
     while True:
         sent_at = monotonic()
         try:
@@ -125,28 +81,20 @@ def renew_until_ended(client: "Client", lease_id: int, call: Call) -> None:
             sleep(RETRY_SECONDS)
             continue
         valid_until = sent_at + ttl
-        print_renewal(call.output, lease_id, ttl)
+        call.show(document(lease_id, ttl=ttl), f"{lease_name(lease_id)} {ttl:g}")
         if call.flag("--once"):
             return
         sleep(ttl / 3)
 
 
-def print_renewal(output: str, lease_id: int, ttl: float) -> None:
-    if output == "json":
-        write_json({"id": lease_name(lease_id), "lease": lease_id, "ttl": ttl})
-    else:
-        write_line(f"{lease_name(lease_id)} {ttl:g}")
-    sys.stdout.flush()
+def document(lease_id: int, **more: object) -> dict[str, object]:
+    return {"id": lease_name(lease_id), "lease": lease_id, **more}
 
 
 def wanted_lease(call: Call) -> int:
-    text = call.arguments.get("VALUE")
-    if text is None:
+    if "VALUE" not in call.arguments:
         raise UsageError(f"{call.arguments['ACTION']} needs the ID of a lease")
-    try:
-        return parse_lease(text)
-    except ValueError as error:
-        raise UsageError(f"ID {text!r} {error}") from None
+    return converted("ID", call.arguments["VALUE"], parse_lease)
 
 
 def seconds(call: Call) -> float:
@@ -162,7 +110,7 @@ def seconds(call: Call) -> float:
     return ttl
 
 
-ACTIONS: dict[str, Callable[[Call], int]] = {
+ACTIONS = {
     "grant": grant,
     "revoke": revoke,
     "keep-alive": keep_alive,

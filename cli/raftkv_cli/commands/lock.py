@@ -3,59 +3,53 @@
 Scripts rely on the exit codes: the command's own, 4 if the lock was not acquired, 1 if it was lost.
 """
 
-from typing import Any, Sequence
+from functools import partial
+from typing import Any
 
 from raftkv.errors import NotAcquired, RaftKVError
 from raftkv.recipes.lock import Holder, Lock
 from raftkv.recipes.queue_entry import process_name
-from raftkv_cli import exit_codes
-from raftkv_cli.connect import key_bytes, open_client
+from raftkv_cli.call import Call
 from raftkv_cli.console import answers, queue_times
-from raftkv_cli.held_command import TTL_SECONDS
-from raftkv_cli.holding import Holding
-from raftkv_cli.leaseid import lease_name
-from raftkv_cli.output import clock, named_bytes, readable, write_json, write_table
-from raftkv_cli.spec import Argument, Call, Failed, Option, UsageError, Verb
+from raftkv_cli.holding import TTL_SECONDS, Holding
+from raftkv_cli.output import clock, lease_name, named_bytes, readable
+from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb
 
-LOCK = Holding("lock", "RAFTKV_LOCK", "the lock", "the lock is released")
+LOCK = Holding("RAFTKV_LOCK", "the lock", "the lock is released")
 
 
-def run(call: Call) -> int:
-    if call.flag("--queue") and call.rest:
-        raise UsageError("--queue cannot be combined with a command")
-    if call.flag("--queue") and "NAME" not in call.arguments:
-        return show_all(call)
+def run(call: Call) -> int | None:
+    if call.flag("--queue"):
+        if call.rest:
+            raise UsageError("--queue cannot be combined with a command")
+        (show_queue if "NAME" in call.arguments else show_all)(call)
+        return None
     if "NAME" not in call.arguments:
         raise UsageError("NAME is missing: name of the lock")
-    name = key_bytes(call.arguments["NAME"], "NAME")
-    if call.flag("--queue"):
-        return show_queue(call, name)
-    owner = process_name()
-    with open_client(call.settings) as client:
-        lock = client.lock(name, ttl=call.seconds("--ttl", TTL_SECONDS), shared=call.flag("--shared"), owner=owner)
-        try:
-            return LOCK.run(
-                call,
-                client,
-                lock,
-                f"lock {readable(name)}",
-                lock.acquire,
-                lock.release,
-                lambda: describe(call, name, lock.queue(), owner.encode()),
-            )
-        except NotAcquired as error:
-            raise NotAcquired(error.message + held_since(call, name, lock), details=error.details) from None
+    name, owner = call.key("NAME"), process_name()
+    lock = call.client.lock(name, ttl=call.seconds("--ttl", TTL_SECONDS), shared=call.flag("--shared"), owner=owner)
+    whom = partial(describe, call, name, lock, owner.encode())
+    try:
+        return LOCK.run(call, lock, f"lock {readable(name)}", lock.acquire, lock.release, whom)
+    except NotAcquired as error:
+        raise NotAcquired(error.message + held_since(call, name, lock), details=error.details) from None
 
 
-def describe(call: Call, name: bytes, line: Sequence[Holder], own: bytes) -> str:
+def timed_queue(call: Call, name: bytes, lock: Lock) -> list[tuple[Holder, float | None]]:
+    """The holders and waiters, each with the Unix time at which it joined the queue, if a member knows that."""
+    line = lock.queue()
+    return list(zip(line, queue_times(call.settings, name, line), strict=True))
+
+
+def describe(call: Call, name: bytes, lock: Lock, own: bytes) -> str:
     """Whom the waiter with this owner text waits for."""
-    times = queue_times(call.settings, name, line)
+    line = timed_queue(call, name, lock)
     holders = [
         (readable(holder.owner) or f"lease {lease_name(holder.lease)}") + (f" since {clock(since)}" if since else "")
-        for holder, since in zip(line, times, strict=True)
+        for holder, since in line
         if holder.holds
     ]
-    before = next((place for place, holder in enumerate(line) if holder.owner == own), len(line)) - len(holders)
+    before = next((place for place, (holder, _) in enumerate(line) if holder.owner == own), len(line)) - len(holders)
     others = f"; {before} more before this one" if before > 0 else ""
     return f"waiting for lock {readable(name)}, held by {', '.join(holders) or 'nobody'}{others}"
 
@@ -63,36 +57,25 @@ def describe(call: Call, name: bytes, line: Sequence[Holder], own: bytes) -> str
 def held_since(call: Call, name: bytes, lock: Lock) -> str:
     """The end of a sentence that says who holds the lock; empty if no member knows the time."""
     try:
-        line = lock.queue()
+        since = next((time for holder, time in timed_queue(call, name, lock) if holder.holds), None)
     except RaftKVError:
         return ""
-    times = queue_times(call.settings, name, line)
-    since = next((time for holder, time in zip(line, times, strict=True) if holder.holds), None)
     return f", since {clock(since)}" if since else ""
 
 
-def show_queue(call: Call, name: bytes) -> int:
-    with open_client(call.settings) as client:
-        line = client.lock(name).queue()
-    times = queue_times(call.settings, name, line)
-    if call.output == "json":
-        write_json([document(holder) | {"since": since} for holder, since in zip(line, times, strict=True)])
-    else:
-        rows = [
-            (
-                "held" if holder.holds else "waits",
-                holder.token,
-                lease_name(holder.lease),
-                readable(holder.owner),
-                clock(since) if since else "-",
-            )
-            for holder, since in zip(line, times, strict=True)
-        ]
-        write_table(("state", "token", "lease", "owner", "queued since"), rows)
-    return exit_codes.OK
+def show_queue(call: Call) -> None:
+    name = call.key("NAME")
+    documents, rows = [], []
+    for holder, since in timed_queue(call, name, call.client.lock(name)):
+        entry = {"state": "held" if holder.holds else "waits", "token": holder.token, "lease": lease_name(holder.lease)}
+        documents.append(
+            {**entry, **named_bytes("key", holder.key), **named_bytes("owner", holder.owner), "since": since}
+        )
+        rows.append((*entry.values(), readable(holder.owner), clock(since) if since else "-"))
+    call.show(documents, table=(("state", "token", "lease", "owner", "queued since"), rows))
 
 
-def show_all(call: Call) -> int:
+def show_all(call: Call) -> None:
     """What the console lists: all locks, semaphores, elections and double barriers that somebody holds or waits for."""
     found: list[dict[str, Any]] = []
     after: str | None = ""
@@ -102,27 +85,12 @@ def show_all(call: Call) -> int:
             raise Failed("no member lists its locks: `raftkv status` says which ones answer")
         if page["complete"]:
             found, after = found + page["items"], page["next"]
-    if call.output == "json":
-        write_json(found)
-        return exit_codes.OK
-    found.sort(key=lambda lock: not lock["waiting"])  # those that somebody waits for come first
     rows = []
-    for lock in found:
+    for lock in sorted(found, key=lambda lock: not lock["waiting"]):  # those that somebody waits for come first
         since = min((holder["since"] for holder in lock["holders"] if holder["since"]), default=None)
         owners = ", ".join(holder["owner"] for holder in lock["holders"])
         rows.append((lock["name"], lock["kind"], owners or "-", clock(since) if since else "-", lock["waiting"]))
-    write_table(("name", "kind", "held by", "since", "waiting"), rows)
-    return exit_codes.OK
-
-
-def document(holder: Holder) -> dict[str, object]:
-    return {
-        "state": "held" if holder.holds else "waits",
-        "token": holder.token,
-        "lease": lease_name(holder.lease),
-        **named_bytes("key", holder.key),
-        **named_bytes("owner", holder.owner),
-    }
+    call.show(found, table=(("name", "kind", "held by", "since", "waiting"), rows))
 
 
 VERB = Verb(

@@ -5,29 +5,23 @@ One command is one membership change, also with several names (joint consensus).
 
 from typing import Callable
 
-from raftkv.client.client_blocking import Client
-from raftkv_cli import exit_codes
-from raftkv_cli.actions import print_ok
-from raftkv_cli.connect import open_client
-from raftkv_cli.output import write_json, write_line, write_table
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb, split_list
+from raftkv_cli.call import Call
+from raftkv_cli.spec import Argument, Option, UsageError, Verb, split_list
 
 COLUMNS = ("name", "id", "role", "address", "peer_address")
 
 
-def run(call: Call) -> int:
-    action = call.arguments["ACTION"]
-    handler, fewest, most, usage = ACTIONS.get(action, (None, 0, 0, ""))
-    if handler is None:
+def run(call: Call) -> None:
+    action, *words = call.arguments.values()
+    if action not in ACTIONS:
         raise UsageError(f"{action!r} is not one of {', '.join(ACTIONS)}")
-    words = [call.arguments[name] for name in NAMES if name in call.arguments]
+    handler, fewest, most, usage = ACTIONS[action]
     if not fewest <= len(words) <= most:
         raise UsageError(f"member {action} takes {usage or 'no arguments'}")
-    with open_client(call.settings) as client:
-        return handler(call, client, words)
+    handler(call, *words)
 
 
-def _list(call: Call, client: Client, words: list[str]) -> int:
+def _list(call: Call) -> None:
     rows = [
         {
             "name": member.name,
@@ -37,50 +31,39 @@ def _list(call: Call, client: Client, words: list[str]) -> int:
             "address": member.address,
             "peer_address": member.peer_address,
         }
-        for member in sorted(client.members(), key=lambda member: member.name)
+        for member in sorted(call.client.members(), key=lambda member: member.name)
     ]
-    if call.output == "json":
-        write_json(rows)
-    else:
-        write_table(COLUMNS, [tuple(str(row[column]) for column in COLUMNS) for row in rows])
-    return exit_codes.OK
+    call.show(rows, table=(COLUMNS, [[row[column] for column in COLUMNS] for row in rows]))
 
 
-def _add(call: Call, client: Client, words: list[str]) -> int:
-    name, peer_address = words
-    member_id = client.member_add(name, peer_address, learner=call.flag("--learner"))
-    if call.output == "json":
-        write_json({"name": name, "id": member_id, "peer_address": peer_address})
-    else:
-        write_line(f"{name} {member_id}")
-    return exit_codes.OK
+def _add(call: Call, name: str, peer_address: str) -> None:
+    member_id = call.client.member_add(name, peer_address, learner=call.flag("--learner"))
+    call.show({"name": name, "id": member_id, "peer_address": peer_address}, f"{name} {member_id}")
 
 
-def _remove(call: Call, client: Client, words: list[str]) -> int:
-    client.member_remove(*words, force=call.flag("--force"))
-    return print_ok(call)
+def _remove(call: Call, *names: str) -> None:
+    call.client.member_remove(*names, force=call.flag("--force"))
+    call.show_ok()
 
 
-def _promote(call: Call, client: Client, words: list[str]) -> int:
-    client.member_change(promote=words, force=call.flag("--force"))
-    return print_ok(call)
+def _promote(call: Call, *names: str) -> None:
+    call.client.member_change(promote=list(names), force=call.flag("--force"))
+    call.show_ok()
 
 
-def _demote(call: Call, client: Client, words: list[str]) -> int:
-    client.member_change(demote=words, force=call.flag("--force"))
-    return print_ok(call)
+def _demote(call: Call, *names: str) -> None:
+    call.client.member_change(demote=list(names), force=call.flag("--force"))
+    call.show_ok()
 
 
-def _replace(call: Call, client: Client, words: list[str]) -> int:
+def _replace(call: Call, old: str, new: str) -> None:
     """`replace n1,n2 n4,n5`: n4 and n5 get the votes, n1 and n2 are removed."""
-    old, new = map(split_list, words)
-    client.member_change(promote=new, remove=old, force=call.flag("--force"))
-    return print_ok(call)
+    call.client.member_change(promote=split_list(new), remove=split_list(old), force=call.flag("--force"))
+    call.show_ok()
 
 
 NAMES = ("NAME", "SECOND", *(f"NAME{number}" for number in range(3, 10)))
-Handler = Callable[[Call, Client, list[str]], int]
-ACTIONS: dict[str, tuple[Handler, int, int, str]] = {
+ACTIONS: dict[str, tuple[Callable[..., None], int, int, str]] = {
     "list": (_list, 0, 0, ""),
     "add": (_add, 2, 2, "a name and a peer address"),
     "remove": (_remove, 1, len(NAMES), "names"),

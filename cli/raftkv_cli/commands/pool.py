@@ -4,38 +4,32 @@ shared by priority.
 
 import os
 import re
-import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Mapping
 
 from raftkv.errors import LockLost, RaftKVError
+from raftkv.recipes.client_protocol import blocking, run
+from raftkv.recipes.pool import PoolRequest, list_pools, list_requests
+from raftkv.recipes.pool_blocking import Grant
 from raftkv.wire.pools import MACHINES_MAX
-from raftkv_cli import exit_codes
-from raftkv_cli.actions import Action, perform, print_ok
-from raftkv_cli.connect import open_client
-from raftkv_cli.held_command import TimeLimit, hold_until_signal, run_while_held
-from raftkv_cli.output import at_once, write_json, write_line, write_message, write_table
+from raftkv_cli.call import Call
+from raftkv_cli.held_command import TimeLimit, hold_until_signal
+from raftkv_cli.holding import GRACE_SECONDS, TTL_SECONDS, grace_option, run_command, ttl_option
+from raftkv_cli.output import write_message
 from raftkv_cli.spec import (
+    Action,
     Argument,
-    Call,
+    Failed,
     Option,
     UsageError,
     Verb,
+    fencing_token,
     integer_at_least,
     positive_seconds,
     split_list,
-    waiting_seconds,
 )
-from raftkv_cli.waiting import CONFLICT, acquire_patiently
+from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from raftkv import Client
-    from raftkv.recipes.pool import PoolRequest
-    from raftkv.recipes.pool_blocking import Grant
-
-GRACE_SECONDS = 5.0
 MARGIN_SECONDS = 1.0
 SETTINGS = {
     "--threshold": "threshold",
@@ -44,11 +38,8 @@ SETTINGS = {
     "--max-wait": "max_wait",
     "--max-run": "max_run",
     "--notice": "grace",
+    "--backfill": "backfill",
 }
-
-
-def run(call: Call) -> int:
-    return perform(call, ACTIONS)
 
 
 def amounts(text: str) -> dict[str, int]:
@@ -99,155 +90,115 @@ def settings(call: Call) -> dict[str, Any]:
         found["classes"] = amounts(call.text("--class"))
     if "--quota" in call.options:
         found["quotas"] = named_amounts(call.text("--quota"), "--quota")
-    if "--backfill" in call.options:
-        found["backfill"] = call.options["--backfill"]
     if "--machines" in call.options:
         found["machines"] = machines(call.text("--machines"))
-    for name in split_list(call.text("--remove-machines")) if "--remove-machines" in call.options else ():
+    for name in call.parts("--remove-machines"):
         found.setdefault("machines", {}).update(dict.fromkeys(expanded(name)))
     return found
 
 
-def create(call: Call) -> int:
-    capacity = call.arguments.get("VALUE")
+def create(call: Call) -> None:
+    capacity = call.arguments.get("CAPACITY")
     if (capacity is None) == ("--machines" not in call.options):
         raise UsageError("create needs the capacity of the pool (gpu=8,mem=512) or --machines")
-    with open_client(call.settings) as client:
-        pool = client.pool(call.arguments["NAME"])
-        pool.create(None if capacity is None else amounts(capacity), **settings(call))
-    return print_ok(call)
+    call.client.pool(call.arguments["NAME"]).create(None if capacity is None else amounts(capacity), **settings(call))
+    call.show_ok()
 
 
-def set_(call: Call) -> int:
+def set_(call: Call) -> None:
     changed = settings(call)
-    if "VALUE" in call.arguments:
-        changed["capacity"] = amounts(call.arguments["VALUE"])
+    if "CAPACITY" in call.arguments:
+        changed["capacity"] = amounts(call.arguments["CAPACITY"])
     if not changed:
         raise UsageError("set needs a new capacity (gpu=8,mem=512) or one of the settings")
-    with open_client(call.settings) as client:
-        client.pool(call.arguments["NAME"]).set(**changed)
-    return print_ok(call)
+    call.client.pool(call.arguments["NAME"]).set(**changed)
+    call.show_ok()
 
 
-def delete(call: Call) -> int:
-    with open_client(call.settings) as client:
-        client.pool(call.arguments["NAME"]).delete()
-    return print_ok(call)
+def delete(call: Call) -> None:
+    call.client.pool(call.arguments["NAME"]).delete()
+    call.show_ok()
 
 
-def list_(call: Call) -> int:
-    from raftkv.recipes.client_protocol import blocking
-    from raftkv.recipes.client_protocol import run as run_recipe
-    from raftkv.recipes.pool import list_pools
-
-    with open_client(call.settings) as client:
-        pools = run_recipe(list_pools(blocking(client)))
-    if call.output == "json":
-        write_json([pool._asdict() for pool in pools])
-        return exit_codes.OK
-    rows = [
-        (
-            pool.name,
-            used_of(pool.used, pool.capacity),
-            pool.granted,
-            pool.waiting,
-        )
-        for pool in pools
-    ]
-    write_table(("pool", "used", "granted", "waiting"), rows)
-    return exit_codes.OK
+def list_(call: Call) -> None:
+    pools = run(list_pools(blocking(call.client)))
+    rows = [(pool.name, used_of(pool.used, pool.capacity), pool.granted, pool.waiting) for pool in pools]
+    call.show([pool._asdict() for pool in pools], table=(("pool", "used", "granted", "waiting"), rows))
 
 
-def list_machines(call: Call) -> int:
-    with open_client(call.settings) as client:
-        rows = client.pool(call.arguments["NAME"]).machines()
-    if call.output == "json":
-        write_json([row._asdict() for row in rows])
-        return exit_codes.OK
-    write_table(
-        ("machine", "used", "requests"),
-        [(row.name, used_of(row.used, row.capacity) or "removed", ", ".join(row.requests)) for row in rows],
-    )
-    return exit_codes.OK
+def list_machines(call: Call) -> None:
+    found = call.client.pool(call.arguments["NAME"]).machines()
+    rows = [(each.name, used_of(each.used, each.capacity) or "removed", ", ".join(each.requests)) for each in found]
+    call.show([each._asdict() for each in found], table=(("machine", "used", "requests"), rows))
 
 
-def used_of(used: "Mapping[str, int]", capacity: "Mapping[str, int]") -> str:
+def used_of(used: Mapping[str, int], capacity: Mapping[str, int]) -> str:
     return ", ".join(f"{name} {used.get(name, 0)}/{most}" for name, most in capacity.items())
 
 
-def acquire(call: Call) -> int:
+def acquire(call: Call) -> int | None:
     grant: Grant | None = None
-    with open_client(call.settings) as client:
-        try:
-            grant = request_grant(call, client)
-            code = hold(call, client, grant)
-        finally:
-            was_lost = grant is not None and release_grant(grant)
+    try:
+        grant = request_grant(call)
+        code = hold(call, grant)
+    finally:
+        was_lost = grant is not None and release_grant(grant)
     if was_lost:
-        sys.stderr.write("raftkv pool: lock_lost: the grant was revoked, or its lease expired\n")
-        return exit_codes.FAILED
+        raise Failed("lock_lost: the grant was revoked, or its lease expired")
     return code
 
 
-def request_grant(call: Call, client: "Client") -> "Grant":
+def request_grant(call: Call) -> Grant:
     name = call.arguments["NAME"]
     acquire = partial(
-        client.pool(name).acquire,
-        amounts(call.arguments["VALUE"]),
+        call.client.pool(name).acquire,
+        amounts(call.arguments["DEMAND"]),
         also=also(call),
-        avoid=split_list(call.text("--avoid")) if "--avoid" in call.options else (),
+        avoid=call.parts("--avoid"),
         tenant=call.text("--tenant"),
         priority_class=call.text("--as"),
         weight=call.number("--weight"),
-        staleness=call.seconds("--staleness", 0.0),
-        max_wait=call.seconds("--max-wait", 0.0),
-        max_run=call.seconds("--max-run", 0.0),
-        ttl=call.seconds("--ttl", 10.0),
+        staleness=call.seconds("--staleness"),
+        max_wait=call.seconds("--max-wait"),
+        max_run=call.seconds("--max-run"),
+        ttl=call.seconds("--ttl", TTL_SECONDS),
         request_id=call.text("--id"),
     )
     describe = f"waiting for a grant of pool {name}: `raftkv pool queue {name}` lists the requests"
-    return acquire_patiently(
-        call, "pool", client, b"raftkv.pools", lambda wait: acquire(timeout=wait), lambda: describe
-    )
+    return acquire_patiently(call, b"raftkv.pools", lambda wait: acquire(timeout=wait), lambda: describe)
 
 
-def hold(call: Call, client: "Client", grant: "Grant") -> int:
+def hold(call: Call, grant: Grant) -> int | None:
     if not call.rest:
-        machine = {"machine": grant.machine} if grant.machine else {}
-        text = " ".join(filter(None, (grant.id, str(grant.token), grant.machine)))
-        hold_until_signal(
-            call, {"id": grant.id, "token": grant.token, **machine}, text, grant.lost, f"grant {grant.id}"
-        )
-        return exit_codes.OK
+        document = {"id": grant.id, "token": grant.token, **({"machine": grant.machine} if grant.machine else {})}
+        hold_until_signal(call, document, " ".join(map(str, document.values())), grant.lost, f"grant {grant.id}")
+        return None
     environment = {
         "RAFTKV_GRANT_ID": grant.id,
         "RAFTKV_GRANT_KEY": os.fsdecode(grant.key),
         "RAFTKV_GRANT_TOKEN": str(grant.token),
         "RAFTKV_GRANT_MACHINE": grant.machine,
     }
-    grace = call.seconds("--grace", GRACE_SECONDS)
-    limit = time_limit(call, client, grant, grace)
-    code = run_while_held(
-        call.rest, environment, grant.lost, grace, time_limit=limit, is_valid=lambda: grant.valid_for > 0
-    )
+    limit = time_limit(call, grant)
+    code = run_command(call, grant, environment, limit)
     if limit.was_exceeded and not grant.lost.is_set():
         write_message("pool", "lock_lost: the command went on after --max-run, and was killed before the grant ended")
     return code
 
 
-def time_limit(call: Call, client: "Client", grant: "Grant", grace_seconds: float) -> TimeLimit:
+def time_limit(call: Call, grant: Grant) -> TimeLimit:
     """The end of the grant after --max-run. When it comes, the next command may start on the same machine.
 
     A pool without --notice ends its grants at once. Then the command gets a signal --grace before that.
     """
     try:
-        pools = [client.pool(name).info().settings for name in (call.arguments["NAME"], *also(call))]
+        pools = [call.client.pool(name).info().settings for name in (call.arguments["NAME"], *also(call))]
     except RaftKVError:
         pools = []  # to read a pool can take more permissions than to use it
-    run_seconds = min(filter(None, [call.seconds("--max-run", 0.0), *(pool["max_run"] for pool in pools)]), default=0.0)
+    run_seconds = min(filter(None, [call.seconds("--max-run"), *(pool["max_run"] for pool in pools)]), default=0.0)
     if not run_seconds or any(pool["grace"] for pool in pools):
         return TimeLimit(grant.preempted, lambda: before(grant.ends_in or 0.0))
-    grace_seconds = min(grace_seconds, run_seconds / 4)
+    grace_seconds = min(call.seconds("--grace", GRACE_SECONDS), run_seconds / 4)
     return TimeLimit(grant.preempted, lambda: before(grace_seconds), run_seconds - grace_seconds)
 
 
@@ -261,7 +212,7 @@ def before(seconds: float) -> float:
     return seconds - min(MARGIN_SECONDS, seconds / 4)
 
 
-def release_grant(grant: "Grant") -> bool:
+def release_grant(grant: Grant) -> bool:
     """Returns whether the grant had already been lost."""
     try:
         grant.release()
@@ -270,69 +221,52 @@ def release_grant(grant: "Grant") -> bool:
     return False
 
 
-def release(call: Call) -> int:
-    token = call.arguments.get("VALUE", "0")
-    if not token.isdecimal():
-        raise UsageError(f"TOKEN {token!r} is not a whole number")
-    with open_client(call.settings) as client:
-        client.pool("any").release(call.arguments["NAME"], int(token))
-    return print_ok(call)
+def release(call: Call) -> None:
+    token = call.argument("TOKEN", fencing_token) if "TOKEN" in call.arguments else 0
+    call.client.pool("any").release(call.arguments["ID"], token)
+    call.show_ok()
 
 
-def queue(call: Call) -> int:
-    from raftkv.recipes.client_protocol import blocking
-    from raftkv.recipes.client_protocol import run as run_recipe
-    from raftkv.recipes.pool import list_requests
-
-    with open_client(call.settings) as client:
-        name = call.arguments.get("NAME")
-        rows = run_recipe(list_requests(blocking(client))) if name is None else client.pool(name).queue()
-    if call.output == "json":
-        write_json([row._asdict() for row in rows])
-        return exit_codes.OK
-    write_table(
-        ("id", "state", "token", "weight", "waited", "tenant", "wants", "why"),
-        [
-            (
-                row.id,
-                row.state,
-                row.token or "",
-                "" if row.weight is None else f"{row.weight:g}",
-                f"{row.waited:.1f}",
-                row.tenant,
-                wants(row),
-                row.reason or ", ".join(f"on {machine}" for machine in row.machines.values()),
-            )
-            for row in rows
-        ],
-    )
-    return exit_codes.OK
+def queue(call: Call) -> None:
+    name = call.arguments.get("NAME")
+    found = run(list_requests(blocking(call.client))) if name is None else call.client.pool(name).queue()
+    rows = [
+        (
+            row.id,
+            row.state,
+            row.token or "",
+            "" if row.weight is None else f"{row.weight:g}",
+            f"{row.waited:.1f}",
+            row.tenant,
+            wants(row),
+            row.reason or ", ".join(f"on {machine}" for machine in row.machines.values()),
+        )
+        for row in found
+    ]
+    headings = ("id", "state", "token", "weight", "waited", "tenant", "wants", "why")
+    call.show([row._asdict() for row in found], table=(headings, rows))
 
 
-def wants(row: "PoolRequest") -> str:
+def wants(row: PoolRequest) -> str:
     return "; ".join(
         f"{pool}: " + ", ".join(f"{amount} {resource}" for resource, amount in demand.items())
         for pool, demand in row.demand.items()
     )
 
 
-@at_once()
-def explain(call: Call) -> int:
-    with open_client(call.settings) as client:
-        row = client.pool("any").explain(call.arguments["NAME"])
-    if call.output == "json":
-        write_json(row._asdict())
-    elif row.state != "waiting":
+def explain(call: Call) -> None:
+    row = call.client.pool("any").explain(call.arguments["ID"])
+    if row.state != "waiting":
         place = "".join(f" on {machine}" for machine in row.machines.values())
-        write_line(f"{row.state}{place} with token {row.token}, after {row.waited:.1f} s")
+        lines = [f"{row.state}{place} with token {row.token}, after {row.waited:.1f} s"]
     else:
         details = ", ".join(f"{name} {value}" for name, value in row.details.items())
-        write_line(f"waiting for {row.waited:.1f} s: {row.reason}" + (f" ({details})" if details else ""))
-        write_line(f"weight {row.weight:g}, {row.ahead} ahead")
-    return exit_codes.OK
+        lines = [f"waiting for {row.waited:.1f} s: {row.reason}" + (f" ({details})" if details else "")]
+        lines.append(f"weight {row.weight:g}, {row.ahead} ahead")
+    call.show(row._asdict(), lines)
 
 
-_SETTINGS = (*SETTINGS, "--class", "--quota", "--backfill", "--machines")
+_SETTINGS = (*SETTINGS, "--class", "--quota", "--machines")
 ACTIONS = {
     "create": Action(create, ("NAME",), ("CAPACITY",), options=_SETTINGS),
     "set": Action(set_, ("NAME",), ("CAPACITY",), options=(*_SETTINGS, "--remove-machines")),
@@ -372,7 +306,7 @@ VERB = Verb(
         "queue prints the grants and the waiting requests, explain ID says why a request waits. release ID withdraws a waiting request, "
         "release ID TOKEN ends a grant."
     ),
-    run=run,
+    actions=ACTIONS,
     arguments=(
         Argument("ACTION", "create, set, list, machines, acquire, release, queue, explain or delete"),
         Argument("NAME", "name of the pool; release, explain: the id of the request", required=False),
@@ -447,25 +381,10 @@ VERB = Verb(
             "SECONDS",
             convert=positive_seconds,
         ),
-        Option(
-            "--wait",
-            "acquire: maximum time to wait (0: not at all; default: no limit)",
-            "SECONDS",
-            convert=waiting_seconds,
-        ),
+        WAIT.of("acquire"),
         CONFLICT,
-        Option(
-            "--ttl",
-            "acquire: time until the grant is released if this process is killed (default 10)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
-        Option(
-            "--grace",
-            "acquire: when the grant is lost: time between SIGTERM and SIGKILL for COMMAND (default 5)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
+        ttl_option("the grant is released if this process is killed").of("acquire"),
+        grace_option("the grant is lost").of("acquire"),
         Option("--id", "acquire: id of the request; refused if any pool has a request with it (default random)", "ID"),
     ),
     examples=(

@@ -2,28 +2,17 @@
 
 import os
 
-from raftkv_cli import exit_codes
-from raftkv_cli.connect import key_bytes, open_client
+from raftkv_cli.call import Call, one_row
 from raftkv_cli.guards import GUARD, writer
 from raftkv_cli.input import read_bytes
-from raftkv_cli.leaseid import parse_lease
-from raftkv_cli.output import write_json, write_line, write_table
-from raftkv_cli.spec import Argument, Call, Option, Verb
+from raftkv_cli.spec import Argument, Option, Verb, parse_lease
 
 
-def run(call: Call) -> int:
-    key = key_bytes(call.arguments["KEY"])
-    text = call.arguments["VALUE"]
+def run(call: Call) -> None:
+    key, text = call.key(), call.arguments["VALUE"]
     value = read_bytes() if text == "-" else os.fsencode(text)
-    with open_client(call.settings) as client:
-        result = writer(call, client).put(key, value, lease=call.number("--lease"))
-    if call.output == "json":
-        write_json({"revision": result.revision})
-    elif call.output == "table":
-        write_table(("result", "revision"), [("OK", result.revision)])
-    else:
-        write_line("OK")
-    return exit_codes.OK
+    revision = writer(call).put(key, value, lease=call.number("--lease")).revision
+    call.show({"revision": revision}, "OK", table=one_row({"result": "OK", "revision": revision}))
 
 
 VERB = Verb(

@@ -11,11 +11,10 @@ from raftkv.client.client_blocking import Client
 from raftkv.client.options import tls_of
 from raftkv.client.tls import Tls
 from raftkv.errors import Corruption, RaftKVError, UserEmpty
-from raftkv_cli import exit_codes
+from raftkv_cli.call import Call
 from raftkv_cli.extras import names_missing_package
-from raftkv_cli.output import write_json, write_line
 from raftkv_cli.parse import GLOBAL_OPTIONS
-from raftkv_cli.spec import Call, Failed, Option, UsageError, Verb
+from raftkv_cli.spec import Failed, Option, UsageError, Verb
 
 if TYPE_CHECKING:
     from raftkv.daemon.storage.recovery import Recovery, Survivor
@@ -24,7 +23,7 @@ PROBE_TIMEOUT_SECONDS = 2.0
 TLS_OPTIONS = ("--cacert", "--cert", "--key", "--insecure-skip-tls-verify")
 
 
-def run(call: Call) -> int:
+def run(call: Call) -> None:
     with names_missing_package("raftkv recover"):
         from raftkv.daemon.storage import recovery
         from raftkv.limits import DEFAULT_LIMITS
@@ -46,7 +45,6 @@ def run(call: Call) -> int:
     if not call.flag("--yes"):
         confirm(survivor, path, keep_users, keep_log)
     report(call, recovery.recover(path, DEFAULT_LIMITS, keep_users=keep_users, keep_log=keep_log))
-    return exit_codes.OK
 
 
 def given_tls(call: Call) -> Tls | None:
@@ -134,21 +132,16 @@ Type the member's name ({member.name}) to continue: """
 
 
 def report(call: Call, done: "Recovery") -> None:
-    if call.output == "json":
-        write_json(
-            {
-                "name": done.membership.name,
-                "id": done.membership.node_id,
-                "revision": done.revision,
-                "applied_index": done.applied_index,
-                "backup": str(done.backup),
-            }
-        )
-    else:
-        write_line(
-            f"{done.membership.name} is now a cluster of one member at revision {done.revision}: start it as before."
-        )
-        write_line(f"The old data is in {done.backup}")
+    name, revision = done.membership.name, done.revision
+    document = {
+        "name": name,
+        "id": done.membership.node_id,
+        "revision": revision,
+        "applied_index": done.applied_index,
+        "backup": str(done.backup),
+    }
+    result = f"{name} is now a cluster of one member at revision {revision}: start it as before."
+    call.show(document, [result, f"The old data is in {done.backup}"])
 
 
 VERB = Verb(

@@ -4,85 +4,54 @@ The exit codes are those of `raftkv lock`: the command's own, 4 if the semaphore
 """
 
 from raftkv.recipes.queue_entry import process_name
-from raftkv.recipes.semaphore import Entry, Semaphore
-from raftkv_cli import exit_codes
-from raftkv_cli.actions import print_ok
-from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.held_command import TTL_SECONDS
-from raftkv_cli.holding import Holding
-from raftkv_cli.leaseid import lease_name
-from raftkv_cli.output import named_bytes, readable, write_json, write_table
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb, integer_at_least
+from raftkv.recipes.semaphore import Entry
+from raftkv_cli.call import Call
+from raftkv_cli.holding import TTL_SECONDS, Holding
+from raftkv_cli.output import lease_name, named_bytes, readable
+from raftkv_cli.spec import Argument, Option, UsageError, Verb, integer_at_least
 
 PRIORITY_MAX = 2**31 - 1
-CAPACITY_MAX = 2**31 - 1
-SHARE = Holding("semaphore", "RAFTKV_SEMAPHORE", "the semaphore", "the semaphore is released")
+AMOUNT = integer_at_least(1, 2**31 - 1)
+SHARE = Holding("RAFTKV_SEMAPHORE", "the semaphore", "the semaphore is released")
 
 
-def run(call: Call) -> int:
-    name = key_bytes(call.arguments["NAME"], "NAME")
-    asks = [option for option in ("--queue", "--resize") if option in call.options]
-    if len(asks) > 1:
-        raise UsageError("--queue and --resize exclude each other")
-    if asks:
+def run(call: Call) -> int | None:
+    name = call.key("NAME")
+    if option := call.at_most_one("--queue", "--resize"):
         if call.rest:
-            raise UsageError(f"{asks[0]} cannot be combined with a command")
-        return show_queue(call, name) if call.flag("--queue") else resize(call, name)
+            raise UsageError(f"{option} cannot be combined with a command")
+        (show_queue if option == "--queue" else resize)(call, name)
+        return None
     capacity, weight = call.number("--capacity"), call.number("--weight", 1)
     if not capacity:
         raise UsageError("--capacity is required: the total weight that can be held at a time")
     if weight > capacity:
         raise UsageError(f"--weight {weight} is more than --capacity {capacity}")
-    return hold(call, name, capacity, weight)
+    priority, ttl = call.number("--priority"), call.seconds("--ttl", TTL_SECONDS)
+    semaphore = call.client.semaphore(name, capacity, weight=weight, priority=priority, ttl=ttl, owner=process_name())
+
+    def describe() -> str:
+        status = semaphore.status()
+        owners = ", ".join(entry.owner for entry in status.held) or "nobody"
+        return f"waiting for semaphore {call.arguments['NAME']}: {status.used} of {status.capacity} held by {owners}"
+
+    return SHARE.run(call, semaphore, f"semaphore {readable(name)}", semaphore.acquire, semaphore.release, describe)
 
 
-def hold(call: Call, name: bytes, capacity: int, weight: int) -> int:
-    owner = process_name()
-    with open_client(call.settings) as client:
-        semaphore = client.semaphore(
-            name,
-            capacity,
-            weight=weight,
-            priority=call.number("--priority"),
-            ttl=call.seconds("--ttl", TTL_SECONDS),
-            owner=owner,
-        )
-        what, acquire, release = f"semaphore {readable(name)}", semaphore.acquire, semaphore.release
-        return SHARE.run(
-            call, client, semaphore, what, acquire, release, lambda: describe(semaphore, call.arguments["NAME"])
-        )
-
-
-def describe(semaphore: Semaphore, name: str) -> str:
-    """What a new waiter waits for."""
-    status = semaphore.status()
-    owners = ", ".join(entry.owner for entry in status.held) or "nobody"
-    return f"waiting for semaphore {name}: {status.used} of {status.capacity} held by {owners}"
-
-
-def resize(call: Call, name: bytes) -> int:
+def resize(call: Call, name: bytes) -> None:
     capacity = call.number("--resize")
-    with open_client(call.settings) as client:
-        client.semaphore(name, capacity).resize(capacity)
-    return print_ok(call)
+    call.client.semaphore(name, capacity).resize(capacity)
+    call.show_ok()
 
 
-def show_queue(call: Call, name: bytes) -> int:
-    with open_client(call.settings) as client:
-        standing = client.semaphore(name, 1).status()
-    line = [("in", entry) for entry in standing.held] + [("waits", entry) for entry in standing.waiting]
-    if call.output == "json":
-        write_json(
-            {
-                "capacity": standing.capacity,
-                "used": standing.used,
-                "queue": [document(state, entry) for state, entry in line],
-            }
-        )
-    else:
-        rows = [(state, entry.created, entry.weight, entry.priority, entry.owner) for state, entry in line]
-        write_table(("state", "token", "weight", "priority", "owner"), rows)
-    return exit_codes.OK
+def show_queue(call: Call, name: bytes) -> None:
+    status = call.client.semaphore(name, 1).status()
+    line = [("in", entry) for entry in status.held] + [("waits", entry) for entry in status.waiting]
+    rows = [(state, entry.created, entry.weight, entry.priority, entry.owner) for state, entry in line]
+    call.show(
+        {"capacity": status.capacity, "used": status.used, "queue": [document(state, entry) for state, entry in line]},
+        table=(("state", "token", "weight", "priority", "owner"), rows),
+    )
 
 
 def document(state: str, entry: Entry) -> dict[str, object]:
@@ -111,9 +80,9 @@ VERB = Verb(
             "--capacity",
             "total weight that can be held at a time; must be the same for all users of the semaphore",
             "N",
-            convert=integer_at_least(1, CAPACITY_MAX),
+            convert=AMOUNT,
         ),
-        Option("--weight", "weight of this request (default 1)", "W", convert=integer_at_least(1, CAPACITY_MAX)),
+        Option("--weight", "weight of this request (default 1)", "W", convert=AMOUNT),
         Option(
             "--priority",
             "requests with a larger priority are served first, then older ones (default 0)",
@@ -122,12 +91,7 @@ VERB = Verb(
         ),
         *SHARE.options,
         Option("--queue", "print the holders and the waiting requests"),
-        Option(
-            "--resize",
-            "change the capacity; cannot be combined with a command",
-            "N",
-            convert=integer_at_least(1, CAPACITY_MAX),
-        ),
+        Option("--resize", "change the capacity; cannot be combined with a command", "N", convert=AMOUNT),
     ),
     examples=(
         ("raftkv semaphore gpu --capacity 8 --weight 2 -- python train.py", "two of eight GPUs"),

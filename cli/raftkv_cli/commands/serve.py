@@ -11,8 +11,9 @@ from typing import NoReturn
 
 from raftkv.daemon.config import DaemonConfig, add_arguments, load_config
 from raftkv_cli import parent_death
+from raftkv_cli.call import Call
 from raftkv_cli.extras import require_server
-from raftkv_cli.spec import Call, UsageError, Verb
+from raftkv_cli.spec import UsageError, Verb
 
 EPILOG = """examples:
   raftkv serve --name n1 --data-dir /var/lib/raftkv --cluster-name prod \\

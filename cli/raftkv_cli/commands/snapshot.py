@@ -5,27 +5,33 @@ raftkv[server].
 """
 
 import hashlib
+import re
 import sys
+import time
+from calendar import timegm
 from pathlib import Path
 from typing import Any
 
-from raftkv_cli import exit_codes
-from raftkv_cli.backup_folder import delete_older, new_file
-from raftkv_cli.connect import open_client, require_raftkv
+from raftkv_cli.call import Call
+from raftkv_cli.connect import require_raftkv
 from raftkv_cli.extras import names_missing_package
-from raftkv_cli.output import write_bytes, write_json, write_line, write_table
-from raftkv_cli.spec import Argument, Call, Failed, Option, UsageError, Verb, age
+from raftkv_cli.output import write_bytes
+from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, age
+
+FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ.rkv"
+"""Of a backup in a folder: when it was made, in UTC."""
+FILE_NAMES = re.compile(r"raftkv-\d{4}-\d\d-\d\dT\d{6}Z\.rkv")
 
 
-def run(call: Call) -> int:
+def run(call: Call) -> None:
     handler = ACTIONS.get(call.arguments["ACTION"])
     if handler is None:
         raise UsageError(f"{call.arguments['ACTION']!r} is not one of {', '.join(ACTIONS)}")
     with names_missing_package("raftkv snapshot"):
-        return handler(call)
+        handler(call)
 
 
-def save(call: Call) -> int:
+def save(call: Call) -> None:
     from raftkv.store.backup import BackupWriter
 
     endpoints = call.settings.endpoints
@@ -37,7 +43,7 @@ def save(call: Call) -> int:
     path, folder = call.arguments["FILE"], None
     if Path(path).is_dir():
         folder = Path(path)
-        path = str(new_file(folder))
+        path = str(folder / time.strftime(FILE_NAME, time.gmtime()))
     elif "--keep" in call.options:
         raise UsageError("--keep needs a folder of backups in the place of FILE")
     to_output = path == "-"
@@ -45,22 +51,24 @@ def save(call: Call) -> int:
         raise UsageError("a backup is not printed on a terminal: redirect the output, or name a file")
     writer = OutputWriter() if to_output else BackupWriter(path)
     try:
-        with open_client(call.settings) as client:
-            made = client.backup(writer.write)
+        made = call.client.backup(writer.write)
     except BaseException:
         writer.abandon()
         raise
     writer.finish()
     if to_output:
-        return exit_codes.OK
+        return
     printable = {key: made[key] for key in ("revision", "index", "size_bytes", "cluster_name")}
     if folder is not None and "--keep" in call.options:
-        delete_older(folder, call.seconds("--keep", 0))
-    if call.output == "json":
-        write_json({"file": path, **printable})
-    else:
-        write_line(f"{path}: revision {made['revision']}, {made['size_bytes']} bytes")
-    return exit_codes.OK
+        delete_older(folder, call.seconds("--keep"))
+    call.show({"file": path, **printable}, f"{path}: revision {made['revision']}, {made['size_bytes']} bytes")
+
+
+def delete_older(folder: Path, keep_seconds: float) -> None:
+    """Deletes the backups that are older than that. Files with other names stay."""
+    for path in folder.iterdir():
+        if FILE_NAMES.fullmatch(path.name) and time.time() - timegm(time.strptime(path.name, FILE_NAME)) > keep_seconds:
+            path.unlink()
 
 
 class OutputWriter:
@@ -84,7 +92,7 @@ class OutputWriter:
         """What is written cannot be taken back."""
 
 
-def status(call: Call) -> int:
+def status(call: Call) -> None:
     from raftkv.store.backup import inspect
 
     info = inspect(existing_file(call.arguments["FILE"]))
@@ -99,15 +107,10 @@ def status(call: Call) -> int:
         "members": info.members,
         "sha256": info.sha256,
     }
-    if call.output == "json":
-        write_json(document)
-    else:
-        document["members"] = " ".join(info.members)
-        write_table(("what", "value"), [(key, str(value)) for key, value in document.items()])
-    return exit_codes.OK
+    call.show(document, table=(("what", "value"), {**document, "members": " ".join(info.members)}.items()))
 
 
-def restore(call: Call) -> int:
+def restore(call: Call) -> None:
     from raftkv.daemon.storage.recovery import restore as restore_backup
     from raftkv.limits import DEFAULT_LIMITS
     from raftkv.wire.names import NAME_RULE, is_name
@@ -126,29 +129,23 @@ def restore(call: Call) -> int:
         keep_users=not call.flag("--without-users"),
         replaces=call.flag("--replace"),
     )
-    member = done.membership
-    if call.output == "json":
-        write_json(
-            {
-                "name": member.name,
-                "id": member.node_id,
-                "cluster_name": member.cluster_name,
-                "source_cluster_name": done.source_cluster,
-                "revision": done.revision,
-                "data_dir": str(call.text("--data-dir")),
-                "backup": str(done.backup) if done.backup else None,
-            }
-        )
-    else:
-        write_line(
-            f"{member.name} is a new cluster {member.cluster_name!r} at revision {done.revision}:"
-            f" raftkv serve --name {member.name} --data-dir {call.text('--data-dir')} --cluster-name {member.cluster_name} ..."
-        )
-        if done.source_cluster != member.cluster_name:
-            write_line(f"The backup is of another cluster, {done.source_cluster!r}")
-        if done.backup:
-            write_line(f"The old data is in {done.backup}")
-    return exit_codes.OK
+    member, data_dir = done.membership, call.text("--data-dir")
+    document = {
+        "name": member.name,
+        "id": member.node_id,
+        "cluster_name": member.cluster_name,
+        "source_cluster_name": done.source_cluster,
+        "revision": done.revision,
+        "data_dir": data_dir,
+        "backup": str(done.backup) if done.backup else None,
+    }
+    serve = f"raftkv serve --name {member.name} --data-dir {data_dir} --cluster-name {member.cluster_name} ..."
+    lines = [f"{member.name} is a new cluster {member.cluster_name!r} at revision {done.revision}: {serve}"]
+    if done.source_cluster != member.cluster_name:
+        lines.append(f"The backup is of another cluster, {done.source_cluster!r}")
+    if done.backup:
+        lines.append(f"The old data is in {done.backup}")
+    call.show(document, lines)
 
 
 def existing_file(path: str) -> str:

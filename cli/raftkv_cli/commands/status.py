@@ -2,10 +2,11 @@
 
 from typing import Any, Mapping
 
+from raftkv.client.diagnosis import UNREACHABLE
 from raftkv_cli import exit_codes
-from raftkv_cli.connect import open_client
-from raftkv_cli.output import at_once, is_terminal, write_json, write_line, write_message, write_table
-from raftkv_cli.spec import Call, Verb
+from raftkv_cli.call import Call
+from raftkv_cli.output import is_terminal, write_message, write_table
+from raftkv_cli.spec import Verb
 
 FIELDS = (
     "name",
@@ -39,24 +40,18 @@ HEADINGS = (
 )
 OPTIONAL = ("build", "version", "commit", "leader", "term", "db size")
 """Columns that a narrow terminal does not show."""
-UNREACHABLE = "unreachable"
 ALWAYS_KNOWN = ("name", "id", "endpoint", "role", "errors")
 """Fields that are known for an unreachable member."""
 
 
 def run(call: Call) -> int:
-    with open_client(call.settings) as client:
-        members = [complete(member) for member in client.status()]
-    if call.output == "json":
-        write_json(members)
-    elif call.output == "table":
+    members = [complete(member) for member in call.client.status()]
+    if call.output == "table":
         write_table(HEADINGS, [table_row(member) for member in members], OPTIONAL)
         if is_terminal() and any(member["errors"] for member in members):
             write_message("status", "`raftkv doctor` says what to do about these errors")
     else:
-        with at_once():
-            for member in members:
-                write_line(f"{member['name'] or '-'} {member['endpoint'] or '-'} {member['role']}")
+        call.show(members, [f"{each['name'] or '-'} {each['endpoint'] or '-'} {each['role']}" for each in members])
     answered = any(member["role"] != UNREACHABLE for member in members)
     return exit_codes.OK if answered else exit_codes.NOT_DONE
 

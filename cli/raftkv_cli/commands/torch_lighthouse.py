@@ -3,12 +3,13 @@
 import sys
 
 from raftkv_cli import exit_codes
-from raftkv_cli.connect import login
+from raftkv_cli.call import Call
+from raftkv_cli.connect import client_arguments
 from raftkv_cli.held_command import run_while_held
+from raftkv_cli.holding import GRACE_SECONDS, grace_option
 from raftkv_cli.output import write_line
-from raftkv_cli.spec import Call, Option, UsageError, Verb, integer_at_least, positive_seconds
+from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least
 
-GRACE_SECONDS = 5.0
 REQUIRED = {
     "--job": "the hosts of a job find each other by it",
     "--min-replicas": "a quorum needs at least as many replicas",
@@ -23,29 +24,16 @@ def run(call: Call) -> int:
     sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
     from raftkv.torch.lighthouse import Lighthouse
 
-    settings = call.settings
-    user, password = login(settings)
-    with Lighthouse(
-        ",".join(settings.endpoints),
-        call.text("--job"),
-        **{
-            option.name[2:].replace("-", "_"): call.options[option.name]
-            for option in NUMBERS
-            if option.name in call.options
-        },
-        cluster_name=settings.cluster_name,
-        timeout=settings.timeout_seconds,
-        user=user,
-        password=password,
-        tls=settings.tls,
-    ) as lighthouse:
+    given = [option.name for option in NUMBERS if option.name in call.options]
+    numbers = {name[2:].replace("-", "_"): call.options[name] for name in given}
+    arguments = client_arguments(call.settings)
+    with Lighthouse(arguments.pop("endpoints"), call.text("--job"), **numbers, **arguments) as lighthouse:
         code = exit_codes.OK
         if call.rest:
             environment = {"TORCHFT_LIGHTHOUSE": lighthouse.address()}
             code = run_while_held(call.rest, environment, lighthouse.lost, call.seconds("--grace", GRACE_SECONDS))
         else:
             write_line(f"ready: TORCHFT_LIGHTHOUSE={lighthouse.address()}")
-            sys.stdout.flush()
             try:
                 lighthouse.lost.wait()
             except KeyboardInterrupt:
@@ -83,12 +71,7 @@ VERB = Verb(
     options=(
         Option("--job", "id of the job; required, and the same on all its hosts", "ID"),
         *NUMBERS,
-        Option(
-            "--grace",
-            "when the job is closed: time between SIGTERM and SIGKILL for COMMAND (default 5)",
-            "SECONDS",
-            convert=positive_seconds,
-        ),
+        grace_option("the job is closed"),
     ),
     description=(
         "Takes the place of torchft's lighthouse. Start one on each host. It serves the replicas of this host on the loopback interface, and meets the "

@@ -5,18 +5,19 @@ cluster.
 import asyncio
 import signal
 import sys
+from typing import Any
 
 from raftkv.client.endpoints import split_address
 from raftkv.errors import ConfigError
-from raftkv_cli import exit_codes
-from raftkv_cli.connect import login
+from raftkv_cli.call import Call
+from raftkv_cli.connect import client_arguments
 from raftkv_cli.output import write_line
-from raftkv_cli.spec import Call, Option, UsageError, Verb, integer_at_least, positive_seconds
+from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least, positive_seconds
 
 DEFAULT_LISTEN = "127.0.0.1:29500"
 
 
-def run(call: Call) -> int:
+def run(call: Call) -> None:
     run_id = call.text("--run-id")
     if not run_id:
         raise UsageError("--run-id is required: it separates the keys of this job from those of other jobs")
@@ -24,9 +25,8 @@ def run(call: Call) -> int:
         host, port = listen_address(call.text("--listen", DEFAULT_LISTEN))
     except ConfigError as error:
         raise UsageError(f"--listen: {error.message}") from None
-    user, password = login(call.settings)  # here, because it may prompt for a password
-    asyncio.run(serve(call, host, port, run_id, user, password))
-    return exit_codes.OK
+    arguments = client_arguments(call.settings)  # here, because it may prompt for a password
+    asyncio.run(serve(call, host, port, run_id, arguments))
 
 
 def listen_address(text: str) -> tuple[str, int]:
@@ -35,7 +35,7 @@ def listen_address(text: str) -> tuple[str, int]:
     return (split_address(host + ":1")[0], 0) if colon and port == "0" else split_address(text)
 
 
-async def serve(call: Call, host: str, port: int, run_id: str, user: str | None, password: str) -> None:
+async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[str, Any]) -> None:
     """Serves until SIGINT or SIGTERM."""
     import raftkv
 
@@ -47,17 +47,9 @@ async def serve(call: Call, host: str, port: int, run_id: str, user: str | None,
     loop, end = asyncio.get_running_loop(), asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, end.set)
-    settings = call.settings
-    timeout = settings.timeout_seconds if "--timeout" in call.options else CALL_TIMEOUT_S
+    arguments["timeout"] = call.seconds("--timeout", CALL_TIMEOUT_S)
     async with (
-        raftkv.connect(
-            ",".join(settings.endpoints),
-            cluster_name=settings.cluster_name,
-            timeout=timeout,
-            user=user,
-            password=password,
-            tls=settings.tls,
-        ) as kv,
+        raftkv.connect(**arguments) as kv,
         kv.rendezvous(run_id, call.number("--round"), ttl=call.seconds("--ttl", 30.0)) as store,
         Proxy(store, host, port) as proxy,
     ):

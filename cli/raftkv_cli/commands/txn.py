@@ -5,29 +5,17 @@ txn_script.py parses the text. This module converts it to a transaction of the c
 
 import operator
 import sys
-from typing import TYPE_CHECKING, Any, Callable, Sequence
+from typing import Any, Callable, Sequence
 
 from raftkv.client import txn as client_txn
 from raftkv.client.results import DeleteResult, OperationResult, PutResult, RangeResult, TxnResult
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes
-from raftkv_cli.connect import open_client
+from raftkv_cli.call import Call
 from raftkv_cli.input import read_line, read_text
-from raftkv_cli.keyvalues import kv_document
-from raftkv_cli.output import at_once, readable, write_bytes, write_json, write_line, write_message, write_table
-from raftkv_cli.spec import Argument, Call, Failed, Option, Verb
-from raftkv_cli.txn_script import (
-    SCRIPT_BYTES_MAX,
-    Comparison,
-    Line,
-    Operation,
-    ScriptError,
-    parse_parts,
-    parse_script,
-)
-
-if TYPE_CHECKING:
-    from raftkv.client.client_blocking import Client
+from raftkv_cli.output import kv_document, readable, write_message
+from raftkv_cli.spec import Argument, Failed, Option, Verb
+from raftkv_cli.txn_script import SCRIPT_BYTES_MAX, Comparison, Line, Operation, ScriptError, parse_parts, parse_script
 
 PROMPTS = ("compares:", "success requests (put, get, del):", "failure requests (put, get, del):")
 TARGETS: dict[str, Callable[[bytes], Any]] = {
@@ -53,12 +41,9 @@ def run(call: Call) -> int:
         script = parse_parts(*ask()) if asks else parse_script(read_text(name, bytes_max=SCRIPT_BYTES_MAX))
     except ScriptError as error:
         raise Failed(f"{source}: {error}") from None
-    with open_client(call.settings) as client:
-        transaction = client.txn().if_(*map(comparison, script.comparisons))
-        result = transaction.then(*map(operation, script.success)).else_(*map(operation, script.failure)).commit()
-        branch = script.success if result.succeeded else script.failure
-        result = with_whole_ranges(client, branch, result)
-    print_result(result, call.output)
+    transaction = call.client.txn().if_(*map(comparison, script.comparisons))
+    result = transaction.then(*map(operation, script.success)).else_(*map(operation, script.failure)).commit()
+    show(call, with_whole_ranges(call, script.success if result.succeeded else script.failure, result))
     return exit_codes.OK if result.succeeded or script.failure else exit_codes.FAILED
 
 
@@ -89,7 +74,7 @@ def operation(item: Operation) -> client_txn.Operation:
     return client_txn.Range(prefix=item.key) if item.prefix else client_txn.Range(item.key, item.range_end or None)
 
 
-def with_whole_ranges(client: "Client", branch: Sequence[Operation], result: TxnResult) -> TxnResult:
+def with_whole_ranges(call: Call, branch: Sequence[Operation], result: TxnResult) -> TxnResult:
     """Adds the keys of long ranges that the cluster has left out of its answer."""
     reads_only = all(item.verb == "get" for item in branch)
     responses = list(result.responses)
@@ -98,7 +83,7 @@ def with_whole_ranges(client: "Client", branch: Sequence[Operation], result: Txn
             continue
         if reads_only:
             range_end = operation(item).command[3]
-            rest = client.range(response.kvs[-1].key + b"\0", range_end, revision=result.revision)
+            rest = call.client.range(response.kvs[-1].key + b"\0", range_end, revision=result.revision)
             responses[number] = response._replace(kvs=response.kvs + rest.kvs, more=False)
         else:  # nobody can read what was there between two operations
             write_message(
@@ -110,22 +95,14 @@ def with_whole_ranges(client: "Client", branch: Sequence[Operation], result: Txn
     return result._replace(responses=responses)
 
 
-@at_once()
-def print_result(result: TxnResult, output: str) -> None:
-    if output == "json":
-        responses = [response_document(response) for response in result.responses]
-        write_json({"succeeded": result.succeeded, "revision": result.revision, "responses": responses})
-    elif output == "table":
-        rows = [(number, *response_words(response)) for number, response in enumerate(result.responses, 1)]
-        write_table(("operation", "kind", "answer"), [("all", "txn", outcome(result)), *rows])
-    else:
-        write_line(outcome(result))
-        for response in result.responses:
-            write_bytes(response_bytes(response))
-
-
-def outcome(result: TxnResult) -> str:
-    return "SUCCESS" if result.succeeded else "FAILURE"
+def show(call: Call, result: TxnResult) -> None:
+    outcome, responses = "SUCCESS" if result.succeeded else "FAILURE", result.responses
+    rows = [(number, *response_words(response)) for number, response in enumerate(responses, 1)]
+    call.show(
+        {"succeeded": result.succeeded, "revision": result.revision, "responses": [*map(response_document, responses)]},
+        [outcome, *map(response_bytes, responses)],
+        table=(("operation", "kind", "answer"), [("all", "txn", outcome), *rows]),
+    )
 
 
 def response_document(response: OperationResult) -> dict[str, Any]:

@@ -3,34 +3,25 @@
 The actions are named as in etcdctl.
 """
 
-from raftkv_cli import exit_codes
-from raftkv_cli.actions import Action, action_arguments, perform, print_names, print_ok
-from raftkv_cli.connect import open_client
-from raftkv_cli.output import at_once, write_json, write_line, write_table
+from raftkv_cli.call import Call, one_column, one_row
 from raftkv_cli.secrets import new_password
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb
+from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb
 
 
-def run(call: Call) -> int:
-    return perform(call, ACTIONS)
-
-
-def add(call: Call) -> int:
-    words = action_arguments(call)
-    name, colon, given = words[0].partition(":")
+def add(call: Call) -> None:
+    name, colon, given = call.arguments["NAME"].partition(":")
     has_password = not call.flag("--no-password")
     if not has_password and (colon or "--new-user-password" in call.options or call.flag("--empty-password")):
         raise UsageError("--no-password and a password exclude each other")
-    with open_client(call.settings) as client:  # it prompts for the password of the login first, as sudo does
-        client.user_add(name, password_for(call, name, given if colon else None) if has_password else None)
-    return print_ok(call)
+    client = call.client  # it prompts for the password of the login first, as sudo does
+    client.user_add(name, password_for(call, name, given if colon else None) if has_password else None)
+    call.show_ok()
 
 
-def change_password(call: Call) -> int:
-    words = action_arguments(call)
-    with open_client(call.settings) as client:
-        client.user_change_password(words[0], password_for(call, words[0]))
-    return print_ok(call)
+def change_password(call: Call) -> None:
+    name = call.arguments["NAME"]
+    call.client.user_change_password(name, password_for(call, name))
+    call.show_ok()
 
 
 def password_for(call: Call, name: str, given: str | None = None) -> str:
@@ -49,47 +40,30 @@ def password_for(call: Call, name: str, given: str | None = None) -> str:
     return password
 
 
-def delete(call: Call) -> int:
-    words = action_arguments(call)
-    with open_client(call.settings) as client:
-        client.user_delete(words[0])
-    return print_ok(call)
+def delete(call: Call) -> None:
+    call.client.user_delete(call.arguments["NAME"])
+    call.show_ok()
 
 
-@at_once()
-def get(call: Call) -> int:
-    words = action_arguments(call)
-    with open_client(call.settings) as client:
-        roles = client.user_get(words[0])
-    if call.output == "json":
-        write_json({"name": words[0], "roles": roles})
-    elif call.output == "table":
-        write_table(("name", "roles"), [(words[0], ", ".join(roles))])
-    else:
-        for role in roles:
-            write_line(role)
-    return exit_codes.OK
+def get(call: Call) -> None:
+    name = call.arguments["NAME"]
+    roles = call.client.user_get(name)
+    call.show({"name": name, "roles": roles}, roles, table=one_row({"name": name, "roles": ", ".join(roles)}))
 
 
-@at_once()
-def list_all(call: Call) -> int:
-    with open_client(call.settings) as client:
-        names = client.user_list()
-    return print_names(call, names)
+def list_all(call: Call) -> None:
+    names = call.client.user_list()
+    call.show(names, names, table=one_column("name", names))
 
 
-def grant_role(call: Call) -> int:
-    words = action_arguments(call)
-    with open_client(call.settings) as client:
-        client.user_grant_role(*words)
-    return print_ok(call)
+def grant_role(call: Call) -> None:
+    call.client.user_grant_role(call.arguments["NAME"], call.arguments["ROLE"])
+    call.show_ok()
 
 
-def revoke_role(call: Call) -> int:
-    words = action_arguments(call)
-    with open_client(call.settings) as client:
-        client.user_revoke_role(*words)
-    return print_ok(call)
+def revoke_role(call: Call) -> None:
+    call.client.user_revoke_role(call.arguments["NAME"], call.arguments["ROLE"])
+    call.show_ok()
 
 
 ACTIONS = {
@@ -107,7 +81,7 @@ VERB = Verb(
         "Actions: add NAME[:PASSWORD]; delete NAME; get NAME; list; passwd NAME; grant-role NAME ROLE; revoke-role NAME ROLE.\n"
         "A new password is prompted for on a terminal, otherwise read as a line from standard input. To get started, see docs/auth.md."
     ),
-    run=run,
+    actions=ACTIONS,
     arguments=(
         Argument("ACTION", f"one of {', '.join(ACTIONS)}"),
         Argument("NAME", "name of the user", required=False),

@@ -2,22 +2,14 @@
 
 import sys
 
-from raftkv_cli import exit_codes
-from raftkv_cli.output import write_json, write_line, write_table
-from raftkv_cli.spec import Call, Verb
+from raftkv import __version__
+from raftkv_cli.call import Call, one_row
+from raftkv_cli.spec import Verb
 
 
-def run(call: Call) -> int:
-    from raftkv import __version__
-
-    python = ".".join(map(str, sys.version_info[:3]))
-    if call.output == "json":
-        write_json({"raftkv": __version__, "python": python})
-    elif call.output == "table":
-        write_table(("raftkv", "python"), [(__version__, python)])
-    else:
-        write_line(f"raftkv {__version__}")
-    return exit_codes.OK
+def run(call: Call) -> None:
+    versions = {"raftkv": __version__, "python": ".".join(map(str, sys.version_info[:3]))}
+    call.show(versions, f"raftkv {__version__}", table=one_row(versions))
 
 
 VERB = Verb(

@@ -1,30 +1,23 @@
 """`raftkv watch KEY`: prints changes until Ctrl-C."""
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from raftkv_cli import exit_codes
-from raftkv_cli.connect import key_bytes, open_client
-from raftkv_cli.output import readable, shortened, write_bytes, write_json, write_line
+from raftkv.client.watch_state import Event
+from raftkv_cli.call import Call
+from raftkv_cli.output import kv_document, named_bytes, readable, shortened, write_bytes, write_json, write_line
 from raftkv_cli.signals import while_output_is_read
-from raftkv_cli.spec import Argument, Call, Option, UsageError, Verb, integer_at_least, one_of
-
-if TYPE_CHECKING:
-    from raftkv.client.watch_state import Event, WatchBatch
+from raftkv_cli.spec import Argument, OneOf, Option, Verb, integer_at_least
 
 
-def run(call: Call) -> int:
-    prefix = call.flag("--prefix")
-    if prefix and "--range-end" in call.options:
-        raise UsageError("--prefix and --range-end exclude each other")
-    text = call.arguments["KEY"]
-    key = os.fsencode(text) if prefix else key_bytes(text)
-    range_end = key_bytes(call.text("--range-end"), "--range-end") if "--range-end" in call.options else None
-    left = call.number("--limit")
+def run(call: Call) -> None:
+    prefix = call.at_most_one("--prefix", "--range-end") == "--prefix"
+    key = os.fsencode(call.arguments["KEY"]) if prefix else call.key()
+    range_end = call.key("--range-end") if "--range-end" in call.options else None
+    printed = 0
     with (
         while_output_is_read(),
-        open_client(call.settings) as client,
-        client.watch(
+        call.client.watch(
             None if prefix else key,
             range_end,
             prefix=key if prefix else None,
@@ -35,28 +28,16 @@ def run(call: Call) -> int:
         ) as watch,
     ):
         for batch in watch.batches():
-            left = show(batch, call.output, left)
-            if left < 0:
-                break
-    return exit_codes.OK
+            if not batch.events:
+                show_progress(batch.revision, call.output)
+            for event in batch.events:
+                show_event(event, call.output)
+                printed += 1
+                if printed == call.number("--limit"):
+                    return
 
 
-def show(batch: "WatchBatch", output: str, left: int) -> int:
-    """Prints the events of one revision.
-
-    Returns how many more --limit allows: 0 if there is no limit, -1 if it is reached.
-    """
-    if not batch.events:
-        show_progress(batch.revision, output)
-    for event in batch.events:
-        show_event(event, output)
-        if left == 1:
-            return -1
-        left = max(left - 1, 0)
-    return left
-
-
-def show_event(event: "Event", output: str) -> None:
+def show_event(event: Event, output: str) -> None:
     if output == "json":
         write_json(event_document(event))
     elif output == "table":
@@ -68,14 +49,11 @@ def show_event(event: "Event", output: str) -> None:
         write_bytes(b"DELETE\n%b\n" % event.key)
 
 
-def event_document(event: "Event") -> dict[str, Any]:
+def event_document(event: Event) -> dict[str, Any]:
     """Returns the JSON of one event: its type, then the fields of `get`.
 
     A deletion has only the key and its revision.
     """
-    from raftkv_cli.keyvalues import kv_document
-    from raftkv_cli.output import named_bytes
-
     document: dict[str, Any] = {"type": event.type}
     if event.type == "put":
         document.update(kv_document(event.kv))
@@ -110,7 +88,7 @@ VERB = Verb(
             "--rev", "start at this revision, also in the past (default: now)", "REVISION", convert=integer_at_least(1)
         ),
         Option("--prev-kv", "with -o json: include the previous value"),
-        Option("--only", "print only changes of this type: put or delete", "TYPE", convert=one_of("put", "delete")),
+        Option("--only", "print only changes of this type: put or delete", "TYPE", convert=OneOf("put", "delete")),
         Option(
             "--progress", "while there are no changes, regularly print the revision up to which the output is complete"
         ),

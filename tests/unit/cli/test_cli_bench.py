@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 
 from raftkv_cli.bench_plan import key_of, plan_from_data, shares
+from raftkv_cli.call import Call
 from raftkv_cli.commands.bench import Worker, make_plans, summary
 from raftkv_cli.histogram import Histogram
 from raftkv_cli.settings import Settings
-from raftkv_cli.spec import Call, Failed
+from raftkv_cli.spec import Failed
 
 from .conftest import RunCli
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_cli.spec import Option, Verb
-from raftkv_cli.verbs import VERBS, load_actions, load_verb
+from raftkv_cli.verbs import VERBS, load_verb
 
 from .cluster import Cluster
 from .conftest import RunCli
@@ -131,13 +131,13 @@ def test_options_are_named_once() -> None:
         assert len(names) == len(set(names))
 
 
-ACTIONS = [(verb, action) for verb in VERBS for action in load_actions(verb)]
+ACTIONS = [(verb, action) for verb in VERBS for action in LOADED[verb].actions]
 
 
 @pytest.mark.parametrize(("verb", "action"), ACTIONS, ids=map(" ".join, ACTIONS))
 def test_an_action_has_its_own_help(cli: RunCli, verb: str, action: str) -> None:
     """Only with its own arguments and options, each of which the page of the verb has, too."""
-    actions = load_actions(verb)
+    actions = LOADED[verb].actions
     text = cli(verb, action, "--help").stdout.decode()
     assert cli("help", verb, action).stdout.decode() == text
     words = [verb, action, *actions[action].needs, *(f"[{each}]" for each in actions[action].may_have)]

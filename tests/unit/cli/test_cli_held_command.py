@@ -13,9 +13,9 @@ from typing import Callable, Mapping, Sequence
 import pytest
 
 from raftkv_cli import held_command, process_tree
+from raftkv_cli.call import Call
 from raftkv_cli.main import signals_as_exceptions
 from raftkv_cli.settings import Settings
-from raftkv_cli.spec import Call
 
 from .cluster import Cluster
 from .conftest import RunCli
@@ -46,7 +46,7 @@ def test_a_signal_between_the_lock_and_the_command_reaches_the_command(
 
 
 def signal_on_first_output(monkeypatch: pytest.MonkeyPatch, number: signal.Signals) -> None:
-    monkeypatch.setattr(held_command, "write_line", lambda text: os.kill(os.getpid(), number))
+    monkeypatch.setattr("raftkv_cli.call.write_line", lambda text: os.kill(os.getpid(), number))
 
 
 def signal_during_the_wait(monkeypatch: pytest.MonkeyPatch, number: signal.Signals) -> None:

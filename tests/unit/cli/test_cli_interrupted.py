@@ -66,8 +66,7 @@ class Held:
 
 
 def run_verb(name: str, held: Held, monkeypatch: pytest.MonkeyPatch) -> int:
-    module = importlib.import_module(f"raftkv_cli.commands.{name}")
-    monkeypatch.setattr(module, "open_client", lambda settings: nullcontext(held))
+    monkeypatch.setattr("raftkv_cli.call.open_client", lambda settings: nullcontext(held))
     return main(LINES[name])
 
 

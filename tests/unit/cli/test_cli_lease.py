@@ -6,7 +6,8 @@ import pytest
 
 from raftkv.errors import NoQuorum
 from raftkv_cli.commands import lease as verb
-from raftkv_cli.leaseid import lease_name, parse_lease
+from raftkv_cli.output import lease_name
+from raftkv_cli.spec import parse_lease
 
 from .cluster import Cluster
 from .conftest import RunCli

@@ -11,9 +11,9 @@ from typing import Callable
 import pytest
 
 from raftkv import errors
+from raftkv_cli.call import Call
 from raftkv_cli.main import print_refusal, signals_as_exceptions
 from raftkv_cli.settings import Settings
-from raftkv_cli.spec import Call
 from raftkv_cli.verbs import VERBS
 
 from .cluster import Cluster
@@ -169,7 +169,7 @@ def test_only_a_wait_that_is_over_has_the_exit_code_of_the_user() -> None:
     call = Call({}, {"--conflict-exit-code": 75}, "value", Settings())
     error = errors.NotAcquired()
     assert print_refusal("lock", error, True, call) == 75
-    assert print_refusal("lock", error, True, call._replace(options={})) == 4
+    assert print_refusal("lock", error, True, Call({}, {}, "value", Settings())) == 4
     assert print_refusal("lock", errors.Unreachable(), True, call) == 4
 
 

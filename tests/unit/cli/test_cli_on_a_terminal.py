@@ -15,7 +15,7 @@ import pytest
 
 from raftkv_cli.help import action_help, verb_help
 from raftkv_cli.output import write_table
-from raftkv_cli.verbs import VERBS, load_actions, load_verb
+from raftkv_cli.verbs import VERBS, load_verb
 
 COLUMNS = 80
 
@@ -51,8 +51,7 @@ def test_each_page_of_help_fits_80_columns(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setenv("COLUMNS", "80")
     for verb in (load_verb(name) for name in VERBS):
         if not verb.parses_itself:
-            actions = load_actions(verb.name)
-            pages = [verb_help(verb), *(action_help(verb, actions, action) for action in actions)]
+            pages = [verb_help(verb), *(action_help(verb, action) for action in verb.actions)]
             assert [line for page in pages for line in page.splitlines() if len(line) > 80] == []
 
 

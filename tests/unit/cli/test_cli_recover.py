@@ -78,7 +78,9 @@ def test_users_and_log_are_kept_unless_told_otherwise(
 
     def rebuild(path: Path, limits: object, *, keep_users: bool, keep_log: bool) -> Any:
         asked.append((keep_users, keep_log))
-        return SimpleNamespace(membership=SimpleNamespace(name="n1"), revision=7, backup=path)
+        return SimpleNamespace(
+            membership=SimpleNamespace(name="n1", node_id=1), revision=7, applied_index=9, backup=path
+        )
 
     monkeypatch.setattr(recovery, "inspect_survivor", lambda path, limits, keep_log: SimpleNamespace(members=[]))
     monkeypatch.setattr(recovery, "recover", rebuild)

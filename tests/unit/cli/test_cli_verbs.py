@@ -305,7 +305,7 @@ def test_compact(cli: RunCli, cluster: Cluster) -> None:
 def test_pool_explain_and_its_old_name(cli: RunCli, monkeypatch: pytest.MonkeyPatch, action: str) -> None:
     request = PoolRequest("r", "waiting", 0, "", {"gpus": {"gpu": 2}}, 3.0, 5.0, 1, "behind the first", {"head": "q"})
     client = SimpleNamespace(pool=lambda name: SimpleNamespace(explain=lambda request_id: request))
-    monkeypatch.setattr("raftkv_cli.commands.pool.open_client", lambda settings: nullcontext(client))
+    monkeypatch.setattr("raftkv_cli.call.open_client", lambda settings: nullcontext(client))
     lines = b"waiting for 3.0 s: behind the first (head q)\nweight 5, 1 ahead\n"
     assert cli("pool", action, "r") == (OK, lines, "")
 
@@ -320,7 +320,7 @@ def test_a_pool_that_may_not_be_read_can_be_used(cli: RunCli, monkeypatch: pytes
     grant.lost, grant.preempted, grant.release = threading.Event(), threading.Event(), lambda: None
     pool = SimpleNamespace(info=info, acquire=lambda *_, **options: grant)
     client = SimpleNamespace(pool=lambda name: pool, get=lambda key, **options: None)
-    monkeypatch.setattr("raftkv_cli.commands.pool.open_client", lambda settings: nullcontext(client))
+    monkeypatch.setattr("raftkv_cli.call.open_client", lambda settings: nullcontext(client))
     script = "echo $RAFTKV_GRANT_ID $RAFTKV_GRANT_KEY $RAFTKV_GRANT_TOKEN $RAFTKV_GRANT_MACHINE"
     for options in ((), ("--max-run", "9")):
         ran = cli("pool", "acquire", "fleet", "merges=1", *options, "--", "sh", "-c", script)

@@ -8,9 +8,9 @@ from raftkv.client.results import KeyValue
 from raftkv.errors import NoQuorum, NotAcquired, PermissionDenied, RaftKVError, Unreachable
 from raftkv.recipes.lock import Holder
 from raftkv_cli import console, waiting
+from raftkv_cli.call import Call
 from raftkv_cli.probe import ProbeReply
 from raftkv_cli.settings import Settings
-from raftkv_cli.spec import Call
 
 
 class Client:
@@ -38,8 +38,9 @@ class Acquire:
 
 
 def acquire(acquire: Acquire, client: Client | None = None, **options: Any) -> str:
-    call = Call({}, options, "value", Settings())
-    return waiting.acquire_patiently(call, "lock", client or Client(), b"m", acquire, lambda: "held by n7")
+    call = Call({}, options, "value", Settings(), verb="lock")
+    call.client = client or Client()
+    return waiting.acquire_patiently(call, b"m", acquire, lambda: "held by n7")
 
 
 @pytest.fixture(autouse=True)
