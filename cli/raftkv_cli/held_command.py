@@ -21,13 +21,10 @@ from typing import Callable, Iterator, Mapping, Sequence
 from raftkv_cli import exit_codes, process_tree
 from raftkv_cli.call import Call
 from raftkv_cli.output import is_interactive, write_message
+from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
 
-FORWARDED = [
-    getattr(signal, name)
-    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP")
-    if hasattr(signal, name)  # on Windows only the first two
-]
+FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP")
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 
@@ -69,9 +66,9 @@ def run_while_held(
 
         child = start(command, environment)
         return child if isinstance(child, int) else wait_while_held(child, lost, time_limit, received)
-    mark = os.urandom(8).hex()
+    mark, target = os.urandom(8).hex(), Target(received)
     # The handlers come first: otherwise a Ctrl-C in between could end only this process, and the command would run on.
-    with forwarded_signals(received) as target, watchdog(mark, grace_seconds) as tell_group:
+    with handled(FORWARDED, target.forward), watchdog(mark, grace_seconds) as tell_group:
         child = start(command, {**environment, process_tree.MARK_VARIABLE: process_tree.with_mark(mark)})
         if isinstance(child, int):
             return child
@@ -168,19 +165,6 @@ class Target:
             send(self._group, number)
         else:
             self._early.append(number)
-
-
-@contextmanager
-def forwarded_signals(received: list[int]) -> Iterator[Target]:
-    """Signals that were ignored when this process started, as under nohup, stay ignored, here and in the command."""
-    target = Target(received)
-    numbers = [number for number in FORWARDED if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, target.forward) for number in numbers}
-    try:
-        yield target
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 @contextmanager

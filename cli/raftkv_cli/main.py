@@ -3,14 +3,11 @@
 Every error is one line on stderr. RAFTKV_DEBUG=1 shows the traceback of an internal error.
 """
 
-import _thread
 import os
 import signal
 import sys
-import time
-from contextlib import contextmanager, nullcontext
-from types import FrameType
-from typing import Iterator, NamedTuple, NoReturn, Sequence
+from contextlib import nullcontext
+from typing import NamedTuple, Sequence
 
 from raftkv.errors import RaftKVError
 from raftkv_cli import exit_codes
@@ -27,20 +24,11 @@ from raftkv_cli.parse import (
     verb_options,
 )
 from raftkv_cli.settings import Settings, resolve_settings
-from raftkv_cli.signals import ReaderGone, prompt_handlers
+from raftkv_cli.signals import ReaderGone, Terminated, signals_as_exceptions
 from raftkv_cli.spec import Failed, Option, UsageError, Verb
 from raftkv_cli.verbs import VERBS, load_verb
 
 VERSION = Option("--version", "print the version")
-
-
-class Terminated(KeyboardInterrupt):
-    """SIGTERM or SIGHUP, handled like Ctrl-C: the verb releases what it holds or waits for."""
-
-    def __init__(self, number: int) -> None:
-        super().__init__()
-        self.number = number
-        self.exit_code = exit_codes.SIGNALLED + number
 
 
 class Plan(NamedTuple):
@@ -104,12 +92,10 @@ def main(argv: Sequence[str]) -> int:
         return code
     except Terminated as ended:
         return ended.exit_code
-    except ReaderGone:
+    except (ReaderGone, BrokenPipeError):
         return exit_broken_pipe()
     except KeyboardInterrupt:
         return exit_codes.INTERRUPTED
-    except BrokenPipeError:
-        return exit_broken_pipe()
     except UsageError as error:
         hint = f"raftkv {name} --help" if name else "raftkv --help"
         return print_error(name, f"{error} ({hint})", exit_codes.USAGE)
@@ -132,51 +118,6 @@ def main(argv: Sequence[str]) -> int:
             raise
         text = f"internal: {type(error).__name__}: {error} (RAFTKV_DEBUG=1 shows where)"
         return print_error(name, text, exit_codes.UNKNOWN if writes else exit_codes.FAILED)
-
-
-@contextmanager
-def signals_as_exceptions() -> Iterator[None]:
-    """Raises Terminated on SIGTERM and SIGHUP, so that locks and places in queues are released.
-
-    Otherwise others would wait until the lease expires. Process 1 of a container would even ignore these signals. A signal
-    that is ignored already, as under nohup, stays ignored.
-    """
-
-    def terminate(number: int, _frame: FrameType | None) -> NoReturn:
-        raise Terminated(number)
-
-    def repeat(dropped: "sys.UnraisableHookArgs") -> None:
-        # Python drops what a handler raises while a destructor runs, and each import runs some.
-        if isinstance(dropped.exc_value, KeyboardInterrupt):
-            send_again(getattr(dropped.exc_value, "number", signal.SIGINT))
-        else:
-            hook_before(dropped)
-
-    numbers = [signal.SIGTERM, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else [])]  # Windows has no SIGHUP
-    numbers = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
-    hook_before, sys.unraisablehook = sys.unraisablehook, repeat
-    before = {number: signal.signal(number, terminate) for number in numbers}
-    try:
-        with prompt_handlers():
-            yield
-    finally:
-        sys.unraisablehook = hook_before
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
-def send_again(number: int) -> None:
-    """Sends a signal to this thread once the caller has returned."""
-    caller = _thread.get_ident()
-
-    def send() -> None:
-        time.sleep(0.01)
-        if hasattr(signal, "pthread_kill"):
-            signal.pthread_kill(caller, number)
-        else:
-            _thread.interrupt_main(signal.Signals(number))
-
-    _thread.start_new_thread(send, ())
 
 
 def with_verb(before: ParsedArgs) -> ParsedArgs:

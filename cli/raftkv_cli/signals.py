@@ -1,5 +1,4 @@
-"""Waits for signals instead of being interrupted by them, has their handlers run in time, and notices when nobody reads the
-output any more.
+"""Signals: most verbs get them as exceptions, in time, and so also when nobody reads their output any more.
 
 `raftkv dev` must always stop its child processes. An exception from a signal handler, which can occur at any line,
 could prevent that. Inside `SignalInbox` signals only wake up `wait`.
@@ -9,10 +8,13 @@ import _thread
 import os
 import select
 import signal
+import sys
 import time
 from contextlib import contextmanager
-from types import FrameType, TracebackType
-from typing import Iterator, Sequence
+from types import FrameType
+from typing import Callable, Iterator, NoReturn, Sequence
+
+from raftkv_cli import exit_codes
 
 
 class SignalInbox:
@@ -38,9 +40,7 @@ class SignalInbox:
             self._old_handlers[number] = signal.signal(number, ignore_signal)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         for number, handler in self._old_handlers.items():
             signal.signal(number, handler)  # type: ignore[arg-type]  # what signal.signal gave
         signal.set_wakeup_fd(self._old_wakeup_fd)
@@ -53,6 +53,70 @@ class SignalInbox:
         if not readable:
             return set()
         return set(os.read(self._read_fd, 4096)) & set(self._numbers)
+
+
+@contextmanager
+def handled(names: Sequence[str], handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+    """In the block, these signals have this handler. Windows has only SIGINT and SIGTERM.
+
+    A signal that is ignored already, as under nohup, stays ignored, also in the commands that are started.
+    """
+    numbers = [getattr(signal, name) for name in names if hasattr(signal, name)]
+    numbers = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
+    before = {number: signal.signal(number, handler) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, old_handler in before.items():
+            signal.signal(number, old_handler)
+
+
+class Terminated(KeyboardInterrupt):
+    """SIGTERM or SIGHUP, handled like Ctrl-C: the verb releases what it holds or waits for."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__()
+        self.number = number
+        self.exit_code = exit_codes.SIGNALLED + number
+
+
+@contextmanager
+def signals_as_exceptions() -> Iterator[None]:
+    """Raises Terminated on SIGTERM and SIGHUP, so that locks and places in queues are released.
+
+    Otherwise others would wait until the lease expires. Process 1 of a container would even ignore these signals.
+    """
+
+    def terminate(number: int, _frame: FrameType | None) -> NoReturn:
+        raise Terminated(number)
+
+    def repeat(dropped: "sys.UnraisableHookArgs") -> None:
+        # Python drops what a handler raises while a destructor runs, and each import runs some.
+        if isinstance(dropped.exc_value, KeyboardInterrupt):
+            send_again(getattr(dropped.exc_value, "number", signal.SIGINT))
+        else:
+            hook_before(dropped)
+
+    hook_before, sys.unraisablehook = sys.unraisablehook, repeat
+    try:
+        with handled(("SIGTERM", "SIGHUP"), terminate), prompt_handlers():
+            yield
+    finally:
+        sys.unraisablehook = hook_before
+
+
+def send_again(number: int) -> None:
+    """Sends a signal to this thread once the caller has returned."""
+    caller = _thread.get_ident()
+
+    def send() -> None:
+        time.sleep(0.01)
+        if hasattr(signal, "pthread_kill"):
+            signal.pthread_kill(caller, number)
+        else:
+            _thread.interrupt_main(signal.Signals(number))
+
+    _thread.start_new_thread(send, ())
 
 
 INTERRUPT_SECONDS = 0.05, 0.5
