@@ -1,7 +1,9 @@
 """One worker process of `raftkv bench`: keeps requests in flight and records their latencies.
 
-Run as `python -m raftkv_cli.bench_worker`; bench_plan.py describes the messages. Each lane sends one request after
-another; `in_flight` lanes share one multiplexed client.
+Each lane sends one request after another; all lanes share one multiplexed client. The command and the worker exchange lines.
+To the worker: its plan as JSON, then `go`, and `stop` to end early. From the worker, in JSON: `{"ready": true}`, then
+`{"done": n, "errors": n}` every second, and at the end `{"latencies_us": [[us, n], ...], "errors": {code: n}, "seconds": s}`.
+`{"failed": [code, message]}` can come at any time.
 """
 
 import asyncio
@@ -9,59 +11,70 @@ import json
 import os
 import sys
 import time
-from typing import Any
+from collections import Counter
+from typing import Any, NamedTuple
 
 import raftkv
 from raftkv.errors import RaftKVError
 from raftkv_cli import parent_death
-from raftkv_cli.bench_plan import BenchPlan, key_of, plan_from_data
-from raftkv_cli.histogram import Histogram
 
+KEY_PREFIX = "bench/"
 ERROR_PAUSE_SECONDS = 0.02
 """Pause of a lane after an error, so that a member that refuses requests is not flooded."""
 PREPARE_IN_FLIGHT = 256
 STRIDE = 7_919
 """A prime step width: lanes visit all keys in a scattered order without the cost of random numbers."""
+LATENCY_BITS = 7
+
+
+class Plan(NamedTuple):
+    """The load of one process."""
+
+    verb: str
+    """put or get."""
+    client: dict[str, Any]
+    """The arguments of the client."""
+    in_flight: int
+    seconds: float
+    value_bytes: int
+    keys: int
+    """Number of keys of all workers. Worker w of W writes every W-th key before a read run."""
+    worker: int
+    workers: int
 
 
 class Results:
     """Latencies and errors of all lanes of this process."""
 
-    __slots__ = ("end_at", "errors", "histogram")
-
-    def __init__(self) -> None:
-        self.end_at = 0.0
-        self.histogram = Histogram()
-        self.errors: dict[str, int] = {}
+    def __init__(self, end_at: float) -> None:
+        self.end_at = end_at
+        self.latencies_us: Counter[int] = Counter()
+        self.errors: Counter[str] = Counter()
 
     def stop(self) -> None:
         """The command was interrupted: it has sent another line, or has ended."""
         self.end_at = 0.0
         asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
 
-    def count_error(self, error: RaftKVError) -> None:
-        self.errors[error.code] = self.errors.get(error.code, 0) + 1
+
+def key_of(number: int) -> str:
+    """All keys have the same length."""
+    return f"{KEY_PREFIX}{number:010d}"
 
 
-def main() -> int:
+def rounded_up(latency_us: int) -> int:
+    """Keeps the leading bits, as G. Tene's HdrHistogram does: the error is at most 1/64, and few different values remain."""
+    return latency_us | ((1 << max(0, latency_us.bit_length() - LATENCY_BITS)) - 1)
+
+
+def main() -> None:
     parent_death.end_with_parent()
-    plan = plan_from_data(json.loads(sys.stdin.readline()))
+    plan = Plan(**json.loads(sys.stdin.readline()))
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
             runner.run(work(plan))
     except RaftKVError as error:
-        return fail(error)
-    except ExceptionGroup as errors:
-        known = [error for error in errors.exceptions if isinstance(error, RaftKVError)]
-        if not known:
-            raise
-        return fail(known[0])
-    return 0
-
-
-def fail(error: RaftKVError) -> int:
-    send_message({"failed": [error.code, error.message]})
-    return 1
+        send_message({"failed": [error.code, error.message]})
 
 
 def loop_factory() -> Any:
@@ -73,35 +86,25 @@ def loop_factory() -> Any:
     return uvloop.new_event_loop
 
 
-async def work(plan: BenchPlan) -> None:
-    results = Results()
-    async with raftkv.connect(
-        plan.endpoints,
-        cluster_name=plan.cluster_name,
-        timeout=plan.timeout_seconds,
-        user=plan.user,
-        password=plan.password,
-        tls=None if plan.tls is None else raftkv.Tls(*plan.tls),
-    ) as client:
+async def work(plan: Plan) -> None:
+    loop, tls = asyncio.get_running_loop(), plan.client.pop("tls")
+    async with raftkv.connect(**plan.client, tls=None if tls is None else raftkv.Tls(*tls)) as client:
         value = os.urandom(plan.value_bytes)
         await prepare(client, plan, value)
         send_message({"ready": True})
-        await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
+        await loop.run_in_executor(None, sys.stdin.readline)
         began = time.perf_counter()
-        results.end_at = began + plan.seconds
-        asyncio.get_running_loop().add_reader(sys.stdin.fileno(), results.stop)
-        async with asyncio.TaskGroup() as group:
-            lanes = [
-                group.create_task(run_lane(client, plan, number, value, results)) for number in range(plan.in_flight)
-            ]
-            reporter = group.create_task(report(results))
-            await asyncio.wait(lanes)
-            reporter.cancel()
+        results = Results(began + plan.seconds)
+        loop.add_reader(sys.stdin.fileno(), results.stop)
+        lanes = asyncio.gather(*(run_lane(client, plan, lane, value, results) for lane in range(plan.in_flight)))
+        while (await asyncio.wait([lanes], timeout=1))[1]:
+            send_message({"done": results.latencies_us.total(), "errors": results.errors.total()})
+        await lanes
         seconds = time.perf_counter() - began
-    send_message({"histogram": results.histogram.as_data(), "errors": results.errors, "seconds": seconds})
+    send_message({"latencies_us": [*results.latencies_us.items()], "errors": results.errors, "seconds": seconds})
 
 
-async def prepare(client: raftkv.AsyncClient, plan: BenchPlan, value: bytes) -> None:
+async def prepare(client: raftkv.AsyncClient, plan: Plan, value: bytes) -> None:
     """Writes the keys that a read run needs. A write run sends one request, so that connecting is not measured."""
     if plan.verb == "put":
         await client.put(key_of(plan.worker % plan.keys), value)
@@ -112,13 +115,11 @@ async def prepare(client: raftkv.AsyncClient, plan: BenchPlan, value: bytes) -> 
         for number in numbers:
             await client.put(key_of(number), value)
 
-    async with asyncio.TaskGroup() as group:
-        for _ in range(min(PREPARE_IN_FLIGHT, plan.keys)):
-            group.create_task(fill())
+    await asyncio.gather(*(fill() for _ in range(min(PREPARE_IN_FLIGHT, plan.keys))))
 
 
-async def run_lane(client: raftkv.AsyncClient, plan: BenchPlan, lane: int, value: bytes, results: Results) -> None:
-    record, clock_ns = results.histogram.record, time.perf_counter_ns
+async def run_lane(client: raftkv.AsyncClient, plan: Plan, lane: int, value: bytes, results: Results) -> None:
+    latencies_us, clock_ns = results.latencies_us, time.perf_counter_ns
     reading, keys = plan.verb == "get", plan.keys
     number = (lane * plan.workers + plan.worker) % keys
     while time.perf_counter() < results.end_at:
@@ -131,16 +132,10 @@ async def run_lane(client: raftkv.AsyncClient, plan: BenchPlan, lane: int, value
             else:
                 await client.put(key, value)
         except RaftKVError as error:
-            results.count_error(error)
+            results.errors[error.code] += 1
             await asyncio.sleep(ERROR_PAUSE_SECONDS)
         else:
-            record((clock_ns() - began_ns) // 1000)
-
-
-async def report(results: Results) -> None:
-    while True:
-        await asyncio.sleep(1)
-        send_message({"done": results.histogram.total, "errors": sum(results.errors.values())})
+            latencies_us[rounded_up((clock_ns() - began_ns) // 1000)] += 1
 
 
 def send_message(message: dict[str, Any]) -> None:
@@ -149,4 +144,4 @@ def send_message(message: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -10,20 +10,20 @@ import selectors
 import subprocess
 import sys
 import tempfile
-from contextlib import ExitStack
-from typing import Any, Sequence
+from collections import Counter
+from contextlib import closing, contextmanager, nullcontext
+from itertools import accumulate
+from typing import Any, Callable, Iterator, Sequence
 
 from raftkv.errors import from_code
 from raftkv_cli import exit_codes, parent_death
-from raftkv_cli.bench_live import Progress
-from raftkv_cli.bench_plan import KEY_PREFIX, BenchPlan, shares
+from raftkv_cli.bench_worker import KEY_PREFIX, Plan
 from raftkv_cli.call import Call
-from raftkv_cli.connect import login
-from raftkv_cli.histogram import Histogram
-from raftkv_cli.output import at_once, write_json, write_line, write_table
-from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, integer_at_least, positive_seconds
+from raftkv_cli.connect import client_arguments
+from raftkv_cli.output import is_terminal
+from raftkv_cli.spec import Argument, Failed, OneOf, Option, UsageError, Verb, integer_at_least, positive_seconds
 
-KINDS = ("put", "get")
+PERCENTILES = {"p50": 50, "p90": 90, "p99": 99, "p99.9": 99.9, "max": 100}
 PREPARE_SECONDS_MAX = 600.0
 EXTRA_SECONDS_MAX = 30.0
 """Added to --timeout: maximum time without a report from the workers."""
@@ -32,10 +32,8 @@ EXTRA_SECONDS_MAX = 30.0
 class Worker:
     """One bench process and its reports."""
 
-    __slots__ = ("buffer", "done", "error_count", "final", "process", "ready", "stderr")
-
-    def __init__(self, plan: BenchPlan) -> None:
-        self.stderr = tempfile.TemporaryFile()  # noqa: SIM115  # `end` closes it
+    def __init__(self, plan: Plan) -> None:
+        self.stderr = tempfile.TemporaryFile()  # noqa: SIM115  # `close` closes it
         self.process = subprocess.Popen(
             [sys.executable, "-m", "raftkv_cli.bench_worker"],
             stdin=subprocess.PIPE,
@@ -47,7 +45,7 @@ class Worker:
         self.buffer = b""
         self.ready = False
         self.done = self.error_count = 0
-        self.final: dict[str, Any] | None = None
+        self.final: dict[str, Any] = {}
         self.send(json.dumps(plan._asdict()))
 
     def send(self, line: str) -> None:
@@ -62,7 +60,7 @@ class Worker:
         """Reads the available reports. Raises the worker's error, or Failed if it ended without a result."""
         assert self.process.stdout is not None
         data = os.read(self.process.stdout.fileno(), 1 << 16)
-        if not data and self.final is None:
+        if not data and not self.final:
             raise Failed(f"a bench process ended with exit code {self.process.wait()}: {self.stderr_tail()}")
         *lines, self.buffer = (self.buffer + data).split(b"\n")
         for line in lines:
@@ -72,7 +70,7 @@ class Worker:
         if "failed" in message:
             code, text = message["failed"]
             raise from_code(code, text, may_have_happened=False)
-        if "histogram" in message:
+        if "latencies_us" in message:
             self.final = message
         elif "ready" in message:
             self.ready = True
@@ -84,7 +82,7 @@ class Worker:
         lines = self.stderr.read().decode("utf-8", "replace").split("\n")
         return next((line for line in reversed(lines) if line.strip()), "it printed no error")
 
-    def end(self) -> None:
+    def close(self) -> None:
         self.process.kill()
         self.process.wait()
         for pipe in (self.process.stdin, self.process.stdout, self.stderr):
@@ -95,136 +93,150 @@ class Worker:
                 pass  # it ended before it had read everything
 
 
-def end_all(workers: Sequence[Worker]) -> None:
-    for worker in workers:
-        worker.end()
-
-
 def run(call: Call) -> int:
     plans = make_plans(call)
-    with ExitStack() as stack:
-        workers: list[Worker] = []
-        stack.callback(lambda: end_all(workers))
-        workers.extend(Worker(plan) for plan in plans)
-        read_reports(workers, lambda: all(worker.ready for worker in workers), PREPARE_SECONDS_MAX, None)
-        for worker in workers:
-            worker.send("go")
-        title = f"{plans[0].verb}, {call.number('--in-flight', 64)} in flight"
-        progress = None if call.output == "json" else stack.enter_context(Progress(title, plans[0].seconds))
-        silence_seconds_max = plans[0].timeout_seconds + EXTRA_SECONDS_MAX
-
-        def are_finished() -> bool:
-            return all(worker.final is not None for worker in workers)
-
-        interrupted = None
+    workers = [call.opened.enter_context(closing(Worker(plan))) for plan in plans]
+    read_reports(workers, lambda worker: worker.ready, PREPARE_SECONDS_MAX)
+    for worker in workers:
+        worker.send("go")
+    title = f"{plans[0].verb}, {sum(plan.in_flight for plan in plans)} in flight"
+    silence_seconds_max = call.settings.timeout_seconds + EXTRA_SECONDS_MAX
+    interrupted = None
+    with nullcontext() if call.output == "json" else progress(title, plans[0].seconds) as update:
         try:
-            read_reports(workers, are_finished, silence_seconds_max, progress)
+            read_reports(workers, lambda worker: bool(worker.final), silence_seconds_max, update)
         except KeyboardInterrupt as interrupt:
             interrupted = interrupt  # what was measured until now is printed first
             for worker in workers:
                 worker.send("stop")
-            read_reports(workers, are_finished, silence_seconds_max, None)
-    result = summary(plans, [worker.final for worker in workers if worker.final is not None])
-    print_result(result, call.output)
+            read_reports(workers, lambda worker: bool(worker.final), silence_seconds_max)
+    result = summary(plans, [worker.final for worker in workers])
+    show(call, result)
     if interrupted is not None:
         raise interrupted
     return exit_codes.OK if result["operations"] else exit_codes.FAILED
 
 
-def make_plans(call: Call) -> list[BenchPlan]:
+def make_plans(call: Call) -> list[Plan]:
     """Returns one plan per process. Raises UsageError for options that contradict each other."""
-    kind = call.arguments["KIND"]
-    if kind not in KINDS:
-        raise UsageError(f"KIND {kind!r} is not one of {', '.join(KINDS)}")
+    kind = call.argument("KIND", OneOf("put", "get"))
     in_flight, processes = call.number("--in-flight", 64), call.number("--processes", 1)
     if processes > in_flight:
         raise UsageError(f"--processes {processes} needs at least as many --in-flight")
-    user, password = login(call.settings)
+    client = client_arguments(call.settings)
     return [
-        BenchPlan(
+        Plan(
             verb=kind,
-            endpoints=",".join(call.settings.endpoints),
-            cluster_name=call.settings.cluster_name,
-            timeout_seconds=call.settings.timeout_seconds,
-            in_flight=share,
+            client=client,
+            in_flight=len(range(number, in_flight, processes)),
             seconds=call.seconds("--seconds", 10.0),
             value_bytes=call.number("--value-bytes", 128),
             keys=call.number("--keys", 10_000),
             worker=number,
             workers=processes,
-            user=user,
-            tls=None if call.settings.tls is None else list(call.settings.tls),
-            password=password,
         )
-        for number, share in enumerate(shares(in_flight, processes))
+        for number in range(processes)
     ]
 
 
 def read_reports(
-    workers: Sequence[Worker], finished: Any, silence_seconds_max: float, progress: Progress | None
+    workers: Sequence[Worker],
+    is_done: Callable[[Worker], bool],
+    silence_seconds_max: float,
+    update: Callable[[int, int], None] | None = None,
 ) -> None:
-    """Reads from the workers until `finished()`. Raises Failed if no worker reports within `silence_seconds_max`."""
+    """Reads from each worker until it `is_done`. Raises Failed if no worker reports within `silence_seconds_max`."""
     with selectors.DefaultSelector() as selector:
         for worker in workers:
             assert worker.process.stdout is not None
             selector.register(worker.process.stdout, selectors.EVENT_READ, worker)
-        while not finished():
+        while not all(map(is_done, workers)):
             events = selector.select(silence_seconds_max)
             if not events:
                 raise Failed(f"no report from the bench processes for {silence_seconds_max:g} s")
             for key, _ in events:
                 key.data.read()
-                if key.data.final is not None:
+                if key.data.final:
                     selector.unregister(key.fileobj)
             # One line per report of the first worker: the others report in the same second.
-            if progress is not None and any(key.data is workers[0] and workers[0].final is None for key, _ in events):
-                progress.update(sum(worker.done for worker in workers), sum(worker.error_count for worker in workers))
+            if update is not None and not workers[0].final and any(key.data is workers[0] for key, _ in events):
+                update(sum(worker.done for worker in workers), sum(worker.error_count for worker in workers))
 
 
-def summary(plans: Sequence[BenchPlan], finals: Sequence[dict[str, Any]]) -> dict[str, Any]:
+@contextmanager
+def progress(title: str, seconds: float) -> Iterator[Callable[[int, int], None]]:
+    """Shows operations per second on stderr. Yields a function that takes the totals of operations and errors each second."""
+    display, totals = live_display(), [0]
+    task = display and display.add_task(title, total=seconds, speed="starting")
+
+    def update(done: int, errors: int) -> None:
+        second, rate = len(totals), done - totals[-1]
+        totals.append(done)
+        if display:
+            speed = f"{rate:,} ops/s" + (f"  [red]{errors} errors" if errors else "")
+            display.update(task, completed=second, speed=speed)
+        else:
+            line = f"{second:4d} s  {rate:9,d} ops/s  {done:12,d} done" + (f"  {errors} errors" if errors else "")
+            print(line, file=sys.stderr, flush=True)
+
+    with display or nullcontext():
+        yield update
+
+
+def live_display() -> Any:
+    """A progress bar, if stderr is a terminal and rich is installed. Otherwise None."""
+    if not is_terminal():
+        return None
+    try:
+        from rich.console import Console
+        from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+    except ImportError:
+        return None
+    columns = TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[speed]}"), TimeRemainingColumn()
+    return Progress(*columns, console=Console(stderr=True), transient=True)
+
+
+def summary(plans: Sequence[Plan], finals: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Combines the results of all workers."""
-    histogram = Histogram()
-    errors: dict[str, int] = {}
-    for final in finals:
-        histogram.merge(Histogram.from_data(final["histogram"]))
-        for code, count in final["errors"].items():
-            errors[code] = errors.get(code, 0) + count
+    latencies_us: Counter[int] = sum((Counter(dict(final["latencies_us"])) for final in finals), Counter())
+    errors: Counter[str] = sum((Counter(final["errors"]) for final in finals), Counter())
     seconds = max(float(final["seconds"]) for final in finals)
-    plan = plans[0]
     return {
-        "verb": plan.verb,
-        "in_flight": sum(each.in_flight for each in plans),
+        "verb": plans[0].verb,
+        "in_flight": sum(plan.in_flight for plan in plans),
         "processes": len(plans),
-        "value_bytes": plan.value_bytes,
-        "keys": plan.keys,
+        "value_bytes": plans[0].value_bytes,
+        "keys": plans[0].keys,
         "seconds": round(seconds, 3),
-        "operations": histogram.total,
-        "ops_per_second": round(histogram.total / seconds, 1),
-        "latency_us": histogram.summary_us(),
+        "operations": latencies_us.total(),
+        "ops_per_second": round(latencies_us.total() / seconds, 1),
+        "latency_us": {name: percentile(latencies_us, percent) for name, percent in PERCENTILES.items()},
         "errors": errors,
     }
 
 
-@at_once()
-def print_result(result: dict[str, Any], output: str) -> None:
-    if output == "json":
-        write_json(result)
-        return
+def percentile(counts: Counter[int], percent: float) -> int:
+    """The smallest value that so many percent of the counted ones do not exceed. 0 if there are none."""
+    wanted = counts.total() * percent / 100
+    values = sorted(counts)
+    seen = accumulate(counts[value] for value in values)
+    return next((value for value, count in zip(values, seen, strict=True) if count >= wanted), 0)
+
+
+def show(call: Call, result: dict[str, Any]) -> None:
     latencies = {name: f"{latency_us / 1000:.2f} ms" for name, latency_us in result["latency_us"].items()}
     errors = ", ".join(f"{code} {count:,}" for code, count in result["errors"].items()) or "none"
-    if output == "table":
-        headings = ("verb", "in flight", "operations", "ops/s", *latencies, "errors")
-        cells = (result["verb"], result["in_flight"], result["operations"], result["ops_per_second"])
-        write_table(headings, [(*cells, *latencies.values(), errors)])
-        return
     processes = "1 process" if result["processes"] == 1 else f"{result['processes']} processes"
-    write_line(
+    lines = [
         f"{result['verb']}: {result['operations']:,} operations in {result['seconds']:.1f} s, {result['in_flight']} in flight "
-        f"from {processes}, values of {result['value_bytes']:,} bytes over {result['keys']:,} keys"
-    )
-    write_line(f"ops/s    {result['ops_per_second']:,.0f}")
-    write_line("latency  " + "  ".join(f"{name} {text}" for name, text in latencies.items()))
-    write_line(f"errors   {errors}")
+        f"from {processes}, values of {result['value_bytes']:,} bytes over {result['keys']:,} keys",
+        f"ops/s    {result['ops_per_second']:,.0f}",
+        "latency  " + "  ".join(f"{name} {text}" for name, text in latencies.items()),
+        f"errors   {errors}",
+    ]
+    headings = ("verb", "in flight", "operations", "ops/s", *latencies, "errors")
+    cells = (result["verb"], result["in_flight"], result["operations"], result["ops_per_second"])
+    call.show(result, lines, table=(headings, [(*cells, *latencies.values(), errors)]))
 
 
 VERB = Verb(

@@ -1,14 +1,16 @@
 """The plans and results of `raftkv bench`, and errors of its worker processes. tests/integration runs it against a cluster."""
 
 import json
+import math
+import random
+from collections import Counter
 from typing import Any
 
 import pytest
 
-from raftkv_cli.bench_plan import key_of, plan_from_data, shares
+from raftkv_cli.bench_worker import Plan, key_of, rounded_up
 from raftkv_cli.call import Call
-from raftkv_cli.commands.bench import Worker, make_plans, summary
-from raftkv_cli.histogram import Histogram
+from raftkv_cli.commands.bench import Worker, make_plans, percentile, summary
 from raftkv_cli.settings import Settings
 from raftkv_cli.spec import Failed
 
@@ -23,6 +25,9 @@ def call(kind: str, **options: Any) -> Call:
 
 
 def test_shares_add_up() -> None:
+    def shares(in_flight: int, processes: int) -> list[int]:
+        return [plan.in_flight for plan in make_plans(call("put", in_flight=in_flight, processes=processes))]
+
     assert shares(10, 3) == [4, 3, 3]
     assert shares(3, 3) == [1, 1, 1]
     assert sum(shares(100_000, 7)) == 100_000
@@ -32,8 +37,8 @@ def test_plans_reach_the_processes_unchanged() -> None:
     plans = make_plans(call("get", in_flight=5, processes=2, seconds=1.5, value_bytes=0, keys=7))
     assert [plan.in_flight for plan in plans] == [3, 2]
     assert [(plan.worker, plan.workers) for plan in plans] == [(0, 2), (1, 2)]
-    assert all(plan.endpoints == "a:1,b:2" and plan.cluster_name == "prod" for plan in plans)
-    assert all(plan_from_data(json.loads(json.dumps(plan._asdict()))) == plan for plan in plans)
+    assert all(plan.client["endpoints"] == "a:1,b:2" and plan.client["cluster_name"] == "prod" for plan in plans)
+    assert all(Plan(**json.loads(json.dumps(plan._asdict()))) == plan for plan in plans)
 
 
 def test_keys_have_one_length() -> None:
@@ -41,10 +46,21 @@ def test_keys_have_one_length() -> None:
 
 
 def final(durations_us: list[int], errors: dict[str, int], seconds: float) -> dict[str, Any]:
-    histogram = Histogram()
-    for duration_us in durations_us:
-        histogram.record(duration_us)
-    return json.loads(json.dumps({"histogram": histogram.as_data(), "errors": errors, "seconds": seconds}))
+    latencies_us = [*Counter(map(rounded_up, durations_us)).items()]
+    return json.loads(json.dumps({"latencies_us": latencies_us, "errors": errors, "seconds": seconds}))
+
+
+def test_latencies_are_exact_to_one_part_in_64_and_take_little_room() -> None:
+    assert all(us <= rounded_up(us) <= us + us // 64 for us in range(200_000))
+    assert len({rounded_up(us) for us in range(200_000)}) < 1_000
+
+
+@pytest.mark.parametrize("percent", [1.0, 50.0, 90.0, 99.0, 99.9, 100.0])
+def test_percentiles_are_those_of_a_sorted_list(percent: float) -> None:
+    draw = random.Random(7)
+    durations = sorted(int(draw.lognormvariate(7, 2)) for _ in range(5_000))
+    assert percentile(Counter(durations), percent) == durations[math.ceil(len(durations) * percent / 100) - 1]
+    assert percentile(Counter(), percent) == 0
 
 
 def test_processes_are_added_up() -> None:
@@ -67,7 +83,7 @@ def test_a_worker_that_ends_without_output_is_reported(monkeypatch: pytest.Monke
         with pytest.raises(Failed, match="ended with exit code 1: it printed no error"):
             worker.read()
     finally:
-        worker.end()
+        worker.close()
 
 
 def test_an_unreachable_cluster_gives_exit_code_4(cli: RunCli, closed_address: str) -> None:
