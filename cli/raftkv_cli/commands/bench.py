@@ -35,7 +35,7 @@ class Worker:
     def __init__(self, plan: Plan) -> None:
         self.stderr = tempfile.TemporaryFile()  # noqa: SIM115  # `close` closes it
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "raftkv_cli.bench_worker"],
+            [sys.executable, "-P", "-m", "raftkv_cli.bench_worker"],  # -P: nothing from the working directory
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self.stderr,

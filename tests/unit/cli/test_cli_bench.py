@@ -4,6 +4,7 @@ import json
 import math
 import random
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -91,3 +92,11 @@ def test_an_unreachable_cluster_gives_exit_code_4(cli: RunCli, closed_address: s
     assert (result.code, result.stdout) == (4, b"")
     assert len(result.stderr.splitlines()) == 1
     assert "unreachable" in result.stderr
+
+
+def test_workers_import_nothing_from_the_working_directory(
+    cli: RunCli, closed_address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "json.py").write_text("raise SystemExit('a file of the user')")
+    monkeypatch.chdir(tmp_path)
+    assert "unreachable" in cli("bench", "put", "--endpoints", closed_address, "--timeout", "0.1").stderr
