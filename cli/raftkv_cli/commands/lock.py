@@ -10,6 +10,7 @@ from raftkv.errors import NotAcquired, RaftKVError
 from raftkv.recipes.lock import Holder, Lock
 from raftkv.recipes.queue_entry import process_name
 from raftkv_cli.call import Call
+from raftkv_cli.connect import login
 from raftkv_cli.console import answers, queue_times
 from raftkv_cli.holding import TTL_SECONDS, Holding
 from raftkv_cli.output import clock, lease_name, named_bytes, readable
@@ -77,10 +78,11 @@ def show_queue(call: Call) -> None:
 
 def show_all(call: Call) -> None:
     """What the console lists: all locks, semaphores, elections and double barriers that somebody holds or waits for."""
+    settings = call.settings._replace(password=login(call.settings)[1])
     found: list[dict[str, Any]] = []
     after: str | None = ""
     while after is not None:
-        page = next(answers(call.settings, f"locks?limit=1000&after={after}"), None)
+        page = next(answers(settings, f"locks?limit=1000&after={after}"), None)
         if page is None:
             raise Failed("no member lists its locks: `raftkv status` says which ones answer")
         if page["complete"]:

@@ -1,5 +1,6 @@
 """Users, roles, and logging in from the command line."""
 
+from base64 import b64decode
 from typing import Any
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from raftkv.client.auth_requests import AuthStatus, Permission
 from raftkv.errors import AuthFailed
 from raftkv_cli import secrets
+from raftkv_cli.probe import ProbeReply
 
 from .cluster import Cluster
 from .conftest import RunCli
@@ -61,6 +63,20 @@ def test_a_password_is_asked_for_on_the_terminal(
     monkeypatch.setattr("getpass.getpass", lambda prompt: f"answer to {prompt}")
     assert cli("--user", "ann", "put", "k", "v").code == OK
     assert cluster.options("user", "password") == [("ann", "answer to Password of ann: ")]
+
+
+def test_the_list_of_all_locks_asks_for_the_password(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It needs no client, only a route of the console."""
+    logins: list[bytes] = []
+
+    def probe(*arguments: Any) -> ProbeReply:
+        logins.append(b64decode(arguments[-1]))
+        return ProbeReply(200, '{"complete": true, "items": [], "next": null}', 0.1)
+
+    monkeypatch.setattr("raftkv_cli.console.probe", probe)
+    monkeypatch.setattr(secrets, "ask_password", lambda user: "typed")
+    assert cli("--user", "ann", "lock", "--queue", "-o", "json") == (OK, b"[]\n", "")
+    assert logins == [b"ann:typed"]
 
 
 @pytest.mark.parametrize("words", [["--password", "x"], ["--user", ":x"], ["--user", ""]])
