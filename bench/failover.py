@@ -1,4 +1,4 @@
-"""The failover section: SIGKILL the leader again and again, and measure the longest time without an acknowledged write.
+"""Failover: SIGKILL the leader again and again, and measure the longest time without an acknowledged write.
 
     python bench/failover.py --kills 10 --rounds 2    raftkv with fast failover and without, in turn: A B A B
 
@@ -19,11 +19,10 @@ from pathlib import Path
 from typing import Callable, Sequence
 
 from drivers.worker import Spec
-from generator import answer, go, worker
+from generator import Row, answer, go, worker
 from machine import machine
 from processes import BenchError, Cluster
 from raftkv_cluster import RaftkvKind
-from speed import Driver, Row
 
 RESULTS = Path(__file__).parent / "results" / "fast-failover.json"
 WITH_AND_WITHOUT = (
@@ -46,10 +45,10 @@ def longest_gap(acknowledged: Sequence[float], begin: float, end: float) -> floa
     return max(later - earlier for earlier, later in itertools.pairwise(times))
 
 
-def run_failover(cluster: Cluster, driver: Driver, kills: int, note: Callable[[str], None]) -> Row:
+def run_failover(cluster: Cluster, driver: str, kills: int, note: Callable[[str], None]) -> Row:
     """Kill the leader `kills` times under a light write load; each dead member returns on its data before the next kill."""
     endpoints = [member.endpoint for member in cluster.members]
-    spec = Spec(driver=driver.name, endpoints=endpoints, shape="failover", in_flight=WRITERS, keys=10_000)
+    spec = Spec(driver=driver, endpoints=endpoints, shape="failover", in_flight=WRITERS, keys=10_000)
     windows = []
     with worker(spec) as writing:
         for _ in range(kills):
@@ -67,9 +66,8 @@ def run_failover(cluster: Cluster, driver: Driver, kills: int, note: Callable[[s
     gaps_ms = [1e3 * longest_gap(acknowledged, begin, end) for begin, end in windows]
     note(f"{cluster.kind.name} failover gap: median {statistics.median(gaps_ms):.0f} ms, worst {max(gaps_ms):.0f} ms")
     return {
-        "section": "failover",
         "system": cluster.kind.name,
-        "driver": str(driver),
+        "driver": driver,
         "load": f"{kills} kills",
         "median_ms": statistics.median(gaps_ms),
         "worst_ms": max(gaps_ms),
@@ -92,7 +90,7 @@ def compare(rounds: int, kills: int, note: Callable[[str], None]) -> dict[str, l
     for _ in range(rounds):
         for kind in WITH_AND_WITHOUT:
             with Cluster(kind) as cluster:
-                gaps_ms[kind.name] += run_failover(cluster, Driver("raftkv"), kills, note)["gaps_ms"]
+                gaps_ms[kind.name] += run_failover(cluster, "raftkv", kills, note)["gaps_ms"]
     return gaps_ms
 
 

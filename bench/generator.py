@@ -6,6 +6,7 @@ The load is made in processes of their own, never in this one: the benchmark's b
 import array
 import contextlib
 import json
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -15,7 +16,10 @@ from typing import Any, Iterator
 
 import go_client
 from drivers.worker import Spec
-from processes import BenchError, Cluster, Member, die_with_parent
+from processes import BenchError, Cluster, die_with_parent
+
+Row = dict[str, Any]
+"""One measurement, as the JSON file has it."""
 
 WORKER = Path(__file__).parent / "drivers" / "worker.py"
 _ANSWER_SECONDS_MAX = 30.0
@@ -32,8 +36,6 @@ class Figures:
     max_ms: float
     operations: int
     errors: int
-    refused: int
-    leader_stall_ms: float  # the longest the leader's loop was held, warm-up included; 0 where the product does not say
     cpu_us_per_op: dict[str, float] = field(default_factory=dict)
     error_example: str = ""
 
@@ -85,66 +87,34 @@ def answer(process: "subprocess.Popen[str]", seconds_max: float) -> dict[str, An
     return result
 
 
-def measure(cluster: Cluster, spec: Spec, processes: int = 1, seconds_max: float | None = None) -> Figures:
-    """Run `spec` on the cluster's leader from `processes` processes that share its in-flight operations and rate."""
+def measure(cluster: Cluster, spec: Spec, seconds_max: float | None = None) -> Figures:
+    """Run `spec` on the cluster's leader."""
+    # The leader first: drivers that know nothing of leaders use the first endpoint.
     leader = cluster.leader()
-    followers = [member for member in cluster.running() if member is not leader]
-    watched = [leader, *followers]
-    processes = min(processes, spec.in_flight)
+    members = [leader, *(member for member in cluster.running() if member is not leader)]
     limit = seconds_max if seconds_max is not None else spec.seconds + spec.warmup_seconds + _ANSWER_SECONDS_MAX
-    with tempfile.TemporaryDirectory(prefix="bench-latencies-") as folder, contextlib.ExitStack() as stack:
-        specs = []
-        for i in range(processes):
-            mine = replace(
-                spec, latencies_path=f"{folder}/{i}", seed=spec.seed + i, per_second=spec.per_second / processes
-            )
-            mine.in_flight = spec.in_flight // processes + (i < spec.in_flight % processes)
-            mine.count, mine.first = spec.count // processes, spec.first + i * (spec.count // processes)
-            mine.watch_pids = [member.pid for member in watched] if i == 0 else []
-            # The leader first: drivers that know nothing of leaders use the first endpoint.
-            mine.endpoints = [member.endpoint for member in watched]
-            specs.append(mine)
-        workers = [stack.enter_context(worker(mine)) for mine in specs]
-        cluster.kind.stall_ms(leader)
-        for process in workers:
+    with tempfile.NamedTemporaryFile(prefix="bench-latencies-") as file:
+        endpoints, pids = [member.endpoint for member in members], [member.pid for member in members]
+        with worker(replace(spec, endpoints=endpoints, watch_pids=pids, latencies_path=file.name)) as process:
             go(process)
-        results = [answer(process, limit) for process in workers]
-        stall_ms = cluster.kind.stall_ms(leader)
-        latencies = array.array("d")
-        for mine in specs:
-            latencies.frombytes(Path(mine.latencies_path).read_bytes())
-    return _figures(results, latencies, spec, watched, stall_ms)
-
-
-def _figures(
-    results: list[dict[str, Any]],
-    latencies: "array.array[float]",
-    spec: Spec,
-    watched: list[Member],
-    stall_ms: float,
-) -> Figures:
-    operations = spec.count if spec.shape == "count" else len(latencies)
-    errors = sum(result["errors"] for result in results)
-    example = next((result["error_example"] for result in results if result["error_example"]), "")
+            result = answer(process, limit)
+        ordered = sorted(array.array("d", file.read()))
+    operations = spec.count if spec.shape == "count" else len(ordered)
     if operations == 0:
-        raise BenchError(f"{spec.driver}: no {spec.op} succeeded, {errors} failed: {example}")
-    ordered = sorted(latencies)
+        raise BenchError(f"{spec.driver}: no {spec.op} succeeded, {result['errors']} failed: {result['error_example']}")
     cpu = {}
-    if results[0]["cpu_seconds"]:
-        per_member = [1e6 * seconds / operations for seconds in results[0]["cpu_seconds"]["watched"]]
-        client_seconds = sum(result["cpu_seconds"].get("client", 0.0) for result in results)
-        cpu = {"client": 1e6 * client_seconds / operations, "leader": per_member[0]}
-        cpu["follower"] = sum(per_member[1:]) / max(1, len(watched) - 1)
+    if seconds := result["cpu_seconds"]:
+        of_leader, *of_followers = seconds["watched"]
+        used = {"client": seconds["client"], "leader": of_leader, "follower": statistics.mean(of_followers)}
+        cpu = {who: 1e6 * each / operations for who, each in used.items()}
     return Figures(
-        ops_per_second=operations / max(result["seconds"] for result in results),
+        ops_per_second=operations / result["seconds"],
         p50_ms=1e3 * percentile(ordered, 0.5),
         p99_ms=1e3 * percentile(ordered, 0.99),
         p999_ms=1e3 * percentile(ordered, 0.999),
-        max_ms=1e3 * (ordered[-1] if ordered else 0.0),
+        max_ms=1e3 * percentile(ordered, 1.0),
         operations=operations,
-        errors=errors,
-        leader_stall_ms=stall_ms,
-        refused=sum(result["refused"] for result in results),
+        errors=result["errors"],
         cpu_us_per_op=cpu,
-        error_example=example,
+        error_example=result["error_example"],
     )

@@ -6,6 +6,7 @@ seconds. The order changes with each round.
 
 import contextlib
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -14,16 +15,17 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
 
+import etcd_cluster
 import go_client
 from drivers.worker import Spec
 from etcd_cluster import EtcdKind
 from failover import run_failover
-from generator import measure
+from generator import Row, measure
 from processes import BenchError, Cluster, die_with_parent
 from raftkv_cluster import RaftkvKind
-from speed import Driver, Row, check_perf, prepare_gets
 
 SECONDS = 1.5
+KEYS = 10_000
 ETCD_KILLS = 3  # etcd's pause is a whole election timeout, and hardly varies
 
 
@@ -54,6 +56,7 @@ GO_LINES = (
 )
 CHECK_PERF_LINE = "put by etcdctl check perf, 1,000 in flight"  # without Go
 CHECK_PERF_GOAL = 2.2
+CHECK_PERF_PER_SECOND_MAX = 15_000
 PAUSE_GOAL_MS = 100.0
 OLD_CPU_GOAL = 0.6
 
@@ -83,8 +86,8 @@ def run_overview(rounds: int, kills: int, old: Path | None, note: Callable[[str]
         clusters = [(ours, "raftkv"), (theirs, "etcd"), (ours, "control")]
         if old is not None:
             clusters.append((stack.enter_context(Cluster(RaftkvKind(source=old))), "old"))
-        for cluster, _ in clusters[:2]:
-            prepare_gets(cluster, Driver("etcd-h2"))
+        for cluster, _ in clusters[:2]:  # so that a get finds something
+            measure(cluster, Spec(driver="etcd-h2", endpoints=[], shape="count", in_flight=64, count=KEYS), 120.0)
         for number in range(rounds):
             for line in lines:
                 for cluster, system in clusters[:: 1 - number % 2 * 2]:
@@ -92,7 +95,7 @@ def run_overview(rounds: int, kills: int, old: Path | None, note: Callable[[str]
                         continue
                     driver = line.theirs if system == "etcd" else line.ours
                     spec = Spec(driver=driver, endpoints=[], shape="closed", op=line.op, in_flight=line.in_flight)
-                    spec.seconds, spec.keys = SECONDS, 10_000
+                    spec.seconds, spec.keys = SECONDS, KEYS
                     with busy_cores() if line.is_busy else contextlib.nullcontext():
                         figures = measure(cluster, spec)
                     if figures.errors:
@@ -104,7 +107,25 @@ def run_overview(rounds: int, kills: int, old: Path | None, note: Callable[[str]
             note(f"{CHECK_PERF_LINE}, {system}: {row['ops_per_second']:.0f}/s")
             yield {**row, "line": CHECK_PERF_LINE, "system": system, "round": 0}
         for cluster, driver, count in ((ours, "raftkv", kills), (theirs, "etcd-rust", min(kills, ETCD_KILLS))):
-            yield {**run_failover(cluster, Driver(driver), count, note), "line": "failover", "round": 0}
+            yield {**run_failover(cluster, driver, count, note), "line": "failover", "round": 0}
+
+
+def check_perf(cluster: Cluster) -> Row:
+    """etcd's own load, by its own Go client, on the leader; always 60 s.
+
+    It runs 1,000 clients with a connection each and one put in flight, 276-byte keys, 1 KiB values, behind a token bucket of
+    15,000/s with burst 1. Far below that rate the bucket never limits: the figure is what a closed loop of 1,000 gets out
+    of etcd. Near it the row is marked `capped` and says only "at least this".
+    """
+    leader = cluster.leader()
+    command = [etcd_cluster.binary("etcdctl"), f"--endpoints=http://{leader.endpoint}", "check", "perf", "--load=xl"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=180, preexec_fn=die_with_parent, check=False)
+    output = done.stdout + done.stderr
+    throughput = re.search(r"Throughput (?:is|too low:) (\d+) writes/s", output)
+    if throughput is None:
+        raise BenchError(f"etcdctl check perf said nothing useful: {output[-500:]}")
+    per_second = float(throughput.group(1))
+    return {"ops_per_second": per_second, "capped": per_second >= 0.9 * CHECK_PERF_PER_SECOND_MAX}
 
 
 def render_overview(rows: list[Row]) -> str:

@@ -95,14 +95,13 @@ class Member:
         """User and system time of all threads so far, in steps of a clock tick (10 ms)."""
         return cpu_seconds_of(self.pid)
 
-    def memory_bytes(self) -> dict[str, int]:
-        """Resident memory: all of it, and split into anonymous and file-backed (the mapped store; the kernel may drop it)."""
-        fields = {}
-        for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
-            name, _, rest = line.partition(":")
-            if name in ("VmRSS", "RssAnon", "RssFile"):
-                fields[name] = int(rest.split()[0]) * 1024
-        return {"rss": fields["VmRSS"], "anonymous": fields["RssAnon"], "file": fields["RssFile"]}
+    def memory_bytes(self) -> int:
+        """Resident memory, with the pages of the mapped store, which the kernel may drop."""
+        return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * resource.getpagesize()
+
+    def disk_bytes(self) -> int:
+        """Allocated bytes below the data directory."""
+        return sum(path.stat().st_blocks * 512 for path in self.data_dir.rglob("*") if path.is_file())
 
     def log_tail(self, bytes_max: int = 2000) -> str:
         path = self.data_dir.with_suffix(".log")
@@ -125,10 +124,6 @@ class ClusterKind(Protocol):
 
     def is_ready(self, member: Member) -> bool:
         """Does it answer, know a leader, and has it caught up?"""
-        ...
-
-    def stall_ms(self, member: Member) -> float:
-        """The longest that the member's loop was held since the last call; 0 where there is no such figure."""
         ...
 
     def leader_of(self, members: list[Member]) -> str | None:
@@ -225,13 +220,6 @@ class Cluster:
             except subprocess.TimeoutExpired:
                 member.process.kill()
                 member.process.wait()
-
-    def disk_bytes(self) -> dict[str, int]:
-        """Allocated bytes below each member's data directory."""
-        return {
-            member.name: sum(path.stat().st_blocks * 512 for path in member.data_dir.rglob("*") if path.is_file())
-            for member in self.members
-        }
 
     def close(self) -> None:
         """End everything and delete the data. Harmless when called twice."""

@@ -6,7 +6,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from processes import HOST, BenchError, Member, http_get
+from processes import HOST, Member, http_get
 
 
 @dataclass(slots=True)
@@ -37,13 +37,6 @@ class RaftkvKind:
 
     def is_ready(self, member: Member) -> bool:
         return http_get(member.client_port, "/readyz")[0] == 200
-
-    def stall_ms(self, member: Member) -> float:
-        _, body = http_get(member.client_port, "/metrics", timeout_seconds=5.0)
-        for line in body.splitlines():
-            if line.startswith(b"raftkv_loop_stall_seconds "):
-                return 1e3 * float(line.split()[1])
-        raise BenchError(f"{member.name} has no raftkv_loop_stall_seconds among its metrics")
 
     def leader_of(self, members: list[Member]) -> str | None:
         for member in members:

@@ -1,138 +1,66 @@
-"""The sections about what a cluster costs at rest: memory empty and full, idle CPU, start-up time with data."""
+"""What a cluster costs at rest, and with many small keys: CPU, memory, disk, the time to start, and the rate of puts."""
 
 import signal
 import statistics
 import time
-from dataclasses import dataclass
-from typing import Any, Callable, Iterator
+from collections.abc import Callable, Iterator
 
 from drivers.worker import Spec
-from generator import measure
-from processes import Cluster
-from speed import Driver, Row
+from etcd_cluster import EtcdKind
+from generator import Row, measure
+from processes import Cluster, Member
+from raftkv_cluster import RaftkvKind
 
 SETTLE_SECONDS = 5.0
 IDLE_SECONDS = 10.0
-LOAD_IN_FLIGHT = 256
-SMALL_KEY_BYTES = 16
-SMALL_VALUE_BYTES = 16
+PUT_SECONDS = 4.0
 STARTS = 3
+MIB = 2**20
 
 
-@dataclass(frozen=True, slots=True)
-class Load:
-    """So many small keys, so many versions of each. Written KEYS or KEYSxVERSIONS."""
-
-    keys: int
-    versions: int = 1
-
-    @classmethod
-    def parse(cls, text: str) -> "Load":
-        keys, _, versions = text.partition("x")
-        return cls(int(keys), int(versions or 1))
-
-    def __str__(self) -> str:
-        return f"{self.keys} keys" if self.versions == 1 else f"{self.versions} revisions of {self.keys} keys"
-
-
-def run_memory(
-    cluster: Cluster, driver: Driver, load: Load, startup: bool, note: Callable[[str], None]
-) -> Iterator[Row]:
-    """Memory per member empty and full, disk space; then, if asked for, start-up times on that data."""
-    row: dict[str, Any] = {"system": cluster.kind.name, "driver": str(driver)}
-    time.sleep(SETTLE_SECONDS)
-    yield {"section": "memory", **row, "load": "empty", "members": _memory(cluster)}
-    puts = load.keys * load.versions
-    leader = cluster.leader()
-    cpu_seconds = leader.cpu_seconds()
-    spec = Spec(
-        driver=driver.name,
-        endpoints=[],
-        shape="count",
-        in_flight=LOAD_IN_FLIGHT,
-        count=puts,
-        distinct_keys=load.keys,
-        key_bytes=SMALL_KEY_BYTES,
-        value_bytes=SMALL_VALUE_BYTES,
-    )
-    loaded = measure(cluster, spec, driver.processes, seconds_max=60.0 + puts / 500)
-    cpu_us = 1e6 * (leader.cpu_seconds() - cpu_seconds) / puts
-    held = f", loop held {loaded.leader_stall_ms:.0f} ms" if loaded.leader_stall_ms else ""
-    note(f"{cluster.kind.name}: loaded {load}, {loaded.ops_per_second:.0f}/s, leader {cpu_us:.1f} us per put{held}")
-    time.sleep(SETTLE_SECONDS)
-    members = _memory(cluster)
-    disk = cluster.disk_bytes()
-    note(f"{cluster.kind.name} memory with {load}: " + ", ".join(f"{m['rss'] >> 20} MiB" for m in members.values()))
-    figures = {
-        "loaded_per_second": loaded.ops_per_second,
-        "leader_cpu_us_per_put": cpu_us,
-        "leader_stall_ms": loaded.leader_stall_ms,
-    }
-    yield {"section": "memory", **row, "load": str(load), "members": members, "disk_bytes": disk, **figures}
-    if startup:
-        yield _startup(cluster, load, note)
+def run_resources(keys: int, note: Callable[[str], None]) -> Iterator[Row]:
+    """One row per product and figure. Sizes are those of the largest member."""
+    for kind, driver in ((RaftkvKind(), "raftkv"), (EtcdKind(), "etcd-h2")):
+        puts = Spec(driver=driver, endpoints=[], shape="closed", in_flight=128, seconds=PUT_SECONDS)
+        with Cluster(kind) as cluster:  # of its own, so that these puts do not count as memory and disk
+            figures = {"puts/s, empty": measure(cluster, puts).ops_per_second}
+        with Cluster(kind) as cluster:
+            time.sleep(SETTLE_SECONDS)
+            figures["idle CPU of all members, % of a core"] = _idle_percent(cluster)
+            figures["memory, empty, MiB"] = max(member.memory_bytes() for member in cluster.members) / MIB
+            note(f"{kind.name}: loading {keys:,} keys")
+            load = Spec(driver=driver, endpoints=[], shape="count", in_flight=256, count=keys, value_bytes=16)
+            measure(cluster, load, seconds_max=60.0 + keys / 500)
+            time.sleep(SETTLE_SECONDS)
+            figures["memory, full, MiB"] = max(member.memory_bytes() for member in cluster.members) / MIB
+            figures["disk, full, MiB"] = max(member.disk_bytes() for member in cluster.members) / MIB
+            figures["start of a follower, s"] = _start_seconds(cluster, cluster.followers()[:1])
+            figures["start of all, with an election, s"] = _start_seconds(cluster, cluster.members)
+            figures["puts/s, full"] = measure(cluster, puts).ops_per_second
+        yield from ({"line": line, "system": kind.name, "figure": figure} for line, figure in figures.items())
 
 
-def _memory(cluster: Cluster) -> dict[str, dict[str, int]]:
-    leader = cluster.leader()
-    return {
-        f"{member.name} ({'leader' if member is leader else 'follower'})": member.memory_bytes()
-        for member in cluster.running()
-    }
-
-
-def _startup(cluster: Cluster, load: Load, note: Callable[[str], None]) -> Row:
-    """From exec to ready: a follower that returns to a running cluster, asked to stop or killed before; and all three at once
-    (which includes an election).
-
-    The page cache is warm: this is a restart, not a reboot.
-    """
-    after: dict[signal.Signals, list[float]] = {signal.SIGTERM: [], signal.SIGKILL: []}
-    all_seconds = []
-    for number, one_seconds in after.items():
-        for _ in range(STARTS):
-            follower = cluster.followers()[0]
-            cluster.stop([follower], number)
-            cluster.start(follower)
-            one_seconds.append(cluster.wait_ready([follower]))
-    for _ in range(STARTS):
-        cluster.stop(cluster.members, signal.SIGTERM)
-        for member in cluster.members:
-            cluster.start(member)
-        all_seconds.append(cluster.wait_ready())
-    row = {
-        "section": "startup",
-        "system": cluster.kind.name,
-        "load": str(load),
-        "one_member_seconds": statistics.median(after[signal.SIGTERM]),
-        "one_killed_member_seconds": statistics.median(after[signal.SIGKILL]),
-        "whole_cluster_seconds": statistics.median(all_seconds),
-        "all": {
-            "one_member": after[signal.SIGTERM],
-            "one_killed_member": after[signal.SIGKILL],
-            "whole_cluster": all_seconds,
-        },
-    }
-    note(
-        f"{cluster.kind.name} start-up: one {row['one_member_seconds']:.2f} s, one killed {row['one_killed_member_seconds']:.2f} s, "
-        f"all {row['whole_cluster_seconds']:.2f} s"
-    )
-    return row
-
-
-def run_idle(cluster: Cluster, note: Callable[[str], None]) -> Row:
-    """CPU of the three members with no client at all, in percent of one core."""
-    time.sleep(SETTLE_SECONDS)
-    before = {member.name: member.cpu_seconds() for member in cluster.members}
-    started = time.monotonic()
+def _idle_percent(cluster: Cluster) -> float:
+    before, started = sum(member.cpu_seconds() for member in cluster.members), time.monotonic()
     time.sleep(IDLE_SECONDS)
-    elapsed = time.monotonic() - started
-    percent = {m.name: 100 * (m.cpu_seconds() - before[m.name]) / elapsed for m in cluster.members}
-    note(f"{cluster.kind.name} idle CPU: {sum(percent.values()):.2f} % of a core for all three")
-    return {
-        "section": "idle",
-        "system": cluster.kind.name,
-        "load": "no client",
-        "percent_total": sum(percent.values()),
-        "percent": percent,
-    }
+    return 100 * (sum(member.cpu_seconds() for member in cluster.members) - before) / (time.monotonic() - started)
+
+
+def _start_seconds(cluster: Cluster, members: list[Member]) -> float:
+    """From exec to ready, as a median. The page cache is warm: this is a restart, not a reboot."""
+    seconds = []
+    for _ in range(STARTS):
+        cluster.stop(members, signal.SIGTERM)
+        for member in members:
+            cluster.start(member)
+        seconds.append(cluster.wait_ready(members))
+    return statistics.median(seconds)
+
+
+def render_resources(rows: list[Row]) -> str:
+    """The table, as Markdown."""
+    cells: dict[str, list[str]] = {}
+    for row in rows:
+        cells.setdefault(row["line"], []).append(f"{row['figure']:,.{0 if row['figure'] >= 20 else 2}f}")
+    lines = [f"| {line} | {' | '.join(figures)} |" for line, figures in cells.items()]
+    return "\n".join(["| | raftkv | etcd |", "|---|---|---|", *lines])

@@ -1,4 +1,4 @@
-"""raftkv's native protocol on a bare asyncio.Protocol: the counterpart of etcd_h2.py, to compare servers and not libraries.
+"""raftkv's native protocol on a bare asyncio.Protocol: for the ranks of ranks.py, to compare servers and not libraries.
 
 No session, no redirection, no retries: the first endpoint must be the leader.
 """
@@ -83,16 +83,6 @@ class RaftkvRawTarget:
         options = protocol.hello_options(cluster_name=None, session=None, client="bench")
         await connection.request([protocol.HELLO, options])
         return cls(connection)
-
-    async def put(self, key: bytes, value: bytes) -> None:
-        await self._connection.request([commands.PUT, 0, key, value, 0, 0])
-
-    async def get(self, key: bytes) -> None:
-        await self._connection.request([commands.GET, 0, key])
-
-    async def txn(self, key: bytes, value: bytes) -> None:
-        compare = [commands.NOT_EQUAL, commands.COMPARE_CREATE, key, 1, b""]
-        await self._connection.request([commands.TXN, 0, [compare], [[commands.PUT, 0, key, value, 0, 0]], []])
 
     async def ask(self, command: list[Any]) -> list[Any]:
         """Any command; its answer."""

@@ -6,14 +6,13 @@ Started by bench/generator.py as `python worker.py SPEC`, where SPEC is the JSON
 import array
 import asyncio
 import gc
-import itertools
 import json
 import os
 import random
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Awaitable
+from typing import Any
 
 import uvloop
 
@@ -22,13 +21,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from processes import cpu_seconds_of
 
 from drivers.failover import open_writers, write_until
-from drivers.load import Operation, Outcome, closed_loop, fixed_count, open_loop
+from drivers.load import Operation, closed_loop, fixed_count
 from drivers.target import Target, connect
 
 
 @dataclass(kw_only=True)
 class Spec:
-    """What to do. `shape` is closed, open, count or failover."""
+    """What to do. `shape` is closed, count or failover."""
 
     driver: str
     endpoints: list[str]
@@ -37,12 +36,8 @@ class Spec:
     in_flight: int = 1
     seconds: float = 2.0
     warmup_seconds: float = 0.5
-    per_second: float = 0.0  # open
     count: int = 0  # count
-    first: int = 0  # count: number of the first key
-    connections: int = 1  # that share the operations in turn
-    distinct_keys: int = 0  # count: go round over so many keys, one version each time; 0: as many keys as operations
-    keys: int = 100_000  # operations are spread over so many keys; 0: a new random key for each put
+    keys: int = 100_000  # operations are spread over so many keys
     key_bytes: int = 16
     value_bytes: int = 128
     seed: int = 0
@@ -56,45 +51,18 @@ def key_of(number: int, key_bytes: int) -> bytes:
     return (b"bench/%d" % number).ljust(key_bytes, b".")
 
 
-def operation_of(spec: Spec, target: "Target | Spread") -> Operation:
-    """The operation that the spec describes, over its keys in an order that differs per process."""
+def operation_of(spec: Spec, target: Target) -> Operation:
+    """The operation that the spec describes, over its keys in a random order."""
     draw = random.Random(spec.seed)
     value = draw.randbytes(spec.value_bytes)
-    keys, key_bytes, first = spec.keys, spec.key_bytes, spec.first
-    put, get, txn = target.put, target.get, target.txn
+    keys, key_bytes, put, get = spec.keys, spec.key_bytes, target.put, target.get
     if spec.shape == "count":
-        distinct = spec.distinct_keys or spec.count
-        return lambda number: put(key_of(first + number % distinct, key_bytes), value)
-    if keys == 0:
-        return lambda number: put(draw.randbytes(key_bytes), value)
+        return lambda number: put(key_of(number, key_bytes), value)
     names = [key_of(number, key_bytes) for number in range(keys)]
     draw.shuffle(names)
     if spec.op == "put":
         return lambda number: put(names[number % keys], value)
-    if spec.op == "txn":
-        return lambda number: txn(names[number % keys], value)
     return lambda number: get(names[number % keys])
-
-
-class Spread:
-    """A Target of several connections that take turns."""
-
-    def __init__(self, targets: list[Target]) -> None:
-        self._targets = targets
-        self._next = itertools.cycle(targets).__next__
-
-    def put(self, key: bytes, value: bytes) -> Awaitable[None]:
-        return self._next().put(key, value)
-
-    def get(self, key: bytes) -> Awaitable[None]:
-        return self._next().get(key)
-
-    def txn(self, key: bytes, value: bytes) -> Awaitable[None]:
-        return self._next().txn(key, value)
-
-    async def close(self) -> None:
-        for target in self._targets:
-            await target.close()
 
 
 class CpuWatch:
@@ -124,20 +92,15 @@ def save(latencies: list[float], path: Path) -> None:
 
 
 async def run_load(spec: Spec) -> dict[str, Any]:
-    targets = [await connect(spec.driver, spec.endpoints) for _ in range(spec.connections)]
-    target = targets[0] if len(targets) == 1 else Spread(targets)
+    target = await connect(spec.driver, spec.endpoints)
     operation = operation_of(spec, target)
     if spec.shape != "count":
-        for number in range(spec.connections):
-            await operation(number)
+        await operation(0)
     await wait_for_go()
     gc.collect()
     gc.freeze()  # a full collection over prepared keys is no part of what is measured
     watch = CpuWatch(spec)
-    outcome: Outcome
-    if spec.shape == "open":
-        outcome = await open_loop(operation, spec.per_second, spec.seconds, spec.warmup_seconds)
-    elif spec.shape == "count":
+    if spec.shape == "count":
         outcome = await fixed_count(operation, spec.in_flight, spec.count)
     else:
         outcome = await closed_loop(operation, spec.in_flight, spec.seconds, spec.warmup_seconds)
@@ -148,7 +111,6 @@ async def run_load(spec: Spec) -> dict[str, Any]:
         "seconds": outcome.seconds,
         "errors": outcome.errors,
         "error_example": outcome.error_example,
-        "refused": outcome.refused,
         "cpu_seconds": watch.result(),
     }
 

@@ -48,7 +48,6 @@ type result struct {
 	Seconds      float64    `json:"seconds"`
 	Errors       int        `json:"errors"`
 	ErrorExample string     `json:"error_example"`
-	Refused      int        `json:"refused"`
 	CPUSeconds   cpuSeconds `json:"cpu_seconds"`
 }
 
