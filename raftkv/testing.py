@@ -13,6 +13,7 @@ each time.
 import asyncio
 import pkgutil
 from collections import deque
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from time import monotonic, sleep, time
@@ -25,7 +26,7 @@ from raftkv.client import kept_lease, kept_lease_blocking, lease_keepalive, leas
 from raftkv.client.lease_schedule import Renewal
 from raftkv.client.pickling import Remade
 from raftkv.client.signal_safe_lock import SignalSafeLock
-from raftkv.client.watch import AsyncWatches, Feed
+from raftkv.client.watch import Feed, Watches
 from raftkv.client.watch_blocking import Watch
 from raftkv.client.watch_state import WatchState
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError, Unreachable, Unsupported
@@ -448,26 +449,24 @@ class _MemoryWatch(Watch):
     def __init__(self, line: _Line, state: WatchState, on_closed: Callable[[Any], None]) -> None:
         super().__init__(state, NEVER, None, on_closed)
         self._line = line
+        self._now = lambda: line.cluster.now_s
         self._answers: deque[Answer] = deque()
         self._cancel: Callable[[], None] | None = None
 
-    def _read_until(self, done: Callable[[], bool]) -> None:
+    def _step(self, timeout_s: float) -> None:
         if self._cancel is None:
             self._cancel = self._line.cluster.watch(self._state, _Sink(self._line, self._answers.append))
-        while not done():
-            if self._closed is not None:
-                raise self._closed
-            if self._answers:
-                self._batches.extend(self._state.receive(self._answers.popleft()))
-            else:
-                self._line.cluster.pass_time()
+        if self._answers:
+            self._batches.extend(self._state.receive(self._answers.popleft()))
+        else:
+            self._line.cluster.pass_time()
 
     def _release(self) -> None:
         if self._cancel is not None:
             self._cancel()
 
 
-class _MemoryWatches(AsyncWatches):
+class _MemoryWatches(Watches):
     """The watches of an asyncio client."""
 
     def __init__(self, line: _AsyncLine) -> None:
@@ -475,6 +474,12 @@ class _MemoryWatches(AsyncWatches):
         self.home = line.home
         self._cancels: dict[Feed, Callable[[], None]] = {}
         self._ticking: asyncio.Task[None] | None = None
+        self._limits: dict[asyncio.Timeout, float] = {}
+
+    def time_limit(self, seconds: float) -> asyncio.Timeout:
+        limit = asyncio.timeout(None)
+        self._limits[limit] = self._line.cluster.now_s + seconds
+        return limit
 
     async def _tick(self) -> None:
         """Let time pass while a task waits for events."""
@@ -482,6 +487,10 @@ class _MemoryWatches(AsyncWatches):
             await self._line._between()
             if any(watch.wake is not None and not watch.wake.done() for watch in self._cancels):
                 self._line.cluster.advance(STEP_S)
+            for limit in [limit for limit, ends_s in self._limits.items() if ends_s <= self._line.cluster.now_s]:
+                del self._limits[limit]
+                with suppress(RuntimeError):  # its event came in time
+                    limit.reschedule(0)
 
     def add(self, watch: Feed) -> None:
         def take(answer: Answer) -> None:
@@ -549,7 +558,7 @@ class _AsyncMemoryClient(AsyncClient):
         self._bind()
         return self._line
 
-    def _new_watches(self) -> AsyncWatches:
+    def _new_watches(self) -> Watches:
         return _MemoryWatches(self._line)
 
 

@@ -57,7 +57,7 @@ from raftkv.wire.protocol import STATUS
 if TYPE_CHECKING:
     from raftkv.client.client_blocking import BlockingDispatcher
     from raftkv.client.lease_keepalive import AsyncLeaseRenewer
-    from raftkv.client.watch import AsyncWatch, AsyncWatches
+    from raftkv.client.watch import AsyncWatch, Watches
 
 
 class AsyncClient(AsyncVerbs):
@@ -98,7 +98,7 @@ class AsyncClient(AsyncVerbs):
         self._submit = self._first_submit
         self._closed = False
         self._renewer: AsyncLeaseRenewer | None = None
-        self._watches: AsyncWatches | None = None
+        self._watches: Watches | None = None
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -192,7 +192,7 @@ class AsyncClient(AsyncVerbs):
         timeout = self._options.timeout_s if timeout is None else timeout
         return AsyncWatch(self._watches, WatchState(command, progress=progress), timeout, reconnect_timeout)
 
-    def _new_watches(self) -> "AsyncWatches":
+    def _new_watches(self) -> "Watches":
         from raftkv.client.watch import AsyncWatches
 
         return AsyncWatches(self._cluster_view, self._options)

@@ -1,22 +1,37 @@
 """The blocking twin of guarded.py, generated from it by `make blocking-client`: do not edit."""
 
-from typing import TYPE_CHECKING, Callable
+from time import monotonic
+from typing import TYPE_CHECKING, Final, cast
 
 from raftkv.client import requests
 from raftkv.client.requests import Bytes, LeaseId
-from raftkv.client.results import DeleteResult, PutResult, TxnResult, delete_result, put_result, txn_result
+from raftkv.client.results import (
+    DeleteResult,
+    KeyValue,
+    PutResult,
+    RangeResult,
+    TxnResult,
+    delete_result,
+    put_result,
+    txn_result,
+)
+from raftkv.errors import DeadlineExceeded, Unsupported
 from raftkv.units import Revision
 from raftkv.wire.commands import Answer, Command
 
 if TYPE_CHECKING:
     from raftkv.client.txn import Txn
+    from raftkv.client.verbs_blocking import Verbs
+
+TAKEN_KEYS_MAX: Final = 32  # by one transaction, with three of its 128 operations for each
+TAKEN_BYTES_MAX: Final = 256 * 1024
 
 
 class Guarded:
     """The guarded writes of a blocking client. `guarded` adds a guard. Reads need no guard: use the client for them."""
 
-    def __init__(self, write: Callable[[Command, float | None], Answer], guards: list[tuple[bytes, Revision]]) -> None:
-        self._send = write
+    def __init__(self, client: "Verbs", guards: list[tuple[bytes, Revision]]) -> None:
+        self._client = client
         self._guards = guards
 
     def __repr__(self) -> str:
@@ -25,10 +40,10 @@ class Guarded:
 
     def guarded(self, key: Bytes, create_revision: Revision) -> "Guarded":
         """These writes with one more guard: all of them have to hold."""
-        return Guarded(self._send, [*self._guards, (requests.as_bytes(key), create_revision)])
+        return Guarded(self._client, [*self._guards, (requests.as_bytes(key), create_revision)])
 
     def _write(self, command: Command, timeout: float | None) -> Answer:
-        return self._send(requests.guarded(self._guards, command), timeout)
+        return self._client._write(requests.guarded(self._guards, command) if self._guards else command, timeout)
 
     def put(
         self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False, timeout: float | None = None
@@ -74,6 +89,42 @@ class Guarded:
     def append(self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
         """As the client's method."""
         return int(self._write(requests.append(key, value, lease), timeout)[2])
+
+    def take(
+        self, prefix: Bytes, limit: int = 1, *, move_to: Bytes | None = None, timeout: float | None = None
+    ) -> list[KeyValue]:
+        """As the client's method."""
+        command = requests.take(self._guards, prefix, limit, move_to)
+        try:
+            return [KeyValue(*items) for items in self._client._write(command, timeout)[2]]
+        except Unsupported:  # by etcd, and until all members have version 0.3
+            start, limit, new_prefix = command[3:]
+        return self._take_by_txn(start, min(limit, TAKEN_KEYS_MAX), new_prefix, timeout)
+
+    def _take_by_txn(self, prefix: bytes, limit: int, new_prefix: bytes, timeout: float | None) -> list[KeyValue]:
+        """Read the first keys, and take them unless one has changed meanwhile."""
+        from raftkv.client.txn import Delete, Get, ModRevision, Put
+
+        timeout_s = self._client._timeout_s if timeout is None else timeout
+        ends_at = monotonic() + timeout_s
+        while (left_s := ends_at - monotonic()) > 0:
+            page = self._client.range(prefix=prefix, limit=limit, counted=False, timeout=left_s)
+            txn, pairs, size = self.txn(), list[KeyValue](), 0
+            for pair in page.kvs:
+                size += len(pair.key) + len(pair.value)
+                if pairs and size > TAKEN_BYTES_MAX:
+                    break
+                pairs.append(pair)
+                txn.if_(ModRevision(pair.key) == pair.mod_revision).then(Delete(pair.key))
+                if new_prefix:
+                    new_key = new_prefix + pair.key[len(prefix) :]
+                    txn.then(Put(new_key, pair.value), Get(new_key))
+            if not pairs and not self._guards:
+                return []
+            result = txn.commit(timeout=max(ends_at - monotonic(), timeout_s / 4))
+            if result.succeeded:
+                return [cast(RangeResult, got).kvs[0] for got in result.responses[2::3]] if new_prefix else pairs
+        raise DeadlineExceeded(f"nothing was taken within {timeout_s:.3g} s: other clients were faster each time")
 
     def _commit(self, command: Command, timeout: float | None) -> TxnResult:
         return txn_result(self._write(command, timeout))

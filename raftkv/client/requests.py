@@ -39,6 +39,8 @@ from raftkv.wire.commands import (
     SORT_NONE,
     SORT_VALUE,
     SORT_VERSION,
+    TAKE,
+    TAKE_KEYS_MAX,
     TXN,
     UNCOUNTED,
     WITH_KEYS,
@@ -229,6 +231,22 @@ def guarded(guards: "list[tuple[bytes, Revision]]", command: Command) -> Command
     return [GUARDED, 0, [list(guard) for guard in guards], command]
 
 
+def take(guards: "list[tuple[bytes, Revision]]", prefix: Bytes, limit: int, move_to: Bytes | None) -> Command:
+    """Raises InvalidRequest."""
+    start, limit, new_prefix = (
+        as_bytes(prefix),
+        as_integer(limit, "limit"),
+        b"" if move_to is None else as_bytes(move_to),
+    )
+    if not start:
+        raise InvalidRequest("the prefix is empty: take needs the beginning that its keys share")
+    if not 0 < limit <= TAKE_KEYS_MAX:
+        raise InvalidRequest(f"limit must be 1 to {TAKE_KEYS_MAX} keys, not {limit}")
+    if move_to is not None and (start.startswith(new_prefix) or new_prefix.startswith(start)):
+        raise InvalidRequest(f"neither of prefix and move_to may begin with the other: {prefix!r} and {move_to!r}")
+    return [TAKE, 0, [list(guard) for guard in guards], start, limit, new_prefix]
+
+
 def compact(revision: Revision) -> Command:
     return [COMPACT, 0, revision]
 
@@ -269,6 +287,15 @@ def range_(
     flags = (SERIALIZABLE if stale else 0) | (KEYS_ONLY if keys_only else 0) | (COUNT_ONLY if count_only else 0)
     flags |= 0 if counted else UNCOUNTED
     return [RANGE, flags, start, end, limit, revision, order, target, 0, 0, 0, 0]
+
+
+def first_written(prefix: Bytes, after: Revision) -> Command:
+    """The first key with a prefix that was written after a revision. Raises InvalidRequest."""
+    if as_integer(after, "after") < 0:
+        raise InvalidRequest("after must not be negative")
+    command = range_(prefix=prefix, limit=1, counted=False)
+    command[8] = after and int(after) + 1  # min_mod
+    return command
 
 
 def bounds(key: Bytes | None, range_end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes]:

@@ -288,6 +288,18 @@ class Verbs:
                 return DeleteResult(result.revision, deleted, prev_kvs)
             start = batch_end
 
+    def take(
+        self, prefix: Bytes, limit: int = 1, *, move_to: Bytes | None = None, timeout: float | None = None
+    ) -> list[KeyValue]:
+        """Delete the first keys with a prefix, at most `limit` (up to 1,000), and return them. No other client gets the same ones.
+
+        With `move_to`, they get this prefix instead, and are returned as they are there: without a lease, and in place of keys of the same name.
+        Large values are returned in smaller numbers, so only an empty list means that no key is left. Raises InvalidRequest.
+        """
+        from raftkv.client.guarded_blocking import Guarded
+
+        return Guarded(self, []).take(prefix, limit, move_to=move_to, timeout=timeout)
+
     # Conditional writes.
 
     def txn(self) -> "Txn[TxnResult]":
@@ -376,6 +388,26 @@ class Verbs:
         except DeadlineExceeded as error:
             raise requests.wait_timeout_error(error, keys, until) from None
 
+    def wait_prefix(self, prefix: Bytes, *, after: Revision = 0, timeout: float | None = None) -> KeyValue:
+        """Wait until there is a key with a prefix that was written after revision `after` (0: any key). Returns that key.
+
+        Raises DeadlineExceeded when there is none within `timeout`.
+        """
+        requests.check_number(timeout)
+        timeout_s = self._timeout_s if timeout is None else timeout
+        ends_at = monotonic() + timeout_s
+        page = range_result(self._read(requests.first_written(prefix, after), False, timeout))
+        if page.kvs:
+            return page.kvs[0]
+        watch = self.watch(prefix=prefix, start_revision=max(after, page.revision) + 1, only="put", timeout=timeout)
+        try:
+            event = watch.poll(ends_at - monotonic())
+        finally:
+            watch.close()
+        if event is None:
+            raise DeadlineExceeded(f"no key below {as_bytes(prefix)!r} was written within {timeout_s:.3g} s")
+        return event.kv
+
     # Leases.
 
     def lease(self, ttl: float, *, timeout: float | None = None, shared_id: int = 0) -> "KeptLease":
@@ -424,7 +456,7 @@ class Verbs:
         """
         from raftkv.client.guarded_blocking import Guarded
 
-        return Guarded(self._write, [(as_bytes(key), create_revision)])
+        return Guarded(self, [(as_bytes(key), create_revision)])
 
     # The cluster.
 

@@ -5,6 +5,7 @@ little memory, and other watches do not wait for it. A silent member is pinged, 
 """
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import suppress
 from typing import Any, AsyncIterator, Callable, Final, cast
@@ -17,7 +18,7 @@ from raftkv.client.home_loop import PARENTS, check_loop, is_over, let_go
 from raftkv.client.options import Options
 from raftkv.client.pickling import refuse_pickle
 from raftkv.client.protocol import LOGIN_TIMEOUT_S, ClientProtocol
-from raftkv.client.requests import draw
+from raftkv.client.requests import check_number, draw
 from raftkv.client.retry import connect_error, connection_lost_error, no_answer_error
 from raftkv.client.stall_timeout import StallTolerantTimeout
 from raftkv.client.watch_state import Event, MemberSelector, WatchBatch, WatchState, is_transient
@@ -44,7 +45,7 @@ class AsyncWatch:
     __reduce__ = refuse_pickle
 
     def __init__(
-        self, owner: "AsyncWatches", state: WatchState, timeout_s: float, reconnect_timeout_s: float | None
+        self, owner: "Watches", state: WatchState, timeout_s: float, reconnect_timeout_s: float | None
     ) -> None:
         self._owner = owner
         self._feed = Feed(state, FOR_EVER_S if reconnect_timeout_s is None else reconnect_timeout_s)
@@ -107,6 +108,14 @@ class AsyncWatch:
                 raise StopAsyncIteration
             self._events.extend(batch.events)
         return self._events.popleft()
+
+    async def poll(self, timeout: float) -> Event | None:
+        """The next event; None if there is none within `timeout` seconds, or the watch was closed. The watch goes on."""
+        check_number(timeout)
+        with suppress(TimeoutError):
+            async with self._owner.time_limit(timeout):
+                return await anext(self, None)
+        return None
 
     async def batches(self) -> AsyncIterator[WatchBatch]:
         """The events in batches: each holds all events of one revision."""
@@ -271,19 +280,53 @@ class _WatchConnection(asyncio.Protocol):
             self.closed.set_result(error)
 
 
-class AsyncWatches:
-    """All watches of one client. A task keeps a connection open while there are any."""
+class Watches(ABC):
+    """What serves all watches of one client."""
+
+    home: object
+    """Their event loop (home_loop.py)."""
+    _last_error: RaftKVError | None = None
+    _closed = False
+
+    @abstractmethod
+    def add(self, watch: Feed) -> None:
+        """Start to serve a watch."""
+
+    @abstractmethod
+    def remove(self, watch: Feed) -> None:
+        """Stop serving a watch."""
+
+    def resume(self, watch: Feed) -> None:
+        """The consumer of a suspended watch has emptied its queue: continue with the next events."""
+        watch.suspended = False
+
+    @abstractmethod
+    async def close(self) -> None:
+        """End all watches."""
+
+    def time_limit(self, seconds: float) -> asyncio.Timeout:
+        """For a consumer that waits."""
+        return asyncio.timeout(seconds)
+
+    def start_error(self, timeout_s: float) -> RaftKVError:
+        """The error of a watch that no member served in time."""
+        error = self._last_error or no_answer_error(False)
+        return type(error)(
+            f"no member served the watch within {timeout_s:.3g} s: {error.message}", details=error.details
+        )
+
+
+class AsyncWatches(Watches):
+    """The watches on a raftkv cluster. A task keeps a connection open while there are any."""
 
     def __init__(self, cluster_view: ClusterView, options: Options) -> None:
         self._cluster_view = cluster_view
         self._options = options
         self._loop = asyncio.get_running_loop()
-        self.home: object = self._loop
+        self.home = self._loop
         self._watches: dict[Feed, None] = {}
         self._connection: _WatchConnection | None = None
         self._task: asyncio.Task[None] | None = None
-        self._last_error: RaftKVError | None = None
-        self._closed = False
         after_fork.add(self)
 
     def on_forked(self) -> None:
@@ -295,7 +338,6 @@ class AsyncWatches:
             self._connection.let_go()
 
     def add(self, watch: Feed) -> None:
-        """Start to serve a watch."""
         if self._closed:
             watch.fail(ClientClosed())
             return
@@ -308,7 +350,6 @@ class AsyncWatches:
             self._task.add_done_callback(self._on_task_done)
 
     def remove(self, watch: Feed) -> None:
-        """Stop serving a watch."""
         if watch in self._watches:
             del self._watches[watch]
             self._cancel(watch)
@@ -316,20 +357,11 @@ class AsyncWatches:
                 self._connection.abort(ClientClosed())
 
     def resume(self, watch: Feed) -> None:
-        """The consumer has emptied its queue: continue with the next events."""
-        watch.suspended = False
+        super().resume(watch)
         if watch in self._watches and self._connection is not None:
             self._create(self._connection, watch)
 
-    def start_error(self, timeout_s: float) -> RaftKVError:
-        """The error of a watch that no member served in time."""
-        error = self._last_error or no_answer_error(False)
-        return type(error)(
-            f"no member served the watch within {timeout_s:.3g} s: {error.message}", details=error.details
-        )
-
     async def close(self) -> None:
-        """End all watches."""
         self._closed = True
         for watch in list(self._watches):
             watch.fail(ClientClosed())

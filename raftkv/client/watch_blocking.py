@@ -15,7 +15,7 @@ from raftkv.client.debug_log import debug
 from raftkv.client.fork import after_fork
 from raftkv.client.options import Options
 from raftkv.client.pickling import refuse_pickle
-from raftkv.client.requests import draw
+from raftkv.client.requests import check_number, draw
 from raftkv.client.retry import connection_lost_error, no_answer_error
 from raftkv.client.signal_safe_lock import SignalSafeLock
 from raftkv.client.watch_state import Event, MemberSelector, WatchBatch, WatchState, is_transient
@@ -23,6 +23,7 @@ from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.units import Revision
 
 FOR_EVER_S: Final = 1e9
+POLL_S_MIN: Final = 0.001  # so that `poll(0)` gets what has arrived
 
 
 class Watch(ABC):
@@ -32,6 +33,7 @@ class Watch(ABC):
     """
 
     __reduce__ = refuse_pickle
+    _now: Callable[[], float] = monotonic
 
     def __init__(
         self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None, on_closed: "Callable[[Any], None]"
@@ -68,23 +70,30 @@ class Watch(ABC):
 
     def started(self) -> None:
         """Wait until a member serves the watch: all later changes will be received. Raises RaftKVError when no member does within the timeout."""
-        self._lost_at = self._lost_at or monotonic()
-        self._read_until(lambda: self._state.began)
+        self._read_until(lambda: self._state.began, FOR_EVER_S)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Event:
-        while not self._events:
-            batch = self._next_batch()
-            if batch is None:
-                raise StopIteration
-            self._events.extend(batch.events)
+        if (event := self.poll(FOR_EVER_S)) is None:
+            raise StopIteration
+        return event
+
+    def poll(self, timeout: float) -> Event | None:
+        """The next event; None if there is none within `timeout` seconds, or the watch was closed. The watch goes on."""
+        if not self._events:
+            check_number(timeout)
+            ends_at = self._now() + timeout
+            while not self._events:
+                if (batch := self._next_batch(ends_at - self._now())) is None:
+                    return None
+                self._events.extend(batch.events)
         return self._events.popleft()
 
     def batches(self) -> Iterator[WatchBatch]:
         """The events in batches: each holds all events of one revision."""
-        while (batch := self._next_batch()) is not None:
+        while (batch := self._next_batch(FOR_EVER_S)) is not None:
             yield batch
 
     def close(self) -> None:
@@ -95,17 +104,25 @@ class Watch(ABC):
         """End the watch with an error, because the client is closed."""
         self._end(error, quietly=False)
 
-    def _next_batch(self) -> WatchBatch | None:
-        if not self._batches:
-            if not self._state.began:
-                self.started()
-            try:
-                self._read_until(lambda: bool(self._batches))
-            except ClientClosed:
-                if self._quietly:
-                    return None
+    def _next_batch(self, timeout_s: float) -> WatchBatch | None:
+        try:
+            self._read_until(lambda: bool(self._batches), timeout_s)
+        except ClientClosed:
+            if not (self._quietly and self._state.began):
                 raise
-        return self._batches.popleft()
+        return self._batches.popleft() if self._batches else None
+
+    def _read_until(self, done: Callable[[], bool], timeout_s: float) -> None:
+        """Receive until `done`, from any member, or until the time is over. Raises the error that ended the watch."""
+        ends_at = self._now() + max(POLL_S_MIN, timeout_s)
+        if not self._state.began:
+            self._lost_at = self._lost_at or monotonic()
+        while not done():
+            if self._closed is not None:
+                raise self._closed
+            if (left_s := ends_at - self._now()) <= 0:
+                return
+            self._step(left_s)
 
     def _end(self, error: RaftKVError, *, quietly: bool) -> None:
         """End the watch. Only the first call counts. `quietly`: the iteration ends without an error."""
@@ -125,8 +142,8 @@ class Watch(ABC):
         return True
 
     @abstractmethod
-    def _read_until(self, done: Callable[[], bool]) -> None:
-        """Receive until `done`, from any member. Raises the error that ended the watch."""
+    def _step(self, timeout_s: float) -> None:
+        """Try to connect to one member, or wait for its next message."""
 
     @abstractmethod
     def _release(self) -> None:
@@ -154,6 +171,7 @@ class NativeWatch(Watch):
         self._selector = MemberSelector(dispatcher.cluster_view, draw)
         self._connection: BlockingConnection | None = None
         self._request_id = 0
+        self._pinged_at = 0.0  # 0: the member has sent something since
         self._reading = False
         after_fork.add(self)
 
@@ -177,17 +195,14 @@ class NativeWatch(Watch):
 
     # The connection.
 
-    def _read_until(self, done: Callable[[], bool]) -> None:
+    def _step(self, timeout_s: float) -> None:
         with self._lock:
             self._reading = True
         try:
-            while not done():
-                if self._closed is not None:
-                    raise self._closed
-                if self._connection is None:
-                    self._connect()
-                else:
-                    self._read(self._connection)
+            if self._connection is not None:
+                self._read(self._connection, timeout_s)
+            elif self._closed is None:
+                self._connect()
         finally:
             with self._lock:
                 self._reading = False
@@ -211,7 +226,7 @@ class NativeWatch(Watch):
             self._on_failed(address, error)
             return
         with self._lock:
-            self._connection = connection
+            self._connection, self._pinged_at = connection, 0.0
         assert wire.handshake is not None, "an open connection is greeted"
         try:
             with self._dispatcher.lock:
@@ -224,10 +239,10 @@ class NativeWatch(Watch):
         except OSError as error:
             self._lose(connection, connection_lost_error(error))
 
-    def _read(self, connection: BlockingConnection) -> None:
+    def _read(self, connection: BlockingConnection, timeout_s: float) -> None:
         every_s = self._options.attempt_timeout_s
         try:
-            answers = connection.receive_all(monotonic() + every_s)
+            answers = connection.receive_all(monotonic() + min(every_s, timeout_s))
         except TimeoutError:
             self._ping_or_leave(connection, every_s)
             return
@@ -237,6 +252,7 @@ class NativeWatch(Watch):
         except OSError as error:
             self._lose(connection, connection_lost_error(error))
             return
+        self._pinged_at = 0.0
         for request_id, answer in answers:
             if request_id != self._request_id:
                 continue  # the answer to a ping
@@ -255,13 +271,15 @@ class NativeWatch(Watch):
 
     def _ping_or_leave(self, connection: BlockingConnection, every_s: float) -> None:
         now = monotonic()
-        if now - connection.received_at > SILENCE_ATTEMPTS * every_s:
-            self._lose(connection, no_answer_error(False))
-            return
-        try:
-            connection.ping(now + every_s)
-        except OSError as error:
-            self._lose(connection, connection_lost_error(error))
+        if self._pinged_at:
+            if now - self._pinged_at >= (SILENCE_ATTEMPTS - 1) * every_s:
+                self._lose(connection, no_answer_error(False))
+        elif now - connection.received_at >= every_s:
+            self._pinged_at = now
+            try:
+                connection.ping(now + every_s)
+            except OSError as error:
+                self._lose(connection, connection_lost_error(error))
 
     def _lose(self, connection: BlockingConnection, error: RaftKVError) -> None:
         with self._lock:

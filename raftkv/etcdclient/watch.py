@@ -8,7 +8,7 @@ import asyncio
 import grpc
 
 from raftkv.client.requests import draw
-from raftkv.client.watch import Feed
+from raftkv.client.watch import Feed, Watches
 from raftkv.client.watch_state import is_transient
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 from raftkv.etcdclient.answers import watch_answer, watch_request
@@ -19,19 +19,16 @@ from raftkv.etcdclient.rpcs import log_in
 from raftkv.wire.commands import OK
 
 
-class EtcdWatches:
-    """All watches of one client. It takes the place of AsyncWatches."""
+class EtcdWatches(Watches):
+    """All watches of one client on etcd."""
 
     def __init__(self, dispatcher: EtcdDispatcher) -> None:
         self._dispatcher = dispatcher
         self.home = dispatcher.home
         self._tasks: dict[Feed, asyncio.Task[None]] = {}
         self._caught_up: dict[Feed, asyncio.Event] = {}
-        self._last_error: RaftKVError | None = None
-        self._closed = False
 
     def add(self, watch: Feed) -> None:
-        """Start to serve a watch."""
         if self._closed:
             watch.fail(ClientClosed())
             return
@@ -39,27 +36,17 @@ class EtcdWatches:
         self._tasks[watch] = self._dispatcher.loop.create_task(self._serve(watch))
 
     def remove(self, watch: Feed) -> None:
-        """Stop serving a watch."""
         self._caught_up.pop(watch, None)
         task = self._tasks.pop(watch, None)
         if task is not None:
             task.cancel()
 
     def resume(self, watch: Feed) -> None:
-        """The consumer has emptied its queue."""
-        watch.suspended = False
+        super().resume(watch)
         if watch in self._caught_up:
             self._caught_up[watch].set()
 
-    def start_error(self, timeout_s: float) -> RaftKVError:
-        """The error of a watch that no member served in time."""
-        error = self._last_error or Unreachable("no answer in time")
-        return type(error)(
-            f"no member served the watch within {timeout_s:.3g} s: {error.message}", details=error.details
-        )
-
     async def close(self) -> None:
-        """End all watches."""
         self._closed = True
         tasks = list(self._tasks.values())
         for watch in list(self._tasks):

@@ -1,6 +1,10 @@
-"""Watches of the blocking client on etcd. Each has its own stream, which the iterating thread reads. gRPC holds etcd back when it is slow."""
+"""Watches of the blocking client on etcd. Each has its own stream, and a thread that reads it, because gRPC has no time limit for one response.
+
+That thread is at most one response ahead of the consumer, so gRPC holds etcd back when the consumer is slow.
+"""
 
 import threading
+from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, Callable
 
@@ -18,6 +22,34 @@ from raftkv.etcdclient.retry import Failure, Outcome, classify, with_login
 from raftkv.etcdclient.rpcs import log_in
 
 
+class _Stream:
+    """The stream of one watch at one member."""
+
+    def __init__(self, dispatcher: BlockingEtcdDispatcher, address: str, request: Any) -> None:
+        self.responses: SimpleQueue[Any] = SimpleQueue()
+        """The last one is an exception."""
+        self.room = threading.Semaphore(0)
+        self.answer_by = monotonic() + dispatcher.options.attempt_timeout_s
+        """For the first response; 0: it has arrived."""
+        self._requests = StreamRequests([request])
+        self._call = dispatcher.stream(address, iter(self._requests))
+        threading.Thread(target=self._read, name="raftkv-watch", daemon=True).start()
+
+    def end(self) -> None:
+        self._requests.end()
+        self._call.cancel()
+        self.room.release()
+
+    def _read(self) -> None:
+        try:
+            for response in self._call:
+                self.responses.put(response)
+                self.room.acquire()
+            self.responses.put(Unreachable("the watch was ended by the member"))
+        except grpc.RpcError as error:
+            self.responses.put(error)
+
+
 class EtcdWatch(Watch):
     """A watch on etcd. When its stream ends, it opens another one at the next member."""
 
@@ -31,10 +63,8 @@ class EtcdWatch(Watch):
     ) -> None:
         super().__init__(state, timeout_s, reconnect_timeout_s, on_closed)
         self._dispatcher = dispatcher
-        self._stream: Any = None
-        self._requests: StreamRequests | None = None
+        self._stream: _Stream | None = None
         self._address = ""
-        self._timer: threading.Timer | None = None
         self._failures = 0
         self._has_new_login = False
         self._ended = threading.Event()
@@ -43,67 +73,49 @@ class EtcdWatch(Watch):
         self._ended.set()
         self._hang_up()
 
-    def _read_until(self, done: Callable[[], bool]) -> None:
-        while not done():
-            if self._closed is not None:
-                raise self._closed
-            try:
-                if self._stream is None:
-                    self._open()
-                else:
-                    self._read()
-            except grpc.RpcError as error:
-                self._on_failed(classify(*status_of(error)))
-            except ClientClosed:
-                raise
-            except RaftKVError as error:
-                passes = is_transient(error, None)
-                self._on_failed(Failure(error, Outcome.TRANSIENT if passes else Outcome.FINAL))
+    def _step(self, timeout_s: float) -> None:
+        try:
+            if (stream := self._stream) is not None:
+                self._read(stream, timeout_s)
+            elif self._closed is None:
+                self._open()
+        except grpc.RpcError as error:
+            self._on_failed(classify(*status_of(error)))
+        except ClientClosed:
+            raise
+        except RaftKVError as error:
+            self._on_failed(Failure(error, Outcome.TRANSIENT if is_transient(error, None) else Outcome.FINAL))
 
     def _open(self) -> None:
         dispatcher = self._dispatcher
         self._address = dispatcher.rotation.current
         if dispatcher.rotation.needs_login:
             run(dispatcher.run(log_in(), dispatcher.timeout_s))
-        requests = StreamRequests([watch_request(self._state.command())])
-        stream = dispatcher.stream(self._address, iter(requests))
-        self._timer = threading.Timer(dispatcher.options.attempt_timeout_s, stream.cancel)
-        self._timer.daemon = True
-        self._timer.start()
-        with self._lock:
-            self._requests, self._stream = requests, stream
-        if self._closed is not None:
+        self._stream = _Stream(dispatcher, self._address, watch_request(self._state.command()))
+        if self._closed is not None:  # meanwhile
             self._hang_up()
 
-    def _read(self) -> None:
-        """Read one response. Raises grpc.RpcError, or the error that ends the watch."""
-        stream = self._stream
+    def _read(self, stream: _Stream, timeout_s: float) -> None:
+        """Read one response, if it comes in time. Raises grpc.RpcError, or the error that ends the watch."""
         try:
-            response = None if stream is None else next(stream)
-        except StopIteration:
-            raise Unreachable("the watch was ended by the member") from None
-        if response is None:
+            response = stream.responses.get(timeout=min(timeout_s, self._dispatcher.options.attempt_timeout_s))
+        except Empty:
+            if 0 < stream.answer_by < monotonic():
+                raise Unreachable("no answer in time") from None
             return
-        self._stop_timer()
+        if isinstance(response, Exception):
+            raise response
+        stream.room.release()
         self._batches.extend(self._state.receive(watch_answer(response)))
-        self._lost_at = 0.0
+        stream.answer_by = self._lost_at = 0.0
         self._failures = 0
         self._has_new_login = False
 
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
     def _hang_up(self) -> None:
-        self._stop_timer()
         with self._lock:
-            stream, requests = self._stream, self._requests
-            self._stream = self._requests = None
-        if requests is not None:
-            requests.end()
+            stream, self._stream = self._stream, None
         if stream is not None:
-            stream.cancel()
+            stream.end()
 
     def _on_failed(self, failure: Failure) -> None:
         self._hang_up()

@@ -20,6 +20,7 @@ from raftkv.wire.commands import (
     LEASE_GRANT,
     LEASE_REVOKE,
     PUT,
+    TAKE,
     TXN,
     Command,
 )
@@ -47,6 +48,8 @@ def _contains(command: Command, kinds: frozenset[int]) -> bool:
     kind = command[0]
     if kind == GUARDED and len(command) == 4:
         return _contains(command[3], kinds)
+    if kind == TAKE and len(command) == 6:
+        return (PUT if command[5] else DELETE_RANGE) in kinds
     if kind == TXN and len(command) == 5:
         branches = [branch for branch in command[3:] if isinstance(branch, list)]
         return any(_contains(inner, kinds) for branch in branches for inner in branch)

@@ -58,6 +58,7 @@ from raftkv.wire.commands import (
     READS,
     RECORD_MEMBER,
     SET_ALARM,
+    TAKE,
     TXN,
     Answer,
     Command,
@@ -348,8 +349,24 @@ def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
     """GUARDED: run the inner write only if every guard key still exists and was created at the given revision."""
     validate(command, state.cluster.settings)
     _, _, guards, inner = command
+    _check_guards(state.mvcc, guards)
+    return _HANDLERS[inner[0]](state, inner)
+
+
+def _take(state: State, command: Command) -> Steps[Answer]:
+    settings = state.cluster.settings
+    validate(command, settings)
+    _check_guards(state.mvcc, command[2])
+    # The session has to keep the answer: a retry would not learn otherwise what was taken.
+    bytes_max = min(settings.range_reply_bytes_max, settings.session_answer_bytes_max // 4)
+    taken = yield from operations.take(state.mvcc, command, bytes_max, settings.key_bytes_max)
+    return [OK, state.mvcc.finish(), taken]
+
+
+def _check_guards(mvcc: Mvcc, guards: list[Any]) -> None:
+    """Raises FencingTokenStale."""
     for key, create_revision in guards:
-        record = state.mvcc.get(key)
+        record = mvcc.get(key)
         actual = 0 if record is None else create_revision_of(record)
         if actual != create_revision:
             raise FencingTokenStale(
@@ -357,7 +374,6 @@ def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
                 + (f"but was created again at revision {actual}" if actual else "but no longer exists"),
                 details={"key": key, "create_revision": create_revision, "actual": actual},
             )
-    return _HANDLERS[inner[0]](state, inner)
 
 
 def _compact(state: State, command: Command) -> Answer:
@@ -440,6 +456,7 @@ _HANDLERS: Final[dict[int, Callable[[State, Command], Answer | Steps[Answer]]]] 
     LEASE_GRANT: lease_commands.grant,
     LEASE_REVOKE: lease_commands.revoke,
     GUARDED: _guarded,
+    TAKE: _take,
     PUBLISH_MEMBER: _publish_member,
     CREATE_CLUSTER: _create_cluster,
     EXPIRE_SESSIONS: _expire_sessions,

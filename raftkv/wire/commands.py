@@ -16,6 +16,7 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | LEASE_GRANT | op, seq, lease id (0: drawn), ttl_ms (raised to the minimum) |
 | LEASE_REVOKE | op, seq, lease id |
 | GUARDED | op, seq, [[key, create_revision], ...], command: PUT, DELETE_RANGE, TXN, INCREMENT or APPEND with seq 0, done iff each key was created at that revision |
+| TAKE | op, seq, guards (as GUARDED, or none), prefix, limit, new prefix: the first keys with the prefix are deleted. Unless the new prefix is empty, each is put again with that one and without a lease |
 | COMPACT | op, seq, revision: older versions are deleted and cannot be read any more |
 | PUBLISH_MEMBER | op, 0, node_id, name, incarnation, client_address, peer_address, version[, priority to lead] (proposed by members only) |
 | EXPIRE_SESSIONS | op, 0 (proposed by the leader only): delete the sessions that have expired at the entry's time |
@@ -48,6 +49,7 @@ value]. Keys and values are bytes; an absent range_end is b"". Ranges are etcd's
 | LEASE_GRANT | revision, lease id, ttl_ms |
 | LEASE_REVOKE | revision, count of keys deleted |
 | GUARDED | as the command inside |
+| TAKE | revision, key-values: as deleted, or as put again |
 | COMPACT | revision |
 | GET | revision, key-value or None |
 | RANGE | revision, key-values, more, count |
@@ -86,6 +88,8 @@ LEASE_GRANT: Final = 6
 LEASE_REVOKE: Final = 7
 GUARDED: Final = 8
 COMPACT: Final = 9
+TAKE: Final = 28
+TAKE_KEYS_MAX: Final = 1000
 PUBLISH_MEMBER: Final = 32
 PRIORITY_MAX: Final = 1000
 EXPIRE_SESSIONS: Final = 33
@@ -114,6 +118,7 @@ CLIENT_WRITES: Final = AUTH_WRITES | frozenset(
         LEASE_REVOKE,
         GUARDED,
         COMPACT,
+        TAKE,
         ALARM,
         DOWNGRADE,
         *POOL_WRITES,
@@ -246,8 +251,12 @@ def command_bytes(command: Command) -> int:
         return _COMMAND_OVERHEAD_BYTES
     if operation in POOL_WRITES:
         return _POOL_BYTES
-    if operation == GUARDED:
-        return sum(len(key) + _COMMAND_OVERHEAD_BYTES for key, _ in command[2]) + command_bytes(command[3])
+    if operation in (GUARDED, TAKE):
+        guard_bytes = sum(len(key) + _COMMAND_OVERHEAD_BYTES for key, _ in command[2])
+        if operation == GUARDED:
+            return guard_bytes + command_bytes(command[3])
+        keys_max: int = command[4]
+        return guard_bytes + len(command[3]) + len(command[5]) + keys_max * _COMMAND_OVERHEAD_BYTES
     return len(command[2]) + _COMMAND_OVERHEAD_BYTES
 
 

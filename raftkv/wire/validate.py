@@ -47,6 +47,8 @@ from raftkv.wire.commands import (
     SERIALIZABLE,
     SORT_DESCEND,
     SORT_VALUE,
+    TAKE,
+    TAKE_KEYS_MAX,
     TXN,
     UNCOUNTED,
     WITH_KEYS,
@@ -231,15 +233,9 @@ def _check_leases(command: Sequence[Any], bounds: Limits | Settings) -> int:
 def _check_guarded(command: Sequence[Any], bounds: Limits | Settings) -> int:
     """What is inside is a write that could stand alone; it has no sequence, the guarded one has."""
     _, _, guards, inner = _fields(command, 4, "GUARDED")
-    if type(guards) is not list or not guards:
+    if not guards:
         raise InvalidRequest("GUARDED needs a list of guards")
-    if len(guards) > bounds.txn_operations_max:
-        raise TooManyOperations("the write has more guards than a transaction may have operations (txn_operations_max)")
-    total = 0
-    for guard in guards:
-        if type(guard) is not list or len(guard) != 2 or not _is_int64(guard[1]) or guard[1] <= 0:
-            raise InvalidRequest("a guard must be a key and the revision above 0 that created it")
-        total += _key_bytes(guard[0], bounds.key_bytes_max)
+    total = _guard_bytes(guards, bounds)
     if type(inner) is not list or len(inner) < 2 or type(inner[0]) is not int or inner[0] not in _GUARDED_WRITES:
         raise InvalidRequest("a guarded write must be PUT, DELETE_RANGE, TXN, INCREMENT or APPEND")
     if type(inner[1]) is not int or inner[1] != 0:
@@ -248,6 +244,32 @@ def _check_guarded(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 _GUARDED_WRITES: Final = frozenset({PUT, DELETE_RANGE, TXN, INCREMENT, APPEND})
+
+
+def _guard_bytes(guards: Any, bounds: Limits | Settings) -> int:
+    if type(guards) is not list:
+        raise InvalidRequest("the guards of a write must be a list")
+    if len(guards) > bounds.txn_operations_max:
+        raise TooManyOperations("the write has more guards than a transaction may have operations (txn_operations_max)")
+    total = 0
+    for guard in guards:
+        if type(guard) is not list or len(guard) != 2 or not _is_int64(guard[1]) or guard[1] <= 0:
+            raise InvalidRequest("a guard must be a key and the revision above 0 that created it")
+        total += _key_bytes(guard[0], bounds.key_bytes_max)
+    return total
+
+
+def _check_take(command: Sequence[Any], bounds: Limits | Settings) -> int:
+    _, _, guards, prefix, limit, new_prefix = _fields(command, 6, "TAKE")
+    total = _guard_bytes(guards, bounds) + _key_bytes(prefix, bounds.key_bytes_max)
+    if type(limit) is not int or not 0 < limit <= TAKE_KEYS_MAX:
+        raise InvalidRequest(f"the limit of TAKE must be 1 to {TAKE_KEYS_MAX} keys")
+    if new_prefix == b"":
+        return total
+    total += _key_bytes(new_prefix, bounds.key_bytes_max)
+    if prefix.startswith(new_prefix) or new_prefix.startswith(prefix):  # a key could change twice in one revision
+        raise InvalidRequest("neither prefix of TAKE may begin with the other")
+    return total
 
 
 def _check_get(command: Sequence[Any], bounds: Limits | Settings) -> int:
@@ -296,6 +318,7 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
     LEASE_GRANT: _check_lease_grant,
     LEASE_REVOKE: _check_lease_revoke,
     GUARDED: _check_guarded,
+    TAKE: _check_take,
     COMPACT: _check_compact,
     LEASE_TTL: _check_lease_ttl,
     LEASES: _check_leases,

@@ -8,7 +8,7 @@ the version that it appears in; what an existing command may hold never grows: t
 import re
 from typing import Final, TypeAlias
 
-from raftkv.wire.commands import CLIENT_WRITES, SYSTEM_WRITES
+from raftkv.wire.commands import CLIENT_WRITES, SYSTEM_WRITES, TAKE
 from raftkv.wire.pools import POOL_ASK, POOL_SET_MACHINES
 
 Version: TypeAlias = tuple[int, int, int]
@@ -20,6 +20,7 @@ SINCE: Final[dict[int, Version]] = {
     **dict.fromkeys((*range(1, 14), *range(16, 28), *range(32, 42), 48), FIRST_RELEASE),
     # 0.2.0: pools with machines.
     **dict.fromkeys((POOL_SET_MACHINES, POOL_ASK), (0, 2, 0)),
+    TAKE: (0, 3, 0),
 }
 
 _NUMBERS: Final = re.compile(r"(\d+)(?:\.(\d+))?(?:\.(\d+))?")

@@ -47,6 +47,7 @@ REQUESTS: dict[int, list[Any]] = {
     commands.LEASE_GRANT: [commands.LEASE_GRANT, 0, 0, 60_000],
     commands.LEASE_REVOKE: [commands.LEASE_REVOKE, 0, 7],
     commands.GUARDED: [commands.GUARDED, 0, [[b"a/1", 2]], [commands.PUT, 0, b"a/1", b"", 0, 0]],
+    commands.TAKE: [commands.TAKE, 0, [], b"a/", 1, b""],
     commands.COMPACT: [commands.COMPACT, 0, 2],
     commands.GET: [commands.GET, 0, b"a/1"],
     commands.RANGE: [commands.RANGE, 0, b"\0", b"\0", *[0] * 8],

@@ -4,6 +4,7 @@ import asyncio
 import re
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Iterator
 
@@ -34,6 +35,7 @@ from tests.etcd_clients.servers import EtcdCluster, EtcdOptions
 from .conftest import StartCluster
 from .harness.cluster import Cluster
 from .harness.overetcd import OverEtcd
+from .harness.waiting import wait_until
 from .in_process import raftkv_
 from .test_auth import ENVIRONMENT
 
@@ -55,13 +57,54 @@ def endpoints(request: pytest.FixtureRequest) -> str:
     if request.param == "etcd":
         return str(request.getfixturevalue("one_etcd").endpoints)
     healthy: Cluster = request.getfixturevalue("healthy")
-    return "etcd://" + healthy.endpoints
+    return healthy.endpoints if request.param == "raftkv" else "etcd://" + healthy.endpoints
+
+
+ALSO_NATIVE = pytest.mark.parametrize("endpoints", ["etcd", "raftkv"], indirect=True)
 
 
 @pytest.fixture
 def kv(endpoints: str) -> Iterator[raftkv.Client]:
     with raftkv.Client(endpoints) as client:
         yield client
+
+
+@ALSO_NATIVE
+def test_each_key_is_taken_once_and_in_order(kv, endpoints):
+    kv.txn().then(*(Put(f"inbox/{number:03}", str(number)) for number in range(100))).commit()
+    guarded = kv.guarded("taker", kv.put("taker", "").revision)
+    (moved,) = guarded.take("inbox/", move_to="doing/")
+    assert moved == kv.get_kv("doing/000") and moved.value == b"0"
+    kv.delete("taker")
+    with pytest.raises(FencingTokenStale):
+        guarded.take("inbox/")
+
+    def take_all(_):
+        with raftkv.Client(endpoints, timeout=30) as own:
+            return [int(pair.value) for pairs in iter(lambda: own.take("inbox/", 7), []) for pair in pairs]
+
+    with ThreadPoolExecutor(3) as threads:
+        shares = list(threads.map(take_all, range(3)))
+    assert all(share == sorted(share) for share in shares)
+    assert sorted(number for share in shares for number in share) == list(range(1, 100))
+    for number in range(3):
+        kv.put(f"large/{number}", bytes(700_000))
+    assert [len(kv.take("large/", 3, move_to="moved/")) for _ in range(4)] == [1, 1, 1, 0]
+
+
+@ALSO_NATIVE
+def test_a_wait_for_anything_below_a_prefix(kv):
+    old = kv.put("news/old", "").revision
+    assert kv.wait_prefix("news/").key == b"news/old"
+    with kv.watch(prefix="news/") as watch:
+        cancelled, waiting = (kv.start(lambda kv: kv.wait_prefix("news/", after=old, timeout=30)) for _ in range(2))
+        with pytest.raises(DeadlineExceeded, match="news/"):
+            kv.wait_prefix("news/", after=old, timeout=0.3)
+        assert watch.poll(0) is None and watch.poll(0.05) is None
+        assert cancelled.cancel()
+        kv.put("news/new", "")
+        assert waiting.result(30).key == kv.wait_prefix("news/", after=old).key == b"news/new"
+        assert wait_until(lambda: watch.poll(0), "the event").key == b"news/new"
 
 
 def test_keys(kv: raftkv.Client) -> None:

@@ -46,6 +46,7 @@ from raftkv.wire.commands import (
     READ_TXN,
     RECORD_MEMBER,
     SET_ALARM,
+    TAKE,
     TXN,
     encode_batch,
 )
@@ -134,7 +135,9 @@ class Teller:
         return [session, self.random.random() < 0.7, self.random.choice([0, 0, 1, 2, 5]), None, 0, commands]
 
     def write(self) -> list[Any]:
-        kind = self.random.randrange(20)
+        kind = self.random.randrange(23)
+        if kind > 19:
+            return self.take()
         if kind > 17:
             return [COMPACT, 0, self.random.choice([-1, 0, 1, *range(2, 16)])]
         if kind > 13:
@@ -161,9 +164,14 @@ class Teller:
             [self.key(), self.random.choice([2, 2, 3, 4, 5, 6, 8, 10])] for _ in range(self.random.choice([1, 1, 2]))
         ]
         inner = self.write()
-        while inner[0] in (GUARDED, LEASE_GRANT, LEASE_REVOKE, COMPACT):
+        while inner[0] in (GUARDED, LEASE_GRANT, LEASE_REVOKE, COMPACT, TAKE):
             inner = self.write()
         return [GUARDED, 0, [guard for guard in guards if guard[0]] or [[b"a", 2]], inner]
+
+    def take(self) -> list[Any]:
+        guards = self.guarded()[2] if self.random.random() < 0.2 else []
+        prefix, other = (self.key()[: self.random.choice([1, 1, 2, 470, 2000])] for _ in range(2))
+        return [TAKE, 0, guards, prefix, self.random.choice([1, 1, 2, 9]), self.random.choice([b"", other, other])]
 
     def word_of_member(self) -> list[Any]:
         """Alarms mostly end: while there is one, nothing else is done."""

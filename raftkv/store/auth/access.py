@@ -35,6 +35,7 @@ from raftkv.wire.commands import (
     RANGE,
     READ_TXN,
     SYSTEM_WRITES,
+    TAKE,
     TXN,
     WITH_KEYS,
     Answer,
@@ -198,6 +199,15 @@ def _guarded(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     _RULES[command[3][0]](leases, grants, command[3])
 
 
+def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """The answer also reveals when a key that it has replaced was created."""
+    _, _, guards, prefix, _, new_prefix = command
+    _require(grants.read.covers_all(key for key, _ in guards))
+    for start in (prefix, new_prefix) if new_prefix else (prefix,):
+        end = prefix_range_end(start)
+        _require(grants.read.covers(start, end) and grants.write.covers(start, end))
+
+
 def _lease_revoke(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     _require(grants.write.covers_all(_keys_of(leases, command[2])))
 
@@ -265,6 +275,7 @@ _RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
     INCREMENT: _change_in_place,
     APPEND: _change_in_place,
     GUARDED: _guarded,
+    TAKE: _take,
     LEASE_GRANT: _any_user,
     LEASE_REVOKE: _lease_revoke,
     COMPACT: _root_only,

@@ -1,4 +1,4 @@
-"""PUT and DELETE_RANGE on the versioned map, for plain commands and for operations of a transaction.
+"""PUT, DELETE_RANGE and TAKE on the versioned map, for plain commands and for operations of a transaction.
 
 Commands were validated before (wire/validate.py). All errors are raised before the first change, so an error means that
 nothing has changed.
@@ -6,13 +6,13 @@ nothing has changed.
 
 from typing import Any, Iterator, Sequence
 
-from raftkv.errors import KeyNotFound
+from raftkv.errors import KeyNotFound, KeyTooLarge
 from raftkv.store.mvcc.mvcc import Mvcc
-from raftkv.store.mvcc.ranges import range_bound
-from raftkv.store.mvcc.records import key_value, lease_of, value_of
+from raftkv.store.mvcc.ranges import ReplyBudget, range_bound
+from raftkv.store.mvcc.records import key_of, key_value, lease_of, value_of
 from raftkv.store.steps import Steps
 from raftkv.units import Revision
-from raftkv.wire.commands import IGNORE_LEASE, IGNORE_VALUE, PREV_KV
+from raftkv.wire.commands import IGNORE_LEASE, IGNORE_VALUE, PREV_KV, prefix_range_end
 
 
 def put(mvcc: Mvcc, command: Sequence[Any]) -> list[Any] | None:
@@ -52,6 +52,32 @@ def delete_range(mvcc: Mvcc, command: Sequence[Any]) -> Steps[tuple[int, list[li
         if flags & PREV_KV:
             previous += map(key_value, records)
     return count, previous
+
+
+def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int) -> Steps[list[list[Any]]]:
+    """Apply one TAKE. Returns the key-values, of which only the first may exceed `bytes_max`. Raises KeyTooLarge."""
+    _, _, _, prefix, limit, new_prefix = command
+    budget, records = ReplyBudget(limit, bytes_max), list[bytes]()
+    start, end, window = prefix, range_bound(prefix, prefix_range_end(prefix)), limit
+    while start is not None and budget.count < limit and not budget.more:
+        if window > max(limit, mvcc.keys_per_step):
+            window = mvcc.keys_per_step
+            yield
+        found, start = mvcc.scan(start, end, None, window)
+        records += budget.take(found)
+        window *= 4  # the keys that were taken last are still in the way until the store commits
+    if not new_prefix:
+        mvcc.delete(records)
+        return list(map(key_value, records))
+    new_keys = [new_prefix + key_of(record)[len(prefix) :] for record in records]
+    if (longest := max(map(len, new_keys), default=0)) > key_bytes_max:
+        raise KeyTooLarge(
+            f"a moved key would have {longest} bytes, at most {key_bytes_max} are accepted (key_bytes_max)"
+        )
+    mvcc.delete(records)
+    for key, record in zip(new_keys, records, strict=True):
+        mvcc.put_over(mvcc.get(key), key, value_of(record), 0)
+    return list(map(key_value, mvcc.events[len(mvcc.events) - len(records) :]))
 
 
 def pieces(mvcc: Mvcc, key: bytes, range_end: bytes, revision: Revision | None = None) -> Iterator[list[bytes]]:

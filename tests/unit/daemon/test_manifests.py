@@ -72,5 +72,5 @@ def test_kustomize_renders(folder: str) -> None:
         assert {"ServiceMonitor", "CronJob"} <= set(kinds)
         assert "targetLabel: instance" in made.stdout, "alerts name the pod"
         assert made.stdout.count("scheme: HTTPS") == 3
-        assert made.stdout.count("image: registry.example.com/raftkv:0.2.0") == 2
+        assert made.stdout.count("image: registry.example.com/raftkv:0.3.0") == 2
         assert "storageClassName: local-ssd" in made.stdout

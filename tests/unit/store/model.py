@@ -6,6 +6,7 @@ Every revision keeps a copy of the whole map. A command works on a copy and the 
 from typing import Any
 
 PUT, DELETE_RANGE, TXN, INCREMENT, APPEND, GRANT, REVOKE, GUARDED, COMPACT = range(1, 10)
+TAKE = 28
 PUBLISH, EXPIRE, CREATE_CLUSTER, EXPIRE_LEASES, CHECKPOINT_LEASES, SET_ALARM, RECORD, FORGET = range(32, 40)
 GET, RANGE, LEASES, READ_TXN = 64, 65, 67, 68
 TERM = 1  # of all entries
@@ -34,6 +35,8 @@ def needs_space(command: list[Any]) -> bool:
         return any(map(needs_space, command[3] + command[4]))
     if command and command[0] == GUARDED:
         return needs_space(command[3])
+    if command and command[0] == TAKE:
+        return bool(command[5])
     return bool(command) and command[0] in (PUT, INCREMENT, APPEND, GRANT)
 
 
@@ -54,6 +57,12 @@ def check_shape(command: list[Any], operations_max: int) -> None:
                 raise Refused("key_empty")
         for operation in success + failure:
             check_shape(operation, operations_max - widest)
+    elif kind == TAKE:
+        _, _, _, prefix, _, new_prefix = command
+        if not prefix:
+            raise Refused("key_empty")
+        if new_prefix and (prefix.startswith(new_prefix) or new_prefix.startswith(prefix)):
+            raise Refused("invalid_request")
     elif kind in (PUT, DELETE_RANGE, INCREMENT, APPEND, RANGE):
         if not command[2]:
             raise Refused("key_empty")
@@ -196,10 +205,11 @@ class Model:
             self.check_revision(command[2], command[2] > self.compacted)
             self.compacted = command[2]
             return [0, self.revision]
-        if command[0] == GUARDED:
+        if command[0] in (GUARDED, TAKE):
             for key, create_revision in command[2]:
                 if self.history[self.revision].get(key, (0,))[0] != create_revision:
                     raise Refused("fencing_token_stale")
+        if command[0] == GUARDED:
             return self.execute(command[3])
         before = self.history[self.revision]
         current = dict(before)
@@ -288,6 +298,17 @@ class Model:
             previous = [items_of(name, current.pop(name)) for name in gone]
             changed[0] |= bool(gone)
             return [len(gone), previous if flags & 1 else []]
+        if kind == TAKE:
+            _, _, _, prefix, limit, new_prefix = command
+            taken = [
+                items_of(key, current.pop(key)) for key in sorted(k for k in current if k.startswith(prefix))[:limit]
+            ]
+            changed[0] |= bool(taken)
+            for items in taken if new_prefix else ():
+                key = new_prefix + items[0].removeprefix(prefix)
+                self._set(key, items[5], current, changed, 0)
+                items[:] = items_of(key, current[key])
+            return [taken]
         if kind in (INCREMENT, APPEND):
             _, _, key, operand, *lease_of_new = command
             old = current.get(key)

@@ -21,6 +21,7 @@ from raftkv.wire.commands import (
     LEASE_REVOKE,
     RANGE,
     SET_ALARM,
+    TAKE,
     TXN,
 )
 from tests.unit.store.stores import LIMITS, Driver, get, put
@@ -142,6 +143,8 @@ def cluster_over_quota() -> Driver:
         ([TXN, 0, [], [DELETE], [put(b"k", b"v")]], True),
         ([TXN, 0, [], [[TXN, 0, [], [put(b"k", b"v")], []]], []], True),
         ([GUARDED, 0, [[b"l", 2]], put(b"k", b"v")], True),
+        ([TAKE, 0, [], b"a/", 1, b"b/"], True),
+        ([TAKE, 0, [], b"a/", 1, b""], False),
         (DELETE, False),
         ([LEASE_REVOKE, 0, 7], False),
         ([TXN, 0, [], [DELETE], []], False),
