@@ -11,40 +11,43 @@ Keys below the prefix, with QUEUE quoted and ID ordered by priority and time:
 | f/EXCHANGE | the last message of a fanout exchange. Its consumers watch the key |
 | b/EXCHANGE/QUEUE/ROUTING-KEY | a binding. With a lease if the queue ends with its consumer |
 
-A message is moved by a transaction of its own inside of a larger one: it moves if it is still there, whatever happens to the others. So one transaction
-acknowledges, takes and reads on for a whole channel, and a second worker that takes the same message gets nothing.
+`take` moves messages from q/ to u/, guarded by w/LEASE. A message goes back by a transaction of its own inside of a larger one: it moves if it is
+still there, whatever happens to the others.
 """
 
 import asyncio
 from collections import deque
 from concurrent.futures import Future
 from contextlib import suppress
+from itertools import count
 from os import getpid
-from random import random, randrange
+from random import random
 from socket import gethostname
 from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, NamedTuple, TypeVar, cast
 from urllib.parse import quote
 
-from raftkv import Delete, LockLost, Put, Range, RangeResult, TxnResult, WatchCompacted, exists
+from raftkv import Delete, FencingTokenStale, KeyValue, LockLost, Put, Range, RangeResult, WatchCompacted, exists
 from raftkv.client import fork
 from raftkv.client.txn import BranchItem
 from raftkv.errors import LeaseNotFound, RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv import AsyncClient, Client
+    from raftkv import AsyncClient, AsyncGuarded, Client
 
 T = TypeVar("T")
 
-CLAIMS_MAX: Final = 24  # in one transaction: its 128 operations are shared with the three that each claim has
+MOVES_MAX: Final = 24  # in one transaction: its 128 operations are shared with those of each move
+KEYS_MAX: Final = 100  # that one request takes or deletes
 BYTES_MAX: Final = 512 * 1024  # of messages in one transaction
 FOUND_MAX: Final = 200  # messages that a watch has reported and nobody has taken. Above it, the queue is read instead
 UNLIMITED: Final = 1_000  # messages that a channel without a prefetch count takes before they are acknowledged
-SPREAD_MAX: Final = 16
+BACKOFF_S_MIN: Final = 0.002
+BACKOFF_S_MAX: Final = 0.016
 PAUSE_S: Final = 0.005
 PAUSES_MAX: Final = 4
 ACK_DELAY_S: Final = 0.01
 OUTAGE_S: Final = 600.0
-"""How long a transaction may take. The client repeats it meanwhile, and the cluster knows for as long whether it was done."""
+"""How long a write may take. The client repeats it meanwhile, and the cluster knows for as long whether it was done."""
 END_S: Final = 10.0
 FRESH: Final = b"."
 DELIVERED_AGAIN: Final = b"+"
@@ -54,14 +57,6 @@ DELIVERED_AGAIN: Final = b"+"
 def part(name: str) -> bytes:
     """A name as a part of a key."""
     return quote(name, safe="@:").encode()
-
-
-class Held(NamedTuple):
-    """A message that this worker has taken."""
-
-    key: bytes
-    free_key: bytes
-    value: bytes
 
 
 class Delivery(NamedTuple):
@@ -82,8 +77,8 @@ class Receiver:
     """What one connection of Celery holds. It belongs to the process that made it."""
 
     kv: "AsyncClient"
-    alive: bytes
-    """The key that exists as long as the lease. Nothing is taken without it."""
+    _alive: "AsyncGuarded"
+    """Guarded by the key that exists as long as the lease. Nothing is taken without it."""
     held_prefix: bytes
 
     def __init__(self, client: "Client", prefix: bytes, ttl_s: float, deliver: Deliver) -> None:
@@ -96,6 +91,7 @@ class Receiver:
         self._generation = fork.generation
         self._tasks: set[asyncio.Task[Any]] = set()
         self._pullers: list[Puller] = []
+        self._tags = count()
         self._closing = asyncio.Event()
         self._begun: Future[None] = Future()
         self._ended = client.start(self._run)
@@ -138,6 +134,10 @@ class Receiver:
 
     # In the event loop.
 
+    def new_tag(self) -> str:
+        """A delivery tag."""
+        return f"{self.lease_id:x}.{next(self._tags)}"
+
     def begin(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run it until the connection ends. An error ends the connection."""
         task = asyncio.create_task(coroutine)
@@ -158,8 +158,9 @@ class Receiver:
                 self.lease_id = lease.id
                 number, name = b"%x" % lease.id, f"{gethostname()}:{getpid()}"
                 self.held_prefix = self.prefix + b"u/" + number + b"/"
-                self.alive, owner = self.prefix + b"w/" + number, self.prefix + b"o/" + number
-                await kv.txn().then(Put(self.alive, name, lease=lease), Put(owner, name)).commit()
+                alive, owner = self.prefix + b"w/" + number, self.prefix + b"o/" + number
+                made = await kv.txn().then(Put(alive, name, lease=lease), Put(owner, name)).commit()
+                self._alive = kv.guarded(alive, made.revision)
                 self.begin(self._renew())
                 self.begin(self._rescue())
                 self._begun.set_result(None)
@@ -173,7 +174,7 @@ class Receiver:
             finally:
                 with suppress(LeaseNotFound):
                     await kv.lease_revoke(lease)
-            await self._restore(number)  # without its lease, no late transaction can take a message any more
+            await self._restore(number)  # without its lease, no late request can take a message any more
         except BaseException as error:
             if self._begun.done():
                 raise
@@ -201,6 +202,15 @@ class Receiver:
                 raise
             begun.set_exception(error)
 
+    async def take(self, queue: str, limit: int, *, no_ack: bool) -> list[KeyValue]:
+        """The first messages of a queue. Raises LockLost."""
+        name = part(queue) + b"/"
+        held = None if no_ack else self.held_prefix + name
+        try:
+            return await self._alive.take(self.prefix + b"q/" + name, limit, move_to=held, timeout=OUTAGE_S)
+        except FencingTokenStale:
+            raise lost_error() from None
+
     # Messages of holders that have failed.
 
     async def _rescue(self) -> None:
@@ -222,23 +232,19 @@ class Receiver:
         """Move everything back that the lease with this number had taken."""
         owner, held = self.prefix + b"o/" + number, self.prefix + b"u/" + number + b"/"
         while await self.kv.get(owner) is not None:
-            page = await self.kv.range(prefix=held, limit=CLAIMS_MAX, counted=False)
+            page = await self.kv.range(prefix=held, limit=MOVES_MAX, counted=False)
             moves, size = list[BranchItem](), 0
             for pair in page.kvs:
                 size += len(pair.value)
                 if moves and size > BYTES_MAX:
                     break
-                moves.append(self.move(pair.key, self.prefix + b"q/" + pair.key[len(held) :], mark(pair.value)))
+                moves.append(self.move_back(pair, held))
             await self.kv.txn().then(*moves or [Delete(owner)]).commit()
 
-    def move(self, key: bytes, new_key: bytes, value: bytes) -> BranchItem:
-        """A part of a transaction: move a message if it is still there."""
-        return self.kv.txn().if_(exists(key)).then(Delete(key), *([Put(new_key, value)] if new_key else []))
-
-
-def mark(value: bytes) -> bytes:
-    """A message that will be delivered again."""
-    return DELIVERED_AGAIN + value[1:]
+    def move_back(self, pair: KeyValue, held_prefix: bytes) -> BranchItem:
+        """A part of a transaction: if the message is still held, it gets its old place in the queue."""
+        free = Put(self.prefix + b"q/" + pair.key[len(held_prefix) :], DELIVERED_AGAIN + pair.value[1:])
+        return self.kv.txn().if_(exists(pair.key)).then(Delete(pair.key), free)
 
 
 def lost_error() -> LockLost:
@@ -252,29 +258,31 @@ class Source:
         self.queue = queue
         self.prefix = prefix
         self.no_ack = no_ack
-        self.found: dict[bytes, bytes] = {}
-        """Messages that were free when this worker last looked."""
-        self.has_more = True
-        """There may be others behind them."""
         self.watch: asyncio.Task[None] | None = None
-        """Keeps `found` complete while the queue is short."""
+        """While the queue is short. Without it, the worker expects messages."""
+        self.found: dict[bytes, int] = {}
+        """The messages that the watch knows of: by id, the revision since which each is free."""
+
+    @property
+    def may_have_messages(self) -> bool:
+        return self.watch is None or bool(self.found)
 
 
 class Puller:
-    """Takes messages for one channel, as many as its prefetch count allows. Each turn is one transaction."""
+    """Takes messages for one channel, as many as its prefetch count allows."""
 
     def __init__(self, receiver: Receiver) -> None:
-        self.held: dict[str, Held] = {}
+        self.held: dict[str, KeyValue] = {}
         """By delivery tag: delivered, or soon, and not acknowledged."""
         self._receiver = receiver
         self._prefetch_count = 0
         self._sources: dict[str, Source] = {}
-        self._done: deque[Held] = deque()
-        self._returned: deque[Held] = deque()
+        self._done: deque[KeyValue] = deque()
+        self._returned: deque[KeyValue] = deque()
         self._wake = asyncio.Event()
         self._is_woken = False
-        self._spread = 1
-        """How many times more messages it reads than it needs. It chooses among them, because other workers take the first ones, too."""
+        self._backoff_s = 0.0
+        """Grows while other workers are faster. All hear of each new message, and a request in vain is a write, too."""
         self._task: asyncio.Task[None] | None = None
 
     # In any thread.
@@ -337,127 +345,100 @@ class Puller:
             self._wake.clear()
             self._is_woken = False  # before it looks, so that nothing which comes later is missed
             if await self._turn():
-                for _ in range(PAUSES_MAX):  # with more messages in each transaction, the cluster has less to do
+                for _ in range(PAUSES_MAX):  # with more messages in each request, the cluster has less to do
                     if self._prefetch_count - len(self.held) >= min(self._prefetch_count // 4, 8):
                         break
                     await asyncio.sleep(PAUSE_S)
             else:
                 await self._wake.wait()
                 await self._delay_acknowledgements()
-                if self._spread > 1:  # others were faster before
-                    await asyncio.sleep(random() * self._spread / 1_000)
+                if self._backoff_s:
+                    await asyncio.sleep(random() * self._backoff_s)
 
     async def _delay_acknowledgements(self) -> None:
         """If they are all there is to do, they wait a moment: the task's result goes first, and the next message may take them along."""
         sources = self._sources.values()
-        if self._done and not self._returned and all(source.watch and not source.found for source in sources):
+        if self._done and not self._returned and not any(source.may_have_messages for source in sources):
             self._wake.clear()  # a new message sets it. More acknowledgements do not, because `_is_woken` stays
             with suppress(TimeoutError):
                 async with asyncio.timeout(ACK_DELAY_S):
                     await self._wake.wait()
 
     async def _turn(self) -> bool:
-        """Do what there is to do, in one transaction. Returns whether there was anything."""
-        receiver, kv = self._receiver, self._receiver.kv
-        done = [self._done.popleft() for _ in range(min(len(self._done), CLAIMS_MAX))]
-        returned = [self._returned.popleft()] if self._returned else []  # one, as it may be large
-        room = 0 if returned else (self._prefetch_count or UNLIMITED) - len(self.held)
-        claims = self._choose(min(room, CLAIMS_MAX))
-        wanted = max(1, len(done), len(claims))
-        read = [
-            source
-            for source in self._sources.values()
-            if room > 0 and source.watch is None and source.has_more and len(source.found) < wanted
-        ]
-        operations: list[BranchItem] = [Delete(held.key) for held in done]
-        operations += [receiver.move(held.key, held.free_key, mark(held.value)) for held in returned]
-        operations += [
-            receiver.move(held.free_key, b"" if source.no_ack else held.key, held.value) for source, held in claims
-        ]
-        operations += [Range(prefix=source.prefix, limit=(wanted + 2) * self._spread, counted=False) for source in read]
-        if not operations:
-            return False
+        """Do what there is to do. The requests go together, and so into one entry of the log. Returns whether there was anything."""
+        requests = [self._settle()] if self._done or self._returned else []
+        room = 0 if self._returned else (self._prefetch_count or UNLIMITED) - len(self.held)
+        sources = [source for source in self._sources.values() if source.may_have_messages][: max(room, 0)]
+        for source in sources:
+            self._sources[source.queue] = self._sources.pop(source.queue)  # the others are first next time
+            requests.append(self._take(source, min(room // len(sources), KEYS_MAX)))
+        await asyncio.gather(*requests)
+        return bool(requests)
+
+    async def _settle(self) -> None:
+        """Delete messages that were acknowledged, and give one back: it may be large."""
+        receiver = self._receiver
+        done = [self._done.popleft() for _ in range(min(len(self._done), KEYS_MAX))]
+        txn = receiver.kv.txn().then(*(Delete(pair.key) for pair in done))
+        if self._returned:
+            txn.then(receiver.move_back(self._returned.popleft(), receiver.held_prefix))
         try:
-            result = await kv.txn().if_(exists(receiver.alive)).then(*operations).commit(timeout=OUTAGE_S)
+            await txn.commit(timeout=OUTAGE_S)
         except BaseException:
             self._done.extendleft(done)  # `finish` tries again
             raise
-        if not result.succeeded:
-            raise lost_error()
-        responses = result.responses[len(done) + len(returned) :]
-        taken = [pair for pair, response in zip(claims, responses, strict=False) if cast(TxnResult, response).succeeded]
-        for number, (source, held) in enumerate(taken):
-            receiver.deliver(self._delivery(source.queue, held, result.revision, number, source.no_ack))
-        if claims:
-            self._spread = max(1, self._spread // 2) if len(taken) == len(claims) else min(SPREAD_MAX, self._spread * 2)
-        for source, page in zip(read, cast(list[RangeResult], responses[len(claims) :]), strict=True):
-            source.found = {pair.key: pair.value for pair in page.kvs}
-            source.has_more = page.more
-            if not page.more:
-                source.watch = receiver.begin(self._watch(source, result.revision + 1))
-        return True
 
-    def _choose(self, count: int) -> list[tuple[Source, Held]]:
-        """Messages to take: of each queue in turn the first ones, unless other workers take them, too."""
-        chosen, size = list[tuple[Source, Held]](), 0
-        sources = [(source, sorted(source.found)) for source in self._sources.values() if source.found]
-        for _, keys in sources:
-            if (spare := len(keys) - count) > 0 and self._spread > 1:
-                del keys[: randrange(spare + 1)]
-        while len(chosen) < count and (sources := [(source, keys) for source, keys in sources if keys]):
-            for source, keys in sources[: count - len(chosen)]:
-                key = keys.pop(0)
-                size += len(source.found[key])
-                if chosen and size > BYTES_MAX:
-                    return chosen
-                held_key = self._receiver.held_prefix + key[len(self._receiver.prefix) + 2 :]
-                chosen.append((source, Held(held_key, key, source.found.pop(key))))
-        return chosen
+    async def _take(self, source: Source, limit: int) -> None:
+        expected = dict(source.found)
+        taken = await self._receiver.take(source.queue, limit, no_ack=source.no_ack)
+        for pair in taken:
+            self._receiver.deliver(self._delivery(source.queue, pair, source.no_ack))
+        for gone in [pair.key.rpartition(b"/")[2] for pair in taken] or expected:  # the watch reports that later
+            if taken or source.found.get(gone) == expected[gone]:  # otherwise its holder has given it back meanwhile
+                source.found.pop(gone, None)
+        if expected:
+            longer_s = min(max(2 * self._backoff_s, BACKOFF_S_MIN), BACKOFF_S_MAX)
+            self._backoff_s = longer_s if not taken else self._backoff_s / 2 if self._backoff_s > BACKOFF_S_MIN else 0.0
+        if len(taken) < limit and source.watch is None and self._sources.get(source.queue) is source:
+            source.watch = self._receiver.begin(self._watch(source))
 
-    def _delivery(self, queue: str, held: Held, revision: int, number: int, no_ack: bool) -> Delivery:
-        tag = f"{revision}.{number}"
+    def _delivery(self, queue: str, pair: KeyValue, no_ack: bool) -> Delivery:
+        tag = self._receiver.new_tag()
         if no_ack:
-            return Delivery(queue, held.value, tag)
-        self.held[tag] = held
-        return Delivery(queue, held.value, tag, (held.key.decode(), revision), self)
+            return Delivery(queue, pair.value, tag)
+        self.held[tag] = pair
+        return Delivery(queue, pair.value, tag, (pair.key.decode(), pair.create_revision), self)
 
-    async def _watch(self, source: Source, revision: int) -> None:
+    async def _watch(self, source: Source) -> None:
         """Keep `found` complete, until the queue is so long that others had better not hear of each message."""
-        found = source.found
-        try:
-            async with self._receiver.kv.watch(prefix=source.prefix, start_revision=revision) as watch:
-                async for event in watch:
-                    if event.type == "put":
-                        found[event.key] = event.value
-                        self._wake.set()
-                    else:
-                        found.pop(event.key, None)
-                    if len(found) > FOUND_MAX:
-                        break
-        except WatchCompacted:
-            pass
-        source.watch, source.has_more = None, True
+        kv, found, start = self._receiver.kv, source.found, len(source.prefix)
+        page = await kv.range(prefix=source.prefix, limit=FOUND_MAX, keys_only=True, counted=False, timeout=OUTAGE_S)
+        found.update((pair.key[start:], pair.mod_revision) for pair in page.kvs)
+        if found:
+            self._wake.set()
+        if not page.more:
+            with suppress(WatchCompacted):
+                async with kv.watch(prefix=source.prefix, start_revision=page.revision + 1, timeout=OUTAGE_S) as watch:
+                    async for event in watch:
+                        if event.type == "put":
+                            found[event.key[start:]] = event.revision
+                            self._wake.set()
+                        else:
+                            found.pop(event.key[start:], None)
+                        if len(found) > FOUND_MAX:
+                            break
+        source.watch, source.found = None, {}
         self._wake.set()
 
     async def _get(self, queue: str) -> Delivery | None:
         receiver = self._receiver
         prefix = receiver.prefix + b"q/" + part(queue) + b"/"
-        while True:
-            page = await receiver.kv.range(prefix=prefix, limit=self._spread, counted=False)
-            if not page.kvs:
-                return None
-            free = page.kvs[randrange(len(page.kvs))]
-            held = Held(receiver.held_prefix + free.key[len(receiver.prefix) + 2 :], free.key, free.value)
-            move = receiver.move(held.free_key, held.key, held.value)
-            result = await receiver.kv.txn().if_(exists(receiver.alive)).then(move).commit()
-            if not result.succeeded:
-                raise lost_error()
-            if cast(TxnResult, result.responses[0]).succeeded:
-                return self._delivery(queue, held, result.revision, 0, False)
-            self._spread = min(SPREAD_MAX, self._spread * 2)
+        # Programs poll with it, and a read costs the cluster less than a write.
+        page = await receiver.kv.range(prefix=prefix, limit=1, keys_only=True, counted=False)
+        taken = page.kvs and await receiver.take(queue, 1, no_ack=False)
+        return self._delivery(queue, taken[0], False) if taken else None
 
     async def finish(self) -> None:
         """Delete what was acknowledged, before everything else becomes free."""
         while self._done:
-            done = [self._done.popleft() for _ in range(min(len(self._done), CLAIMS_MAX))]
-            await self._receiver.kv.txn().then(*(Delete(held.key) for held in done)).commit()
+            await self._settle()

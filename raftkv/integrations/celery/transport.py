@@ -44,6 +44,7 @@ CONNECTION_ERRORS: Final = (
     errors.DeadlineExceeded,
     errors.OutcomeUnknown,
     errors.SessionExpired,
+    errors.AnswerDropped,
     errors.ClientClosed,
     errors.LeaseNotFound,
     errors.LockLost,
