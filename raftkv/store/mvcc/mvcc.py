@@ -15,6 +15,7 @@ from raftkv.store.leases.leases import Leases
 from raftkv.store.mvcc import version_index
 from raftkv.store.mvcc.creation_order import CreationOrder, OrderedRange
 from raftkv.store.mvcc.event_pages import find_event
+from raftkv.store.mvcc.gaps import Gaps
 from raftkv.store.mvcc.key_counts import KeyCounts
 from raftkv.store.mvcc.overlay import MISSING, RECORD_OVERHEAD_BYTES, Overlay
 from raftkv.store.mvcc.records import (
@@ -50,15 +51,17 @@ _unpack_generation = GENERATION.unpack_from
 class Indexes:
     """What is kept about the current keys to answer some ranges without reading them."""
 
-    __slots__ = ("counts", "order")
+    __slots__ = ("counts", "gaps", "order")
 
     def __init__(self) -> None:
         self.counts = KeyCounts()
+        self.gaps = Gaps()
         self.order = CreationOrder()
 
     def created(self, key: bytes, revision: Revision) -> None:
         """A key was created at this revision."""
         self.counts.change(key, 1)
+        self.gaps.created(key)
         self.order.created(key, revision)
 
     def deleted(self, key: bytes, revision: Revision) -> None:
@@ -254,13 +257,19 @@ class Mvcc:
         Returns their records in key order, and the key to continue at (None at the end). A step reads about `items_max`
         keys.
         """
+        at_head = revision is None or (revision == self.revision and not self.sub)
+        if at_head and self.indexes is not None:
+            start = self.indexes.gaps.skip(start)
         if end is not None and start >= end:
             return [], None
         window = self.keyspace.window(HEAD, start, end, items_max, _SLICE_BYTES_MAX)
         stop = end if window.resume is None else window.resume
-        if revision is None or (revision == self.revision and not self.sub):
+        if revision is None or at_head:
             newest, cut = self._overlaid(dict(window.items), start, stop, items_max)
             records = [record for _, record in newest if record is not None]
+            if newest and newest[0][1] is None:  # it began with deleted keys
+                following = key_of(records[0]) if records else cut or window.resume
+                self._indexes().gaps.add(start, following or newest[-1][0] + b"\0")
         else:
             older, cut = ([], None) if self.is_recent(revision) else self._past_keys(start, stop, items_max)
             newest, cut = self._overlaid(
@@ -304,20 +313,21 @@ class Mvcc:
 
     def count_keys(self, start: bytes, end: bytes | None) -> int | None:
         """The number of keys at head, including changes in progress. None: call it again, this was one step."""
-        if self.indexes is None:
-            self.indexes = Indexes()
-        return self.indexes.counts.count(start, end, lambda first, stop: self.scan_keys(first, stop, KEYS_PER_BLOCK))
+        return self._indexes().counts.count(start, end, lambda first, stop: self.scan_keys(first, stop, KEYS_PER_BLOCK))
 
     def in_creation_order(self, start: bytes, end: bytes | None) -> OrderedRange:
         """The keys of a range by creation, including changes in progress. Each call adds some until it is complete."""
-        if self.indexes is None:
-            self.indexes = Indexes()
-        order = self.indexes.order
+        order = self._indexes().order
         ordered = order.get_or_add(start, end)
         if ordered.resume is not None:
             records, resume = self.scan(ordered.resume, end, None, self.keys_per_step)
             order.extend(ordered, [(create_revision_of(record), key_of(record)) for record in records], resume)
         return ordered
+
+    def _indexes(self) -> Indexes:
+        if self.indexes is None:
+            self.indexes = Indexes()
+        return self.indexes
 
     def _overlaid(
         self,

@@ -65,7 +65,7 @@ def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int)
             yield
         found, start = mvcc.scan(start, end, None, window)
         records += budget.take(found)
-        window *= 4  # the keys that were taken last are still in the way until the store commits
+        window *= 4  # deleted keys were in the way
     if not new_prefix:
         mvcc.delete(records)
         return list(map(key_value, records))
