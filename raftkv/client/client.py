@@ -26,6 +26,7 @@ from raftkv.client.options import (
     DEFAULT_LIFETIME_S,
     DEFAULT_TIMEOUT_S,
     Options,
+    Target,
     find_target,
     make_options,
 )
@@ -48,7 +49,7 @@ from raftkv.client.retry import (
     window_full_error,
 )
 from raftkv.client.session import Session, Sessions, draw_session_id
-from raftkv.client.tls import Tls, connector
+from raftkv.client.tls import Tls
 from raftkv.client.verbs import AsyncVerbs
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire.commands import Answer, Command
@@ -78,18 +79,9 @@ class AsyncClient(AsyncVerbs):
         password: str = "",
         tls: Tls | None = None,
     ) -> None:
-        target = find_target(endpoints, cluster_name, user, password, tls)
+        target = self._reach(find_target(endpoints, cluster_name, user, password, tls))
         self._options = make_options(
-            cluster_name=target.cluster_name,
-            timeout=timeout,
-            attempt_timeout=attempt_timeout,
-            session=session,
-            connection_lifetime=connection_lifetime,
-            idle_check_after=idle_check_after,
-            client_name=client_name,
-            user=target.user,
-            password=target.password,
-            tls=connector(target.tls, target.endpoints),
+            target, timeout, attempt_timeout, session, connection_lifetime, idle_check_after, client_name
         )
         self._cluster_view = ClusterView(parse_endpoints(target.endpoints))
         self._write_kind = WRITE if session else WRITE_WITHOUT_SESSION
@@ -131,6 +123,10 @@ class AsyncClient(AsyncVerbs):
             await self._dispatcher.close()
 
     # How commands reach the cluster.
+
+    def _reach(self, target: Target) -> Target:
+        """The part of the target that the native protocol uses."""
+        return target
 
     def _first_submit(self, command: Command, kind: int, timeout_s: float | None) -> asyncio.Future[Answer]:
         """The first call binds the client to the running event loop."""

@@ -34,6 +34,7 @@ from raftkv.client.options import (
     DEFAULT_LIFETIME_S,
     DEFAULT_TIMEOUT_S,
     Options,
+    Target,
     find_target,
     make_options,
 )
@@ -58,7 +59,7 @@ from raftkv.client.retry import (
 )
 from raftkv.client.session import Session, Sessions, draw_session_id
 from raftkv.client.signal_safe_lock import SignalSafeLock
-from raftkv.client.tls import Tls, connector
+from raftkv.client.tls import Tls
 from raftkv.client.verbs_blocking import Verbs
 from raftkv.errors import ClientClosed, ClusterMismatch, ConfigError, DeadlineExceeded, RaftKVError, SessionExpired
 from raftkv.units import NO_NODE
@@ -101,18 +102,9 @@ class Client(Verbs):
         tls: Tls | None = None,
         connections_max: int = CONNECTIONS_MAX,
     ) -> None:
-        target = find_target(endpoints, cluster_name, user, password, tls)
+        target = self._reach(find_target(endpoints, cluster_name, user, password, tls))
         self._options = make_options(
-            cluster_name=target.cluster_name,
-            timeout=timeout,
-            attempt_timeout=attempt_timeout,
-            session=session,
-            connection_lifetime=connection_lifetime,
-            idle_check_after=idle_check_after,
-            client_name=client_name,
-            user=target.user,
-            password=target.password,
-            tls=connector(target.tls, target.endpoints),
+            target, timeout, attempt_timeout, session, connection_lifetime, idle_check_after, client_name
         )
         if connections_max < 1:
             raise ConfigError(f"connections_max is at least 1, not {connections_max!r}")
@@ -147,6 +139,10 @@ class Client(Verbs):
             self._waits.close()
 
     # How commands reach the cluster.
+
+    def _reach(self, target: Target) -> Target:
+        """The part of the target that the native protocol uses."""
+        return target
 
     def _new_dispatcher(self, connections_max: int) -> "BlockingDispatcher":
         return BlockingDispatcher(self._cluster_view, self._options, connections_max)

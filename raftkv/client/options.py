@@ -7,7 +7,7 @@ from raftkv.client.endpoints import parse_endpoints
 from raftkv.client.protocol import ClientProtocol
 from raftkv.client.retry import default_attempt_timeout_s
 from raftkv.client.session import Session
-from raftkv.client.tls import Tls, TlsConnector
+from raftkv.client.tls import Tls, TlsConnector, connector
 from raftkv.errors import ConfigError
 from raftkv.input_text import clean_value
 
@@ -36,13 +36,13 @@ DEFAULT_ENDPOINTS: Final = DefaultEndpoints("127.0.0.1:2379")
 class Options(NamedTuple):
     """Times are in seconds. docs/client.md describes each option."""
 
-    cluster_name: str | None
-    timeout_s: float
-    attempt_timeout_s: float
-    session: bool
-    lifetime_s: float
-    idle_s: float
-    client_name: str
+    cluster_name: str | None = None
+    timeout_s: float = DEFAULT_TIMEOUT_S
+    attempt_timeout_s: float = default_attempt_timeout_s(DEFAULT_TIMEOUT_S)
+    session: bool = True
+    lifetime_s: float = DEFAULT_LIFETIME_S
+    idle_s: float = DEFAULT_IDLE_S
+    client_name: str = ""
     login: tuple[str, str] | None = None
     """Name and password of a user."""
     tls: TlsConnector | None = None
@@ -169,41 +169,24 @@ def tls_of(options: Mapping[str, object], environment: Mapping[str, str]) -> Tls
 
 
 def make_options(
-    *,
-    cluster_name: str | None,
-    timeout: float,
-    attempt_timeout: float | None,
-    session: bool,
-    connection_lifetime: float,
-    idle_check_after: float,
-    client_name: str,
-    user: str | None = None,
-    password: str = "",
-    tls: TlsConnector | None = None,
+    target: Target, timeout: float, attempt_s: float | None, session: bool, lifetime_s: float, idle_s: float, name: str
 ) -> Options:
     """Raises ConfigError, which names the invalid option."""
-    for name, value in (
+    for argument, value in (
         ("timeout", timeout),
-        ("attempt_timeout", attempt_timeout),
-        ("connection_lifetime", connection_lifetime),
-        ("idle_check_after", idle_check_after),
+        ("attempt_timeout", attempt_s),
+        ("connection_lifetime", lifetime_s),
+        ("idle_check_after", idle_s),
     ):
         try:
             is_valid = value is None or value > 0
         except TypeError:  # a text, for example
             is_valid = False
         if not is_valid:
-            raise ConfigError(f"{name} must be a number of seconds above 0, not {value!r}")
-    if user == "" or (user is None and password):
+            raise ConfigError(f"{argument} must be a number of seconds above 0, not {value!r}")
+    if target.user == "" or (target.user is None and target.password):
         raise ConfigError("user must not be empty, and password needs user")
-    return Options(
-        cluster_name=cluster_name,
-        timeout_s=timeout,
-        attempt_timeout_s=default_attempt_timeout_s(timeout) if attempt_timeout is None else attempt_timeout,
-        session=session,
-        lifetime_s=connection_lifetime,
-        idle_s=idle_check_after,
-        client_name=client_name,
-        login=None if user is None else (user, password),
-        tls=tls,
-    )
+    attempt_s = attempt_s or default_attempt_timeout_s(timeout)
+    login = None if target.user is None else (target.user, target.password)
+    tls = connector(target.tls, target.endpoints)
+    return Options(target.cluster_name, timeout, attempt_s, session, lifetime_s, idle_s, name, login, tls)

@@ -7,7 +7,7 @@ import asyncio
 from typing import Final, Iterable, Sequence
 
 from raftkv.client import requests
-from raftkv.client.options import make_options
+from raftkv.client.options import Options
 from raftkv.client.results import LeaseInfo, lease_info
 from raftkv.client.retry import WRITE_WITHOUT_SESSION
 from raftkv.client.verbs import AsyncVerbs
@@ -35,15 +35,7 @@ class MemberClient(AsyncVerbs):
         self._server = server
         self._caller = caller
         self._reads_here = reads_here
-        self._options = make_options(
-            cluster_name=None,
-            timeout=TIMEOUT_S,
-            attempt_timeout=None,
-            session=False,
-            connection_lifetime=TIMEOUT_S,
-            idle_check_after=TIMEOUT_S,
-            client_name="console",
-        )
+        self._options = Options(timeout_s=TIMEOUT_S)
         self._write_kind = WRITE_WITHOUT_SESSION
         self._submit = self._execute
 

@@ -4,10 +4,9 @@ It has the verbs and recipes of the other clients; raftkv.etcdclient carries its
 endpoints, because it needs gRPC. etcd_clients_blocking.py is the same for threads.
 """
 
-from typing import Any, Sequence, cast
+from typing import Any, cast
 
-from raftkv.client.options import DEFAULT_ENDPOINTS, find_target
-from raftkv.client.tls import Tls
+from raftkv.client.options import Target
 from raftkv.etcdclient.dispatch import EtcdDispatcher
 from raftkv.etcdclient.url import parse
 from raftkv.etcdclient.watch import EtcdWatches
@@ -17,19 +16,9 @@ from raftkv.recipes.clients import AsyncClient
 class AsyncEtcdClient(AsyncClient):
     __doc__ = AsyncClient.__doc__
 
-    def __init__(
-        self,
-        endpoints: str | Sequence[str] = DEFAULT_ENDPOINTS,
-        *,
-        cluster_name: str | None = None,
-        user: str | None = None,
-        password: str = "",
-        tls: Tls | None = None,
-        **options: Any,
-    ) -> None:
-        target = find_target(endpoints, cluster_name, user, password, tls)
+    def _reach(self, target: Target) -> Target:
         self._target = parse(target.endpoints, target.tls, target.cluster_name)
-        super().__init__(self._target.addresses, user=target.user, password=target.password, **options)
+        return target._replace(endpoints=self._target.addresses, tls=None)
 
     async def _hash(self, password: str) -> str:
         """etcd hashes passwords itself."""

@@ -1,9 +1,8 @@
 """The blocking client on an etcd cluster: `raftkv.Client("etcd://...")` is one. See etcd_clients.py."""
 
-from typing import Any, Sequence, cast
+from typing import Any, cast
 
-from raftkv.client.options import DEFAULT_ENDPOINTS, find_target
-from raftkv.client.tls import Tls
+from raftkv.client.options import Target
 from raftkv.client.watch_state import WatchState
 from raftkv.etcdclient.dispatch_blocking import BlockingEtcdDispatcher
 from raftkv.etcdclient.url import parse
@@ -14,19 +13,9 @@ from raftkv.recipes.clients_blocking import Client
 class EtcdClient(Client):
     __doc__ = Client.__doc__
 
-    def __init__(
-        self,
-        endpoints: str | Sequence[str] = DEFAULT_ENDPOINTS,
-        *,
-        cluster_name: str | None = None,
-        user: str | None = None,
-        password: str = "",
-        tls: Tls | None = None,
-        **options: Any,
-    ) -> None:
-        target = find_target(endpoints, cluster_name, user, password, tls)
+    def _reach(self, target: Target) -> Target:
         self._target = parse(target.endpoints, target.tls, target.cluster_name)
-        super().__init__(self._target.addresses, user=target.user, password=target.password, **options)
+        return target._replace(endpoints=self._target.addresses, tls=None)
 
     def close(self) -> None:
         """As the client's method."""

@@ -10,7 +10,7 @@ import raftkv
 from raftkv.client import requests
 from raftkv.client.client import Dispatcher
 from raftkv.client.endpoints import ClusterView, parse_endpoints
-from raftkv.client.options import DEFAULT_IDLE_S, DEFAULT_LIFETIME_S, make_options
+from raftkv.client.options import Options
 from raftkv.client.results import RangeResult, key_value_or_none
 from raftkv.client.retry import LONG_READ
 from raftkv.client.txn import Get, Put, Txn, Value, Version
@@ -52,9 +52,9 @@ class NativeClient:
         login: tuple[str, str] | None = None,
     ) -> None:
         self.session = session
-        self._login = _words(login)
+        self._login = login
         self._kv = raftkv.connect(
-            list(endpoints), cluster_name=cluster_name, timeout=TIMEOUT_S, session=session, **self._login
+            list(endpoints), cluster_name=cluster_name, timeout=TIMEOUT_S, session=session, **_words(login)
         )
         self._gateway = Gateway(addresses, login)
         self._endpoints = list(endpoints)
@@ -70,16 +70,7 @@ class NativeClient:
 
     def _pinning(self) -> Dispatcher:
         if self._pinned is None:
-            options = make_options(
-                cluster_name=self._cluster_name,
-                timeout=PINNED_TIMEOUT_S,
-                attempt_timeout=None,
-                session=False,
-                connection_lifetime=DEFAULT_LIFETIME_S,
-                idle_check_after=DEFAULT_IDLE_S,
-                client_name="raftkv-jepsen",
-                **self._login,
-            )
+            options = Options(self._cluster_name, PINNED_TIMEOUT_S, PINNED_TIMEOUT_S / 3, False, login=self._login)
             self._pinned = Dispatcher(ClusterView(parse_endpoints(self._endpoints)), options)
         return self._pinned
 

@@ -6,7 +6,7 @@ import pytest
 
 import raftkv
 from raftkv.client.endpoints import ClusterView, Handshake, Peer, parse_endpoints, peer_or_none, split_address
-from raftkv.client.options import make_options
+from raftkv.client.options import Options
 from raftkv.errors import ClusterMismatch, ConfigError
 
 A, B, C = "a:1", "b:1", "c:1"
@@ -65,21 +65,12 @@ def test_addresses_are_split() -> None:
 @pytest.mark.parametrize("name", ["timeout", "attempt_timeout", "connection_lifetime", "idle_check_after"])
 @pytest.mark.parametrize("value", [0, -1.0, float("nan")])
 def test_invalid_options_are_named(name: str, value: float) -> None:
-    good = {"timeout": 5.0, "attempt_timeout": None, "connection_lifetime": 600.0, "idle_check_after": 30.0}
     with pytest.raises(ConfigError, match=name):
-        make_options(cluster_name=None, session=True, client_name="x", **{**good, name: value})
+        raftkv.Client(A, **{name: value})
 
 
 def test_lifetimes_are_randomised() -> None:
-    options = make_options(
-        cluster_name=None,
-        timeout=5.0,
-        attempt_timeout=None,
-        session=True,
-        connection_lifetime=600.0,
-        idle_check_after=30.0,
-        client_name="x",
-    )
+    options = Options(lifetime_s=600.0)
     assert [options.draw_lifetime_s(drawn) for drawn in (0.0, 0.5, 1.0)] == pytest.approx([540.0, 600.0, 660.0])
 
 
