@@ -317,7 +317,7 @@ class Dispatcher:
         unsent = [*self._waiting, *self._window_queue]
         self._waiting.clear()
         self._window_queue.clear()
-        closing: list[asyncio.Future[None]] = []
+        closing: list[asyncio.Future[RaftKVError]] = []
         for link in self._links.values():
             unsent += link.queue
             link.queue = []
@@ -492,7 +492,7 @@ class Dispatcher:
             link.retire()
 
     def on_link_ready(self, link: Link, calls: list[Call]) -> None:
-        """LinkOwner: the link has a new connection."""
+        """The link has a new connection. These calls waited for it."""
         connection = link.connection
         assert connection is not None, "a link that is ready has a connection"
         handshake = connection.wire.handshake
@@ -501,7 +501,7 @@ class Dispatcher:
             self.cluster_view.on_handshake(link.address, handshake)
         except ClusterMismatch as error:
             link.retire()
-            self.on_link_failed(link, calls, error)
+            self.on_link_failed(calls, error)
             return
         if self._sessions is not None:
             self._sessions.learn_ttl(handshake.session_ttl_s)
@@ -512,22 +512,22 @@ class Dispatcher:
         self.on_link_writable(link, calls)
 
     def on_link_writable(self, link: Link, calls: list[Call]) -> None:
-        """LinkOwner: the connection takes calls."""
+        """The connection takes calls. These waited for it."""
         now = self._time()
         self._prefer(link)
         for call in calls:
             assert call.retry is not None, "the slow path has one"
             self._execute(call, call.retry.on_connected(now), now)
 
-    def on_link_failed(self, link: Link, calls: list[Call], error: RaftKVError) -> None:
-        """LinkOwner: connecting failed."""
+    def on_link_failed(self, calls: list[Call], error: RaftKVError) -> None:
+        """No connection could be opened. These calls were not sent."""
         now = self._time()
         for call in calls:
             assert call.retry is not None, "the slow path has one"
             self._execute(call, call.retry.on_unreachable(now, error), now)
 
     def on_link_lost(self, link: Link, calls: list[Call], error: RaftKVError) -> None:
-        """LinkOwner: a connection was lost."""
+        """A connection was lost. These calls had been sent on it."""
         now = self._time()
         if self._fast_connection is not None and self._fast_connection.closed.done():
             self._fast_connection = None
@@ -540,7 +540,7 @@ class Dispatcher:
             self._send_queued_writes()
 
     def on_link_answers(self, link: Link, connection: Connection, failed: list[tuple[Call, Answer]] | None) -> None:
-        """LinkOwner: answers arrived."""
+        """Answers arrived. Calls whose answer is an error are in `failed`, and still have to be ended or repeated."""
         if failed is not None:
             self._on_failures(link, connection, failed)
         if self._window_queue:

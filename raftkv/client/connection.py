@@ -1,22 +1,26 @@
-"""One multiplexed, pipelined connection on asyncio, and the calls that wait on it. This is the hot path of the asyncio client.
+"""Connections on asyncio. MemberConnection connects, greets and logs in; Connection carries calls, and watch.py has the one for watches.
 
-All requests of one loop turn leave in one write, with one session acknowledgement in front; one that is alone leaves at once. Answers are matched by id in a dict. A call is
+Connection is the hot path of the asyncio client. All requests of one loop turn leave in one write, with one session acknowledgement in front; one that is alone leaves at once. Answers are matched by id in a dict. A call is
 a slotted object and a future, without a task or a timer. A cancelled call stays in the table until its answer arrives or its attempt ends, because
 only then is its session sequence finished. links.py and client.py decide where calls go next.
 """
 
 import asyncio
-from typing import Callable, Protocol, cast
+from typing import TYPE_CHECKING, cast
 
 from raftkv.client.endpoints import split_address
 from raftkv.client.home_loop import let_go
 from raftkv.client.name_lookup import note_accepting, resolve_async
 from raftkv.client.options import Options
-from raftkv.client.protocol import READ_BYTES, TIMEOUT_MS_MAX, ClientProtocol, oversize
-from raftkv.client.retry import Retry, connection_lost_error, no_greeting_error
+from raftkv.client.protocol import LOGIN_TIMEOUT_S, READ_BYTES, TIMEOUT_MS_MAX, ClientProtocol, oversize
+from raftkv.client.retry import Retry, connect_error, connection_lost_error, no_greeting_error
 from raftkv.client.session import Session
+from raftkv.client.stall_timeout import StallTolerantTimeout
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import OK, Answer, Command
+
+if TYPE_CHECKING:
+    from raftkv.client.links import Link
 
 
 class Call:
@@ -68,45 +72,114 @@ class Call:
             self.future.set_exception(error)
 
 
-class ConnectionOwner(Protocol):
-    """The Link that opened the connection."""
-
-    def on_answers(self, connection: "Connection", failed: list[tuple[Call, Answer]] | None) -> None:
-        """Answers arrived. Calls whose answer is an error are in `failed`, and still have to be ended or repeated."""
-        ...
-
-    def on_writable(self, connection: "Connection") -> None:
-        """`usable` may have changed."""
-        ...
-
-    def on_closed(self, connection: "Connection", calls: list[Call], error: RaftKVError) -> None:
-        """The connection is closed. These calls were sent on it and not answered."""
-        ...
-
-
-class Connection(asyncio.Protocol):
+class MemberConnection(asyncio.Protocol):
     """A connection to one member."""
 
-    def __init__(self, owner: ConnectionOwner, wire: ClientProtocol, greeting_timeout_s: float) -> None:
+    def __init__(self, wire: ClientProtocol, options: Options) -> None:
         loop = asyncio.get_running_loop()
         self.wire = wire
+        self.received_at = loop.time()
+        self.closed: asyncio.Future[RaftKVError] = loop.create_future()
+        """With the reason."""
+        self._options = options
+        self._time = loop.time
+        self._transport: asyncio.Transport | None = None
+        self._timeout = StallTolerantTimeout(options.connect_timeout_s)
+        self._greeted = asyncio.Event()  # or it never will be
+        self._reason: RaftKVError | None = None
+
+    async def open(self, address: str) -> None:
+        """Connect, exchange greetings, and log in. Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login."""
+        try:
+            async with self._timeout:
+                await self._connect(*split_address(address))
+                await self._greeted.wait()
+            if self.wire.broken is not None or self.closed.done():
+                raise self.wire.broken or self.closed.result()
+        except BaseException as error:
+            self.close()
+            if isinstance(error, (OSError, UnicodeError)):
+                raise connect_error(error) from None
+            raise
+
+    async def _connect(self, host: str, port: int) -> None:
+        """To the first address of the host that accepts it. They share the time, so that one that swallows packets leaves some for the next."""
+        loop = asyncio.get_running_loop()
+        failure = OSError(f"{host} has no address")
+        found = await resolve_async(host, port)
+        for *_, target in found:
+            is_last = target is found[-1][4]
+            try:
+                async with asyncio.timeout(None if is_last else self._options.connect_timeout_s / len(found)):
+                    await loop.create_connection(lambda: self, target[0], port, **self._options.arguments(host))
+                if len(found) > 1:
+                    note_accepting(host, port, target)
+                return
+            except OSError as error:
+                failure = error
+        raise failure
+
+    def ping(self) -> None:
+        """Any answer updates `received_at`."""
+        self._write(self.wire.ping(self._options.connect_timeout_s))
+
+    def close(self, reason: RaftKVError | None = None) -> None:
+        """Close at once, without waiting for a member that does not read. Requests in flight are lost."""
+        self._reason = self._reason or reason
+        if self._transport is not None:
+            self._transport.abort()
+        elif not self.closed.done():
+            self.closed.set_result(self._reason or connection_lost_error(None))  # it was never open
+
+    def let_go(self) -> None:
+        """In a child of os.fork: leave the socket to the parent."""
+        let_go(self._transport)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        stream = cast(asyncio.Transport, transport)  # uvloop's are no subclass
+        self._transport = stream
+        if hasattr(stream, "max_size"):  # of asyncio's own transports, not of uvloop's
+            stream.max_size = READ_BYTES
+        stream.write(self.wire.greeting(self._options.connect_timeout_s))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        stream, self._transport = self._transport, None
+        error = self._reason or self.wire.broken
+        if error is None and self.wire.handshake is None:
+            error = no_greeting_error(exc, stream is not None and stream.get_extra_info("sslcontext") is not None)
+        if not self.closed.done():
+            self.closed.set_result(error or connection_lost_error(exc))
+        self._greeted.set()
+
+    def _receive(self, data: bytes) -> list[tuple[int, Answer]]:
+        """The answers that follow those to the greeting and the login."""
+        answers = self.wire.receive(data)
+        if reply := self.wire.take_reply():
+            self._write(reply)
+            self._timeout.restart(LOGIN_TIMEOUT_S)
+        if self.wire.handshake is not None or self.wire.broken is not None:
+            self._greeted.set()
+        return answers
+
+    def _write(self, data: bytes) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
+
+
+class Connection(MemberConnection):
+    """Carries the calls of a link."""
+
+    def __init__(self, link: "Link", wire: ClientProtocol, options: Options) -> None:
+        super().__init__(wire, options)
         self.waiters: dict[int, Call] = {}
         """By request id, in the order in which they were sent."""
-        self.received_at = loop.time()
         self.usable = False
         """Whether it takes calls: it is greeted, not draining, its write buffer is not full, and it is not suspected to be broken."""
         self.draining = False
         self.timers: list[asyncio.TimerHandle] = []
-        """Timers of the owner. They are cancelled when the connection closes."""
-        self.greeted: asyncio.Future[None] = loop.create_future()
-        self.closed: asyncio.Future[None] = loop.create_future()
-        self.on_login: Callable[[], None] = lambda: None
-        """Called when the login has been sent: its answer takes longer."""
-        self._owner = owner
-        self._greeting_timeout_s = greeting_timeout_s
-        self._time = loop.time
-        self._call_soon = loop.call_soon
-        self._transport: asyncio.Transport | None = None
+        """Timers of the link. They are cancelled when the connection closes."""
+        self._link = link
+        self._call_soon = asyncio.get_running_loop().call_soon
         self._out: list[bytes] = []
         self._flushing = False
         self._sends_one = False  # the last write had a single request: the next one does not wait for others
@@ -146,10 +219,6 @@ class Connection(asyncio.Protocol):
                 self._flushing = True
                 self._call_soon(self._flush)
 
-    def ping(self) -> None:
-        """Any answer updates `received_at`."""
-        self._write(self.wire.ping(self._greeting_timeout_s))
-
     def ping_if_silent(self, since: float) -> None:
         """Send a ping if nothing was received since then, and the oldest request is older than that. There is at least one request."""
         if max(self.received_at, next(iter(self.waiters.values())).sent_at) <= since:
@@ -168,17 +237,6 @@ class Connection(asyncio.Protocol):
         if not self.waiters:
             self.close()
 
-    def close(self) -> None:
-        """Close at once, without waiting for a member that does not read. Calls in flight are lost."""
-        if self._transport is not None:
-            self._transport.abort()
-        elif not self.closed.done():
-            self.closed.set_result(None)  # it was never open
-
-    def let_go(self) -> None:
-        """In a child of os.fork: leave the socket to the parent."""
-        let_go(self._transport)
-
     def _flush(self) -> None:
         self._flushing = False
         out = self._out
@@ -187,18 +245,7 @@ class Connection(asyncio.Protocol):
         notice = self.wire.notice()
         self._write(notice + b"".join(out) if notice else b"".join(out) if len(out) > 1 else out[0])
 
-    def _write(self, data: bytes) -> None:
-        if self._transport is not None and not self._transport.is_closing():
-            self._transport.write(data)
-
     # asyncio.Protocol.
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        stream = cast(asyncio.Transport, transport)  # uvloop's are no subclass
-        self._transport = stream
-        if hasattr(stream, "max_size"):  # of asyncio's own transports, not of uvloop's
-            stream.max_size = READ_BYTES
-        stream.write(self.wire.greeting(self._greeting_timeout_s))
 
     def data_received(self, data: bytes) -> None:
         wire = self.wire
@@ -206,12 +253,11 @@ class Connection(asyncio.Protocol):
         if self.usable:
             messages = wire.decode(data)
         else:
-            messages = wire.receive(data)
-            reply = wire.take_reply()
-            if reply:
-                self._write(reply)
-                self.on_login()
-            self._update_state(wire)
+            messages = self._receive(data)
+            was_suspect, self._suspect = self._suspect, False
+            self._update_usable()
+            if was_suspect:
+                self._link.on_writable(self)
         failed: list[tuple[Call, Answer]] | None = None
         waiters = self.waiters
         for message in messages:
@@ -239,19 +285,12 @@ class Connection(asyncio.Protocol):
                 failed = [(call, answer)]
             else:
                 failed.append((call, answer))
-        self._owner.on_answers(self, failed)
+        self._link.dispatcher.on_link_answers(self._link, self, failed)
         if wire.broken is not None or (self.draining and not waiters):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        error = self.wire.broken
-        if error is None and self.wire.handshake is not None:
-            error = connection_lost_error(exc)
-        elif error is None:
-            stream = self._transport
-            is_encrypted = stream is not None and stream.get_extra_info("sslcontext") is not None
-            error = no_greeting_error(exc, is_encrypted)
-        self._transport = None
+        super().connection_lost(exc)
         self.usable = False
         self.draining = True
         for timer in self.timers:
@@ -259,12 +298,7 @@ class Connection(asyncio.Protocol):
         self.timers.clear()
         calls = list(self.waiters.values())
         self.waiters.clear()
-        if not self.greeted.done():
-            self.greeted.set_exception(error)
-            self.greeted.exception()  # marks it as retrieved: possibly nothing awaits it any more
-        if not self.closed.done():
-            self.closed.set_result(None)
-        self._owner.on_closed(self, calls, error)
+        self._link.on_closed(self, calls, self.closed.result())
 
     def pause_writing(self) -> None:
         self._paused = True
@@ -273,19 +307,7 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._paused = False
         self._update_usable()
-        self._owner.on_writable(self)
-
-    def _update_state(self, wire: ClientProtocol) -> None:
-        if not self.greeted.done():
-            if wire.broken is not None:
-                self.greeted.set_exception(wire.broken)
-                self.greeted.exception()
-            elif wire.handshake is not None:
-                self.greeted.set_result(None)
-        was_suspect, self._suspect = self._suspect, False
-        self._update_usable()
-        if was_suspect:
-            self._owner.on_writable(self)
+        self._link.on_writable(self)
 
     def _update_usable(self) -> None:
         self.usable = (
@@ -293,25 +315,3 @@ class Connection(asyncio.Protocol):
             and self.wire.broken is None
             and not (self.draining or self._paused or self._suspect)
         )
-
-
-async def connect(protocol: asyncio.Protocol, address: str, options: Options) -> None:
-    """Connect `protocol` to the first address of the host that accepts it. Names are resolved at every call. Raises OSError or UnicodeError.
-
-    The caller limits the time. The addresses of a name share it, so that one that swallows packets leaves some for the next.
-    """
-    host, port = split_address(address)
-    loop = asyncio.get_running_loop()
-    failure = OSError(f"{host} has no address")
-    found = await resolve_async(host, port)
-    for *_, target in found:
-        is_last = target is found[-1][4]
-        try:
-            async with asyncio.timeout(None if is_last else options.connect_timeout_s / len(found)):
-                await loop.create_connection(lambda: protocol, target[0], port, **options.arguments(host))
-            if len(found) > 1:
-                note_accepting(host, port, target)
-            return
-        except OSError as error:
-            failure = error
-    raise failure

@@ -8,19 +8,17 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import suppress
-from typing import Any, AsyncIterator, Callable, Final, cast
+from typing import Any, AsyncIterator, Final
 
-from raftkv.client.connection import connect
+from raftkv.client.connection import MemberConnection
 from raftkv.client.debug_log import debug
 from raftkv.client.endpoints import ClusterView
 from raftkv.client.fork import after_fork
-from raftkv.client.home_loop import PARENTS, check_loop, is_over, let_go
+from raftkv.client.home_loop import PARENTS, check_loop, is_over
 from raftkv.client.options import Options
 from raftkv.client.pickling import refuse_pickle
-from raftkv.client.protocol import LOGIN_TIMEOUT_S, ClientProtocol
 from raftkv.client.requests import check_number, draw
-from raftkv.client.retry import connect_error, connection_lost_error, no_answer_error
-from raftkv.client.stall_timeout import StallTolerantTimeout
+from raftkv.client.retry import no_answer_error
 from raftkv.client.watch_state import Event, MemberSelector, WatchBatch, WatchState, is_transient
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.shielded import shielded
@@ -210,74 +208,28 @@ def _bytes_of(batch: WatchBatch) -> int:
     return sum(len(event.kv.key) + len(event.kv.value) + 100 for event in batch.events)
 
 
-class _WatchConnection(asyncio.Protocol):
+class _WatchConnection(MemberConnection):
     """The connection of the watches to one member."""
 
-    def __init__(self, owner: "AsyncWatches", wire: ClientProtocol, greeting_timeout_s: float) -> None:
-        loop = asyncio.get_running_loop()
-        self.wire = wire
+    def __init__(self, owner: "AsyncWatches", options: Options) -> None:
+        super().__init__(options.new_wire(None), options)
         self.watches: dict[int, Feed] = {}
-        self.received_at = loop.time()
-        self.greeted: asyncio.Future[None] = loop.create_future()
-        self.closed: asyncio.Future[RaftKVError] = loop.create_future()
-        self.on_login: Callable[[], None] = lambda: None
         self._owner = owner
-        self._time = loop.time
-        self._greeting_timeout_s = greeting_timeout_s
-        self._transport: asyncio.Transport | None = None
-        self._reason: RaftKVError | None = None
 
     def send(self, command: Command) -> int:
         """Send a request and return its id. Raises RaftKVError when it is too large."""
         request_id, frame = self.wire.request(command, 0)
-        if self._transport is not None:
-            self._transport.write(frame)
+        self._write(frame)
         return request_id
-
-    def ping(self) -> None:
-        if self._transport is not None:
-            self._transport.write(self.wire.ping(self._greeting_timeout_s))
-
-    def let_go(self) -> None:
-        """In a child of os.fork: leave the socket to the parent."""
-        let_go(self._transport)
-
-    def abort(self, reason: RaftKVError) -> None:
-        """Close at once."""
-        self._reason = self._reason or reason
-        if self._transport is not None:
-            self._transport.abort()
-        elif not self.closed.done():
-            self.closed.set_result(self._reason)
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(self.wire.greeting(self._greeting_timeout_s))
 
     def data_received(self, data: bytes) -> None:
         self.received_at = self._time()
-        answers = self.wire.receive(data)
-        reply = self.wire.take_reply()
-        if reply and self._transport is not None:
-            self._transport.write(reply)
-            self.on_login()
-        for request_id, answer in answers:
+        for request_id, answer in self._receive(data):
             watch = self.watches.get(request_id)
             if watch is not None:
                 self._owner.on_answer(self, watch, answer)
         if self.wire.broken is not None:
-            self.abort(self.wire.broken)
-        elif self.wire.handshake is not None and not self.greeted.done():
-            self.greeted.set_result(None)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._transport = None
-        error = self._reason or self.wire.broken or connection_lost_error(exc)
-        if not self.greeted.done():
-            self.greeted.set_exception(error)
-            self.greeted.exception()  # marks it as retrieved: possibly nothing awaits it any more
-        if not self.closed.done():
-            self.closed.set_result(error)
+            self.close()
 
 
 class Watches(ABC):
@@ -354,7 +306,7 @@ class AsyncWatches(Watches):
             del self._watches[watch]
             self._cancel(watch)
             if not self._watches and self._connection is not None:
-                self._connection.abort(ClientClosed())
+                self._connection.close(ClientClosed())
 
     def resume(self, watch: Feed) -> None:
         super().resume(watch)
@@ -381,9 +333,13 @@ class AsyncWatches(Watches):
             address, pause_s = selector.choose(self._loop.time())
             if pause_s:
                 await asyncio.sleep(pause_s)
+            connection = _WatchConnection(self, self._options)
             try:
-                connection = await self._open(address)
+                await connection.open(address)
+                assert connection.wire.handshake is not None, "the connection is greeted"
+                self._cluster_view.on_handshake(address, connection.wire.handshake)
             except RaftKVError as error:
+                connection.close()
                 self._on_failed(selector, address, error)
                 continue
             self._connection = connection
@@ -393,30 +349,12 @@ class AsyncWatches(Watches):
                 ended = await self._keep_alive(connection, selector)
             finally:
                 self._connection = None
-                connection.abort(ClientClosed())
+                connection.close(ClientClosed())
                 for watch in self._watches:
                     watch.request_id = 0
             if not isinstance(ended, ClientClosed):  # closed by this client
                 debug("%s: connection lost with %d watches on it: %s", address, len(self._watches), ended)
                 self._on_failed(selector, address, ended)
-
-    async def _open(self, address: str) -> _WatchConnection:
-        options = self._options
-        wire = options.new_wire(None)
-        connection = _WatchConnection(self, wire, options.connect_timeout_s)
-        try:
-            async with StallTolerantTimeout(options.connect_timeout_s) as timeout:
-                connection.on_login = lambda: timeout.restart(LOGIN_TIMEOUT_S)
-                await connect(connection, address, options)
-                await connection.greeted
-            assert wire.handshake is not None, "the connection is greeted"
-            self._cluster_view.on_handshake(address, wire.handshake)
-        except BaseException as error:
-            connection.abort(ClientClosed())
-            if isinstance(error, (OSError, UnicodeError)):
-                raise connect_error(error) from None
-            raise
-        return connection
 
     async def _keep_alive(self, connection: _WatchConnection, selector: MemberSelector) -> RaftKVError:
         """Ping the member when it is silent, until the connection ends. Returns the reason."""
@@ -433,7 +371,7 @@ class AsyncWatches(Watches):
                 )  # this process was stalled: the member gets its time to answer
                 connection.ping()
             elif now - connection.received_at > SILENCE_ATTEMPTS * every_s:
-                connection.abort(no_answer_error(False))
+                connection.close(no_answer_error(False))
             elif now - connection.received_at >= every_s:
                 connection.ping()
         return connection.closed.result()
@@ -488,7 +426,7 @@ class AsyncWatches(Watches):
         except RaftKVError as error:
             del connection.watches[watch.request_id]
             if is_transient(error, self._options.login):
-                connection.abort(error)
+                connection.close(error)
             else:
                 self._end(watch, error)
             return

@@ -136,7 +136,7 @@ async def test_a_login_may_take_longer_than_a_greeting(
 async def test_a_member_that_does_not_answer_the_login_is_left(
     guarded: FakeCluster, open_client: OpenClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("raftkv.client.links", "raftkv.client.connection_blocking"):
+    for module in ("raftkv.client.connection", "raftkv.client.connection_blocking"):
         monkeypatch.setattr(f"{module}.LOGIN_TIMEOUT_S", 0.2)
     guarded.members[0].holds_logins = True
     kv = open_client(guarded.endpoints, timeout=20.0, attempt_timeout=0.2, **ANN)
