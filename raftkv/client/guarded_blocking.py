@@ -1,130 +1,28 @@
 """The blocking twin of guarded.py, generated from it by `make blocking-client`: do not edit."""
 
-from time import monotonic
-from typing import TYPE_CHECKING, Final, cast
-
 from raftkv.client import requests
-from raftkv.client.requests import Bytes, LeaseId
-from raftkv.client.results import (
-    DeleteResult,
-    KeyValue,
-    PutResult,
-    RangeResult,
-    TxnResult,
-    delete_result,
-    put_result,
-    txn_result,
-)
-from raftkv.errors import DeadlineExceeded, Unsupported
+from raftkv.client.verbs_blocking import Writes
 from raftkv.units import Revision
-from raftkv.wire.commands import Answer, Command
-
-if TYPE_CHECKING:
-    from raftkv.client.txn import Txn
-    from raftkv.client.verbs_blocking import Verbs
-
-TAKEN_KEYS_MAX: Final = 32  # by one transaction, with three of its 128 operations for each
-TAKEN_BYTES_MAX: Final = 256 * 1024
+from raftkv.wire.commands import RANGE, TAKE, Answer, Command
 
 
-class Guarded:
+class Guarded(Writes):
     """The guarded writes of a blocking client. `guarded` adds a guard. Reads need no guard: use the client for them."""
 
-    def __init__(self, client: "Verbs", guards: list[tuple[bytes, Revision]]) -> None:
-        self._client = client
-        self._guards = guards
+    def __init__(self, writes: Writes, guard: tuple[bytes, Revision]) -> None:
+        self._client: Writes = writes._client if isinstance(writes, Guarded) else writes
+        self._guards = (*writes._guards, guard)
+        self._write_kind = writes._write_kind
 
     def __repr__(self) -> str:
         guards = ", ".join(f"{key.decode(errors='replace')!r} with token {token}" for key, token in self._guards)
         return f"<{type(self).__name__} by {guards}>"
 
-    def guarded(self, key: Bytes, create_revision: Revision) -> "Guarded":
-        """These writes with one more guard: all of them have to hold."""
-        return Guarded(self._client, [*self._guards, (requests.as_bytes(key), create_revision)])
+    @property
+    def _timeout_s(self) -> float:
+        return self._client._timeout_s
 
-    def _write(self, command: Command, timeout: float | None) -> Answer:
-        return self._client._write(requests.guarded(self._guards, command) if self._guards else command, timeout)
-
-    def put(
-        self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False, timeout: float | None = None
-    ) -> PutResult:
-        """As the client's method."""
-        return put_result(self._write(requests.put(key, value, lease, prev_kv), timeout))
-
-    def delete(self, key: Bytes, *, timeout: float | None = None) -> int:
-        """As the client's method."""
-        return delete_result(self._write(requests.delete(key), timeout)).deleted
-
-    def delete_prefix(self, prefix: Bytes, *, timeout: float | None = None) -> int:
-        """As the client's method."""
-        requests.check_prefix(prefix)
-        return delete_result(self._write(requests.delete_prefix(prefix), timeout)).deleted
-
-    def delete_range(
-        self, key: Bytes, range_end: Bytes, *, prev_kv: bool = False, timeout: float | None = None
-    ) -> DeleteResult:
-        """As the client's method."""
-        return delete_result(self._write(requests.delete(key, range_end, prev_kv), timeout))
-
-    def txn(self) -> "Txn[TxnResult]":
-        """As the client's method; the guards hold for both branches."""
-        from raftkv.client.txn import Txn
-
-        return Txn(self._commit)
-
-    def compare_and_set(
-        self, key: Bytes, expected: Bytes | None, value: Bytes, *, timeout: float | None = None
-    ) -> bool:
-        """As the client's method."""
-        return bool(self._write(requests.compare_and_set(key, expected, value), timeout)[2])
-
-    def put_if_absent(self, key: Bytes, value: Bytes, *, timeout: float | None = None) -> bool:
-        """As the client's method."""
-        return self.compare_and_set(key, None, value, timeout=timeout)
-
-    def increment(self, key: Bytes, delta: int = 1, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
-        """As the client's method."""
-        return int(self._write(requests.increment(key, delta, lease), timeout)[2])
-
-    def append(self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
-        """As the client's method."""
-        return int(self._write(requests.append(key, value, lease), timeout)[2])
-
-    def take(
-        self, prefix: Bytes, limit: int = 1, *, move_to: Bytes | None = None, timeout: float | None = None
-    ) -> list[KeyValue]:
-        """As the client's method."""
-        command = requests.take(self._guards, prefix, limit, move_to)
-        try:
-            return [KeyValue(*items) for items in self._client._write(command, timeout)[2]]
-        except Unsupported:  # by etcd, and until all members have version 0.3
-            start, limit, new_prefix = command[3:]
-        return self._take_by_txn(start, min(limit, TAKEN_KEYS_MAX), new_prefix, timeout)
-
-    def _take_by_txn(self, prefix: bytes, limit: int, new_prefix: bytes, timeout: float | None) -> list[KeyValue]:
-        """Read the first keys, and take them unless one has changed meanwhile."""
-        from raftkv.client.txn import Delete, Get, ModRevision, Put
-
-        timeout_s = self._client._timeout_s if timeout is None else timeout
-        ends_at = monotonic() + timeout_s
-        while (left_s := ends_at - monotonic()) > 0:
-            page = self._client.range(prefix=prefix, limit=limit, counted=False, timeout=left_s)
-            txn, pairs, size = self.txn(), list[KeyValue](), 0
-            for pair in page.kvs:
-                size += len(pair.key) + len(pair.value)
-                if pairs and size > TAKEN_BYTES_MAX:
-                    break
-                pairs.append(pair)
-                txn.if_(ModRevision(pair.key) == pair.mod_revision).then(Delete(pair.key))
-                if new_prefix:
-                    new_key = new_prefix + pair.key[len(prefix) :]
-                    txn.then(Put(new_key, pair.value), Get(new_key))
-            if not pairs and not self._guards:
-                return []
-            result = txn.commit(timeout=max(ends_at - monotonic(), timeout_s / 4))
-            if result.succeeded:
-                return [cast(RangeResult, got).kvs[0] for got in result.responses[2::3]] if new_prefix else pairs
-        raise DeadlineExceeded(f"nothing was taken within {timeout_s:.3g} s: other clients were faster each time")
-
-    def _commit(self, command: Command, timeout: float | None) -> TxnResult:
-        return txn_result(self._write(command, timeout))
+    def _submit(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
+        if command[0] not in (RANGE, TAKE):  # TAKE has its guards in it
+            command = requests.guarded(self._guards, command)
+        return self._client._submit(command, kind, timeout_s)

@@ -226,12 +226,12 @@ def draw() -> float:
     return int.from_bytes(urandom(4), "little") / 2**32
 
 
-def guarded(guards: "list[tuple[bytes, Revision]]", command: Command) -> Command:
+def guarded(guards: Sequence[tuple[bytes, Revision]], command: Command) -> Command:
     """The write is done only if each of these keys exists with this create_revision."""
     return [GUARDED, 0, [list(guard) for guard in guards], command]
 
 
-def take(guards: "list[tuple[bytes, Revision]]", prefix: Bytes, limit: int, move_to: Bytes | None) -> Command:
+def take(guards: Sequence[tuple[bytes, Revision]], prefix: Bytes, limit: int, move_to: Bytes | None) -> Command:
     """Raises InvalidRequest."""
     start, limit, new_prefix = (
         as_bytes(prefix),

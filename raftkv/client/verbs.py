@@ -11,6 +11,7 @@ from typing import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Final,
     Literal,
     Mapping,
     Sequence,
@@ -57,7 +58,7 @@ from raftkv.client.results import (
     wait_result,
 )
 from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ
-from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
 from raftkv.units import Revision
 from raftkv.wire.commands import DELETE_RANGE, GET, PREV_KV, PUT, READ_TXN, SERIALIZABLE, Answer, Command, as_read
 from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
@@ -89,16 +90,187 @@ if TYPE_CHECKING:
 Default = TypeVar("Default")
 
 
-class AsyncVerbs:
+TAKEN_KEYS_MAX: Final = 32  # by one transaction, with three of its 128 operations for each
+TAKEN_BYTES_MAX: Final = 256 * 1024
+
+
+class AsyncWrites:
+    """The verbs that change keys: those of the asyncio client that can be guarded."""
+
+    _options: Options
+    _submit: Callable[[Command, int, float | None], Awaitable[Answer]]
+    """Sends a command, of a kind of retry.py, within a timeout in seconds (None: the client's)."""
+    _write_kind: int
+    _guards: tuple[tuple[bytes, Revision], ...] = ()
+
+    async def put(
+        self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False, timeout: float | None = None
+    ) -> PutResult:
+        """Write a key."""
+        command = [
+            PUT,
+            0,
+            key if type(key) is bytes else as_bytes(key),
+            value if type(value) is bytes else as_bytes(value),
+            lease if type(lease) is int else as_lease_id(lease or 0),
+            PREV_KV if prev_kv else 0,
+        ]
+        answer = await self._submit(command, self._write_kind, timeout)
+        # As PutResult(...), without a call in Python.
+        return tuple.__new__(PutResult, (answer[1], key_value_or_none(answer[2]) if answer[2] else None))
+
+    async def delete(self, key: Bytes, *, timeout: float | None = None) -> int:
+        """Delete a key. Returns how many were deleted: 1 or 0."""
+        return delete_result(await self._write(requests.delete(key), timeout)).deleted
+
+    async def delete_prefix(self, prefix: Bytes, *, batch_keys: int = 0, timeout: float | None = None) -> int:
+        """Delete all keys with a prefix, at one revision. Returns how many were deleted. `batch_keys`: see `delete_range`.
+
+        Raises InvalidRequest for an empty prefix.
+        """
+        requests.check_prefix(prefix)
+        key, range_end = requests.bounds(None, None, prefix)
+        return (await self.delete_range(key, range_end, batch_keys=batch_keys, timeout=timeout)).deleted
+
+    async def delete_range(
+        self,
+        key: Bytes,
+        range_end: Bytes,
+        *,
+        prev_kv: bool = False,
+        batch_keys: int = 0,
+        timeout: float | None = None,
+    ) -> DeleteResult:
+        """Delete [key, range_end) at one revision; with `prev_kv` the result holds the deleted keys and values.
+
+        The writes of all clients wait for it, which takes seconds for a million keys. With `batch_keys`, more keys than that are deleted in
+        batches, each at a revision of its own, and others are served in between. `timeout` is per batch then, and an error leaves the rest.
+        """
+        if batch_keys < 0:
+            raise InvalidRequest("batch_keys must not be negative")
+        start, end = as_bytes(key), as_bytes(range_end)
+        deleted, prev_kvs, more = 0, list[KeyValue](), bool(batch_keys and end)
+        while True:
+            batch_end = end
+            if more:
+                command = requests.range_(start, end, limit=batch_keys, keys_only=True, counted=False)
+                page = range_result(await self._read(command, False, timeout))
+                more = page.more
+                batch_end = page.kvs[-1].key + b"\0" if more else end
+            result = delete_result(await self._write(requests.delete(start, batch_end, prev_kv), timeout))
+            deleted += result.deleted
+            prev_kvs += result.prev_kvs
+            if not more:
+                return DeleteResult(result.revision, deleted, prev_kvs)
+            start = batch_end
+
+    async def take(
+        self, prefix: Bytes, limit: int = 1, *, move_to: Bytes | None = None, timeout: float | None = None
+    ) -> list[KeyValue]:
+        """Delete the first keys with a prefix, at most `limit` (up to 1,000), and return them. No other client gets the same ones.
+
+        With `move_to`, they get this prefix instead, and are returned as they are there: without a lease, and in place of keys of the same name.
+        Large values are returned in smaller numbers, so only an empty list means that no key is left. Raises InvalidRequest.
+        """
+        command = requests.take(self._guards, prefix, limit, move_to)
+        try:
+            return [KeyValue(*items) for items in (await self._write(command, timeout))[2]]
+        except Unsupported:  # by etcd, and until all members have version 0.3
+            start, limit, new_prefix = command[3:]
+        return await self._take_by_txn(start, min(limit, TAKEN_KEYS_MAX), new_prefix, timeout)
+
+    async def _take_by_txn(self, prefix: bytes, limit: int, new_prefix: bytes, timeout: float | None) -> list[KeyValue]:
+        """Read the first keys, and take them unless one has changed meanwhile."""
+        from raftkv.client.txn import Delete, Get, ModRevision, Put
+
+        timeout_s = self._timeout_s if timeout is None else timeout
+        ends_at = monotonic() + timeout_s
+        while (left_s := ends_at - monotonic()) > 0:
+            page = range_result(
+                await self._read(requests.range_(prefix=prefix, limit=limit, counted=False), False, left_s)
+            )
+            txn, pairs, size = self.txn(), list[KeyValue](), 0
+            for pair in page.kvs:
+                size += len(pair.key) + len(pair.value)
+                if pairs and size > TAKEN_BYTES_MAX:
+                    break
+                pairs.append(pair)
+                txn.if_(ModRevision(pair.key) == pair.mod_revision).then(Delete(pair.key))
+                if new_prefix:
+                    new_key = new_prefix + pair.key[len(prefix) :]
+                    txn.then(Put(new_key, pair.value), Get(new_key))
+            if not pairs and not self._guards:
+                return []
+            result = await txn.commit(timeout=max(ends_at - monotonic(), timeout_s / 4))
+            if result.succeeded:
+                return [cast(RangeResult, got).kvs[0] for got in result.responses[2::3]] if new_prefix else pairs
+        raise DeadlineExceeded(f"nothing was taken within {timeout_s:.3g} s: other clients were faster each time")
+
+    # Conditional writes.
+
+    def txn(self) -> "Txn[Awaitable[TxnResult]]":
+        """A transaction: `await kv.txn().if_(Value("k") == b"x").then(Put("k", "y")).else_(Get("k")).commit()`."""
+        from raftkv.client.txn import Txn
+
+        return Txn(self._commit)
+
+    async def compare_and_set(
+        self, key: Bytes, expected: Bytes | None, value: Bytes, *, timeout: float | None = None
+    ) -> bool:
+        """Write the key if its value is `expected` (None: if it does not exist). Returns whether it was written."""
+        return bool((await self._write(requests.compare_and_set(key, expected, value), timeout))[2])
+
+    async def put_if_absent(self, key: Bytes, value: Bytes, *, timeout: float | None = None) -> bool:
+        """Write the key if it does not exist. Returns whether it was written."""
+        return await self.compare_and_set(key, None, value, timeout=timeout)
+
+    async def increment(self, key: Bytes, delta: int = 1, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
+        """Add to a decimal number; a missing key counts as 0. Returns the new number. Raises NotANumber.
+
+        `lease` is attached to the key if this call creates it; an existing key keeps its lease.
+        """
+        return int((await self._write(requests.increment(key, delta, lease), timeout))[2])
+
+    async def append(self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
+        """Append to a value; a missing key counts as empty. Returns the new length in bytes. `lease` as for `increment`."""
+        return int((await self._write(requests.append(key, value, lease), timeout))[2])
+
+    def guarded(self, key: Bytes, create_revision: Revision) -> "AsyncGuarded":
+        """These writes, each done only if `key` still exists with this create_revision.
+
+        The pair is a fencing token: a client that has lost a lock can no longer write, however late it notices the loss. A refused write raises
+        FencingTokenStale and has changed nothing. With several guards, all have to hold.
+        """
+        from raftkv.client.guarded import AsyncGuarded
+
+        return AsyncGuarded(self, (as_bytes(key), create_revision))
+
+    @property
+    def _timeout_s(self) -> float:
+        """The deadline of calls without a `timeout`."""
+        return self._options.timeout_s
+
+    def _write(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
+        return self._submit(command, self._write_kind, timeout)
+
+    def _read(self, command: Command, stale: bool, timeout: float | None) -> Awaitable[Answer]:
+        return self._submit(command, STALE_READ if stale else READ, timeout)
+
+    async def _commit(self, command: Command, timeout: float | None) -> TxnResult:
+        # Only a write can be guarded. Most transactions need no closer look.
+        if not self._guards and not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):
+            command = as_read(command)
+        if command[0] == READ_TXN:
+            return txn_result(await self._read(command, False, timeout))
+        return txn_result(await self._write(command, timeout))
+
+
+class AsyncVerbs(AsyncWrites):
     """Every verb of the asyncio client."""
 
     # What the client provides.
 
     _cluster_view: ClusterView
-    _options: Options
-    _submit: Callable[[Command, int, float | None], Awaitable[Answer]]
-    """Sends a command, of a kind of retry.py, within a timeout in seconds (None: the client's)."""
-    _write_kind: int
     _idle_leases: "dict[tuple[int, float], list[Renewal]]"
     """By the number of forks and the TTL: see kept_lease.py."""
 
@@ -137,23 +309,7 @@ class AsyncVerbs:
         by_ttl, self._idle_leases = self._idle_leases, {}
         return [each.lease_id for kind, idle in [*by_ttl.items()] if kind[0] == fork.generation for each in idle]
 
-    # Keys.
-
-    async def put(
-        self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False, timeout: float | None = None
-    ) -> PutResult:
-        """Write a key."""
-        command = [
-            PUT,
-            0,
-            key if type(key) is bytes else as_bytes(key),
-            value if type(value) is bytes else as_bytes(value),
-            lease if type(lease) is int else as_lease_id(lease or 0),
-            PREV_KV if prev_kv else 0,
-        ]
-        answer = await self._submit(command, self._write_kind, timeout)
-        # As PutResult(...), without a call in Python.
-        return tuple.__new__(PutResult, (answer[1], key_value_or_none(answer[2]) if answer[2] else None))
+    # Reads.
 
     @overload
     async def get(
@@ -252,92 +408,6 @@ class AsyncVerbs:
         """The number of keys with a prefix."""
         command = requests.range_(prefix=prefix, count_only=True, stale=stale)
         return (await self._range(command, stale, timeout)).count
-
-    async def delete(self, key: Bytes, *, timeout: float | None = None) -> int:
-        """Delete a key. Returns how many were deleted: 1 or 0."""
-        return delete_result(await self._write(requests.delete(key), timeout)).deleted
-
-    async def delete_prefix(self, prefix: Bytes, *, batch_keys: int = 0, timeout: float | None = None) -> int:
-        """Delete all keys with a prefix, at one revision. Returns how many were deleted. `batch_keys`: see `delete_range`.
-
-        Raises InvalidRequest for an empty prefix.
-        """
-        requests.check_prefix(prefix)
-        key, range_end = requests.bounds(None, None, prefix)
-        return (await self.delete_range(key, range_end, batch_keys=batch_keys, timeout=timeout)).deleted
-
-    async def delete_range(
-        self,
-        key: Bytes,
-        range_end: Bytes,
-        *,
-        prev_kv: bool = False,
-        batch_keys: int = 0,
-        timeout: float | None = None,
-    ) -> DeleteResult:
-        """Delete [key, range_end) at one revision; with `prev_kv` the result holds the deleted keys and values.
-
-        The writes of all clients wait for it, which takes seconds for a million keys. With `batch_keys`, more keys than that are deleted in
-        batches, each at a revision of its own, and others are served in between. `timeout` is per batch then, and an error leaves the rest.
-        """
-        if batch_keys < 0:
-            raise InvalidRequest("batch_keys must not be negative")
-        start, end = as_bytes(key), as_bytes(range_end)
-        deleted, prev_kvs, more = 0, list[KeyValue](), bool(batch_keys and end)
-        while True:
-            batch_end = end
-            if more:
-                command = requests.range_(start, end, limit=batch_keys, keys_only=True, counted=False)
-                page = range_result(await self._read(command, False, timeout))
-                more = page.more
-                batch_end = page.kvs[-1].key + b"\0" if more else end
-            result = delete_result(await self._write(requests.delete(start, batch_end, prev_kv), timeout))
-            deleted += result.deleted
-            prev_kvs += result.prev_kvs
-            if not more:
-                return DeleteResult(result.revision, deleted, prev_kvs)
-            start = batch_end
-
-    async def take(
-        self, prefix: Bytes, limit: int = 1, *, move_to: Bytes | None = None, timeout: float | None = None
-    ) -> list[KeyValue]:
-        """Delete the first keys with a prefix, at most `limit` (up to 1,000), and return them. No other client gets the same ones.
-
-        With `move_to`, they get this prefix instead, and are returned as they are there: without a lease, and in place of keys of the same name.
-        Large values are returned in smaller numbers, so only an empty list means that no key is left. Raises InvalidRequest.
-        """
-        from raftkv.client.guarded import AsyncGuarded
-
-        return await AsyncGuarded(self, []).take(prefix, limit, move_to=move_to, timeout=timeout)
-
-    # Conditional writes.
-
-    def txn(self) -> "Txn[Awaitable[TxnResult]]":
-        """A transaction: `await kv.txn().if_(Value("k") == b"x").then(Put("k", "y")).else_(Get("k")).commit()`."""
-        from raftkv.client.txn import Txn
-
-        return Txn(self._commit)
-
-    async def compare_and_set(
-        self, key: Bytes, expected: Bytes | None, value: Bytes, *, timeout: float | None = None
-    ) -> bool:
-        """Write the key if its value is `expected` (None: if it does not exist). Returns whether it was written."""
-        return bool((await self._write(requests.compare_and_set(key, expected, value), timeout))[2])
-
-    async def put_if_absent(self, key: Bytes, value: Bytes, *, timeout: float | None = None) -> bool:
-        """Write the key if it does not exist. Returns whether it was written."""
-        return await self.compare_and_set(key, None, value, timeout=timeout)
-
-    async def increment(self, key: Bytes, delta: int = 1, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
-        """Add to a decimal number; a missing key counts as 0. Returns the new number. Raises NotANumber.
-
-        `lease` is attached to the key if this call creates it; an existing key keeps its lease.
-        """
-        return int((await self._write(requests.increment(key, delta, lease), timeout))[2])
-
-    async def append(self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
-        """Append to a value; a missing key counts as empty. Returns the new length in bytes. `lease` as for `increment`."""
-        return int((await self._write(requests.append(key, value, lease), timeout))[2])
 
     async def compact(self, revision: Revision, *, timeout: float | None = None) -> Revision:
         """Delete the history before `revision`; reads and watches from it on still work. Returns the store's revision.
@@ -457,16 +527,6 @@ class AsyncVerbs:
     async def leases(self, *, timeout: float | None = None) -> list[int]:
         """The ids of all leases, in order."""
         return sorted((await self._read(requests.leases(), False, timeout))[2])
-
-    def guarded(self, key: Bytes, create_revision: Revision) -> "AsyncGuarded":
-        """The writes of this client, each done only if `key` still exists with this create_revision.
-
-        The pair is a fencing token: a client that has lost a lock can no longer write, however late it notices the loss. A refused write raises
-        FencingTokenStale and has changed nothing.
-        """
-        from raftkv.client.guarded import AsyncGuarded
-
-        return AsyncGuarded(self, [(as_bytes(key), create_revision)])
 
     # The cluster.
 
@@ -643,17 +703,6 @@ class AsyncVerbs:
 
     # Commands by kind.
 
-    @property
-    def _timeout_s(self) -> float:
-        """The deadline of calls without a `timeout`."""
-        return self._options.timeout_s
-
-    def _write(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
-        return self._submit(command, self._write_kind, timeout)
-
-    def _read(self, command: Command, stale: bool, timeout: float | None) -> Awaitable[Answer]:
-        return self._submit(command, STALE_READ if stale else READ, timeout)
-
     def _ask_leader(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
         return self._submit(command, LEADER_READ, timeout)
 
@@ -666,10 +715,3 @@ class AsyncVerbs:
         while pager.command is not None:
             kvs += pager.feed(await self._read(pager.command, stale, timeout))
         return pager.result(kvs)
-
-    async def _commit(self, command: Command, timeout: float | None) -> TxnResult:
-        if not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):  # these need no closer look
-            command = as_read(command)
-        if command[0] == READ_TXN:
-            return txn_result(await self._read(command, False, timeout))
-        return txn_result(await self._write(command, timeout))

@@ -14,7 +14,7 @@ from typing import Any, Callable, ClassVar, Final, Iterator
 from weakref import WeakKeyDictionary
 
 import raftkv
-from raftkv.client import client, client_blocking, guarded, guarded_blocking, verbs, verbs_blocking
+from raftkv.client import client, client_blocking, verbs, verbs_blocking
 from raftkv.client.retry import Retry
 from raftkv.errors import MissingExtra, NotAcquired, RaftKVError
 from raftkv.recipes.block import Block
@@ -27,7 +27,7 @@ try:
 except ImportError:
     raise MissingExtra("traces need opentelemetry-api: pip install 'raftkv[opentelemetry]'") from None
 
-CALLS: Final = ((verbs.AsyncVerbs, verbs_blocking.Verbs), (guarded.AsyncGuarded, guarded_blocking.Guarded))
+CALLS: Final = ((verbs.AsyncVerbs, verbs_blocking.Verbs), (verbs.AsyncWrites, verbs_blocking.Writes))
 WAITS: Final = (
     (raftkv.AsyncLock, "acquire"),
     (raftkv.AsyncSemaphore, "acquire"),
