@@ -58,10 +58,10 @@ from raftkv.client.results import (
     wait_result,
 )
 from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ
-from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
+from raftkv.errors import Corruption, DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
 from raftkv.units import Revision
 from raftkv.wire.commands import DELETE_RANGE, GET, PREV_KV, PUT, READ_TXN, SERIALIZABLE, Answer, Command, as_read
-from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
+from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
 from raftkv.wire.users import (
     AUTH_DISABLE,
     AUTH_ENABLE,
@@ -92,6 +92,7 @@ Default = TypeVar("Default")
 
 TAKEN_KEYS_MAX: Final = 32  # by one transaction, with three of its 128 operations for each
 TAKEN_BYTES_MAX: Final = 256 * 1024
+BACKUP_PIECE_BYTES: Final = 1 << 20
 
 
 class AsyncWrites:
@@ -607,14 +608,21 @@ class AsyncVerbs(AsyncWrites):
         Returns its revision, index, size_bytes, checksum (CRC-32 of all of it), cluster_id and cluster_name. `timeout` is the limit for one piece,
         and for making the copy. Raises Corruption when size or checksum do not match.
         """
-        from raftkv.client.backup import Fetch
+        from zlib import crc32
 
-        fetch = Fetch()
-        while fetch.command is not None:
-            data = fetch.feed(await self._ask(None, fetch.command, timeout))
-            if data:
-                write(data)
-        return fetch.made
+        made: Mapping[str, Any] = (await self._ask(None, [BACKUP_OPEN], timeout))[1]
+        offset = checksum = 0
+        while offset < made["size_bytes"]:
+            data = (await self._ask(None, [BACKUP_READ, made["id"], offset, BACKUP_PIECE_BYTES], timeout))[1]
+            if not data:
+                break
+            write(data)
+            offset, checksum = offset + len(data), crc32(data, checksum)
+        await self._ask(None, [BACKUP_CLOSE, made["id"]], timeout)
+        if (offset, checksum) != (made["size_bytes"], made["checksum"]):
+            arrived = f"{offset} of {made['size_bytes']} bytes arrived"
+            raise Corruption(f"{arrived}, or the checksum does not match: fetch it again")
+        return made
 
     # Users and roles: docs/auth.md.
 
