@@ -163,8 +163,7 @@ class ClusterView:
 
     def on_hint(self, leader: Peer | None, members: Sequence[Peer]) -> None:
         """A member names the leader and the members. No leader: an election runs."""
-        if members:
-            self.members = {peer.id: peer for peer in members}
+        self.on_members(members)
         if leader is not None and leader.address:
             self.members[leader.id] = leader
         self.leader_id = NO_NODE if leader is None else leader.id

@@ -30,6 +30,15 @@ class Tls(NamedTuple):
     verify: bool = True
 
 
+def check_files(tls: Tls) -> None:
+    """Raises ConfigError."""
+    if (tls.cert_file is None) != (tls.key_file is None):
+        raise ConfigError("cert_file and key_file must be used together")
+    for path in (tls.ca_file, tls.cert_file, tls.key_file):
+        if path is not None and not os.access(path, os.R_OK):
+            raise ConfigError(f"{path} cannot be read")
+
+
 class TlsConnector:
     """Makes connections with one Tls. The context is made with the first connection, and again when a file has changed.
 
@@ -37,11 +46,7 @@ class TlsConnector:
     """
 
     def __init__(self, tls: Tls) -> None:
-        if (tls.cert_file is None) != (tls.key_file is None):
-            raise ConfigError("cert_file and key_file must be used together")
-        for path in (tls.ca_file, tls.cert_file, tls.key_file):
-            if path is not None and not os.access(path, os.R_OK):
-                raise ConfigError(f"{path} cannot be read")
+        check_files(tls)
         self._tls = tls
         self._context: ssl.SSLContext | None = None
         self._stamps: list[tuple[int, int, int] | None] = []
@@ -122,6 +127,3 @@ def connector(tls: Tls | None, endpoints: "str | Sequence[str]") -> TlsConnector
     if tls is None and "https" not in schemes:
         return None
     return TlsConnector(tls or Tls())
-
-
-__all__ = ["Tls", "TlsConnector", "connector", "make_context"]

@@ -6,7 +6,7 @@ start of a revision, on any member, without gap or duplicate.
 
 from typing import Any, Callable, Literal, NamedTuple
 
-from raftkv.client.endpoints import ClusterView, peer_or_none
+from raftkv.client.endpoints import ClusterView, hint_of
 from raftkv.client.protocol import failure_of
 from raftkv.client.results import KeyValue
 from raftkv.client.retry import BACKOFF_S_MAX, BACKOFF_S_MIN, REFUSED_LOGINS, ROUND_BACKOFF_S_MAX, STALE_LOGINS
@@ -193,9 +193,7 @@ class MemberSelector:
             cluster_view.on_mismatch(address, now)
             self._mismatches.add(address)
             return error if self._mismatches >= set(cluster_view.endpoints) else None
-        members = error.details.get("members")
-        peers = [peer_or_none(member) for member in members] if isinstance(members, list) else []
-        cluster_view.on_members([peer for peer in peers if peer is not None])
+        cluster_view.on_members(hint_of(error)[1])
         if error.code in ("no_quorum", "shutting_down"):
             cluster_view.on_refusal(address, now)
         elif error.code in STALE_LOGINS:

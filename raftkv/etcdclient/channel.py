@@ -54,10 +54,5 @@ def metadata(rpc: Rpc, token: str) -> list[tuple[str, str]]:
     return [*pairs, ("token", token)] if token else pairs
 
 
-def status_of(error: Any) -> tuple[int, str]:
-    """The status number and text of a failed call."""
-    return int(error.code().value[0]), str(error.details() or "")
-
-
 def serialize(message: Any) -> bytes:
     return bytes(message.SerializeToString())

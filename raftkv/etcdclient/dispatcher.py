@@ -18,10 +18,10 @@ from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
 from raftkv.etcdclient import rpcs
 from raftkv.etcdclient.answers import parser
 from raftkv.etcdclient.calls import program
-from raftkv.etcdclient.channel import credentials, metadata, options, serialize, status_of
+from raftkv.etcdclient.channel import credentials, metadata, options, serialize
 from raftkv.etcdclient.endpoints import EndpointRotation
 from raftkv.etcdclient.idempotency import Sessions, draw_session_id
-from raftkv.etcdclient.retry import Done, EtcdRetry, Outcome, Send, Sleep, classify
+from raftkv.etcdclient.retry import Done, EtcdRetry, Outcome, Send, Sleep, classify, status_of
 from raftkv.etcdclient.rpcs import Program, Rpc
 from raftkv.etcdclient.url import EtcdTarget, without_scheme
 from raftkv.etcdclient.wait_emulation import WaitEmulation

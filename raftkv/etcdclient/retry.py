@@ -11,7 +11,10 @@ from enum import Enum
 from typing import Any, Callable, Final, NamedTuple, TypeAlias
 
 from raftkv.client.debug_log import debug
-from raftkv.errors import DeadlineExceeded, NoQuorum, OutcomeUnknown, RaftKVError, Unreachable, from_code
+from raftkv.client.requests import draw
+from raftkv.client.retry import timeout_error
+from raftkv.client.watch_state import is_transient
+from raftkv.errors import OutcomeUnknown, RaftKVError, Unreachable, from_code
 from raftkv.etcdclient.endpoints import NO_LOGIN, EndpointRotation
 from raftkv.etcdclient.rpcs import AUTHENTICATE, LOG_IN, Pause, Program, Rpc
 from raftkv.etcdpb import rpc_pb2
@@ -92,6 +95,11 @@ _GIVEN_TO_THE_LOG: Final = {"server stopped": "shutting_down"}  # also the answe
 _NOT_SENT: Final = ("failed to connect", "dns resolution failed", "connection refused", "name resolution")
 
 
+def status_of(error: Any) -> tuple[int, str]:
+    """The status number and text of a grpc.RpcError."""
+    return int(error.code().value[0]), str(error.details() or "")
+
+
 def classify(number: int, text: str) -> Failure:
     """The error and the outcome for a gRPC status."""
     words = text.removeprefix("etcdserver: ").removeprefix("auth: ")
@@ -119,15 +127,33 @@ def classify(number: int, text: str) -> Failure:
     return Failure(_error("invalid_request", words or f"gRPC status {number}"), Outcome.FINAL)
 
 
-def with_login(failure: Failure, login: tuple[str, str] | None, *, is_new: bool) -> Failure:
-    """The failure of a watch, whose outcome is LOGIN if a new login may change it. `is_new`: the watch has already logged in again.
+class WatchRetry:
+    """Decides whether one watch goes on after its stream has ended, and when."""
 
-    For an unknown token, as after a restart of the member, etcd 3.5.0 to 3.5.5 answer a watch with `permission denied`.
-    """
-    code = failure.error.code
-    if login is not None and (code in _LOGIN.values() or (code in _MAYBE_LOGIN and not is_new)):
-        return Failure(failure.error, Outcome.LOGIN)
-    return failure
+    def __init__(self, rotation: EndpointRotation) -> None:
+        self._rotation = rotation
+        self.on_served()
+
+    def on_served(self) -> None:
+        self._failures = 0
+        self._has_new_login = False
+
+    def on_failed(self, address: str, cause: Exception) -> tuple[RaftKVError, float | None]:
+        """The error for a grpc.RpcError or a refusal, and the pause before the next stream. None: the watch ends."""
+        if isinstance(cause, RaftKVError):
+            error, is_final = cause, not is_transient(cause, None)
+        else:
+            error, outcome = classify(*status_of(cause))
+            is_final = outcome is Outcome.FINAL
+        # For an unknown token, as after a restart of the member, etcd 3.5.0 to 3.5.5 answer a watch with `permission denied`.
+        is_stale = error.code in _LOGIN.values() or (error.code in _MAYBE_LOGIN and not self._has_new_login)
+        if is_stale and self._rotation.login is not None:
+            self._rotation.token, self._has_new_login = "", True
+        elif is_final:
+            return error, None
+        self._rotation.on_failed(address)
+        self._failures += 1
+        return error, self._rotation.pause_s(self._failures, draw())
 
 
 def _error(code: str, message: str) -> RaftKVError:
@@ -286,12 +312,9 @@ class EtcdRetry:
                 details={"endpoint": self._sent_to},
             ) from None
         if isinstance(step, Pause):
-            if now + step.seconds >= self._deadline:
-                raise self._expired()
-            return Sleep(step.seconds)
+            return self._sleep(now, step.seconds)
         self._rpc = step
-        pause_s = self._rotation.pause_s(self._failures, self._draw())
-        return self._send(now) if not pause_s else self._sleep(now, pause_s)
+        return self._send_soon(now)
 
     def _again(self, now: float, error: RaftKVError) -> Step:
         self._record_error(error)
@@ -299,8 +322,7 @@ class EtcdRetry:
         if self._rpc.at and error.code == "unreachable" and self._failures >= AT_ATTEMPTS_MAX:
             self._program.close()
             raise Unreachable(f"{self._rpc.at}: {error.message}")
-        pause_s = self._rotation.pause_s(self._failures, self._draw())
-        return self._send(now) if not pause_s else self._sleep(now, pause_s)
+        return self._send_soon(now)
 
     def _record_error(self, error: RaftKVError) -> None:
         self._failures += 1
@@ -308,6 +330,10 @@ class EtcdRetry:
         self._reached = self._reached or error.code != "unreachable"
         self._rotation.on_failed(self._sent_to)
         debug("%s: %s; attempt %d of this request failed", self._sent_to, error, self._failures)
+
+    def _send_soon(self, now: float) -> Step:
+        pause_s = self._rotation.pause_s(self._failures, self._draw())
+        return self._sleep(now, pause_s) if pause_s else self._send(now)
 
     def _sleep(self, now: float, seconds: float) -> Step:
         if now + seconds >= self._deadline:
@@ -335,15 +361,11 @@ class EtcdRetry:
 
     def _expired(self) -> RaftKVError:
         self._program.close()
-        seen = ", ".join(f"{address} ({error.message})" for address, error in self._last.items()) or "no answer"
-        details = {"endpoints": {address: error.message for address, error in self._last.items()}}
-        within = f"within {self._timeout_s:.3g} s"
-        if self.uncertain:
-            text = f"no answer {within}, the write may have happened: {seen}"
-            return DeadlineExceeded(text, details=details, may_have_happened=True)
-        if self._last and not self._reached:
-            return Unreachable(f"no member could be reached {within}: {seen}", details=details)
-        codes = {error.code for error in self._last.values()}
-        if "no_quorum" in codes and codes <= {"no_quorum", "unreachable"}:
-            return NoQuorum(f"no member had a leader {within}: {seen}", details=details, may_have_happened=False)
-        return DeadlineExceeded(f"no answer {within}: {seen}", details=details, may_have_happened=False)
+        return timeout_error(
+            self._last,
+            timeout_s=self._timeout_s,
+            is_write=False,  # a program may have made other changes than the one that was asked for
+            uncertain=self.uncertain,
+            reached=self._reached or not self._last,
+            mismatches={},
+        )

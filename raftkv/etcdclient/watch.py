@@ -4,19 +4,16 @@ When a member fails, the watch continues on another one at the next revision. Wh
 """
 
 import asyncio
+from typing import NoReturn
 
 import grpc
 
-from raftkv.client.requests import draw
 from raftkv.client.watch import Feed, Watches
-from raftkv.client.watch_state import is_transient
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 from raftkv.etcdclient.answers import watch_answer, watch_request
-from raftkv.etcdclient.channel import status_of
 from raftkv.etcdclient.dispatch import EtcdDispatcher, kept_open
-from raftkv.etcdclient.retry import Failure, Outcome, classify, with_login
+from raftkv.etcdclient.retry import WatchRetry
 from raftkv.etcdclient.rpcs import log_in
-from raftkv.wire.commands import OK
 
 
 class EtcdWatches(Watches):
@@ -57,33 +54,23 @@ class EtcdWatches(Watches):
 
     async def _serve(self, watch: Feed) -> None:
         loop, rotation = self._dispatcher.loop, self._dispatcher.rotation
-        failures = 0
-        has_new_login = False
+        retry = WatchRetry(rotation)
         watch.lost_at = loop.time()
         while True:
             address = rotation.current
             try:
-                failure = await self._stream(watch, address)
-            except RaftKVError as error:  # the member refused the watch
-                passes = is_transient(error, None)
-                failure = Failure(error, Outcome.TRANSIENT if passes else Outcome.FINAL)
-            self._last_error = failure.error
-            lost_at: float | None = watch.lost_at
-            if lost_at is None:
-                watch.lost_at, failures, has_new_login = loop.time(), 0, False
-            failure = with_login(failure, rotation.login, is_new=has_new_login)
-            if failure.outcome is Outcome.LOGIN:
-                rotation.token, has_new_login = "", True
-            if failure.outcome is Outcome.FINAL or loop.time() - watch.lost_at > watch.reconnect_timeout_s:
+                await self._stream(watch, address, retry)
+            except (grpc.RpcError, RaftKVError) as cause:
+                self._last_error, pause_s = retry.on_failed(address, cause)
+            watch.lost_at = watch.lost_at or loop.time()
+            if pause_s is None or loop.time() - watch.lost_at > watch.reconnect_timeout_s:
                 self._tasks.pop(watch, None)
-                watch.fail(failure.error)
+                watch.fail(self._last_error)
                 return
-            rotation.on_failed(address)
-            failures += 1
-            await asyncio.sleep(rotation.pause_s(failures, draw()))
+            await asyncio.sleep(pause_s)
 
-    async def _stream(self, watch: Feed, address: str) -> Failure:
-        """Serve a watch until its stream ends. Raises the error that ends the watch."""
+    async def _stream(self, watch: Feed, address: str, retry: WatchRetry) -> NoReturn:
+        """Serve a watch until its stream ends. Raises grpc.RpcError or RaftKVError."""
         dispatcher = self._dispatcher
         if dispatcher.rotation.needs_login:
             await dispatcher.run(log_in(), dispatcher.timeout_s)
@@ -92,19 +79,16 @@ class EtcdWatches(Watches):
             async with asyncio.timeout(dispatcher.options.attempt_timeout_s) as timeout:
                 async for response in stream:
                     timeout.reschedule(None)
-                    answer = watch_answer(response)
-                    watch.receive(answer)
-                    if answer[0] == OK:
-                        watch.lost_at = None
+                    watch.receive(watch_answer(response))
+                    watch.lost_at = None
+                    retry.on_served()
                     if watch.is_full:
                         await self._let_it_catch_up(watch)
-        except grpc.RpcError as error:
-            return classify(*status_of(error))
         except TimeoutError:
-            return Failure(Unreachable("no answer in time"), Outcome.UNCERTAIN)
+            raise Unreachable("no answer in time") from None
         finally:
             stream.cancel()
-        return Failure(Unreachable("the watch was ended by the member"), Outcome.TRANSIENT)
+        raise Unreachable("the watch was ended by the member")
 
     async def _let_it_catch_up(self, watch: Feed) -> None:
         event = self._caught_up[watch]

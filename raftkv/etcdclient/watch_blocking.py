@@ -11,14 +11,12 @@ from typing import Any, Callable
 import grpc
 
 from raftkv.client.client_blocking import run
-from raftkv.client.requests import draw
 from raftkv.client.watch_blocking import Watch
-from raftkv.client.watch_state import WatchState, is_transient
+from raftkv.client.watch_state import WatchState
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 from raftkv.etcdclient.answers import watch_answer, watch_request
-from raftkv.etcdclient.channel import status_of
 from raftkv.etcdclient.dispatch_blocking import BlockingEtcdDispatcher, StreamRequests
-from raftkv.etcdclient.retry import Failure, Outcome, classify, with_login
+from raftkv.etcdclient.retry import WatchRetry
 from raftkv.etcdclient.rpcs import log_in
 
 
@@ -65,8 +63,7 @@ class EtcdWatch(Watch):
         self._dispatcher = dispatcher
         self._stream: _Stream | None = None
         self._address = ""
-        self._failures = 0
-        self._has_new_login = False
+        self._retry = WatchRetry(dispatcher.rotation)
         self._ended = threading.Event()
 
     def _release(self) -> None:
@@ -79,12 +76,10 @@ class EtcdWatch(Watch):
                 self._read(stream, timeout_s)
             elif self._closed is None:
                 self._open()
-        except grpc.RpcError as error:
-            self._on_failed(classify(*status_of(error)))
         except ClientClosed:
             raise
-        except RaftKVError as error:
-            self._on_failed(Failure(error, Outcome.TRANSIENT if is_transient(error, None) else Outcome.FINAL))
+        except (grpc.RpcError, RaftKVError) as cause:
+            self._on_failed(cause)
 
     def _open(self) -> None:
         dispatcher = self._dispatcher
@@ -108,8 +103,7 @@ class EtcdWatch(Watch):
         stream.room.release()
         self._batches.extend(self._state.receive(watch_answer(response)))
         stream.answer_by = self._lost_at = 0.0
-        self._failures = 0
-        self._has_new_login = False
+        self._retry.on_served()
 
     def _hang_up(self) -> None:
         with self._lock:
@@ -117,20 +111,13 @@ class EtcdWatch(Watch):
         if stream is not None:
             stream.end()
 
-    def _on_failed(self, failure: Failure) -> None:
+    def _on_failed(self, cause: Exception) -> None:
         self._hang_up()
         if self._closed is not None:
             return
-        rotation = self._dispatcher.rotation
         self._lost_at = self._lost_at or monotonic()
-        failure = with_login(failure, rotation.login, is_new=self._has_new_login)
-        if failure.outcome is Outcome.LOGIN:
-            rotation.token, self._has_new_login = "", True
-        if failure.outcome is Outcome.FINAL:
-            self._end(failure.error, quietly=False)
-            return
-        if self._end_if_too_late(failure.error):
-            return
-        rotation.on_failed(self._address)
-        self._failures += 1
-        self._ended.wait(rotation.pause_s(self._failures, draw()))
+        error, pause_s = self._retry.on_failed(self._address, cause)
+        if pause_s is None:
+            self._end(error, quietly=False)
+        elif not self._end_if_too_late(error):
+            self._ended.wait(pause_s)
