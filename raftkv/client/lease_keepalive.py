@@ -34,7 +34,7 @@ def _time_of(loop: asyncio.AbstractEventLoop) -> float:
     return loop.time() + suspended_s()
 
 
-class Event(asyncio.Event):
+class Event(asyncio.Event, fork.Owned):
     """Reports on something that belongs to one process. It counts as set in forked children, which do not own that."""
 
     def __init__(self) -> None:
@@ -45,18 +45,12 @@ class Event(asyncio.Event):
 
     def adopt(self) -> None:
         """From now on it belongs to this process and event loop."""
-        self._generation = fork.generation
+        super().adopt()
         self._home = running_loop()
 
-    @property
-    def is_inherited(self) -> bool:
-        """Whether this is a forked child of the process that it belongs to."""
-        return fork.generation != self._generation
-
     def check_owner(self, what: str) -> None:
-        """Raise NotHeld in a forked child, and InvalidRequest in another event loop. `what` names what it reports on."""
-        if self.is_inherited:
-            raise fork.inherited_error(what)
+        """Also raise InvalidRequest in another event loop."""
+        super().check_owner(what)
         check_loop(self._home, what)
 
     def is_set(self) -> bool:
