@@ -26,6 +26,7 @@ from raftkv.client.options import (
     DEFAULT_LIFETIME_S,
     DEFAULT_TIMEOUT_S,
     Options,
+    Target,
     find_target,
     make_options,
 )
@@ -48,7 +49,7 @@ from raftkv.client.retry import (
     window_full_error,
 )
 from raftkv.client.session import Session, Sessions, draw_session_id
-from raftkv.client.tls import Tls, connector
+from raftkv.client.tls import Tls
 from raftkv.client.verbs import AsyncVerbs
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire.commands import Answer, Command
@@ -57,7 +58,7 @@ from raftkv.wire.protocol import STATUS
 if TYPE_CHECKING:
     from raftkv.client.client_blocking import BlockingDispatcher
     from raftkv.client.lease_keepalive import AsyncLeaseRenewer
-    from raftkv.client.watch import AsyncWatch, AsyncWatches
+    from raftkv.client.watch import AsyncWatch, Watches
 
 
 class AsyncClient(AsyncVerbs):
@@ -78,18 +79,9 @@ class AsyncClient(AsyncVerbs):
         password: str = "",
         tls: Tls | None = None,
     ) -> None:
-        target = find_target(endpoints, cluster_name, user, password, tls)
+        target = self._reach(find_target(endpoints, cluster_name, user, password, tls))
         self._options = make_options(
-            cluster_name=target.cluster_name,
-            timeout=timeout,
-            attempt_timeout=attempt_timeout,
-            session=session,
-            connection_lifetime=connection_lifetime,
-            idle_check_after=idle_check_after,
-            client_name=client_name,
-            user=target.user,
-            password=target.password,
-            tls=connector(target.tls, target.endpoints),
+            target, timeout, attempt_timeout, session, connection_lifetime, idle_check_after, client_name
         )
         self._cluster_view = ClusterView(parse_endpoints(target.endpoints))
         self._write_kind = WRITE if session else WRITE_WITHOUT_SESSION
@@ -98,7 +90,7 @@ class AsyncClient(AsyncVerbs):
         self._submit = self._first_submit
         self._closed = False
         self._renewer: AsyncLeaseRenewer | None = None
-        self._watches: AsyncWatches | None = None
+        self._watches: Watches | None = None
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -131,6 +123,10 @@ class AsyncClient(AsyncVerbs):
             await self._dispatcher.close()
 
     # How commands reach the cluster.
+
+    def _reach(self, target: Target) -> Target:
+        """The part of the target that the native protocol uses."""
+        return target
 
     def _first_submit(self, command: Command, kind: int, timeout_s: float | None) -> asyncio.Future[Answer]:
         """The first call binds the client to the running event loop."""
@@ -192,7 +188,7 @@ class AsyncClient(AsyncVerbs):
         timeout = self._options.timeout_s if timeout is None else timeout
         return AsyncWatch(self._watches, WatchState(command, progress=progress), timeout, reconnect_timeout)
 
-    def _new_watches(self) -> "AsyncWatches":
+    def _new_watches(self) -> "Watches":
         from raftkv.client.watch import AsyncWatches
 
         return AsyncWatches(self._cluster_view, self._options)
@@ -321,7 +317,7 @@ class Dispatcher:
         unsent = [*self._waiting, *self._window_queue]
         self._waiting.clear()
         self._window_queue.clear()
-        closing: list[asyncio.Future[None]] = []
+        closing: list[asyncio.Future[RaftKVError]] = []
         for link in self._links.values():
             unsent += link.queue
             link.queue = []
@@ -496,7 +492,7 @@ class Dispatcher:
             link.retire()
 
     def on_link_ready(self, link: Link, calls: list[Call]) -> None:
-        """LinkOwner: the link has a new connection."""
+        """The link has a new connection. These calls waited for it."""
         connection = link.connection
         assert connection is not None, "a link that is ready has a connection"
         handshake = connection.wire.handshake
@@ -505,7 +501,7 @@ class Dispatcher:
             self.cluster_view.on_handshake(link.address, handshake)
         except ClusterMismatch as error:
             link.retire()
-            self.on_link_failed(link, calls, error)
+            self.on_link_failed(calls, error)
             return
         if self._sessions is not None:
             self._sessions.learn_ttl(handshake.session_ttl_s)
@@ -516,22 +512,22 @@ class Dispatcher:
         self.on_link_writable(link, calls)
 
     def on_link_writable(self, link: Link, calls: list[Call]) -> None:
-        """LinkOwner: the connection takes calls."""
+        """The connection takes calls. These waited for it."""
         now = self._time()
         self._prefer(link)
         for call in calls:
             assert call.retry is not None, "the slow path has one"
             self._execute(call, call.retry.on_connected(now), now)
 
-    def on_link_failed(self, link: Link, calls: list[Call], error: RaftKVError) -> None:
-        """LinkOwner: connecting failed."""
+    def on_link_failed(self, calls: list[Call], error: RaftKVError) -> None:
+        """No connection could be opened. These calls were not sent."""
         now = self._time()
         for call in calls:
             assert call.retry is not None, "the slow path has one"
             self._execute(call, call.retry.on_unreachable(now, error), now)
 
     def on_link_lost(self, link: Link, calls: list[Call], error: RaftKVError) -> None:
-        """LinkOwner: a connection was lost."""
+        """A connection was lost. These calls had been sent on it."""
         now = self._time()
         if self._fast_connection is not None and self._fast_connection.closed.done():
             self._fast_connection = None
@@ -544,7 +540,7 @@ class Dispatcher:
             self._send_queued_writes()
 
     def on_link_answers(self, link: Link, connection: Connection, failed: list[tuple[Call, Answer]] | None) -> None:
-        """LinkOwner: answers arrived."""
+        """Answers arrived. Calls whose answer is an error are in `failed`, and still have to be ended or repeated."""
         if failed is not None:
             self._on_failures(link, connection, failed)
         if self._window_queue:

@@ -4,34 +4,28 @@ When a member fails, the watch continues on another one at the next revision. Wh
 """
 
 import asyncio
+from typing import NoReturn
 
 import grpc
 
-from raftkv.client.requests import draw
-from raftkv.client.watch import Feed
-from raftkv.client.watch_state import is_transient
+from raftkv.client.watch import Feed, Watches
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 from raftkv.etcdclient.answers import watch_answer, watch_request
-from raftkv.etcdclient.channel import status_of
 from raftkv.etcdclient.dispatch import EtcdDispatcher, kept_open
-from raftkv.etcdclient.retry import Failure, Outcome, classify, with_login
+from raftkv.etcdclient.retry import WatchRetry
 from raftkv.etcdclient.rpcs import log_in
-from raftkv.wire.commands import OK
 
 
-class EtcdWatches:
-    """All watches of one client. It takes the place of AsyncWatches."""
+class EtcdWatches(Watches):
+    """All watches of one client on etcd."""
 
     def __init__(self, dispatcher: EtcdDispatcher) -> None:
         self._dispatcher = dispatcher
         self.home = dispatcher.home
         self._tasks: dict[Feed, asyncio.Task[None]] = {}
         self._caught_up: dict[Feed, asyncio.Event] = {}
-        self._last_error: RaftKVError | None = None
-        self._closed = False
 
     def add(self, watch: Feed) -> None:
-        """Start to serve a watch."""
         if self._closed:
             watch.fail(ClientClosed())
             return
@@ -39,27 +33,17 @@ class EtcdWatches:
         self._tasks[watch] = self._dispatcher.loop.create_task(self._serve(watch))
 
     def remove(self, watch: Feed) -> None:
-        """Stop serving a watch."""
         self._caught_up.pop(watch, None)
         task = self._tasks.pop(watch, None)
         if task is not None:
             task.cancel()
 
     def resume(self, watch: Feed) -> None:
-        """The consumer has emptied its queue."""
-        watch.suspended = False
+        super().resume(watch)
         if watch in self._caught_up:
             self._caught_up[watch].set()
 
-    def start_error(self, timeout_s: float) -> RaftKVError:
-        """The error of a watch that no member served in time."""
-        error = self._last_error or Unreachable("no answer in time")
-        return type(error)(
-            f"no member served the watch within {timeout_s:.3g} s: {error.message}", details=error.details
-        )
-
     async def close(self) -> None:
-        """End all watches."""
         self._closed = True
         tasks = list(self._tasks.values())
         for watch in list(self._tasks):
@@ -70,33 +54,23 @@ class EtcdWatches:
 
     async def _serve(self, watch: Feed) -> None:
         loop, rotation = self._dispatcher.loop, self._dispatcher.rotation
-        failures = 0
-        has_new_login = False
+        retry = WatchRetry(rotation)
         watch.lost_at = loop.time()
         while True:
             address = rotation.current
             try:
-                failure = await self._stream(watch, address)
-            except RaftKVError as error:  # the member refused the watch
-                passes = is_transient(error, None)
-                failure = Failure(error, Outcome.TRANSIENT if passes else Outcome.FINAL)
-            self._last_error = failure.error
-            lost_at: float | None = watch.lost_at
-            if lost_at is None:
-                watch.lost_at, failures, has_new_login = loop.time(), 0, False
-            failure = with_login(failure, rotation.login, is_new=has_new_login)
-            if failure.outcome is Outcome.LOGIN:
-                rotation.token, has_new_login = "", True
-            if failure.outcome is Outcome.FINAL or loop.time() - watch.lost_at > watch.reconnect_timeout_s:
+                await self._stream(watch, address, retry)
+            except (grpc.RpcError, RaftKVError) as cause:
+                self._last_error, pause_s = retry.on_failed(address, cause)
+            watch.lost_at = watch.lost_at or loop.time()
+            if pause_s is None or loop.time() - watch.lost_at > watch.reconnect_timeout_s:
                 self._tasks.pop(watch, None)
-                watch.fail(failure.error)
+                watch.fail(self._last_error)
                 return
-            rotation.on_failed(address)
-            failures += 1
-            await asyncio.sleep(rotation.pause_s(failures, draw()))
+            await asyncio.sleep(pause_s)
 
-    async def _stream(self, watch: Feed, address: str) -> Failure:
-        """Serve a watch until its stream ends. Raises the error that ends the watch."""
+    async def _stream(self, watch: Feed, address: str, retry: WatchRetry) -> NoReturn:
+        """Serve a watch until its stream ends. Raises grpc.RpcError or RaftKVError."""
         dispatcher = self._dispatcher
         if dispatcher.rotation.needs_login:
             await dispatcher.run(log_in(), dispatcher.timeout_s)
@@ -105,19 +79,16 @@ class EtcdWatches:
             async with asyncio.timeout(dispatcher.options.attempt_timeout_s) as timeout:
                 async for response in stream:
                     timeout.reschedule(None)
-                    answer = watch_answer(response)
-                    watch.receive(answer)
-                    if answer[0] == OK:
-                        watch.lost_at = None
+                    watch.receive(watch_answer(response))
+                    watch.lost_at = None
+                    retry.on_served()
                     if watch.is_full:
                         await self._let_it_catch_up(watch)
-        except grpc.RpcError as error:
-            return classify(*status_of(error))
         except TimeoutError:
-            return Failure(Unreachable("no answer in time"), Outcome.UNCERTAIN)
+            raise Unreachable("no answer in time") from None
         finally:
             stream.cancel()
-        return Failure(Unreachable("the watch was ended by the member"), Outcome.TRANSIENT)
+        raise Unreachable("the watch was ended by the member")
 
     async def _let_it_catch_up(self, watch: Feed) -> None:
         event = self._caught_up[watch]
