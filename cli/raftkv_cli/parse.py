@@ -35,6 +35,7 @@ GLOBAL_OPTIONS = (
 )
 HELP = Option("--help", "show this help", short="-h")
 ACTION_ARGUMENTS_MAX = 4
+"""No action takes more: more words after -- were meant as a command."""
 NEVER_EMPTY = frozenset({"NAME", "ROLE", "ID"})
 """Arguments of actions. An empty one is usually an unset variable."""
 

@@ -1,4 +1,4 @@
-"""Signals: most verbs get them as exceptions, in time, and so also when nobody reads their output any more.
+"""Handles signals. Most verbs get them as exceptions, also when the reader of their output has closed the pipe.
 
 `raftkv dev` must always stop its child processes. An exception from a signal handler, which can occur at any line,
 could prevent that. Inside `SignalInbox` signals only wake up `wait`.
