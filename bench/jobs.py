@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import json
 import os
-import statistics
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
@@ -22,6 +21,7 @@ from typing import Any, Iterator
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
+from generator import percentile
 from machine import machine
 from processes import Cluster, cpu_seconds_of
 from raftkv_cluster import RaftkvKind
@@ -72,13 +72,14 @@ def write(endpoints: str, ends: float) -> list[float]:
 
 
 def milliseconds(seconds: list[float], percent: int) -> float:
-    return round(1e3 * statistics.quantiles(seconds, n=100)[percent - 1], 1)
+    return round(1e3 * percentile(sorted(seconds), percent / 100), 1)
 
 
 async def measure(
     endpoints: str, pids: list[int], waiting: int, workers: int, seconds: float, job_s: float
 ) -> dict[str, Any]:
     writers = ProcessPoolExecutor(1, get_context("spawn"))
+    writers.submit(int).result()  # its process starts before the measurement
     async with raftkv.connect(endpoints, timeout=60) as kv:
         await submit(kv, waiting)
         claim_s: list[float] = []
