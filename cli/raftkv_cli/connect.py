@@ -31,7 +31,8 @@ def open_client(settings: Settings) -> "Iterator[Client]":
     if is_etcd(settings):
         # Some verbs fork to run a command. gRPC's fork handlers, on by default, sometimes abort the child before exec.
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    with Client(**client_arguments(settings)) as client:
+    arguments = client_arguments(settings)
+    with Client(arguments.pop("endpoints"), **arguments) as client:
         try:
             with silence_reported(client, settings) if is_terminal() else nullcontext():
                 yield client

@@ -5,7 +5,7 @@ shared by priority.
 import os
 import re
 from functools import partial
-from typing import Any, Mapping
+from typing import Any, Iterator, Mapping
 
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.recipes.client_protocol import blocking, run
@@ -256,14 +256,17 @@ def wants(row: PoolRequest) -> str:
 
 def explain(call: Call) -> None:
     row = call.client.pool("any").explain(call.arguments["ID"])
+    call.show(row._asdict(), explanation(row))
+
+
+def explanation(row: PoolRequest) -> Iterator[str]:
     if row.state != "waiting":
         place = "".join(f" on {machine}" for machine in row.machines.values())
-        lines = [f"{row.state}{place} with token {row.token}, after {row.waited:.1f} s"]
+        yield f"{row.state}{place} with token {row.token}, after {row.waited:.1f} s"
     else:
         details = ", ".join(f"{name} {value}" for name, value in row.details.items())
-        lines = [f"waiting for {row.waited:.1f} s: {row.reason}" + (f" ({details})" if details else "")]
-        lines.append(f"weight {row.weight:g}, {row.ahead} ahead")
-    call.show(row._asdict(), lines)
+        yield f"waiting for {row.waited:.1f} s: {row.reason}" + (f" ({details})" if details else "")
+        yield f"weight {row.weight:g}, {row.ahead} ahead"
 
 
 _SETTINGS = (*SETTINGS, "--class", "--quota", "--machines")
