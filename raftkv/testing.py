@@ -277,6 +277,8 @@ class Cluster:
 class _Line:
     """The way of one client to the cluster. It takes the place of the client's dispatchers, and renews its leases."""
 
+    is_of_another_process: Final = False
+
     def __init__(self, client: "_MemoryClient | _AsyncMemoryClient") -> None:
         cluster = client._cluster
         self.cluster = cluster

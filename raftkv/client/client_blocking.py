@@ -194,7 +194,7 @@ class Client(Verbs):
 
         with self._dispatcher.lock:
             self._dispatcher.check_open()
-            if self._renewer is None or self._renewer.is_inherited:
+            if self._renewer is None or self._renewer.is_of_another_process:
                 self._renewer = LeaseRenewer(self._new_second_dispatcher(1), self._options.timeout_s)
             return self._renewer
 

@@ -33,24 +33,6 @@ def inherited_error(what: str) -> NotHeld:
     )
 
 
-class Owned:
-    """Belongs to the process that has made or adopted it."""
-
-    def adopt(self) -> None:
-        """From now on it belongs to this process."""
-        self._generation = generation
-
-    @property
-    def is_inherited(self) -> bool:
-        """Whether this is a forked child of the process that it belongs to."""
-        return generation != self._generation
-
-    def check_owner(self, what: str) -> None:
-        """Raise NotHeld in a forked child. `what` names it in the error."""
-        if self.is_inherited:
-            raise inherited_error(what)
-
-
 def _tell_all() -> None:
     global generation
     generation += 1

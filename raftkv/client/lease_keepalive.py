@@ -34,7 +34,7 @@ def _time_of(loop: asyncio.AbstractEventLoop) -> float:
     return loop.time() + suspended_s()
 
 
-class Event(asyncio.Event, fork.Owned):
+class Event(asyncio.Event):
     """Reports on something that belongs to one process. It counts as set in forked children, which do not own that."""
 
     def __init__(self) -> None:
@@ -45,12 +45,18 @@ class Event(asyncio.Event, fork.Owned):
 
     def adopt(self) -> None:
         """From now on it belongs to this process and event loop."""
-        super().adopt()
+        self._generation = fork.generation
         self._home = running_loop()
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child of the process that it belongs to."""
+        return fork.generation != self._generation
+
     def check_owner(self, what: str) -> None:
-        """Also raise InvalidRequest in another event loop."""
-        super().check_owner(what)
+        """Raise NotHeld in a forked child, and InvalidRequest in another event loop. `what` names what it reports on."""
+        if self.is_inherited:
+            raise fork.inherited_error(what)
         check_loop(self._home, what)
 
     def is_set(self) -> bool:

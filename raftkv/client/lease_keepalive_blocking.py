@@ -4,6 +4,7 @@ The thread has a connection of its own, so that renewals do not wait behind othe
 at risk or lost.
 """
 
+import os
 import threading
 from time import monotonic
 from typing import Final
@@ -22,7 +23,7 @@ REVOKE_S: Final = 1.0  # for all leases of a client that is closed; they also ex
 clock: Final = lease_clock
 
 
-class Event(threading.Event, fork.Owned):
+class Event(threading.Event):
     """Reports on something that belongs to one process. It counts as set in forked children, which do not own that."""
 
     def __init__(self) -> None:
@@ -32,6 +33,20 @@ class Event(threading.Event, fork.Owned):
         self.renewal: Renewal | None = None
         """Of the lease whose end it reports. While the machine was suspended, nobody could set it."""
         self.adopt()
+
+    def adopt(self) -> None:
+        """From now on it belongs to this process."""
+        self._generation = fork.generation
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child of the process that it belongs to."""
+        return fork.generation != self._generation
+
+    def check_owner(self, what: str) -> None:
+        """Raise NotHeld in a forked child. `what` names what it reports on."""
+        if self.is_inherited:
+            raise fork.inherited_error(what)
 
     def is_set(self) -> bool:
         return self.is_inherited or super().is_set() or self._is_over()
@@ -43,8 +58,8 @@ class Event(threading.Event, fork.Owned):
         return self.renewal is not None and self.renewal.is_over(clock())
 
 
-class LeaseRenewer(fork.Owned):
-    """The thread that renews the leases of one client. It starts with the first lease and ends with the client. A forked child has neither it nor the leases."""
+class LeaseRenewer:
+    """The thread that renews the leases of one client. It starts with the first lease and ends with the client."""
 
     def __init__(self, dispatcher: BlockingDispatcher, timeout_s: float) -> None:
         self._dispatcher = dispatcher
@@ -56,10 +71,15 @@ class LeaseRenewer(fork.Owned):
         self._dropped: list[int] = []
         self._closed = False
         self._wakes_at = NEVER
-        self.adopt()
+        self._process_id = os.getpid()
         self._thread = threading.Thread(target=self._run, name="raftkv-leases", daemon=True)
         self._thread.start()
         at_exit.add(self)
+
+    @property
+    def is_of_another_process(self) -> bool:
+        """Whether this is a child of os.fork: the thread and the leases belong to the parent."""
+        return os.getpid() != self._process_id
 
     def add(self, renewal: Renewal) -> None:
         """Keep a lease alive from now on. Raises ClientClosed."""
@@ -72,7 +92,7 @@ class LeaseRenewer(fork.Owned):
 
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease."""
-        if not self.is_inherited:
+        if not self.is_of_another_process:
             with self._lock:
                 self._schedule.remove(renewal)
 
@@ -88,14 +108,14 @@ class LeaseRenewer(fork.Owned):
 
     def unshared_ids(self) -> list[int]:
         """The ids of the leases that are kept alive now, without shared ones."""
-        if self.is_inherited:
+        if self.is_of_another_process:
             return []
         with self._lock:
             return self._schedule.unshared_ids()
 
     def close(self) -> None:
         """Stop renewing all leases. Those whose blocks are still active are reported lost, and revoked unless they are shared."""
-        if self.is_inherited:
+        if self.is_of_another_process:
             return
         self.revoke_all(monotonic() + REVOKE_S)
         self._dispatcher.close()
@@ -105,7 +125,7 @@ class LeaseRenewer(fork.Owned):
     def revoke_all(self, ends_at: float) -> None:
         """As `close`, but the connections stay, and the thread is not waited for. Revokes none after `ends_at`."""
         at_exit.discard(self)
-        if self.is_inherited:
+        if self.is_of_another_process:
             return
         with self._lock:
             self._closed = True

@@ -73,8 +73,8 @@ class Delivery(NamedTuple):
 Deliver = Callable[[Delivery | BaseException], None]
 
 
-class Receiver(fork.Owned):
-    """What one connection of Celery holds. A forked child must not touch it."""
+class Receiver:
+    """What one connection of Celery holds. It belongs to the process that made it."""
 
     kv: "AsyncClient"
     _alive: "AsyncGuarded"
@@ -88,7 +88,7 @@ class Receiver(fork.Owned):
         self.lease_id = 0
         self._client = client
         self._ttl_s = ttl_s
-        self.adopt()
+        self._generation = fork.generation
         self._tasks: set[asyncio.Task[Any]] = set()
         self._pullers: list[Puller] = []
         self._tags = count()
@@ -96,6 +96,11 @@ class Receiver(fork.Owned):
         self._begun: Future[None] = Future()
         self._ended = client.start(self._run)
         self._begun.result()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a copy in a forked child, which must not touch what the parent holds."""
+        return self._generation != fork.generation
 
     def call(self, function: "Callable[[], Coroutine[Any, Any, T]]") -> T:
         """Run a coroutine in the event loop, and wait for it."""
