@@ -11,6 +11,7 @@ import time
 from contextlib import closing, suppress
 from functools import partial
 from http.client import HTTPConnection
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -171,6 +172,30 @@ def test_priorities_eta_revoke_and_remote_control(tasks, kv):
     assert not lines(kv, "revoked")
     (pong,) = app.control.ping(limit=1, timeout=20)
     assert pong == {"first@test": {"ok": "pong"}}
+
+
+def test_queues_take_turns_and_a_rejected_message_keeps_its_place(healthy):
+    import kombu
+
+    import raftkv.integrations.celery.alias  # noqa: F401
+
+    queues, received = [kombu.Queue(name) for name in "ab"], []
+    with kombu.Connection(f"raftkv://{healthy.endpoints}/turns") as connection:
+        producer = connection.Producer()
+        for name, number in product("ab", range(3)):
+            producer.publish([f"{name}{number}", "x" * 200_000], routing_key=name)
+
+        def on_message(body, message):
+            is_again = message.delivery_info.get("redelivered", False)
+            received.append(body[0] + "+" * is_again)
+            message.requeue() if received[-1] == "a1" else message.ack()
+
+        with connection.Consumer(queues, callbacks=[on_message], prefetch_count=1):
+            while len(received) < 7:
+                connection.drain_events(timeout=20)
+    assert [name for name in received if name[0] == "a"] == ["a0", "a1", "a1+", "a2"]
+    assert [name for name in received if name[0] == "b"] == ["b0", "b1", "b2"]
+    assert received.index("b0") < received.index("a2")
 
 
 def test_a_task_runs_once_unless_its_worker_fails(tasks, kv, start):
