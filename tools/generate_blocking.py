@@ -32,6 +32,7 @@ RECIPES = [
         "semaphore",
         "election",
         "barrier",
+        "claims",
         "queue",
         "counter",
         "group",
@@ -121,22 +122,28 @@ def generate_recipe(source: str) -> str:
         return tidied("\n\n".join([text + marker, *parts]), source)
     names = re.findall(r"^(?:class )?(\w+)(?=\(|:| = )", text, re.MULTILINE)
     imports = [ast.unparse(node) for node in body if isinstance(node, ast.Import | ast.ImportFrom)]
-    checked = [ast.unparse(node) for node in body if isinstance(node, ast.If)]
     ours = f"from raftkv.recipes.{Path(source).stem} import {', '.join(names)}\n{FORWARDING}\n"
-    return tidied("\n".join([header(source), *imports, ours, *checked, *parts]), twin_of(source))
+    text = tidied("\n".join([header(source), *imports, ours, *parts]), twin_of(source))
+    return tidied(text.replace("if TYPE_CHECKING:\n    pass\n", ""), twin_of(source))
 
 
 FORWARDING = """from typing import Iterator, cast
-from raftkv.recipes.client_protocol import Blocking, BlockingHold, iterate, run
+from raftkv.recipes.claims import Hold, WorkQueue
+from raftkv.recipes.client_protocol import iterate, run, BlockingHold, Blocking
 from raftkv.recipes.worker import work
 if TYPE_CHECKING:
-    import threading
-    from raftkv.client.guarded_blocking import Guarded"""
+    import threading"""
 CALLED = {"__aenter__", "__aexit__", "__aiter__", "_note_ranks"}
 """What has a twin although its name is not public."""
 TAKING = {"acquire", "release", "campaign", "resign", "enter", "leave", "__aenter__", "__aexit__"}
 """What takes or gives up the one thing that a thread holds through an object. An interruption must not leave it taken."""
+BY_THREAD = {"AsyncParticipant", "AsyncHeld", "AsyncAcquirable"}
+BASES = {*BY_THREAD, "AsyncHold", "AsyncWorkQueue"}
 WRITTEN = {"AsyncJobs.work": "work(self, handler, concurrency, timeout, grace)"}
+
+
+def is_alias(node: ast.AST) -> bool:
+    return isinstance(node, ast.Assign) and isinstance(node.value, ast.Name)
 
 
 class Twin:
@@ -145,7 +152,7 @@ class Twin:
     def __init__(self, node: ast.ClassDef, source: str) -> None:
         self.node = node
         self.lines = source.splitlines()
-        self.holds_by_thread = re.search(r"\b_(holdings|places|lock)\b", self.raw(node)) is not None
+        self.holds_by_thread = any(ast.unparse(base) in BY_THREAD for base in node.bases)
 
     def raw(self, *nodes: ast.AST) -> str:
         return "\n".join(self.lines[nodes[0].lineno - 1 : nodes[-1].end_lineno])
@@ -153,18 +160,18 @@ class Twin:
     def text(self) -> str:
         node = self.node
         inits = [each for each in node.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
-        is_made_by_client = bool(node.bases) and not (inits and inits[0].args.args[1].arg != "kv")
         bases = [ast.unparse(base).removeprefix("Async") for base in node.bases]
-        bases = (
-            ["Blocking" if base == "Remade" else base for base in bases]
-            if is_made_by_client
-            else [*bases, "BlockingHold"]
-        )
+        if bases == ["Remade"] and inits[0].args.args[1].arg == "kv":  # the client makes it
+            bases = ["Blocking"]
+        elif bases in ([], ["Remade"]):
+            bases.append("BlockingHold")
         parts = [f"class {node.name.removeprefix('Async')}({', '.join(bases)}):", self.raw(node.body[0])]
-        parts += [f"    _recipe = {node.name}"] * len(inits) + [f"    _async: {node.name}"]
-        for each, following in pairwise([] if is_made_by_client else inits[0].body):
-            if isinstance(each, ast.AnnAssign) and isinstance(following, ast.Expr):  # a documented attribute
-                name = ast.unparse(each.target).removeprefix("self.")
+        parts += [f"    _recipe = {node.name}"] * (bool(inits) and node.name not in BASES) + [
+            f"    _async: {node.name}"
+        ]
+        for each, following in pairwise(inits[0].body if inits else []):
+            name = ast.unparse(each.target).removeprefix("self.") if isinstance(each, ast.AnnAssign) else "_"
+            if not name.startswith("_") and isinstance(following, ast.Expr):  # a documented attribute
                 kind, value = ast.unparse(each.annotation), f"self._async.{name}"
                 if blocking(kind) != kind:
                     kind = f'"{blocking(kind)}"'
@@ -175,7 +182,7 @@ class Twin:
                     f"        return {value}",
                 ]
         for before, each in pairwise(node.body):
-            if isinstance(each, ast.Assign) or (isinstance(each, ast.Expr) and isinstance(before, ast.Assign)):
+            if is_alias(each) or (isinstance(each, ast.Expr) and is_alias(before)):
                 parts += [self.raw(each)]  # an older name, or its docstring
             elif not isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
                 continue

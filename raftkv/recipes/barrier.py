@@ -12,45 +12,28 @@ The key of a participant that was cut off from the cluster may outlive its lost 
 puts its next key deletes that one, so that nobody is counted twice.
 """
 
-from typing import TYPE_CHECKING, Any, Coroutine, cast
+from functools import partial
+from typing import Any, Coroutine
 
 from raftkv.client.pickling import Remade
-from raftkv.client.requests import Bytes, LeaseId, as_bytes, as_integer, check_number
-from raftkv.client.results import RangeResult
+from raftkv.client.requests import Bytes, LeaseId, as_bytes, as_integer
 from raftkv.client.txn import Compare, Delete, Get, Put, Range, Version, exists, missing
-from raftkv.errors import InvalidRequest, LockLost, NotAcquired, NotHeld, RaftKVError
-from raftkv.recipes.client_protocol import (
-    Blocking,
-    ClientOperations,
-    LeaseHandle,
-    check_owner,
-    run,
-    run_or_abandon,
-)
+from raftkv.errors import InvalidRequest, NotAcquired
+from raftkv.recipes.client_protocol import Blocking, ClientOperations, LeaseHandle, run, run_or_abandon
+from raftkv.recipes.paging import read
 from raftkv.recipes.queue_entry import (
+    TTL_S,
+    AsyncParticipant,
     Deadline,
-    Holdings,
-    QueueEntry,
-    check_seconds,
-    enter_lease,
-    fail_acquisition,
-    leave,
-    leave_lost,
+    Participant,
+    Place,
     newest,
-    nonce,
     own_timeout,
     prefix_of,
     printable,
     process_name,
     wait_keys,
 )
-
-if TYPE_CHECKING:
-    import asyncio
-    import threading
-
-
-TTL_S = 10.0
 
 
 class AsyncBarrier(Remade):
@@ -88,7 +71,7 @@ class AsyncBarrier(Remade):
             raise NotAcquired(f"barrier {printable(self._name)!r} did not open in time", details={"name": self._name})
 
 
-class AsyncDoubleBarrier(Remade):
+class AsyncDoubleBarrier(AsyncParticipant):
     """A barrier that `count` participants enter and leave together; made by `kv.double_barrier(name, count)`.
 
     Tasks or threads can share it: each is a participant.
@@ -104,35 +87,15 @@ class AsyncDoubleBarrier(Remade):
         timeout: float | None = None,
         lease: Any = None,
     ) -> None:
-        check_seconds(ttl, "ttl")
-        check_number(timeout)
+        super().__init__(kv, name, "the place in barrier", ttl, timeout, lease)
         count = as_integer(count, "the number of participants")
         if count < 1:
             raise InvalidRequest(f"the number of participants must be at least 1, not {count}")
-        self._kv = kv
-        self._name = name
-        self._members = prefix_of(name) + b"m/"
-        self._ready = prefix_of(name) + b"ready"
+        self._members = self._prefix + b"m/"
+        self._ready = self._prefix + b"ready"
         self._count = count
-        self._ttl = ttl
-        self._timeout = timeout
-        self._user_lease = lease
-        self._places = Holdings(kv)
         self._former_keys: list[bytes] = []
         """Keys that a participant may still have, from attempts to enter that an outage has ended. The next attempt takes them over."""
-
-    @property
-    def lost(self) -> "asyncio.Event":
-        """An event, set when this participant's lease is lost, or may have expired because it could not be renewed.
-
-        Raises NotHeld.
-        """
-        return cast("asyncio.Event", self._participation()[1].lease.lost)
-
-    @property
-    def valid_for(self) -> float:
-        """The seconds for which this participant's lease surely lasts. Raises NotHeld."""
-        return float(self._participation()[1].lease.valid_for)
 
     @own_timeout
     def enter(self, timeout: float | None = None) -> Coroutine[Any, Any, None]:
@@ -144,43 +107,24 @@ class AsyncDoubleBarrier(Remade):
         outage it can be called again.
         """
         # The participant is the task that calls it, also if asyncio.wait_for runs the coroutine in another one.
-        return self._enter(self._places.enter(), timeout)
+        return self._enter(self._holdings.enter(), timeout)
 
     async def _enter(self, participant: object, timeout: float | None) -> None:
-        lost = self._places.take_lost(participant)
-        if lost is not None:
-            await leave_lost(self._kv, *lost)
-        if self._places.of(participant) is not None:
-            raise InvalidRequest(f"this thread or task has already entered barrier {printable(self._name)!r}")
-        deadline = Deadline(timeout)
         former, self._former_keys = self._former_keys, []
         try:
-            place = await self._take_place(former, deadline, timeout)
+            await self._take(participant, Deadline(timeout), partial(self._join, former))
         except BaseException:
             self._former_keys += former
             raise
-        self._places.add(participant, place)
 
-    async def _take_place(self, former: list[bytes], deadline: Deadline, timeout: float | None) -> QueueEntry:
+    async def _join(self, former: list[bytes], place: Place, deadline: Deadline) -> None:
         """Wait until all have entered. `former`: keys that this participant may still have; updated."""
-        while True:
-            lease, owns_lease = await enter_lease(self._kv, self._ttl, self._user_lease, timeout)
-            key = self._members + f"{lease.id:x}-{nonce()}-{self._count}".encode()
-            try:
-                arrived = await self._arrive(key, former, lease, deadline) and await self._wait_for_all(lease, deadline)
-                break
-            except BaseException as error:
-                await leave(self._kv, key, 0, lease, owns_lease)
-                if isinstance(error, LockLost) and owns_lease and not deadline.has_passed:
-                    continue
-                if isinstance(error, RaftKVError):
-                    fail_acquisition(error, f"barrier {printable(self._name)!r}")
-                raise
+        lease = place.lease
+        place.key = self._members + f"{lease.new_name()}-{self._count}".encode()
+        arrived = await self._arrive(place.key, former, lease, deadline) and await self._wait_for_all(lease, deadline)
         former.clear()
         if not arrived:
-            await leave(self._kv, key, 0, lease, owns_lease)
-            raise NotAcquired(f"not all {self._count} participants entered barrier {printable(self._name)!r} in time")
-        return QueueEntry(key, 0, lease, owns_lease)
+            raise NotAcquired(f"not all {self._count} participants entered barrier {self._name!r} in time")
 
     @own_timeout
     async def leave(self, timeout: float | None = None) -> None:
@@ -189,46 +133,31 @@ class AsyncDoubleBarrier(Remade):
         Without `timeout` it waits for the barrier's own `timeout`. Raises NotAcquired when the time is over; this participant has left all the same. Raises NotHeld when it had
         not entered.
         """
-        await self._leave(*self._participation(), timeout)
+        await self._leave_together(*self._held(), Deadline(timeout))
 
-    async def _leave(self, participant: object, place: QueueEntry, timeout: float | None) -> None:
-        check_owner(self._kv, place.lease, f"the place in barrier {printable(self._name)!r}")
-        self._places.remove(participant)
-        deadline = Deadline(timeout)
-        await leave(self._kv, *place)
+    async def _release(self, owner: object, place: Place) -> None:
+        await self._leave_together(owner, place, Deadline(self._timeout))
+
+    async def _leave_together(self, participant: object, place: Place, deadline: Deadline) -> None:
+        await self._leave(participant, place)
         while True:
-            found = (await self._kv.txn().then(newest(self._members, 1)).commit()).responses[0]
-            assert isinstance(found, RangeResult), "a range"
+            (found,) = await read(self._kv, newest(self._members, 1))
             if not found.kvs:
                 await self._end_round()
                 return
             last = found.kvs[0].key
             if await wait_keys(self._kv, [last, self._ready], until="deleted", any=True, deadline=deadline) is None:
-                raise NotAcquired(f"not all participants left barrier {printable(self._name)!r} in time")
+                raise NotAcquired(f"not all participants left barrier {self._name!r} in time")
             if await self._kv.get_kv(self._ready) is None:
                 return
 
     async def __aenter__(self) -> "AsyncDoubleBarrier":
         await self.enter()
-        self._places.enter_block()
+        self._holdings.enter_block()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        found = self._places.exit_block()
-        if found is None:
-            return
-        try:
-            await self._leave(*found, self._timeout)
-        except NotHeld:  # in a forked child
-            if error is None:
-                raise
-
-    def _participation(self) -> tuple[object, QueueEntry]:
-        """The participant, and its place."""
-        found = self._places.find()
-        if found is None:
-            raise NotHeld(f"barrier {printable(self._name)!r} was not entered by {self._places.who}")
-        return found
+        await self._end_block(error)
 
     async def _arrive(self, key: bytes, former: list[bytes], lease: LeaseHandle, deadline: Deadline) -> bool:
         """Put this participant's key once the previous round has ended. False when the deadline passed."""
@@ -241,17 +170,13 @@ class AsyncDoubleBarrier(Remade):
                     if await self._put(key, former, lease, exists(counted)):
                         return True
                 former.clear()
-                raise NotAcquired(
-                    f"the others entered barrier {printable(self._name)!r} while this participant was cut off"
-                )
+                raise NotAcquired(f"the others entered barrier {self._name!r} while this participant was cut off")
             inside = (await self._kv.range(prefix=self._members, limit=1, keys_only=True)).kvs
             if not inside:
                 await self._end_round()
                 continue
             keys = [inside[0].key, self._ready]
-            what = f"barrier {printable(self._name)!r}"
-            done = await wait_keys(self._kv, keys, until="deleted", any=True, deadline=deadline, lease=lease, what=what)
-            if done is None:
+            if await wait_keys(self._kv, keys, until="deleted", any=True, deadline=deadline, lease=lease) is None:
                 return False
 
     async def _put(self, key: bytes, former: list[bytes], lease: LeaseHandle, condition: Compare) -> bool:
@@ -267,15 +192,11 @@ class AsyncDoubleBarrier(Remade):
 
     async def _wait_for_all(self, lease: LeaseHandle, deadline: Deadline) -> bool:
         """Wait for `ready`, or write it if all are there. False when the deadline passed."""
-        count = Range(prefix=self._members, count_only=True)
-        found = (await self._kv.txn().then(count).commit()).responses[0]
-        assert isinstance(found, RangeResult), "a range"
+        (found,) = await read(self._kv, Range(prefix=self._members, count_only=True))
         if found.count >= self._count:
             await self._kv.txn().if_(missing(self._ready)).then(Put(self._ready, "")).else_(Get(self._ready)).commit()
             return True
-        what = f"barrier {printable(self._name)!r}"
-        done = await wait_keys(self._kv, [self._ready], until="exists", deadline=deadline, lease=lease, what=what)
-        return done is not None
+        return await wait_keys(self._kv, [self._ready], until="exists", deadline=deadline, lease=lease) is not None
 
     async def _end_round(self) -> None:
         """Delete `ready` if no participant is left."""
@@ -315,7 +236,7 @@ class Barrier(Blocking):
         run(self._async.wait(timeout))
 
 
-class DoubleBarrier(Blocking):
+class DoubleBarrier(Participant):
     """A barrier that `count` participants enter and leave together; made by `kv.double_barrier(name, count)`.
 
     Tasks or threads can share it: each is a participant.
@@ -323,19 +244,6 @@ class DoubleBarrier(Blocking):
 
     _recipe = AsyncDoubleBarrier
     _async: AsyncDoubleBarrier
-
-    @property
-    def lost(self) -> "threading.Event":
-        """An event, set when this participant's lease is lost, or may have expired because it could not be renewed.
-
-        Raises NotHeld.
-        """
-        return cast("threading.Event", self._async.lost)
-
-    @property
-    def valid_for(self) -> float:
-        """The seconds for which this participant's lease surely lasts. Raises NotHeld."""
-        return self._async.valid_for
 
     @own_timeout
     def enter(self, timeout: float | None = None) -> None:

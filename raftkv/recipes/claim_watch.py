@@ -5,20 +5,13 @@ asyncio client cannot, because a property does not wait: it has watched the clai
 a short claim costs no request. From the first use on, a task or a thread waits for the loss.
 """
 
-from typing import TYPE_CHECKING, Any, Final, Sequence, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Coroutine, Final, Mapping
 
 from raftkv.client.requests import Until
-from raftkv.client.txn import CreateRevision, exists
+from raftkv.client.txn import CreateRevision
 from raftkv.errors import RaftKVError
-from raftkv.recipes.client_protocol import (
-    ClientOperations,
-    LeaseHandle,
-    is_blocking,
-    is_inherited,
-    new_event,
-    run,
-    start,
-)
+from raftkv.recipes.client_protocol import LeaseHandle, is_blocking, new_event, run, start
 from raftkv.recipes.queue_entry import Deadline, wait_keys
 from raftkv.units import Revision
 
@@ -31,32 +24,25 @@ LOOK_S: Final = 1.0
 
 
 class ClaimWatch:
-    """Watches the keys of one claim. The claim is lost when one of them is deleted.
+    """Watches the keys of one claim, which have these create revisions. The claim is lost when one of them is deleted."""
 
-    `token`: the create revision of the first key, if another worker may create it again.
-    """
-
-    def __init__(self, kv: ClientOperations, lease: LeaseHandle, keys: Sequence[bytes], token: Revision = 0) -> None:
-        self._kv = kv
+    def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision]) -> None:
+        self._kv = lease.kv
         self._lease = lease
         self._keys = keys
-        self._token = token
-        self._event: Any = None
+        self._event: asyncio.Event | None = None
         self._task: Any = None
         self._is_over = False
         self._timer: Any = None
-        if not is_blocking(kv):
-            import asyncio
+        if not is_blocking(self._kv):
+            from asyncio import get_running_loop
 
-            self._timer = asyncio.get_running_loop().call_later(WATCHED_AFTER_S, self._begin)
+            self._timer = get_running_loop().call_later(WATCHED_AFTER_S, self._begin)
 
     @property
     def lost(self) -> "asyncio.Event":
         """The event. In a forked child it is that of the lease, which counts as set."""
-        if is_inherited(self._lease):
-            return self._lease.lost
-        self._begin()
-        return cast("asyncio.Event", self._event)
+        return self._lease.lost if self._lease.is_inherited else self._begin()
 
     @property
     def is_lost(self) -> bool:
@@ -68,6 +54,11 @@ class ClaimWatch:
         if self._event is not None:
             self._event.set()
 
+    def follow(self, watch: Coroutine[Any, Any, None]) -> None:
+        """Begin at once, with a watch of the holder's own that calls `lose`."""
+        self._event = new_event(self._kv)
+        self._task = start(self._kv, watch, "raftkv-grant")
+
     def end(self) -> None:
         """The claim was given up in an orderly way, which is no loss."""
         self._is_over = True
@@ -76,44 +67,37 @@ class ClaimWatch:
         if self._task is not None:
             self._task.cancel()
 
-    def _begin(self) -> None:
-        if self._event is not None:
-            return
-        self._event = new_event(self._kv)
-        if self._lease.lost.is_set():
-            self._event.set()
-        elif self._is_over:
-            return
-        else:
-            revision = run(self._look(LOOK_S)) if is_blocking(self._kv) else None
-            if not self._event.is_set():
-                self._task = start(self._kv, self._watch(revision), "raftkv-claim")
+    def _begin(self) -> "asyncio.Event":
+        if self._event is None:
+            self._event = new_event(self._kv)
+            if self._lease.lost.is_set():
+                self.lose()
+            elif not self._is_over:
+                revision = run(self._look(LOOK_S)) if is_blocking(self._kv) else None
+                if not self._event.is_set():
+                    self._task = start(self._kv, self._watch(revision), "raftkv-claim")
+        return self._event
 
     async def _look(self, timeout: float | None) -> Revision:
         """Set the event if the claim is lost by now. Returns the revision of the answer, or 0 without one."""
-        first, *others = self._keys
-        is_held = CreateRevision(first) == self._token if self._token else exists(first)
+        is_held = [CreateRevision(key) == token for key, token in self._keys.items()]
         try:
-            found = await self._kv.txn().if_(is_held, *map(exists, others)).commit(timeout=timeout)
+            found = await self._kv.txn().if_(*is_held).commit(timeout=timeout)
         except RaftKVError:
             return 0
         if not found.succeeded and not self._is_over:
-            self._event.set()
+            self.lose()
         return found.revision
 
     async def _watch(self, revision: Revision | None) -> None:
         """Wait until a key is deleted, or written again. `revision`: that of the first look, if there was one."""
         if revision is None:
             revision = await self._look(None)
-        if self._event.is_set():
+        if self._event is not None and self._event.is_set():
             return
         until: Until = "differs" if revision else "deleted"
-        forever = Deadline(None)
-        try:
-            await wait_keys(
-                self._kv, self._keys, until=until, any=True, after=revision, deadline=forever, lease=self._lease
-            )
-        except RaftKVError:
-            pass  # the lease is lost, or the client is closed
+        keys, forever = list(self._keys), Deadline(None)
+        with suppress(RaftKVError):  # the lease is lost, or the client is closed
+            await wait_keys(self._kv, keys, until=until, any=True, after=revision, deadline=forever, lease=self._lease)
         if not self._is_over:
-            self._event.set()
+            self.lose()

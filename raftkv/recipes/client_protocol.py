@@ -2,9 +2,10 @@
 
 A recipe is written as coroutines on the asyncio client. For the blocking client, SyncAdapter wraps each blocking method
 in a coroutine that is done when it returns. A recipe on it never suspends, so `run` completes it in one step, without
-an event loop. Nothing here imports asyncio.
+an event loop. Leases and watches have an adapter of their own. Nothing here imports asyncio.
 """
 
+import os
 from contextlib import contextmanager
 from types import TracebackType
 from typing import (
@@ -28,11 +29,13 @@ from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes
 from raftkv.client.results import TxnResult
 from raftkv.client.txn import Txn
-from raftkv.errors import RaftKVError
+from raftkv.errors import LockLost, RaftKVError
 from raftkv.units import Revision
 from raftkv.wire.commands import Command
 
 if TYPE_CHECKING:
+    import asyncio
+
     from raftkv.client.guarded import AsyncGuarded
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.verbs import AsyncVerbs
@@ -41,13 +44,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-# What recipes use. SyncAdapter and _BlockingLease take the place of these classes for the blocking client.
+# What recipes use. SyncAdapter takes the place of these classes for the blocking client.
 if TYPE_CHECKING:
     ClientOperations: TypeAlias = AsyncVerbs
     GuardedOperations: TypeAlias = AsyncGuarded
-    LeaseHandle: TypeAlias = AsyncKeptLease
 else:
-    ClientOperations = GuardedOperations = LeaseHandle = Any
+    ClientOperations = GuardedOperations = Any
 
 
 def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -124,12 +126,12 @@ def entered(block: Any, kv: ClientOperations) -> Iterator[None]:
         run_or_abandon(kv, block.__aexit__(None, None, None))
 
 
-def new_event(kv: ClientOperations) -> Any:
+def new_event(kv: ClientOperations) -> "asyncio.Event":
     """An event of threading for the blocking client, or else of asyncio."""
     if is_blocking(kv):
         from raftkv.client import lease_keepalive_blocking
 
-        return lease_keepalive_blocking.Event()
+        return cast("asyncio.Event", lease_keepalive_blocking.Event())
     from raftkv.client import lease_keepalive
 
     return lease_keepalive.Event()
@@ -147,46 +149,56 @@ def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str)
     return asyncio.get_running_loop().create_task(coroutine)
 
 
-def at_risk_flag(lease: Any) -> Any:
-    """The event `at_risk` of a lease. A program's own lease class may have it only under the older name `doubt`."""
-    return lease.at_risk if hasattr(lease, "at_risk") else lease.doubt
+class LeaseHandle:
+    """A kept lease of either client, as recipes use it. A recipe ends its own lease, and leaves the caller's alone.
 
+    The caller's may be of a class of the program, which has only `id`, `lost` and `valid_for`. `what`: whose lease it is,
+    for errors.
+    """
 
-def is_inherited(lease: Any) -> bool:
-    """Whether this is a forked child of the process that holds the lease. A program's own lease class may not know."""
-    return getattr(lease.lost, "is_inherited", False)
+    def __init__(self, kv: ClientOperations, lease: "AsyncKeptLease", what: str, *, is_own: bool) -> None:
+        self.kv = kv
+        self.kept = lease
+        self.what = what
+        self.is_own = is_own
+        self.id = lease.id
+        self.lost: asyncio.Event = lease.lost
 
+    @classmethod
+    async def enter(cls, kv: ClientOperations, lease: Any, what: str) -> Self:
+        """Keep a lease from `kv.lease` alive, as the recipe's own."""
+        return cls(kv, lease.__enter__() if is_blocking(kv) else await lease.__aenter__(), what, is_own=True)
 
-def check_process(lease: Any, what: str) -> None:
-    """Raise NotHeld if `what`, which this lease holds, belongs to the parent process."""
-    if is_inherited(lease):
-        raise inherited_error(what)
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child of the process that holds the lease."""
+        return getattr(self.lost, "is_inherited", False)
 
+    def new_name(self) -> str:
+        """A name for a key of this lease that no other key has."""
+        return f"{self.id:x}-{os.urandom(4).hex()}"
 
-def check_owner(kv: "ClientOperations", lease: Any, what: str) -> None:
-    """As `check_process`, before an object forgets what it holds. Raises InvalidRequest in another event loop than the client's."""
-    check_process(lease, what)
-    kv._check_loop()
+    def check(self) -> None:
+        """Raise LockLost if the lease is lost, or may have expired."""
+        if self.lost.is_set() or self.kept.valid_for <= 0:
+            raise LockLost(f"{self.what}: its lease has ended")
 
+    def check_process(self) -> None:
+        """Raise NotHeld in a forked child."""
+        if self.is_inherited:
+            raise inherited_error(self.what)
 
-class _BlockingLease:
-    """Adapts a KeptLease of the blocking client to LeaseHandle."""
+    def check_owner(self) -> None:
+        """As `check_process`, before an object forgets what it holds. Raises InvalidRequest in another event loop than the client's."""
+        self.check_process()
+        self.kv._check_loop()
 
-    def __init__(self, lease: Any) -> None:
-        self._lease = lease
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._lease, name)
-
-    async def __aenter__(self) -> "_BlockingLease":
-        self._lease.__enter__()
-        return self
-
-    async def revoke(self) -> None:
-        self._lease.revoke()
-
-    async def _end(self, *entry: Any) -> Any:
-        return self._lease._end(*entry)
+    async def end(self, key: bytes = b"", create_revision: Revision = 0) -> int | None:
+        """End it if it is the recipe's own. Arguments and result are those of KeptLease._end."""
+        if not self.is_own:
+            return None
+        ended = self.kept._end(key, create_revision)
+        return cast("int | None", ended) if is_blocking(self.kv) else await ended
 
 
 class _BlockingWatch:
@@ -214,11 +226,6 @@ class _BlockingWatch:
         raise StopAsyncIteration
 
 
-def as_lease_handle(lease: Any) -> LeaseHandle:
-    """A lease that the caller has entered, of either client, as recipes use it."""
-    return cast(LeaseHandle, lease if hasattr(lease, "__aenter__") else _BlockingLease(lease))
-
-
 class SyncAdapter(Remade):
     """Adapts a blocking client, or its guarded writes, to ClientOperations.
 
@@ -229,7 +236,7 @@ class SyncAdapter(Remade):
         import threading  # the blocking client has loaded it
 
         self.kv = kv
-        self.last_lease: _BlockingLease | None = None
+        self.last_lease: object = None
         self.own = threading.local()
         """`lease` is the last one of this thread."""
 
@@ -263,9 +270,9 @@ class SyncAdapter(Remade):
         """As the client's method."""
         return SyncAdapter(self.kv.guarded(key, create_revision))
 
-    def lease(self, ttl: float, *, timeout: float | None = None, shared_id: int = 0) -> _BlockingLease:
-        """As the client's method."""
-        lease = _BlockingLease(self.kv.lease(ttl, timeout=timeout, shared_id=shared_id))
+    def lease(self, ttl: float, **options: Any) -> Any:
+        """As the client's method. LeaseHandle adapts the lease."""
+        lease = self.kv.lease(ttl, **options)
         self.last_lease = self.own.lease = lease
         return lease
 

@@ -3,20 +3,11 @@
 INCREMENT is one command of the replicated state machine, and a retried call returns the first answer.
 """
 
-from typing import TYPE_CHECKING
-
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes, as_bytes, as_integer
 from raftkv.errors import InvalidRequest, NotANumber
-from raftkv.recipes.client_protocol import (
-    Blocking,
-    ClientOperations,
-    run,
-)
+from raftkv.recipes.client_protocol import Blocking, ClientOperations, run
 from raftkv.recipes.queue_entry import prefix_of
-
-if TYPE_CHECKING:
-    pass
 
 
 class AsyncCounter(Remade):

@@ -7,19 +7,14 @@ revision, so it reports every leader. The key layout is etcd's, so `etcdctl elec
 """
 
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any, AsyncIterator, Coroutine, Iterator, NamedTuple
 
 from raftkv.client.requests import Bytes, as_bytes
 from raftkv.errors import Compacted
-from raftkv.recipes.client_protocol import (
-    ClientOperations,
-    entered,
-    iterate,
-    run,
-    run_or_abandon,
-)
-from raftkv.recipes.lock import TTL_S, AsyncLock
-from raftkv.recipes.queue_entry import CANDIDATE, READER, WRITER, AsyncHeld, Held, oldest_entry, prefix_of, printable
+from raftkv.recipes.client_protocol import ClientOperations, entered, iterate, run, run_or_abandon
+from raftkv.recipes.lock import LockQueue
+from raftkv.recipes.queue_entry import CANDIDATE, READER, TTL_S, WRITER, AsyncHeld, Deadline, Held, oldest_entry
 from raftkv.units import Revision
 
 
@@ -41,12 +36,8 @@ class AsyncElection(AsyncHeld):
     """
 
     def __init__(self, kv: ClientOperations, name: Bytes, *, ttl: float = TTL_S, lease: Any = None) -> None:
-        self._kv = kv
-        self._prefix = prefix_of(name)
-        self._lock = AsyncLock(kv, name, ttl=ttl, lease=lease)
-        self._lock._mark = CANDIDATE
-        self._lock._what = self._what = f"leadership of election {printable(name)!r}"
-        self._holdings = self._lock._holdings
+        super().__init__(kv, name, "leadership of election", ttl, None, lease)
+        self._queue = LockQueue(kv, self._prefix, CANDIDATE)
 
     def campaign(self, value: Bytes | None = None, timeout: float | None = None) -> Coroutine[Any, Any, Revision]:
         """Wait to become the leader, for `timeout` seconds at most (None: no limit), and proclaim `value` (default: HOST:PID).
@@ -54,7 +45,8 @@ class AsyncElection(AsyncHeld):
         Returns the fencing token.
         Raises NotAcquired when the time is over.
         """
-        return self._lock._acquire(self._lock._holdings.enter(), None if value is None else as_bytes(value), timeout)
+        join = partial(self._queue.join, None if value is None else as_bytes(value))
+        return self._take(self._holdings.enter(), Deadline(timeout), join)
 
     @asynccontextmanager
     async def lead(self, value: Bytes | None = None, timeout: float | None = None) -> AsyncIterator["AsyncElection"]:
@@ -63,23 +55,22 @@ class AsyncElection(AsyncHeld):
         The end of the block raises LockLost when leadership was lost.
         """
         await self.campaign(value, timeout)
-        self._lock._holdings.enter_block()
+        self._holdings.enter_block()
         try:
             yield self
         except BaseException as error:
-            await self._lock.__aexit__(type(error), error, None)
+            await self._end_block(error)
             raise
-        await self._lock.__aexit__(None, None, None)
+        await self._end_block(None)
 
     async def proclaim(self, value: Bytes, *, timeout: float | None = None) -> None:
         """Replace the proclaimed value. Raises NotHeld, or FencingTokenStale when leadership was lost."""
-        entry = self._lock._owned()
-        guarded = self._kv.guarded(entry.key, entry.create_revision)
-        await guarded.put(entry.key, value, lease=entry.lease.id, timeout=timeout)
+        place = self._owned()
+        await self.guard().put(place.key, value, lease=place.lease.id, timeout=timeout)
 
     async def resign(self) -> None:
         """Give up leadership: the next candidate leads. Raises NotHeld, or LockLost when leadership was lost before."""
-        await self._lock.release()
+        await self._release(*self._held())
 
     async def leader(self) -> Leader | None:
         """The current leader, or None."""

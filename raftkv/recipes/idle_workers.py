@@ -12,7 +12,7 @@ from typing import Container, Final
 from raftkv.client.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, Value, exists, missing
 from raftkv.errors import RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
-from raftkv.recipes.paging import page, ranges_of
+from raftkv.recipes.paging import page, ranges_of, read
 from raftkv.recipes.queue_entry import Deadline, nonce, wait_keys
 from raftkv.units import Revision
 from raftkv.wire.commands import IGNORE_LEASE
@@ -34,10 +34,12 @@ def bell(prefix: bytes) -> Put:
 
 
 class IdleWorker:
-    """One worker, during one call of `claim`."""
+    """One worker, during one call of `claim` and while it has one lease."""
 
-    def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
-        self._kv = kv
+    def __init__(self, lease: LeaseHandle, prefix: bytes, deadline: Deadline) -> None:
+        self.lease = lease
+        self.deadline = deadline
+        self._kv = lease.kv
         self._prefix = prefix
         self._key = b""
         self._watched: list[bytes] = []
@@ -49,40 +51,25 @@ class IdleWorker:
         """Whether `worker_counts` includes this worker."""
         return bool(self._key)
 
-    def presence(self, lease: LeaseHandle, revision: Revision) -> list[Operation]:
+    def presence(self, revision: Revision) -> list[Operation]:
         """The operations by which this worker counts as one (worker_counts) from now on, whatever it does until `leave`."""
         if self._key:
             return []
         self._key = self._new_key(revision)
-        return [Put(self._key, "woken", lease=lease.id)]
+        return [Put(self._key, "woken", lease=self.lease.id)]
 
-    async def wait(self, lease: LeaseHandle, revision: Revision, deadline: Deadline, *, care: bool) -> None:
+    async def wait(self, revision: Revision, *, care: bool) -> None:
         """Wait until there may be work that there was not at `revision`, or until the deadline passes.
 
         `care`: there is something that the lookout has to look at again soon. Raises LockLost when the lease is lost.
         """
-        bell_key, what = self._prefix + b"bell", "this worker"
-        if not self.is_lookout and not await self._enter(lease, revision):
+        if not self.is_lookout and not await self._enter(revision):
             return
-        if self.is_lookout:
-            until = Deadline(min(deadline.remaining_s, CARE_S if care else IDLE_S))
-            await wait_keys(
-                self._kv, [bell_key], until="differs", after=revision, deadline=until, lease=lease, what=what
-            )
-            return
-        until = Deadline(min(deadline.remaining_s, IDLE_S))
-        await wait_keys(
-            self._kv,
-            self._watched,
-            until="differs",
-            any=True,
-            after=self._entered,
-            deadline=until,
-            lease=lease,
-            what=what,
-        )
+        keys, after = ([self._prefix + b"bell"], revision) if self.is_lookout else (self._watched, self._entered)
+        until = self.deadline.at_most(CARE_S if care and self.is_lookout else IDLE_S)
+        await wait_keys(self._kv, keys, until="differs", any=True, after=after, deadline=until, lease=self.lease)
 
-    async def _enter(self, lease: LeaseHandle, revision: Revision) -> bool:
+    async def _enter(self, revision: Revision) -> bool:
         """Become idle, or the lookout if there is none. False if there may be work since `revision`."""
         bell_key, lookout = self._prefix + b"bell", self._prefix + b"lookout"
         self._key = self._key or self._new_key(revision)
@@ -91,12 +78,12 @@ class IdleWorker:
             self._kv.txn()
             .if_(quiet)
             .then(
-                Put(self._key, "", lease=lease.id),
+                Put(self._key, "", lease=self.lease.id),
                 Get(bell_key),
                 Get(lookout),
                 page(self._prefix + b"idle/", limit=FEW + 1, keys_only=True),
             )
-            .else_(Put(self._key, "woken", lease=lease.id))
+            .else_(Put(self._key, "woken", lease=self.lease.id))
             .commit()
         )
         if not done.succeeded:
@@ -109,7 +96,7 @@ class IdleWorker:
         self._watched = [self._key, lookout] if len(idle.kvs) <= FEW else [self._key]
         if found.kvs:
             return True
-        put = Put(lookout, self._key, lease=lease.id)
+        put = Put(lookout, self._key, lease=self.lease.id)
         made = await self._kv.txn().if_(missing(lookout), quiet).then(put, Delete(self._key)).commit()
         self.is_lookout = made.succeeded
         return made.succeeded
@@ -119,20 +106,13 @@ class IdleWorker:
 
     async def wake_others(self, count: int, leases: Container[int] | None = None) -> int:
         """Wake so many idle workers, or only those with one of these leases. Returns how many there were."""
-        return await self._wake(min(count, WOKEN_MAX), leases)
-
-    async def _wake(self, count: int, leases: Container[int] | None = None) -> int:
-        part = page(self._prefix + b"idle/", limit=count + WOKEN_MAX)
-        (idle,) = ranges_of(await self._kv.txn().then(part).commit())
+        count = min(count, WOKEN_MAX)
+        (idle,) = await read(self._kv, page(self._prefix + b"idle/", limit=count + WOKEN_MAX))
         # A woken worker still counts as one (worker_counts), so its key stays. It ends with its lease, too.
         sleeping = [kv for kv in idle.kvs if not kv.value and (leases is None or kv.lease in leases)][:count]
         if sleeping:
             await self._kv.txn().then(*(_wake_up(self._kv, kv.key) for kv in sleeping)).commit()
         return len(sleeping)
-
-    def forget(self) -> None:
-        """The lease has ended, and this worker's keys with it."""
-        self._key, self.is_lookout = b"", False
 
     async def leave(self) -> None:
         """Stop waiting. A lookout wakes another worker, which takes its place."""
@@ -142,7 +122,7 @@ class IdleWorker:
                 lookout = self._prefix + b"lookout"
                 await self._kv.txn().if_(Value(lookout) == self._key).then(Delete(lookout)).commit()
                 self._key = b""
-                await self._wake(1)
+                await self.wake_others(1)
             elif self._key:
                 key, self._key = self._key, b""
                 await self._kv.delete(key)

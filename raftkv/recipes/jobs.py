@@ -12,25 +12,11 @@ import builtins
 from contextlib import suppress
 from dataclasses import replace
 from heapq import nsmallest
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Container,
-    Final,
-    Iterable,
-    Literal,
-    Mapping,
-    Sequence,
-)
+from typing import Any, AsyncIterator, Awaitable, Callable, Container, Final, Iterable, Literal, Mapping, Sequence
 
-from raftkv.client.pickling import Remade, refuse_pickle
 from raftkv.client.requests import Bytes
 from raftkv.client.results import KeyValue
-from raftkv.client.shown import shown
-from raftkv.client.txn import Compare, Delete, Get, Operation, Put, exists, missing
+from raftkv.client.txn import Compare, Delete, Get, Put, exists, missing
 from raftkv.errors import (
     Compacted,
     FencingTokenStale,
@@ -38,7 +24,6 @@ from raftkv.errors import (
     JobNotFound,
     JobState,
     LeaseNotFound,
-    LockLost,
     NotAcquired,
     RaftKVError,
     RequestTooLarge,
@@ -46,8 +31,8 @@ from raftkv.errors import (
 )
 from raftkv.recipes import job_model
 from raftkv.recipes.block import begins_block
-from raftkv.recipes.claim_watch import ClaimWatch
-from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, check_owner, check_process, is_inherited
+from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue
+from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
 from raftkv.recipes.idle_workers import CARE_S, IdleWorker, bell, worker_counts
 from raftkv.recipes.job_choice import JobChoice, Look, Passed
 from raftkv.recipes.job_model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, find_job, unpack_job
@@ -58,26 +43,10 @@ from raftkv.recipes.job_table import DOCUMENTS_READ, Attempt, JobTable, is_claim
 from raftkv.recipes.job_upkeep import Upkeep
 from raftkv.recipes.job_workers import FAILURES_MAX, Wanted, Worker, WorkerTable
 from raftkv.recipes.paging import page, pages, ranges_of
-from raftkv.recipes.queue_entry import (
-    Deadline,
-    Session,
-    check_duration,
-    check_lease,
-    check_seconds,
-    nonce,
-    prefix_of,
-    process_name,
-    wait_keys,
-)
+from raftkv.recipes.queue_entry import TTL_S, Deadline, check_duration, nonce, process_name, wait_keys
 from raftkv.recipes.worker import work_async
 from raftkv.units import Revision
 
-if TYPE_CHECKING:
-    import asyncio
-
-    from raftkv.client.guarded import AsyncGuarded
-
-TTL_S = 10.0
 READ_AHEAD_BYTES_MAX: Final = 4096
 """The end of a job with a larger payload reads no other jobs: they may be as large, and each member would read them."""
 RACES_MAX: Final = 20
@@ -99,29 +68,22 @@ IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
 """Which jobs an action on all changes. A recurring one was cancelled on purpose, so only `retry` of its id starts it again."""
 
 
-class AsyncJobClaim:
+class AsyncJobClaim(AsyncHold):
     """A claimed job.
 
     Its `with` block completes the job at the end or after `sys.exit(0)`, and reports a failure after another exception.
     It gives the job back when the program is interrupted: by Ctrl-C, a signal that ends it, or a cancelled task.
     """
 
-    __reduce__ = refuse_pickle
-    __repr__ = shown
-
     def __init__(
         self, jobs: "AsyncJobs", job: Job, claim: KeyValue, rank: int, lease: LeaseHandle, timers: Sequence[KeyValue]
     ) -> None:
+        super().__init__(lease, {kv.key: kv.create_revision for kv in (claim, *timers)})
         self._jobs = jobs
-        self._lease = lease
-        self._open = True
         self._is_reported = False
         self._attempt = Attempt(job, claim, job.workers, timers)
-        self._watch = ClaimWatch(jobs.kv, lease, [claim.key, *(timer.key for timer in timers)])
         self.job: Job = job
         """The job as it was when it started."""
-        self.token: Revision = claim.create_revision
-        """The fencing token of this claim."""
         self.rank: int = rank
         """The number of this worker among the job's workers, from 0."""
         jobs._session.tokens.add(self.token)
@@ -131,34 +93,12 @@ class AsyncJobClaim:
         """The id of the job."""
         return self.job.id
 
-    @property
-    def lost(self) -> "asyncio.Event":
-        """An event, set when the job was cancelled, has exceeded a time limit, or was taken away in another way.
-
-        Also set when the worker's lease is lost, or may have expired because it could not be renewed.
-        """
-        return self._watch.lost
-
-    @property
-    def valid_for(self) -> float:
-        """The seconds for which the claim surely lasts, unless the job is cancelled or exceeds a time limit."""
-        return 0.0 if self._watch.is_lost else float(self._lease.valid_for)
-
-    def guard(self, kv: Any = None) -> "AsyncGuarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once the claim is lost."""
-        check_process(self._lease, f"the claim of job {self.id!r}")
-        client: Any = self._jobs.kv if kv is None else kv
-        guarded: AsyncGuarded = client.guarded(self._attempt.claim.key, self.token)
-        for timer in self._attempt.timers:
-            guarded = guarded.guarded(timer.key, timer.create_revision)
-        return guarded
-
     async def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
         """Report the progress as text, and a link to more of it, such as the job's log.
 
         Raises FencingTokenStale when the claim is lost: the job was cancelled, timed out, or queued again.
         """
-        self._check_owner()
+        self._lease.check_owner()
         return await self._jobs.heartbeat(self.id, self.token, progress, link=link)
 
     async def complete(self, result: object = "") -> Job:
@@ -188,7 +128,7 @@ class AsyncJobClaim:
     """The older name of `nack`."""
 
     async def _end(self, report: Callable[[Attempt | None], Any]) -> Job:
-        self._check_owner()
+        self._lease.check_owner()
         self._is_reported = True
         # With one worker, the attempt is as it began unless the job was changed since, which the cluster checks.
         known = self._attempt if self.job.workers == 1 else None
@@ -202,14 +142,13 @@ class AsyncJobClaim:
 
     def _close(self) -> None:
         self._jobs._session.tokens.discard(self.token)
-        self._open = False
-        self._watch.end()
+        super()._close()
 
     async def __aenter__(self) -> "AsyncJobClaim":
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if not self._open or (error is not None and is_inherited(self._lease)):  # a forked child that ends
+        if not self._is_open or (error is not None and self._lease.is_inherited):  # a forked child that ends
             return
         has_succeeded = is_success(error)
         try:
@@ -221,19 +160,16 @@ class AsyncJobClaim:
             if has_succeeded:
                 raise
         finally:
-            if self._open and not is_inherited(self._lease):
+            if self._is_open and not self._lease.is_inherited:
                 # The program was interrupted, or nobody knows whether the report has arrived. In both cases the job must
                 # not stay with a worker that does not work on it.
                 self._close()
                 await self._jobs._withdraw_claim(self.id, self._attempt.claim.key)
 
-    def _check_owner(self) -> None:
-        check_owner(self._jobs.kv, self._lease, f"the claim of job {self.id!r}")
-
     @property
     def _is_unreported(self) -> bool:
         """Whether the worker has not said yet how its work has ended."""
-        return self._open and not self._is_reported
+        return self._is_open and not self._is_reported
 
     async def _take_back(self) -> None:
         """Give the job back while its worker still runs: for it, the claim is lost."""
@@ -243,11 +179,13 @@ class AsyncJobClaim:
             await self.nack()
 
 
-class AsyncJobs(Remade):
+class AsyncJobs(AsyncWorkQueue):
     """A queue of jobs and their states; made by `kv.jobs(name)`.
 
     All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
     """
+
+    _choice: JobChoice
 
     def __init__(
         self,
@@ -259,11 +197,8 @@ class AsyncJobs(Remade):
         worker: str = "",
         resources: Mapping[str, object] | None = None,
     ) -> None:
-        check_seconds(ttl, "ttl")
-        self.kv = kv
-        self._prefix = prefix_of(name)
+        super().__init__(kv, name, ttl, lease)
         self._worker_name = job_model.shortened(as_text(worker), job_model.NAME_BYTES_MAX)
-        self._session = Session(kv, ttl, lease)
         self._table = JobTable(kv, self._prefix)
         self._upkeep = Upkeep(self._table)
         self._workers = WorkerTable(self._table, resources)
@@ -528,28 +463,9 @@ class AsyncJobs(Remade):
         A job for several workers starts when all of them have claimed it. This also does what `reap` does, now and
         then and when there is nothing else to do. Raises NotAcquired when no job started in time.
         """
-        deadline = Deadline(timeout)
-        while True:
-            idle = IdleWorker(self.kv, self._prefix)
-            try:
-                claim = await self._next(idle, deadline, timeout)
-            except (LockLost, LeaseNotFound) as error:
-                # This call has claimed nothing yet: continue with a new lease. Earlier claims have set their `lost`.
-                await self._session.end()
-                if self._session.is_user_lease:
-                    raise
-                if deadline.has_passed:
-                    raise NotAcquired(f"no job could start in time: {error.message}") from error
-                continue
-            except BaseException:
-                await idle.leave()
-                raise
-            try:
-                await idle.leave()
-            except BaseException:
-                await self._withdraw_claim(claim.id, claim._attempt.claim.key)
-                raise
-            return claim
+        return await self._claim(
+            timeout, self._next, lambda claim: self._withdraw_claim(claim.id, claim._attempt.claim.key)
+        )
 
     async def claims(self, timeout: float | None = None) -> AsyncIterator[AsyncJobClaim]:
         """Claim one job after the other: `async for claim in jobs.claims(): async with claim: ...`.
@@ -634,16 +550,6 @@ class AsyncJobs(Remade):
         check_duration(delay, "delay")
         return await self._give_back(job_id, token, delay, None)
 
-    async def close(self) -> None:
-        """Revoke the lease of the claims. Jobs that have not ended are queued again."""
-        await self._session.end()
-
-    async def __aenter__(self) -> "AsyncJobs":
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        await self.close()
-
     # Reports of workers. `known` is the attempt as the worker saw it last: if it is unchanged, it need not be read.
 
     async def _complete(self, job_id: str, token: Revision, result: object, known: Attempt | None) -> Job:
@@ -712,13 +618,13 @@ class AsyncJobs(Remade):
 
     # Claiming.
 
-    async def _next(self, idle: IdleWorker, deadline: Deadline, timeout: float | None) -> AsyncJobClaim:
-        """As `claim`. Raises LockLost when the worker's lease ended meanwhile."""
+    async def _next(self, idle: IdleWorker) -> AsyncJobClaim:
+        """As `claim`. Raises LockLost or LeaseNotFound when the worker's lease ended meanwhile."""
+        lease, deadline, timeout = idle.lease, idle.deadline, idle.deadline.timeout_s
         passed = Passed()
         races = 0
         while True:
-            lease = await self._session.enter()
-            check_lease(lease, "this worker")
+            lease.check()
             await self._workers.register(lease, self._worker)
             while (job := self._choice.take_job()) is not None:
                 if job.failed_on:
@@ -730,7 +636,7 @@ class AsyncJobs(Remade):
             look = await self._choice.look(passed)
             queued = [] if look.is_paused else look.queued
             self._has_failures = look.failures > 0
-            if look.failures >= FAILURES_MAX and await self._is_kept_aside(idle, lease, deadline):
+            if look.failures >= FAILURES_MAX and await self._is_kept_aside(idle):
                 continue
             if look.job is not None and await self._workers.has_other(look.job, self._worker):
                 passed.leave_out(self._choice.entry_of(look.job))
@@ -744,7 +650,7 @@ class AsyncJobs(Remade):
                 able = await self._workers.able([Wanted(resources) for resources in look.others])
                 await idle.wake_others(len(able), able)
             if queued and not (idle.is_lookout and look.is_for_any and await self._leave_to_others(idle, queued)):
-                found = await self._try_claim(look, idle, lease, deadline, passed)
+                found = await self._try_claim(look, idle, passed)
                 if found is not None:
                     return found
                 races += 1
@@ -755,21 +661,21 @@ class AsyncJobs(Remade):
                 continue
             if deadline.has_passed:
                 raise NotAcquired("the queue is paused" if look.is_paused else "no job could be claimed in time")
-            await idle.wait(lease, look.revision, deadline, care=bool(queued or passed) or self._upkeep.has_cares)
+            await idle.wait(look.revision, care=bool(queued or passed) or self._upkeep.has_cares)
             passed.clear()
 
-    async def _is_kept_aside(self, idle: IdleWorker, lease: LeaseHandle, deadline: Deadline) -> bool:
+    async def _is_kept_aside(self, idle: IdleWorker) -> bool:
         """Whether this machine is set aside. Then wait for a while. Raises NotAcquired when the deadline has passed."""
         if not await self._workers.is_set_aside(self._worker):
             return False
-        if deadline.has_passed:
+        if idle.deadline.has_passed:
             raise NotAcquired(
                 f"{job_model.machine_of(self._worker)} is set aside, because its last {FAILURES_MAX} attempts or more have "
                 f"failed: `reinstate` lets it claim jobs again"
             )
         await idle.leave()
-        keys, until = [self._workers.failures_key(self._worker)], Deadline(min(deadline.remaining_s, ASIDE_LOOK_S))
-        await wait_keys(self.kv, keys, until="deleted", deadline=until, lease=lease, what="this worker")
+        keys, until = [self._workers.failures_key(self._worker)], idle.deadline.at_most(ASIDE_LOOK_S)
+        await wait_keys(self.kv, keys, until="deleted", deadline=until, lease=idle.lease)
         return True
 
     async def _leave_to_others(self, idle: IdleWorker, queued: Sequence[KeyValue]) -> bool:
@@ -777,34 +683,27 @@ class AsyncJobs(Remade):
         wanted = sum(map(job_model.workers_of, queued))
         return await idle.wake_others(wanted) >= wanted
 
-    async def _try_claim(
-        self, look: Look, idle: IdleWorker, lease: LeaseHandle, deadline: Deadline, passed: Passed
-    ) -> AsyncJobClaim | None:
+    async def _try_claim(self, look: Look, idle: IdleWorker, passed: Passed) -> AsyncJobClaim | None:
         """Claim the chosen job and wait until it starts.
 
         None when the job or its claims have changed, or when there are too few workers for it, which adds its
         entry to `passed`: read the queue again.
         """
         if look.shared is not None:
-            # From here on this worker counts as one. If workers counted only while they wait, slow ones would never find
-            # enough others, because those look for work, too.
-            presence = [] if deadline.has_passed else idle.presence(lease, look.revision)
-            return await self._join(look.shared, presence, idle, lease, deadline, passed)
-        found = None if look.job is None else await self._start(look.job, [], lease)
+            return await self._join(look.shared, look.revision, idle, passed)
+        found = None if look.job is None else await self._start(look.job, [], idle.lease)
         if found is None:
             self._choice.on_lost()
         return found
 
     async def _join(
-        self,
-        entry: KeyValue,
-        presence: Sequence[Operation],
-        idle: IdleWorker,
-        lease: LeaseHandle,
-        deadline: Deadline,
-        passed: Passed,
+        self, entry: KeyValue, revision: Revision, idle: IdleWorker, passed: Passed
     ) -> AsyncJobClaim | None:
         """As `_try_claim`, for a job for several workers."""
+        lease, deadline = idle.lease, idle.deadline
+        # From here on this worker counts as one. If workers counted only while they wait, slow ones would never find
+        # enough others, because those look for work, too.
+        presence = [] if deadline.has_passed else idle.presence(revision)
         job_id = self._choice.id_of(entry.key)
         reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id))]
         done = await self.kv.txn().then(*presence, *worker_counts(self._prefix), *reads).commit()
@@ -838,14 +737,10 @@ class AsyncJobs(Remade):
                 raise
 
     def _new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
-        return self._table.claims_prefix(job.id) + f"{lease.id:x}-{nonce()}".encode()
+        return self._table.claims_prefix(job.id) + lease.new_name().encode()
 
     async def _start(
-        self,
-        job: Job,
-        claims: Sequence[KeyValue],
-        lease: LeaseHandle,
-        *more_conditions: Compare,
+        self, job: Job, claims: Sequence[KeyValue], lease: LeaseHandle, *more_conditions: Compare
     ) -> AsyncJobClaim | None:
         """Claim a job as the last of its workers. None when it has changed."""
         key = self._new_claim_key(job, lease)
@@ -856,7 +751,7 @@ class AsyncJobs(Remade):
         try:
             started = await self._table.write(job, begun, *conditions, also=also)
             if started is not None:
-                check_lease(lease, "this worker")
+                lease.check()
                 self._choice.on_claimed()
                 return self._claim_of(started, key, started.revision, len(claims), lease, started.revision)
         except (ValueTooLarge, RequestTooLarge):
@@ -894,7 +789,7 @@ class AsyncJobs(Remade):
                 started = running.kvs[0].create_revision
                 claims = await self._claims_at(job_id, started)
                 rank = next(rank for rank, claim in enumerate(claims) if claim.key == key)
-                check_lease(lease, "this worker")
+                lease.check()
                 return self._claim_of(job, key, own.kvs[0].create_revision, rank, lease, started)
             idle = sum(found.count for found in free)
             workers = claimed.count + idle
@@ -903,17 +798,17 @@ class AsyncJobs(Remade):
             if workers >= job.workers:
                 patience = Deadline(PATIENCE_S)
             if deadline.has_passed or patience.has_passed or await self._is_needed_before(job, workers, idle):
-                same = Put(job_key, job.pack())
-                left = self.kv.txn().if_(self._table.unchanged(job)).then(Delete(key), same, bell(self._prefix))
-                if (await left.commit()).succeeded:
+                if await self._leave(job, key):
                     return None
                 continue
-            until = Deadline(min(deadline.remaining_s, CARE_S))
-            keys = [job_key, self._prefix + b"bell"]
-            what = "this worker"
-            await wait_keys(
-                self.kv, keys, until="differs", any=True, after=done.revision, deadline=until, lease=lease, what=what
-            )
+            keys, until = [job_key, self._prefix + b"bell"], deadline.at_most(CARE_S)
+            await wait_keys(self.kv, keys, until="differs", any=True, after=done.revision, deadline=until, lease=lease)
+
+    async def _leave(self, job: Job, key: bytes) -> bool:
+        """Delete a claim of a job that has not started. False when the job has changed."""
+        same = Put(self._table.job_key(job.id), job.pack())
+        left = self.kv.txn().if_(self._table.unchanged(job)).then(Delete(key), same, bell(self._prefix))
+        return (await left.commit()).succeeded
 
     async def _claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
         """The claims with which a job started: some may be lost since."""
@@ -947,9 +842,7 @@ class AsyncJobs(Remade):
                     if await self._table.write(job, back, is_claim(own)) is not None:
                         return
                     continue
-                same = Put(self._table.job_key(job_id), job.pack())
-                left = self.kv.txn().if_(self._table.unchanged(job)).then(Delete(key), same, bell(self._prefix))
-                if (await left.commit()).succeeded:
+                if await self._leave(job, key):
                     return
         except RaftKVError:
             await self._session.end()

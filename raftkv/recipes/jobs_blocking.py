@@ -2,24 +2,15 @@
 
 import builtins
 from typing import (
-    TYPE_CHECKING,
-    Any,
     Callable,
     Iterable,
     Iterator,
     Mapping,
     Sequence,
-    cast,
 )
 
-from raftkv.client.pickling import refuse_pickle
-from raftkv.client.shown import shown
-from raftkv.recipes.client_protocol import (
-    Blocking,
-    BlockingHold,
-    iterate,
-    run,
-)
+from raftkv.recipes.claims import Hold, WorkQueue
+from raftkv.recipes.client_protocol import iterate, run
 from raftkv.recipes.job_model import Job
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.job_workers import Worker
@@ -31,16 +22,8 @@ from raftkv.recipes.jobs import (
 from raftkv.recipes.worker import work
 from raftkv.units import Revision
 
-if TYPE_CHECKING:
-    import threading
 
-    from raftkv.client.guarded_blocking import Guarded
-
-if TYPE_CHECKING:
-    pass
-
-
-class JobClaim(BlockingHold):
+class JobClaim(Hold):
     """A claimed job.
 
     Its `with` block completes the job at the end or after `sys.exit(0)`, and reports a failure after another exception.
@@ -56,39 +39,14 @@ class JobClaim(BlockingHold):
         return self._async.job
 
     @property
-    def token(self) -> Revision:
-        """The fencing token of this claim."""
-        return self._async.token
-
-    @property
     def rank(self) -> int:
         """The number of this worker among the job's workers, from 0."""
         return self._async.rank
-
-    __reduce__ = refuse_pickle
-    __repr__ = shown
 
     @property
     def id(self) -> str:
         """The id of the job."""
         return self._async.id
-
-    @property
-    def lost(self) -> "threading.Event":
-        """An event, set when the job was cancelled, has exceeded a time limit, or was taken away in another way.
-
-        Also set when the worker's lease is lost, or may have expired because it could not be renewed.
-        """
-        return cast("threading.Event", self._async.lost)
-
-    @property
-    def valid_for(self) -> float:
-        """The seconds for which the claim surely lasts, unless the job is cancelled or exceeds a time limit."""
-        return self._async.valid_for
-
-    def guard(self, kv: Any = None) -> "Guarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once the claim is lost."""
-        return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
 
     def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
         """Report the progress as text, and a link to more of it, such as the job's log.
@@ -130,7 +88,7 @@ class JobClaim(BlockingHold):
         run(self._async.__aexit__(kind, error, trace))
 
 
-class Jobs(Blocking):
+class Jobs(WorkQueue):
     """A queue of jobs and their states; made by `kv.jobs(name)`.
 
     All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
@@ -356,14 +314,3 @@ class Jobs(Blocking):
         Raises FencingTokenStale or JobNotFound.
         """
         return run(self._async.nack(job_id, token, delay=delay))
-
-    def close(self) -> None:
-        """Revoke the lease of the claims. Jobs that have not ended are queued again."""
-        run(self._async.close())
-
-    def __enter__(self) -> "Jobs":
-        run(self._async.__aenter__())
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        run(self._async.__aexit__(kind, error, trace))

@@ -7,7 +7,7 @@ not within a transaction. These ranges do not count the keys behind the limit ei
 from typing import AsyncIterator, Final
 
 from raftkv.client.results import KeyValue, RangeResult, TxnResult
-from raftkv.client.txn import Range
+from raftkv.client.txn import Operation, Range
 from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.units import Revision
 from raftkv.wire.commands import UNCOUNTED, prefix_range_end
@@ -32,6 +32,11 @@ def after(kv: KeyValue) -> bytes:
 def ranges_of(done: TxnResult) -> list[RangeResult]:
     """The answers of a transaction's ranges."""
     return [answer for answer in done.responses if isinstance(answer, RangeResult)]
+
+
+async def read(kv: ClientOperations, *reads: Operation) -> list[RangeResult]:
+    """The answers to these reads, at one revision."""
+    return ranges_of(await kv.txn().then(*reads).commit())
 
 
 async def pages(

@@ -10,14 +10,12 @@ and of the end by waiting on that key.
 """
 
 import json
-import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence
 
 from raftkv.client.lease_schedule import lease_clock
-from raftkv.client.pickling import Remade, refuse_pickle
+from raftkv.client.pickling import Remade
 from raftkv.client.requests import LiveLease, renamed_argument
-from raftkv.client.shown import shown
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -31,11 +29,12 @@ from raftkv.errors import (
     Unsupported,
 )
 from raftkv.recipes.block import begins_block
-from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, check_owner, check_process, new_event, start
+from raftkv.recipes.claims import AsyncHold
+from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, new_event
 from raftkv.recipes.queue_entry import (
+    TTL_S,
     Deadline,
     check_duration,
-    check_lease,
     check_seconds,
     enter_lease,
     fail_acquisition,
@@ -62,9 +61,7 @@ from raftkv.wire.pools import (
 if TYPE_CHECKING:
     import asyncio
 
-    from raftkv.client.guarded import AsyncGuarded
 
-TTL_S = 10.0
 WITHDRAW_S = 1.0
 Amounts = Mapping[str, int]
 Demands = dict[str, dict[str, int]]
@@ -185,48 +182,31 @@ def pool_request(row: Mapping[str, Any]) -> PoolRequest:
     )
 
 
-class AsyncGrant:
+class AsyncGrant(AsyncHold):
     """A granted request.
 
     It lasts until `release`, the end of its `with` block, the end of its lease, or until the cluster ends it.
     """
 
-    __reduce__ = refuse_pickle
-    __repr__ = shown
-
     def __init__(
-        self,
-        kv: ClientOperations,
-        request_id: str,
-        token: Revision,
-        lease: LeaseHandle,
-        owns_lease: bool,
-        machines: Mapping[str, str],
-        pool: str,
+        self, request_id: str, token: Revision, lease: LeaseHandle, machines: Mapping[str, str], pool: str
     ) -> None:
-        self._kv = kv
-        self._lease = lease
-        self._owns_lease = owns_lease
-        self._open = True
+        super().__init__(lease, {grant_key(request_id): token})
         self.id: str = request_id
         """The id of the request."""
-        self.token: Revision = token
-        """The fencing token of the grant."""
         self.machines: dict[str, str] = dict(machines)
         """The machine of each pool that has machines, by pool."""
         self.machine: str = self.machines.get(pool, "")
         """The machine of the pool that was asked; empty if it has none."""
-        self.preempted: asyncio.Event = new_event(kv)
+        self.preempted: asyncio.Event = new_event(lease.kv)
         """An event, set when the grant has reached its `max_run`: the cluster ends it after the pool's `grace`.
 
         Also set when it is lost.
         """
         self.ending: asyncio.Event = self.preempted
         """The older name of `preempted`."""
-        self.lost: asyncio.Event = new_event(kv)
-        """An event, set when the grant is lost, or when its lease may have expired because it could not be renewed."""
-        self._watching: Any = None
         self._ends_at: float | None = None
+        self._watch.follow(self._follow())
 
     @property
     def ends_in(self) -> float | None:
@@ -240,42 +220,25 @@ class AsyncGrant:
         """The key that represents the grant: the grant is lost when it is deleted."""
         return grant_key(self.id)
 
-    @property
-    def valid_for(self) -> float:
-        """Seconds from now for which its lease certainly lasts.
-
-        The cluster may end the grant earlier, after its `max_run`.
-        """
-        return 0.0 if self.lost.is_set() else self._lease.valid_for
-
-    def guard(self, kv: Any = None) -> "AsyncGuarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once the grant is lost."""
-        check_process(self._lease, f"grant {self.id!r}")
-        client: Any = self._kv if kv is None else kv
-        guarded: AsyncGuarded = client.guarded(self.key, self.token)
-        return guarded
-
     async def release(self) -> None:
         """Release the grant. Raises NotHeld the second time, and LockLost when it was lost before."""
-        if not self._open:
+        if not self._is_open:
             raise NotHeld(f"grant {self.id!r} was already released")
-        check_owner(self._kv, self._lease, f"grant {self.id!r}")
-        self._open = False
+        self._lease.check_owner()
+        self._is_open = False
         try:
-            await self._kv._write([POOL_RELEASE, 0, self.id, self.token], None)
+            await self._lease.kv._write([POOL_RELEASE, 0, self.id, self.token], None)
         except (PoolRequestNotFound, FencingTokenStale) as error:
             raise LockLost(f"grant {self.id!r} was lost before it was released: {error.message}") from None
         finally:
-            if self._watching is not None:
-                self._watching.cancel()
-            if self._owns_lease:
-                await self._lease.revoke()
+            self._close()
+            await self._lease.end()
 
     async def __aenter__(self) -> "AsyncGrant":
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if not self._open:
+        if not self._is_open:
             return
         try:
             await self.release()
@@ -283,30 +246,25 @@ class AsyncGrant:
             if error is None:
                 raise
 
-    async def _watch(self) -> None:
+    async def _follow(self) -> None:
         """Wait on the grant's key and set `preempted` and `lost`, until the grant ends."""
-        seen_revision = self.token
+        lease, seen, forever = self._lease, self.token, Deadline(None)
         while True:
             try:
                 found = await wait_keys(
-                    self._kv,
-                    [self.key],
-                    until="differs",
-                    after=seen_revision,
-                    deadline=Deadline(None),
-                    lease=self._lease,
+                    lease.kv, [self.key], until="differs", after=seen, deadline=forever, lease=lease
                 )
             except RaftKVError:
                 break  # the lease is lost, or the client is closed
             kv = found.kvs[0] if found is not None else None
             if kv is None or kv.create_revision != self.token:
                 break
-            seen_revision = kv.mod_revision
+            seen = kv.mod_revision
             record = json.loads(kv.value)
             if record["state"] == "ending":
                 self._ends_at = lease_clock() + record["ends_in_ms"] / 1000
                 self.preempted.set()
-        self.lost.set()  # first: `preempted` alone says that there is time left
+        self._watch.lose()  # first: `preempted` alone says that there is time left
         self.preempted.set()
 
 
@@ -448,46 +406,32 @@ class AsyncPool(Remade):
             options["avoid"] = list(avoid)
         demands: dict[str, dict[str, int]] = {self._name: dict(demand)}
         demands |= {name: dict(amounts) for name, amounts in (also or {}).items()}
-        return await self._acquire(demands, options, timeout, ttl, lease, request_id)
+        deadline = Deadline(timeout)
+        held = await enter_lease(self._kv, ttl, lease, f"a grant of pool {self._name!r}", timeout)
+        return await self._acquire(request_id, held, demands, options, deadline)
 
     async def _acquire(
-        self,
-        demands: Demands,
-        options: dict[str, Any],
-        timeout: float | None,
-        ttl: float,
-        lease: Any,
-        request_id: str,
+        self, request_id: str, lease: LeaseHandle, demands: Demands, options: dict[str, Any], deadline: Deadline
     ) -> AsyncGrant:
-        deadline = Deadline(timeout)
-        held, owns_lease = await enter_lease(self._kv, ttl, lease, timeout)
-        name = request_id or f"{held.id:x}-{os.urandom(4).hex()}"
-        is_refused = False
+        name, is_refused = request_id or lease.new_name(), False
         try:
             try:
-                is_repeatable = bool(request_id) and not owns_lease
-                token, machines = await self._ask(name, held, demands, options, is_repeatable=is_repeatable)
+                is_repeatable = bool(request_id) and not lease.is_own
+                token, machines = await self._ask(name, lease, demands, options, is_repeatable=is_repeatable)
             except RaftKVError as error:
                 is_refused = not error.may_have_happened
                 raise
-            if token:
-                check_lease(held, f"request {name!r}")  # it may have expired before the answer arrived
-            else:
-                token, machines = await self._wait(name, held, deadline)
+            if not token:
+                token, machines = await self._wait(name, lease, deadline)
+            lease.check()  # it may have expired before the answer arrived
         except BaseException as error:
-            if not is_refused:
-                await self._withdraw(name, held, owns_lease)
-            elif owns_lease:  # an earlier request with this id and the caller's lease goes on
-                await held.revoke()
+            if not is_refused:  # otherwise an earlier request with this id and the caller's lease goes on
+                await self._withdraw(name, lease)
+            await lease.end()
             if isinstance(error, RaftKVError):
-                fail_acquisition(error, f"a grant of pool {self._name!r}")
+                fail_acquisition(error, lease.what)
             raise
-        if not token:
-            await self._withdraw(name, held, owns_lease)
-            raise NotAcquired(f"request {name!r} was not granted within the timeout", details={"id": name})
-        grant = AsyncGrant(self._kv, name, token, held, owns_lease, machines, self._name)
-        grant._watching = start(self._kv, grant._watch(), "raftkv-grant")
-        return grant
+        return AsyncGrant(name, token, lease, machines, self._name)
 
     async def _ask(
         self, name: str, lease: LeaseHandle, demands: Demands, options: dict[str, Any], *, is_repeatable: bool
@@ -515,32 +459,26 @@ class AsyncPool(Remade):
         await self._kv._write([POOL_RELEASE, 0, request_id, token], None)
 
     async def _wait(self, name: str, lease: LeaseHandle, deadline: Deadline) -> "_Granted":
-        """Wait for the grant. Returns its token, or 0 when the deadline passed, and its machines."""
-        what = f"request {name!r}"
-        key = request_key(name)
-        if await wait_keys(self._kv, [key], until="deleted", deadline=deadline, lease=lease, what=what) is None:
-            return _Granted(0, {})
+        """Wait for the grant. Raises NotAcquired and LockLost."""
+        if await wait_keys(self._kv, [request_key(name)], until="deleted", deadline=deadline, lease=lease) is None:
+            raise NotAcquired(f"request {name!r} was not granted within the timeout", details={"id": name})
         kv = await self._kv.get_kv(grant_key(name))
-        check_lease(lease, what)
         if kv is None or kv.lease != lease.id:
-            raise NotAcquired(f"{what} exceeded its max_wait, or was withdrawn", details={"id": name})
+            lease.check()
+            raise NotAcquired(f"request {name!r} exceeded its max_wait, or was withdrawn", details={"id": name})
         return _Granted(kv.create_revision, json.loads(kv.value).get("machines", {}))
 
-    async def _withdraw(self, name: str, lease: LeaseHandle, owns_lease: bool) -> None:
+    async def _withdraw(self, name: str, lease: LeaseHandle) -> None:
         """End what this call has requested. All pools share the ids, so another request can have the same one."""
-        if owns_lease:
+        if lease.is_own:
             try:
                 await self._kv.lease_revoke(lease.id, timeout=WITHDRAW_S)  # ends its request, and no other one
+                return
             except PermissionDenied:
-                await self._release_of(name, lease)  # this takes fewer permissions
+                pass  # a release takes fewer permissions
             except RaftKVError:
-                pass  # it ends when the lease expires
-            await lease.revoke()
-        else:
-            await self._release_of(name, lease)
-
-    async def _release_of(self, name: str, lease: LeaseHandle) -> None:
-        """Release the request `name` if it has this lease, whether it waits or was granted."""
+                return  # it ends when the lease expires
+        # The request with this lease may wait, or was granted.
         with suppress(RaftKVError):  # then it ends when the lease expires
             waiting = await self._kv.get_kv(request_key(name))
             if waiting is not None and waiting.lease == lease.id:

@@ -2,23 +2,18 @@
 
 from typing import TYPE_CHECKING, Any, Mapping, Sequence, cast
 
-from raftkv.client.pickling import refuse_pickle
 from raftkv.client.requests import LiveLease
-from raftkv.client.shown import shown
-from raftkv.recipes.client_protocol import Blocking, BlockingHold, run
-from raftkv.recipes.pool import TTL_S, Amounts, AsyncGrant, AsyncPool, PoolInfo, PoolMachine, PoolRequest
+from raftkv.recipes.claims import Hold
+from raftkv.recipes.client_protocol import Blocking, run
+from raftkv.recipes.pool import Amounts, AsyncGrant, AsyncPool, PoolInfo, PoolMachine, PoolRequest
+from raftkv.recipes.queue_entry import TTL_S
 from raftkv.units import Revision
 
 if TYPE_CHECKING:
     import threading
 
-    from raftkv.client.guarded_blocking import Guarded
 
-if TYPE_CHECKING:
-    pass
-
-
-class Grant(BlockingHold):
+class Grant(Hold):
     """A granted request.
 
     It lasts until `release`, the end of its `with` block, the end of its lease, or until the cluster ends it.
@@ -31,11 +26,6 @@ class Grant(BlockingHold):
     def id(self) -> str:
         """The id of the request."""
         return self._async.id
-
-    @property
-    def token(self) -> Revision:
-        """The fencing token of the grant."""
-        return self._async.token
 
     @property
     def machines(self) -> dict[str, str]:
@@ -61,14 +51,6 @@ class Grant(BlockingHold):
         return cast("threading.Event", self._async.ending)
 
     @property
-    def lost(self) -> "threading.Event":
-        """An event, set when the grant is lost, or when its lease may have expired because it could not be renewed."""
-        return cast("threading.Event", self._async.lost)
-
-    __reduce__ = refuse_pickle
-    __repr__ = shown
-
-    @property
     def ends_in(self) -> float | None:
         """Seconds until the cluster ends the grant; None until `preempted` is set."""
         return self._async.ends_in
@@ -77,18 +59,6 @@ class Grant(BlockingHold):
     def key(self) -> bytes:
         """The key that represents the grant: the grant is lost when it is deleted."""
         return self._async.key
-
-    @property
-    def valid_for(self) -> float:
-        """Seconds from now for which its lease certainly lasts.
-
-        The cluster may end the grant earlier, after its `max_run`.
-        """
-        return self._async.valid_for
-
-    def guard(self, kv: Any = None) -> "Guarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once the grant is lost."""
-        return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
 
     def release(self) -> None:
         """Release the grant. Raises NotHeld the second time, and LockLost when it was lost before."""

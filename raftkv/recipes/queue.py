@@ -9,52 +9,24 @@ often is moved to `NAME/x/` with the same rest, and `NAME/n/` keeps the number o
 worker wakes up for a new item, and entry_choice.py which one it claims.
 """
 
-from typing import TYPE_CHECKING, Any, AsyncIterator, Container, Iterator, NamedTuple, Sequence, cast
+from contextlib import suppress
+from typing import Any, AsyncIterator, Container, Iterator, NamedTuple, Sequence
 
-from raftkv.client.pickling import Remade, refuse_pickle
 from raftkv.client.requests import Bytes, as_integer
 from raftkv.client.results import KeyValue
-from raftkv.client.shown import shown
 from raftkv.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Value, exists, missing
-from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, NotAcquired, NotHeld, RaftKVError
+from raftkv.errors import InvalidRequest, LockLost, NotAcquired, NotHeld, RaftKVError
 from raftkv.recipes.block import begins_block
-from raftkv.recipes.claim_watch import ClaimWatch
-from raftkv.recipes.client_protocol import (
-    Blocking,
-    BlockingHold,
-    ClientOperations,
-    LeaseHandle,
-    check_owner,
-    check_process,
-    is_inherited,
-    iterate,
-    run,
-)
+from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue, Hold, WorkQueue
+from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, iterate, run
 from raftkv.recipes.entry_choice import EntryChoice
 from raftkv.recipes.idle_workers import IdleWorker, bell
 from raftkv.recipes.job_reports import is_success
 from raftkv.recipes.paging import page, ranges_of
-from raftkv.recipes.queue_entry import (
-    Deadline,
-    Session,
-    check_duration,
-    check_lease,
-    check_seconds,
-    nonce,
-    prefix_of,
-    printable,
-)
+from raftkv.recipes.queue_entry import TTL_S, check_duration, printable
 from raftkv.units import Revision
 from raftkv.wire.commands import IGNORE_VALUE
 
-if TYPE_CHECKING:
-    import asyncio
-    import threading
-
-    from raftkv.client.guarded import AsyncGuarded
-    from raftkv.client.guarded_blocking import Guarded
-
-TTL_S = 10.0
 PRIORITY_MAX = 10**9
 ITEMS_READ = 32
 ITEMS_READ_MAX = 2_000
@@ -102,24 +74,17 @@ def _touch(item: bytes) -> Put:
     return put
 
 
-class AsyncClaim:
+class AsyncClaim(AsyncHold):
     """A claimed item.
 
     Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another exception.
     """
 
-    __reduce__ = refuse_pickle
-    __repr__ = shown
-
     def __init__(self, queue: "AsyncQueue", item: KeyValue, claim: bytes, token: Revision, lease: LeaseHandle) -> None:
+        super().__init__(lease, {claim: token})
         self._queue = queue
-        self._watch = ClaimWatch(queue.kv, lease, [claim], token)
         self._item = item
         self._claim = claim
-        self._lease = lease
-        self._open = True
-        self.token: Revision = token
-        """The fencing token of this claim."""
         self.value: bytes = item.value
         """The value of the item."""
         self.attempt: int = item.version
@@ -128,27 +93,7 @@ class AsyncClaim:
     @property
     def id(self) -> bytes:
         """The item's id, as `put` returned it."""
-        return self._item.key[len(self._queue.prefix) + 2 :]
-
-    @property
-    def lost(self) -> "asyncio.Event":
-        """An event, set when the item was removed, or when the claim's lease has ended.
-
-        Also set when the lease may have expired because it could not be renewed.
-        """
-        return self._watch.lost
-
-    @property
-    def valid_for(self) -> float:
-        """The seconds for which the claim surely lasts."""
-        return 0.0 if self._watch.is_lost else float(self._lease.valid_for)
-
-    def guard(self, kv: Any = None) -> "AsyncGuarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once the claim is lost."""
-        check_process(self._lease, "the claim")
-        client: Any = self._queue.kv if kv is None else kv
-        guarded: AsyncGuarded = client.guarded(self._claim, self.token)
-        return guarded
+        return self._item.key[len(self._queue._prefix) + 2 :]
 
     async def ack(self) -> None:
         """Acknowledge the item: remove it from the queue.
@@ -164,7 +109,7 @@ class AsyncClaim:
         """
         check_duration(delay, "delay")
         if not delay:
-            await self._end(Delete(self._claim), bell(self._queue.prefix))
+            await self._end(Delete(self._claim), bell(self._queue._prefix))
             return
         await self._end(Delete(self._claim))
         await self._queue._delay(self._item.key, self._claim, delay)
@@ -173,13 +118,12 @@ class AsyncClaim:
     """The older name of `nack`."""
 
     async def _end(self, *operations: Operation) -> None:
-        if not self._open:
+        if not self._is_open:
             raise NotHeld("the item was already acknowledged or returned")
-        check_owner(self._queue.kv, self._lease, "the claim")
+        self._lease.check_owner()
         ours = CreateRevision(self._claim) == self.token
         done = await self._queue.kv.txn().if_(ours).then(*operations).commit()
-        self._open = False
-        self._watch.end()
+        self._close()
         if not done.succeeded:
             raise LockLost("the claim was lost, and another worker can claim the item", details={"id": self.id})
 
@@ -187,18 +131,16 @@ class AsyncClaim:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if not self._open or (error is not None and is_inherited(self._lease)):  # a forked child that ends
+        if not self._is_open or (error is not None and self._lease.is_inherited):  # a forked child that ends
             return
         if is_success(error):
             await self.ack()
             return
-        try:
+        with suppress(LockLost):
             await self.nack()
-        except (LockLost, NotHeld):  # NotHeld: in a forked child
-            pass
 
 
-class AsyncQueue(Remade):
+class AsyncQueue(AsyncWorkQueue):
     """A queue of items for workers; made by `kv.queue(name)`.
 
     All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
@@ -207,17 +149,13 @@ class AsyncQueue(Remade):
     def __init__(
         self, kv: ClientOperations, name: Bytes, *, ttl: float = TTL_S, lease: Any = None, attempts: int = 0
     ) -> None:
-        check_seconds(ttl, "ttl")
+        super().__init__(kv, name, ttl, lease)
         attempts = as_integer(attempts, "attempts")
         if attempts < 0:
             raise InvalidRequest(f"the number of attempts must be 0 (no limit) or more, not {attempts}")
-        self.kv = kv
-        self._name = name
-        self.prefix = prefix_of(name)
         self._attempts = attempts
-        self._session = Session(kv, ttl, lease)
         self._read_max = ITEMS_READ
-        self._choice = EntryChoice(self.prefix)
+        self._choice = EntryChoice(self._prefix)
 
     async def put(self, value: Bytes, *, priority: int = 0, timeout: float | None = None) -> bytes:
         """Append an item.
@@ -227,9 +165,9 @@ class AsyncQueue(Remade):
         priority = as_integer(priority, "priority")
         if not -PRIORITY_MAX <= priority <= PRIORITY_MAX:
             raise InvalidRequest(f"the priority must be between -{PRIORITY_MAX} and {PRIORITY_MAX}")
-        number = await self.kv.increment(self.prefix + b"n", timeout=timeout)
+        number = await self.kv.increment(self._prefix + b"n", timeout=timeout)
         item = b"%010d/%020d" % (PRIORITY_MAX - priority, number)
-        await self.kv.txn().then(Put(self.prefix + b"i/" + item, value), bell(self.prefix)).commit(timeout=timeout)
+        await self.kv.txn().then(Put(self._prefix + b"i/" + item, value), bell(self._prefix)).commit(timeout=timeout)
         return item
 
     async def __aiter__(self) -> AsyncIterator[AsyncClaim]:
@@ -244,23 +182,13 @@ class AsyncQueue(Remade):
         The claim lasts until `ack`, `nack`, or the end of this object's lease, after which another worker can claim
         the item. Raises NotAcquired when there was no item in time.
         """
-        deadline = Deadline(timeout)
-        idle = IdleWorker(self.kv, self.prefix)
-        try:
-            claim = await self._next(idle, deadline)
-        except BaseException:
-            await idle.leave()
-            raise
-        try:
-            await idle.leave()
-        except BaseException:
-            await self._withdraw_claim(claim._claim, claim.token)
-            raise
-        return claim
+        return await self._claim(timeout, self._next, lambda claim: self._withdraw_claim(claim._claim, claim.token))
 
-    async def _next(self, idle: IdleWorker, deadline: Deadline) -> AsyncClaim:
+    async def _next(self, idle: IdleWorker) -> AsyncClaim:
+        """As `claim`. Raises LockLost or LeaseNotFound when the worker's lease ended meanwhile."""
+        lease = idle.lease
         while True:
-            lease = await self._session.enter()
+            lease.check()
             for item in () if self._choice.is_outdated else self._choice.take():
                 taken = await self._try_claim(item, lease, self._choice.is_unchanged)
                 if taken is not None:
@@ -272,34 +200,27 @@ class AsyncQueue(Remade):
                 taken = await self._try_claim(item, lease)
                 if taken is not None:
                     return taken
-                if not lease.lost.is_set():  # a lost lease is not a lost race
-                    self._choice.on_lost()
+                self._choice.on_lost()
                 continue
-            if deadline.has_passed:
+            if idle.deadline.has_passed:
                 raise NotAcquired(
-                    f"queue {printable(self._name)!r} had no unclaimed item within the timeout",
-                    details={"name": self.prefix[:-1]},
+                    f"queue {printable(self._prefix[:-1])!r} had no unclaimed item within the timeout",
+                    details={"name": self._prefix[:-1]},
                 )
-            try:
-                await idle.wait(lease, revision, deadline, care=bool(free) or is_any_claimed)
-            except (LockLost, LeaseNotFound):
-                await self._session.end(lease)
-                if self._session.is_user_lease:
-                    raise
-                idle.forget()
+            await idle.wait(revision, care=bool(free) or is_any_claimed)
 
     async def items(self) -> list[Item]:
         """All items, in queue order."""
-        found = await self.kv.range(prefix=self.prefix + b"i/")
-        claims = await self.kv.range(prefix=self.prefix + b"c/", keys_only=True, revision=found.revision)
-        taken = {claim.key[len(self.prefix) + 2 :] for claim in claims.kvs}
+        found = await self.kv.range(prefix=self._prefix + b"i/")
+        claims = await self.kv.range(prefix=self._prefix + b"c/", keys_only=True, revision=found.revision)
+        taken = {claim.key[len(self._prefix) + 2 :] for claim in claims.kvs}
         return [self._item(kv, taken) for kv in found.kvs]
 
     async def failed(self) -> list[Item]:
         """The items that were claimed `attempts` times without success. No worker gets them."""
-        found = await self.kv.range(prefix=self.prefix + b"x/")
-        counts = await self.kv.range(prefix=self.prefix + b"n/", revision=found.revision)
-        attempts = {count.key[len(self.prefix) + 2 :]: count.value for count in counts.kvs}
+        found = await self.kv.range(prefix=self._prefix + b"x/")
+        counts = await self.kv.range(prefix=self._prefix + b"n/", revision=found.revision)
+        attempts = {count.key[len(self._prefix) + 2 :]: count.value for count in counts.kvs}
         items = [self._item(kv, ()) for kv in found.kvs]
         return [item._replace(attempts=int(attempts.get(item.id, 0))) for item in items]
 
@@ -308,13 +229,13 @@ class AsyncQueue(Remade):
         return await self._move(b"x/", b"i/", item)
 
     def _item(self, kv: KeyValue, taken: Container[bytes]) -> Item:
-        name = kv.key[len(self.prefix) + 2 :]
+        name = kv.key[len(self._prefix) + 2 :]
         priority = PRIORITY_MAX - int(name.partition(b"/")[0])
         return Item(name, kv.value, priority, kv.version - 1, name in taken)
 
     async def _move(self, source: bytes, target: bytes, item: bytes) -> bool:
         """Move an item that nobody has claimed to another table."""
-        old, claim, attempts = self.prefix + source + item, self.prefix + b"c/" + item, self.prefix + b"n/" + item
+        old, claim, attempts = self._prefix + source + item, self._prefix + b"c/" + item, self._prefix + b"n/" + item
         while True:
             kv = await self.kv.get_kv(old)
             if kv is None:
@@ -323,7 +244,7 @@ class AsyncQueue(Remade):
             done = await (
                 self.kv.txn()
                 .if_(ModRevision(old) == kv.mod_revision, missing(claim))
-                .then(Delete(old), Put(self.prefix + target + item, kv.value), count, bell(self.prefix))
+                .then(Delete(old), Put(self._prefix + target + item, kv.value), count, bell(self._prefix))
                 .else_(Get(claim))
                 .commit()
             )
@@ -332,30 +253,20 @@ class AsyncQueue(Remade):
 
     async def length(self) -> int:
         """The number of items, claimed ones included."""
-        return (await self.kv.range(prefix=self.prefix + b"i/", count_only=True)).count
+        return (await self.kv.range(prefix=self._prefix + b"i/", count_only=True)).count
 
     async def remove(self, item: bytes) -> bool:
         """Remove an item by its id, also when it is claimed: its worker loses the claim. Returns whether it existed."""
         for table, other in ((b"i/", b"c/"), (b"x/", b"n/")):
-            key = self.prefix + table + item
-            done = await self.kv.txn().if_(exists(key)).then(Delete(key), Delete(self.prefix + other + item)).commit()
+            key = self._prefix + table + item
+            done = await self.kv.txn().if_(exists(key)).then(Delete(key), Delete(self._prefix + other + item)).commit()
             if done.succeeded:
                 return True
         return False
 
-    async def close(self) -> None:
-        """Revoke the lease of the claims. Items that were not acknowledged can be claimed again."""
-        await self._session.end()
-
-    async def __aenter__(self) -> "AsyncQueue":
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        await self.close()
-
     async def _try_claim(self, item: KeyValue, lease: LeaseHandle, *conditions: Compare) -> AsyncClaim | None:
-        """None when another worker was faster, when a condition does not hold, or when this worker's lease ended meanwhile."""
-        claim, claim_id = self.prefix + b"c/" + item.key[len(self.prefix) + 2 :], f"{lease.id:x}-{nonce()}"
+        """None when another worker was faster, or when a condition does not hold."""
+        claim, claim_id = self._prefix + b"c/" + item.key[len(self._prefix) + 2 :], lease.new_name()
         try:
             done = await (
                 self.kv.txn()
@@ -363,23 +274,12 @@ class AsyncQueue(Remade):
                 .then(Put(claim, claim_id, lease=lease.id), _touch(item.key), Get(item.key))
                 .commit()
             )
-        except LeaseNotFound:  # it ended, and `lost` is not set yet
-            await self._session.end(lease)
-            if self._session.is_user_lease:
-                raise
-            self._choice.forget()  # this item is the next one still
-            return None
         except BaseException:
             await self._withdraw_claim(claim, claim_id)
             raise
         if not done.succeeded:
             return None
-        if lease.valid_for <= 0:  # it expired before the answer arrived
-            await self._session.end(lease)
-            if self._session.is_user_lease:
-                check_lease(lease, f"queue {printable(self._name)!r}")
-            self._choice.forget()
-            return None
+        lease.check()  # it may have expired before the answer arrived
         (found,) = ranges_of(done)
         self._choice.on_claimed()
         return AsyncClaim(self, item._replace(value=found.kvs[0].value), claim, done.revision, lease)
@@ -395,18 +295,18 @@ class AsyncQueue(Remade):
         """Delete a claim that may exist although the call failed. It would not expire, because its lease is kept alive."""
         ours = Value(claim) == claim_id if isinstance(claim_id, str) else CreateRevision(claim) == claim_id
         try:
-            await self.kv.txn().if_(ours).then(Delete(claim), bell(self.prefix)).commit()
+            await self.kv.txn().if_(ours).then(Delete(claim), bell(self._prefix)).commit()
         except RaftKVError:
             await self._session.end()
 
     async def _find_unclaimed(self) -> Unclaimed:
         """The first items that no worker has claimed."""
-        start, limit, length = b"", min(max(self._read_max, self._choice.spread), ITEMS_READ_MAX), len(self.prefix) + 2
+        start, limit, length = b"", min(max(self._read_max, self._choice.spread), ITEMS_READ_MAX), len(self._prefix) + 2
         is_any_claimed = False
         unclaimed: list[KeyValue] = []
         while True:
             # Claims have the names of their items, so both pages cover the same part of the queue.
-            tables = (self.prefix + b"i/", self.prefix + b"c/")
+            tables = (self._prefix + b"i/", self._prefix + b"c/")
             parts = [page(table, limit=limit, start=start and table + start, keys_only=True) for table in tables]
             done = await self.kv.txn().if_(self._choice.is_unchanged).then(*parts).else_(*parts).commit()
             items, claims = ranges_of(done)
@@ -425,7 +325,7 @@ class AsyncQueue(Remade):
             if is_found or not (items.more or len(seen) < len(items.kvs)):
                 # With many workers, their claims are at the beginning of the queue.
                 self._read_max = min(ITEMS_READ + 2 * len(taken), ITEMS_READ_MAX)
-                return Unclaimed(in_order(unclaimed, self.prefix), is_any_claimed, done.revision, done.succeeded)
+                return Unclaimed(in_order(unclaimed, self._prefix), is_any_claimed, done.revision, done.succeeded)
             start = (seen[-1].key if seen else claims.kvs[-1].key)[length:] + b"\0"
             limit = min(2 * limit, ITEMS_READ_MAX)
 
@@ -433,7 +333,7 @@ class AsyncQueue(Remade):
 # The rest is generated by `make blocking-client`: do not edit.
 
 
-class Claim(BlockingHold):
+class Claim(Hold):
     """A claimed item.
 
     Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another exception.
@@ -441,11 +341,6 @@ class Claim(BlockingHold):
 
     _recipe = AsyncClaim
     _async: AsyncClaim
-
-    @property
-    def token(self) -> Revision:
-        """The fencing token of this claim."""
-        return self._async.token
 
     @property
     def value(self) -> bytes:
@@ -457,30 +352,10 @@ class Claim(BlockingHold):
         """How often the item was claimed, this time included."""
         return self._async.attempt
 
-    __reduce__ = refuse_pickle
-    __repr__ = shown
-
     @property
     def id(self) -> bytes:
         """The item's id, as `put` returned it."""
         return self._async.id
-
-    @property
-    def lost(self) -> "threading.Event":
-        """An event, set when the item was removed, or when the claim's lease has ended.
-
-        Also set when the lease may have expired because it could not be renewed.
-        """
-        return cast("threading.Event", self._async.lost)
-
-    @property
-    def valid_for(self) -> float:
-        """The seconds for which the claim surely lasts."""
-        return self._async.valid_for
-
-    def guard(self, kv: Any = None) -> "Guarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once the claim is lost."""
-        return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
 
     def ack(self) -> None:
         """Acknowledge the item: remove it from the queue.
@@ -507,7 +382,7 @@ class Claim(BlockingHold):
         run(self._async.__aexit__(kind, error, trace))
 
 
-class Queue(Blocking):
+class Queue(WorkQueue):
     """A queue of items for workers; made by `kv.queue(name)`.
 
     All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
@@ -554,14 +429,3 @@ class Queue(Blocking):
     def remove(self, item: bytes) -> bool:
         """Remove an item by its id, also when it is claimed: its worker loses the claim. Returns whether it existed."""
         return run(self._async.remove(item))
-
-    def close(self) -> None:
-        """Revoke the lease of the claims. Items that were not acknowledged can be claimed again."""
-        run(self._async.close())
-
-    def __enter__(self) -> "Queue":
-        run(self._async.__aenter__())
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        run(self._async.__aexit__(kind, error, trace))

@@ -12,6 +12,7 @@ when no member could serve it.
 import os
 import threading
 from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
+from contextlib import suppress
 from functools import wraps
 from socket import gethostname
 from time import monotonic
@@ -22,31 +23,34 @@ from typing import (
     Awaitable,
     Callable,
     Container,
+    Coroutine,
     Final,
-    NamedTuple,
+    Literal,
     NoReturn,
+    Self,
     Sequence,
     TypeVar,
     cast,
+    overload,
 )
 
+from raftkv.client.fork import inherited_error
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes, Until, as_bytes, check_number
 from raftkv.client.results import KeyValue, RangeResult, WaitResult
 from raftkv.client.txn import CreateRevision, Delete, Get, Operation
 from raftkv.client.txn import Lease as LeaseOf
-from raftkv.errors import ClientClosed, InvalidRequest, LeaseNotFound, LockLost, NotHeld, RaftKVError, Unreachable
-from raftkv.recipes.client_protocol import (
-    Blocking,
-    ClientOperations,
-    LeaseHandle,
-    as_lease_handle,
-    check_owner,
-    check_process,
-    is_blocking,
-    is_inherited,
-    run_or_abandon,
+from raftkv.errors import (
+    ClientClosed,
+    InvalidRequest,
+    LeaseNotFound,
+    LockLost,
+    NotAcquired,
+    NotHeld,
+    RaftKVError,
+    Unreachable,
 )
+from raftkv.recipes.client_protocol import Blocking, ClientOperations, LeaseHandle, is_blocking, run_or_abandon
 from raftkv.units import Revision
 from raftkv.wire.commands import KEYS_ONLY, RANGE, SORT_ASCEND, SORT_CREATE, SORT_DESCEND, UNCOUNTED, prefix_range_end
 
@@ -56,18 +60,10 @@ if TYPE_CHECKING:
     from raftkv.client.guarded import AsyncGuarded
     from raftkv.client.guarded_blocking import Guarded
 
+TTL_S: Final = 10.0
 _ENTRIES_MAX: Final = 1_000  # read at a time
 
 T = TypeVar("T")
-
-
-class QueueEntry(NamedTuple):
-    """This client's key in a queue."""
-
-    key: bytes
-    create_revision: Revision
-    lease: LeaseHandle
-    owns_lease: bool
 
 
 def prefix_of(name: Bytes) -> bytes:
@@ -159,7 +155,7 @@ def process_name() -> str:
 
 
 def nonce() -> str:
-    """A random suffix that distinguishes keys of one lease."""
+    """A random part of a name."""
     return os.urandom(4).hex()
 
 
@@ -178,124 +174,70 @@ def check_duration(seconds: float, what: str) -> None:
 
 
 async def enter_lease(
-    kv: ClientOperations, ttl: float, shared: Any, timeout: float | None, *, reuses: bool = False
-) -> tuple[LeaseHandle, bool]:
-    """Returns the caller's lease `shared`, or one of the recipe's own, and whether it is its own: then the recipe ends it.
+    kv: ClientOperations, ttl: float, given: Any, what: str, timeout: float | None = None, *, reuses: bool = False
+) -> LeaseHandle:
+    """Returns the caller's lease `given`, or a new one of the recipe's own.
 
     `reuses`: it may be that of an earlier holder, and serve a later one (kept_lease.py). So its only key needs a name
     that was never used, for which nobody waits any more, and no write with the lease may be under way at its end.
 
     `timeout` limits the wait for other owners. The grant itself has at least the client's default timeout, so that a
     slow connection or disk does not fail an `acquire` with a short `timeout`. Raises NotHeld in a forked child if
-    `shared` belongs to the parent process.
+    `given` belongs to the parent process.
     """
-    if shared is not None:
-        if not hasattr(shared, "lost"):
-            raise TypeError(
-                f"`lease` must be a lease that the client keeps alive, from `kv.lease(ttl)`, not {shared!r}"
-            )
-        check_process(shared, "this lease")
-        return as_lease_handle(shared), False
+    if given is not None:
+        if not hasattr(given, "lost"):
+            raise TypeError(f"`lease` must be a lease that the client keeps alive, from `kv.lease(ttl)`, not {given!r}")
+        handle = LeaseHandle(kv, given, what, is_own=False)
+        if handle.is_inherited:
+            raise inherited_error("this lease")
+        return handle
     lease = kv.lease(ttl, timeout=max(timeout, kv._timeout_s) if timeout else None)
     try:
         if reuses:
             lease._reuse()
-        await lease.__aenter__()
+        return await LeaseHandle.enter(kv, lease, what)
     except RaftKVError as error:
         fail_acquisition(error, "a lease")
-    return lease, True
 
 
-def has_ended_idle(lease: LeaseHandle, owns_lease: bool, error: BaseException) -> bool:
-    """Whether a write has failed only because somebody has revoked the lease of an earlier holder: another one will do."""
-    return owns_lease and isinstance(error, LeaseNotFound) and lease._former is not None
+class Place:
+    """What one owner has of a recipe: a key on a lease."""
 
+    def __init__(self, lease: LeaseHandle) -> None:
+        self.lease = lease
+        self.key = b""
+        """Set before it is written. Empty: there is none."""
+        self.token: Revision = 0
+        """The create revision of the key. 0 while it is unknown whether it was written."""
+        self.depth = 1
+        """How often the owner has acquired it."""
 
-async def leave(
-    kv: ClientOperations, key: bytes, create_revision: Revision, lease: LeaseHandle, owns_lease: bool
-) -> bool:
-    """Delete an entry. Returns whether it was gone already, because somebody has revoked its lease or deleted it.
+    async def leave(self) -> bool:
+        """Delete the key. Returns whether it was gone already, because somebody has revoked its lease or deleted it.
 
-    This costs no request: the answer to the one that deletes the entry says it. `create_revision` is 0 when it is
-    unknown whether the entry was created. If this fails, the lease's expiry deletes it. A forked child leaves the entry
-    to its parent.
-    """
-    if is_inherited(lease):
-        return False
-    if owns_lease:
-        return await lease._end(key, create_revision) == 0
-    try:
-        if create_revision:
-            done = await kv.txn().if_(CreateRevision(key) == create_revision).then(Delete(key)).commit()
-            return not done.succeeded
-        # Another owner may have a key of the same name: compare the lease.
-        await kv.txn().if_(LeaseOf(key) == lease.id).then(Delete(key)).commit()
-    except RaftKVError:
-        pass  # it is deleted when the lease expires
-    return False
-
-
-async def leave_lost(
-    kv: ClientOperations, key: bytes, create_revision: Revision, lease: LeaseHandle, owns_lease: bool
-) -> None:
-    """As `leave`, for an entry that its owner has lost. The cluster may still have it: then the owner would wait for itself."""
-    if owns_lease:
+        This costs no request: the answer to the one that deletes the key says it. If this fails, the lease's expiry
+        deletes it. A forked child leaves the key to its parent.
+        """
+        lease, key = self.lease, self.key
+        if lease.is_inherited:
+            return False
+        if lease.is_own or not key:
+            return await lease.end(key, self.token) == 0
+        # Another owner may have a key of the same name.
+        ours = CreateRevision(key) == self.token if self.token else LeaseOf(key) == lease.id
         try:
-            await kv.lease_revoke(lease.id)
+            done = await lease.kv.txn().if_(ours).then(Delete(key)).commit()
         except RaftKVError:
-            pass  # it has ended, or it expires
-    await leave(kv, key, create_revision, lease, owns_lease)
+            return False
+        return bool(self.token) and not done.succeeded
 
-
-class Session:
-    """The lease that all claims of one object share. The first claim grants it; it is replaced after it was lost.
-
-    Several tasks or threads may call `enter` at once. All get the same lease, and a second one that was granted
-    meanwhile is revoked. Each forked child that uses the object has a lease of its own.
-
-    The lease ends when the program has dropped the object and all its claims: nobody could acknowledge them any more.
-    Those in `tokens` can be reported by their token alone, so the lease stays for them.
-    """
-
-    def __init__(self, kv: ClientOperations, ttl: float, user_lease: Any) -> None:
-        self._kv = kv
-        self._ttl = ttl
-        self._user_lease = user_lease
-        self._current: dict[int, LeaseHandle] = {}  # by process id; setdefault is atomic between threads
-        self.tokens: set[Revision] = set()
-
-    def __del__(self) -> None:
-        lease = self._current.get(os.getpid())
-        if lease is not None and not self.is_user_lease and not self.tokens:
-            lease._drop()
-
-    @property
-    def is_user_lease(self) -> bool:
-        """The caller has passed a lease of its own, which this object neither replaces nor revokes."""
-        return self._user_lease is not None
-
-    async def enter(self) -> LeaseHandle:
-        """The current lease, or a new one. Raises the RaftKVError of a failed grant."""
-        current = self._current.get(os.getpid())
-        if current is not None and (self.is_user_lease or not current.lost.is_set()):
-            return current
-        if current is not None:
-            await self.end(current)
-        lease, _ = await enter_lease(self._kv, self._ttl, self._user_lease, None)
-        entered = self._current.setdefault(os.getpid(), lease)
-        if entered is not lease and not self.is_user_lease:
-            await lease.revoke()
-        return entered
-
-    async def end(self, only: LeaseHandle | None = None) -> None:
-        """Revoke the lease, and with it all claims. With `only`, do so only if that is still the current lease."""
-        current = self._current.get(os.getpid())
-        if current is None or (only is not None and current is not only):
-            return
-        check_owner(self._kv, current, "the lease of these claims")  # before it is forgotten
-        lease = self._current.pop(os.getpid(), None)
-        if lease is not None and not self.is_user_lease:
-            await lease.revoke()
+    async def leave_lost(self) -> None:
+        """As `leave`, after the owner has lost it. The cluster may still have the key: then the owner would wait for itself."""
+        if self.lease.is_own:
+            with suppress(RaftKVError):  # it has ended, or it expires
+                await self.lease.kv.lease_revoke(self.lease.id)
+        await self.leave()
 
 
 def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
@@ -331,19 +273,14 @@ def own_timeout(method: Method) -> Method:
     return cast(Method, call)
 
 
-def check_not_blocking(timeout: float | None) -> None:
-    """Raise InvalidRequest if `blocking=False` was given with a time to wait."""
-    if timeout is not None:
-        raise InvalidRequest("blocking=False does not wait: leave timeout out")
-
-
 class Deadline:
     """The time at which the caller's `timeout` (seconds) is over; None: never."""
 
-    __slots__ = ("_ends_at",)
+    __slots__ = ("_ends_at", "timeout_s")
 
     def __init__(self, timeout: float | None) -> None:
         check_number(timeout)
+        self.timeout_s = timeout
         self._ends_at = float("inf") if timeout is None else monotonic() + timeout
 
     @property
@@ -354,11 +291,9 @@ class Deadline:
     def has_passed(self) -> bool:
         return monotonic() >= self._ends_at
 
-
-def check_lease(lease: LeaseHandle, what: str) -> None:
-    """Raise LockLost if the lease is lost, or may have expired."""
-    if lease.lost.is_set() or lease.valid_for <= 0:
-        raise LockLost(f"{what}: its lease has ended")
+    def at_most(self, seconds: float) -> "Deadline":
+        """This one, or an earlier one in so many seconds."""
+        return Deadline(min(self.remaining_s, seconds))
 
 
 async def wait_keys(
@@ -370,26 +305,23 @@ async def wait_keys(
     any: bool = False,
     after: Revision = 0,
     lease: LeaseHandle | None = None,
-    what: str = "",
 ) -> WaitResult | None:
     """Wait as `wait_for` does, and return its result, or None when the deadline passed.
 
     Raises LockLost when the lease was lost meanwhile.
     """
     return await repeat_wait(
-        lambda wait_s: kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s), deadline, lease, what
+        lambda wait_s: kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s), deadline, lease
     )
 
 
-async def repeat_wait(
-    wait: Callable[[float], Awaitable[T]], deadline: Deadline, lease: LeaseHandle | None, what: str
-) -> T | None:
+async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline, lease: LeaseHandle | None) -> T | None:
     """As `wait_keys`, for any request that waits. `wait` sends it with a timeout in seconds."""
     while not deadline.has_passed:
         wait_s = min(deadline.remaining_s, WAIT_S_MAX)
         if lease is not None:
-            check_lease(lease, what)
-            wait_s = min(wait_s, lease.valid_for)
+            lease.check()
+            wait_s = min(wait_s, lease.kept.valid_for)
         if wait_s <= 0:
             continue
         try:
@@ -408,11 +340,11 @@ async def repeat_wait(
 
 
 class Holdings:
-    """What each owner holds. An owner is a task, or a thread of the blocking client."""
+    """What each owner holds. `caller_id` returns the owner that calls it."""
 
-    def __init__(self, kv: ClientOperations) -> None:
-        self.caller_id: Callable[[], object] = Thread.current if is_blocking(kv) else _current_task
-        self._held: dict[object, QueueEntry] = {}
+    def __init__(self, caller_id: Callable[[], object]) -> None:
+        self.caller_id = caller_id
+        self._held: dict[object, Place] = {}
         self._blocks: dict[object, int] = {}
         """How many `with` blocks each owner is in."""
         self._owners: WeakSet[object] = WeakSet()
@@ -425,19 +357,19 @@ class Holdings:
             self._owners.add(caller)
         return caller
 
-    def of(self, owner: object) -> QueueEntry | None:
+    def of(self, owner: object) -> Place | None:
         """What this owner holds in this process."""
         held = self._held.get(owner)
-        return None if held is None or is_inherited(held.lease) else held
+        return None if held is None or held.lease.is_inherited else held
 
-    def take_lost(self, owner: object) -> QueueEntry | None:
+    def take_lost(self, owner: object) -> Place | None:
         """Forget what this owner has lost, so that it can acquire again. Within a `with` block it stays, because the end of the block reports the loss."""
         held = self.of(owner)
         if held is None or owner in self._blocks or not held.lease.lost.is_set():
             return None
         return self._held.pop(owner, None)
 
-    def find(self) -> tuple[object, QueueEntry] | None:
+    def find(self) -> tuple[object, Place] | None:
         """The caller and what it holds. If it has never tried to acquire anything: the only owner, and what that holds."""
         caller = self.caller_id()
         held = self._held.get(caller)
@@ -452,10 +384,10 @@ class Holdings:
         """Who does not hold it, for an error."""
         return "this thread or task, but by another one" if self._held else "this object"
 
-    def add(self, owner: object, held: QueueEntry) -> None:
+    def add(self, owner: object, held: Place) -> None:
         """The owner holds it from now on."""
         for other, inherited in list(self._held.items()):
-            if is_inherited(inherited.lease):
+            if inherited.lease.is_inherited:
                 self._held.pop(other, None)
         self._held[owner] = held
 
@@ -468,7 +400,7 @@ class Holdings:
         caller = self.caller_id()
         self._blocks[caller] = self._blocks.get(caller, 0) + 1
 
-    def exit_block(self) -> tuple[object, QueueEntry] | None:
+    def exit_block(self) -> tuple[object, Place] | None:
         """A `with` block ends. Returns whose it was and what to release, or None: the block may have done it.
 
         Web frameworks and test fixtures can end it in another thread or task than it has begun in. Then it is that of one
@@ -511,32 +443,27 @@ def _current_task() -> object:
         return None
 
 
-class AsyncHeld(Remade):
-    """What a recipe object says about what its task or thread holds. The base of locks, semaphores and elections."""
+class AsyncParticipant(Remade):
+    """A recipe in which each task or thread has a key on a lease. The base of double barriers and groups, too."""
 
-    _kv: ClientOperations
-    _what: str
-    """For messages."""
-    _holdings: Holdings
+    _reuses_lease = False
+    """See `enter_lease`."""
+    _held_advice = "make a second one"
 
-    @property
-    def held(self) -> bool:
-        """Whether this object has acquired it and not yet released it. It may have been lost since: see `lost`.
-
-        False in forked children.
-        """
-        found = self._holdings.find()
-        return found is not None and not is_inherited(found[1].lease)
-
-    @property
-    def token(self) -> Revision:
-        """The fencing token. It is larger than those of all earlier holders. Raises NotHeld."""
-        return self._owned().create_revision
-
-    @property
-    def key(self) -> bytes:
-        """The key that represents what is held, which is lost when the key is deleted. Raises NotHeld."""
-        return self._owned().key
+    def __init__(
+        self, kv: ClientOperations, name: Bytes, what: str, ttl: float, timeout: float | None, lease: Any
+    ) -> None:
+        """`what` an owner holds, for messages: the name follows it."""
+        check_seconds(ttl, "ttl")
+        check_number(timeout)
+        self._kv = kv
+        self._prefix = prefix_of(name)
+        self._name = printable(name)
+        self._what = f"{what} {self._name!r}"
+        self._ttl = ttl
+        self._timeout = timeout
+        self._lease = lease
+        self._holdings = Holdings(Thread.current if is_blocking(kv) else _current_task)
 
     @property
     def lost(self) -> "asyncio.Event":
@@ -544,24 +471,76 @@ class AsyncHeld(Remade):
 
         Raises NotHeld.
         """
-        return cast("asyncio.Event", self._held()[1].lease.lost)
+        return self._held()[1].lease.lost
 
     @property
     def valid_for(self) -> float:
         """Seconds from now for which it is certainly held, even if no renewal succeeds. Raises NotHeld."""
-        return self._held()[1].lease.valid_for
+        return self._held()[1].lease.kept.valid_for
 
-    def guard(self, kv: Any = None) -> "AsyncGuarded":
-        """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost.
+    def _held(self) -> tuple[object, Place]:
+        """The owner, and what it holds."""
+        found = self._holdings.find()
+        if found is None:
+            raise NotHeld(f"{self._what} is not held by {self._holdings.who}")
+        return found
 
-        Raises NotHeld.
+    def _owned(self) -> Place:
+        """What is held. Raises NotHeld also in a forked child."""
+        place = self._held()[1]
+        place.lease.check_process()
+        return place
+
+    async def _take(
+        self, owner: object, deadline: Deadline, join: Callable[[Place, Deadline], Awaitable[None]]
+    ) -> Revision:
+        """Acquire a place, and return its token. Whenever this raises, it has left the place.
+
+        `join` writes the key of a new place, and waits until the owner holds it.
         """
-        entry = self._owned()
-        client: Any = self._kv if kv is None else kv
-        guarded: AsyncGuarded = client.guarded(entry.key, entry.create_revision)
-        return guarded
+        if (lost := self._holdings.take_lost(owner)) is not None:
+            await lost.leave_lost()
+        self._check_not_held(owner)
+        while True:
+            lease = await enter_lease(
+                self._kv, self._ttl, self._lease, self._what, deadline.timeout_s, reuses=self._reuses_lease
+            )
+            place = Place(lease)
+            try:
+                await join(place, deadline)
+                self._check_not_held(owner)  # two calls at once
+                break
+            except BaseException as error:
+                await place.leave()
+                if lease.is_own and isinstance(error, LockLost) and not deadline.has_passed:
+                    continue  # with a new lease, at the end of the queue
+                if lease.is_own and isinstance(error, LeaseNotFound) and lease.kept._former is not None:
+                    continue  # somebody has revoked the idle lease of an earlier holder
+                if isinstance(error, RaftKVError):
+                    fail_acquisition(error, self._what)
+                raise
+        self._holdings.add(owner, place)
+        return place.token
 
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+    def _check_not_held(self, owner: object) -> None:
+        if self._holdings.of(owner) is not None:
+            raise InvalidRequest(
+                f"this thread or task already holds {self._what} through this object: {self._held_advice}"
+            )
+
+    async def _leave(self, owner: object, place: Place) -> bool:
+        """Give up a place. Returns whether it was lost before."""
+        place.lease.check_owner()
+        was_lost = place.lease.lost.is_set()
+        self._holdings.remove(owner)
+        return await place.leave() or was_lost
+
+    async def _release(self, owner: object, place: Place) -> None:
+        """What the end of a `with` block does."""
+        if await self._leave(owner, place):
+            raise LockLost(f"{self._what} was lost before it was released")
+
+    async def _end_block(self, error: BaseException | None) -> None:
         found = self._holdings.exit_block()
         if found is None:
             return
@@ -571,45 +550,119 @@ class AsyncHeld(Remade):
             if error is None:
                 raise
 
-    def _held(self) -> tuple[object, QueueEntry]:
-        """The owner, and what it holds."""
+
+class AsyncHeld(AsyncParticipant):
+    """A recipe whose holders have a fencing token. The base of locks, semaphores and elections."""
+
+    _reuses_lease = True
+
+    @property
+    def held(self) -> bool:
+        """Whether this object has acquired it and not yet released it. It may have been lost since: see `lost`.
+
+        False in forked children.
+        """
         found = self._holdings.find()
-        if found is None:
-            raise NotHeld(f"{self._what} is not held by {self._holdings.who}")
-        return found
+        return found is not None and not found[1].lease.is_inherited
 
-    def _owned(self) -> QueueEntry:
-        """What is held. Raises NotHeld also in a forked child."""
-        entry = self._held()[1]
-        check_process(entry.lease, self._what)
-        return entry
+    @property
+    def token(self) -> Revision:
+        """The fencing token. It is larger than those of all earlier holders. Raises NotHeld."""
+        return self._owned().token
 
-    async def _take(self, owner: object, enqueue: Callable[[], Awaitable[QueueEntry | None]]) -> Revision:
-        """Join the queue, again if the lease is lost meanwhile, and hold what that gives."""
-        while (entry := await enqueue()) is None:
-            pass
-        if self._holdings.of(owner) is not None:  # two calls at once
-            await leave(self._kv, *entry)
-            raise self._held_already()
-        self._holdings.add(owner, entry)
-        return entry.create_revision
+    @property
+    def key(self) -> bytes:
+        """The key that represents what is held, which is lost when the key is deleted. Raises NotHeld."""
+        return self._owned().key
 
-    async def _release(self, owner: object, entry: QueueEntry) -> None:
-        check_owner(self._kv, entry.lease, self._what)
-        was_lost = entry.lease.lost.is_set()
-        self._holdings.remove(owner)
-        if await leave(self._kv, *entry) or was_lost:
-            raise LockLost(f"{self._what} was lost before it was released")
+    def guard(self, kv: Any = None) -> "AsyncGuarded":
+        """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost.
 
-    def _held_already(self) -> InvalidRequest:
-        return InvalidRequest(f"this thread or task already holds {self._what} through this object: make a second one")
+        Raises NotHeld.
+        """
+        place = self._owned()
+        client: ClientOperations = self._kv if kv is None else kv
+        return client.guarded(place.key, place.token)
+
+
+class AsyncAcquirable(AsyncHeld):
+    """A recipe that is used as threading.Lock is. The base of locks and semaphores."""
+
+    @overload
+    def acquire(self, timeout: None = None, *, blocking: Literal[False]) -> Coroutine[Any, Any, bool]: ...
+
+    @overload
+    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]: ...
+
+    @own_timeout
+    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]:
+        """Wait for the lock or the share, for `timeout` seconds at most (None: no limit; 0: only if it is free).
+
+        Without `timeout` it waits as long as `with` does: for the object's own `timeout`. Returns the fencing token.
+        Raises NotAcquired when the time is over. Raises InvalidRequest when this thread or task already holds it
+        through this object, unless that is a re-entrant lock, and when a semaphore exists with another capacity.
+        Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
+        lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
+
+        With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
+        """
+        # Its owner is the task that calls it, also if asyncio.wait_for runs the coroutine in another one.
+        owner = self._holdings.enter()
+        return self._acquire(owner, timeout) if blocking else self._try(owner, timeout)
+
+    async def release(self) -> None:
+        """Release it.
+
+        Raises NotHeld when it is not held, and LockLost when it was lost before: others may have held it meanwhile.
+        """
+        await self._release(*self._held())
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        self._holdings.enter_block()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        await self._end_block(error)
+
+    async def _acquire(self, owner: object, timeout: float | None) -> Revision:
+        raise NotImplementedError
+
+    async def _try(self, owner: object, timeout: float | None) -> bool:
+        """Whether it could be acquired without waiting."""
+        if timeout is not None:
+            raise InvalidRequest("blocking=False does not wait: leave timeout out")
+        try:
+            await self._acquire(owner, 0)
+        except NotAcquired:
+            return False
+        return True
 
 
 # The rest is generated by `make blocking-client`: do not edit.
 
 
-class Held(Blocking):
-    """What a recipe object says about what its task or thread holds. The base of locks, semaphores and elections."""
+class Participant(Blocking):
+    """A recipe in which each task or thread has a key on a lease. The base of double barriers and groups, too."""
+
+    _async: AsyncParticipant
+
+    @property
+    def lost(self) -> "threading.Event":
+        """An event, set when the lease has ended, or may have expired because it could not be renewed.
+
+        Raises NotHeld.
+        """
+        return cast("threading.Event", self._async.lost)
+
+    @property
+    def valid_for(self) -> float:
+        """Seconds from now for which it is certainly held, even if no renewal succeeds. Raises NotHeld."""
+        return self._async.valid_for
+
+
+class Held(Participant):
+    """A recipe whose holders have a fencing token. The base of locks, semaphores and elections."""
 
     _async: AsyncHeld
 
@@ -631,25 +684,49 @@ class Held(Blocking):
         """The key that represents what is held, which is lost when the key is deleted. Raises NotHeld."""
         return self._async.key
 
-    @property
-    def lost(self) -> "threading.Event":
-        """An event, set when the lease has ended, or may have expired because it could not be renewed.
-
-        Raises NotHeld.
-        """
-        return cast("threading.Event", self._async.lost)
-
-    @property
-    def valid_for(self) -> float:
-        """Seconds from now for which it is certainly held, even if no renewal succeeds. Raises NotHeld."""
-        return self._async.valid_for
-
     def guard(self, kv: Any = None) -> "Guarded":
         """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost.
 
         Raises NotHeld.
         """
         return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
+
+
+class Acquirable(Held):
+    """A recipe that is used as threading.Lock is. The base of locks and semaphores."""
+
+    _async: AsyncAcquirable
+
+    @overload
+    def acquire(self, timeout: None = None, *, blocking: Literal[False]) -> bool: ...
+
+    @overload
+    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Revision: ...
+
+    @own_timeout
+    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Revision:
+        """Wait for the lock or the share, for `timeout` seconds at most (None: no limit; 0: only if it is free).
+
+        Without `timeout` it waits as long as `with` does: for the object's own `timeout`. Returns the fencing token.
+        Raises NotAcquired when the time is over. Raises InvalidRequest when this thread or task already holds it
+        through this object, unless that is a re-entrant lock, and when a semaphore exists with another capacity.
+        Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
+        lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
+
+        With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
+        """
+        return run_or_abandon(self._async._kv, self._async.acquire(timeout, blocking=blocking))
+
+    def release(self) -> None:
+        """Release it.
+
+        Raises NotHeld when it is not held, and LockLost when it was lost before: others may have held it meanwhile.
+        """
+        run_or_abandon(self._async._kv, self._async.release())
+
+    def __enter__(self) -> Self:
+        run_or_abandon(self._async._kv, self._async.__aenter__())
+        return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         run_or_abandon(self._async._kv, self._async.__aexit__(kind, error, trace))

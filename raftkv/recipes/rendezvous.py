@@ -25,13 +25,12 @@ from raftkv.errors import (
     InvalidRequest,
     LeaseNotFound,
     LockLost,
-    NotANumber,
     QueueEmpty,
     RaftKVError,
     Unsupported,
 )
 from raftkv.recipes.client_protocol import ClientOperations
-from raftkv.recipes.queue_entry import Deadline, check_lease, check_seconds, repeat_wait
+from raftkv.recipes.queue_entry import Deadline, check_seconds, repeat_wait
 from raftkv.recipes.rendezvous_round import RANKS, RANKS_BYTES_MAX, Round, RoundIncarnation
 from raftkv.units import Revision
 from raftkv.wire.protocol import WAIT_VALUES
@@ -46,8 +45,6 @@ KEYS_PER_WAIT: Final = 1_000
 MANY_KEYS: Final = 16  # from here on it pays to treat a list of keys as a whole
 KEYS_PER_READ: Final = 32  # of the first wait: the answer contains the values, which may be large
 SMALL_READ_BYTES: Final = 64 * 1024
-
-ROUND: Final = "the round"
 
 T = TypeVar("T")
 
@@ -390,9 +387,9 @@ class AsyncStore(Remade):
         current = None if self._round.entered is None else await self._round.incarnation()
         lease = None if current is None else current.lease
         try:
-            found = await repeat_wait(wait, deadline, lease, ROUND)
+            found = await repeat_wait(wait, deadline, lease)
             if lease is not None and found is not None:
-                check_lease(lease, ROUND)  # the answer may come from the next incarnation
+                lease.check()  # the answer may come from the next incarnation
         except LockLost as error:
             raise await self._round.ended() from error
         return found
@@ -421,6 +418,3 @@ class AsyncStore(Remade):
 def _timeout_error(keys: Sequence[Bytes]) -> DeadlineExceeded:
     others = f" and {len(keys) - 1} other keys" if len(keys) > 1 else ""
     return DeadlineExceeded(f"timed out waiting for {as_bytes(keys[0])!r}{others}")
-
-
-__all__ = ["AsyncStore", "NotANumber", "Round"]

@@ -1,18 +1,12 @@
 """The blocking twin of rendezvous.py, generated from it by `make blocking-client`: do not edit."""
 
-from typing import TYPE_CHECKING, Sequence
+from typing import Sequence
 
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes
 from raftkv.recipes.client_protocol import BlockingHold, run
 from raftkv.recipes.rendezvous import AsyncStore
 from raftkv.units import Revision
-
-if TYPE_CHECKING:
-    pass
-
-if TYPE_CHECKING:
-    pass
 
 
 class Store(Remade, BlockingHold):

@@ -17,7 +17,7 @@ from raftkv.client.pickling import Remade
 from raftkv.client.results import RangeResult
 from raftkv.client.txn import Get, Put, missing
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
-from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations, LeaseHandle, check_owner
+from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations, LeaseHandle
 from raftkv.recipes.queue_entry import check_seconds
 from raftkv.units import Revision
 
@@ -73,13 +73,13 @@ class Round(Remade):
             try:
                 token = await self._begin(lease.id)
             except BaseException:
-                await lease.revoke()
+                await lease.end()
                 raise
             mine = RoundIncarnation(lease, token, self.kv.guarded(self._name, token))
             # Tasks and threads share this object. If two enter at once, both use the first lease, which `leave` revokes.
             incarnation = self._incarnation.setdefault(os.getpid(), mine)
             if incarnation is not mine:
-                await lease.revoke()
+                await lease.end()
         if incarnation.lease.lost.is_set():
             raise await self.ended()
         return incarnation
@@ -99,17 +99,15 @@ class Round(Remade):
     async def leave(self) -> None:
         """Stop keeping the lease alive."""
         if self.entered is not None:
-            check_owner(self.kv, self.entered.lease, "this rendezvous")  # before it is forgotten
+            self.entered.lease.check_owner()  # before it is forgotten
         incarnation = self._incarnation.pop(os.getpid(), None)
         if incarnation is not None:
-            await incarnation.lease.revoke()
+            await incarnation.lease.end()
 
     async def _renew(self) -> LeaseHandle:
         """Keep the lease of the round alive, which is granted if it does not exist."""
-        shared_id = (int.from_bytes(blake2b(self.prefix, digest_size=8).digest()) >> 1) or 1
-        lease = self.kv.lease(self._ttl, shared_id=shared_id)
-        await lease.__aenter__()
-        return lease
+        lease = self.kv.lease(self._ttl, shared_id=shared_lease_id(self.prefix))
+        return await LeaseHandle.enter(self.kv, lease, "this rendezvous")
 
     async def _resume(self, lost: RoundIncarnation) -> RoundIncarnation:
         """The incarnation whose lease this client could not renew in time: on a new lease, unless it has ended.
@@ -121,12 +119,12 @@ class Round(Remade):
             return lost
         lease = await self._renew()
         if not await self._goes_on(lost):  # it ended meanwhile, and the lease belongs to the next one
-            await lease.revoke()
+            await lease.end()
             return lost
         # As in `incarnation`: if several resume at once, all use the first lease.
         resumed = self._resumed.setdefault(lost.lease, lost._replace(lease=lease))
         if resumed.lease is not lease:
-            await lease.revoke()
+            await lease.end()
         self._incarnation[os.getpid()] = resumed
         return resumed
 
@@ -176,6 +174,11 @@ async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
     except LeaseNotFound:
         pass  # it has expired meanwhile
     return True
+
+
+def shared_lease_id(name: bytes) -> int:
+    """The id of the lease that all who know this name keep alive together."""
+    return (int.from_bytes(blake2b(name, digest_size=8).digest()) >> 1) or 1
 
 
 def round_prefix(run_id: str, round_: int) -> bytes:

@@ -11,44 +11,26 @@ it. The create revision of the key under h is the fencing token: it grows in the
 """
 
 import json
-from typing import Any, Coroutine, Literal, NamedTuple, overload
+from typing import Any, NamedTuple
 
-from raftkv.client.requests import Bytes, as_integer, check_number
+from raftkv.client.requests import Bytes, as_integer
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import CreateRevision, Delete, ModRevision, Put, exists, missing
-from raftkv.errors import InvalidRequest, LockLost, NotAcquired, RaftKVError
-from raftkv.recipes.client_protocol import (
-    ClientOperations,
-    LeaseHandle,
-    run,
-    run_or_abandon,
-)
+from raftkv.errors import InvalidRequest, LockLost, NotAcquired
+from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, run
 from raftkv.recipes.queue_entry import (
-    AsyncHeld,
+    TTL_S,
+    Acquirable,
+    AsyncAcquirable,
     Deadline,
-    Held,
-    Holdings,
-    QueueEntry,
-    check_lease,
-    check_not_blocking,
-    check_seconds,
-    enter_lease,
+    Place,
     entries_before,
-    fail_acquisition,
-    has_ended_idle,
     is_entry,
-    leave,
-    leave_lost,
-    nonce,
-    own_timeout,
-    prefix_of,
-    printable,
     process_name,
     wait_keys,
 )
 from raftkv.units import Revision
 
-TTL_S = 10.0
 WATCHED_MAX = 1_000
 RECHECK_S = 1.0
 SHORT_QUEUE = 20  # so many keys are read as a whole
@@ -119,7 +101,7 @@ def _entry(kv: KeyValue) -> Entry:
     return Entry(kv.key, kv.create_revision, kv.lease, fields["weight"], fields["priority"], fields["owner"])
 
 
-class AsyncSemaphore(AsyncHeld):
+class AsyncSemaphore(AsyncAcquirable):
     """A share of a semaphore; made by `kv.semaphore(name, capacity)`. Tasks or threads can use it together: each gets a share."""
 
     def __init__(
@@ -135,72 +117,22 @@ class AsyncSemaphore(AsyncHeld):
         lease: Any = None,
         owner: str = "",
     ) -> None:
-        check_seconds(ttl, "ttl")
-        check_number(timeout)
+        super().__init__(kv, name, "a share of semaphore", ttl, timeout, lease)
         capacity, weight = as_integer(capacity, "capacity"), as_integer(weight, "weight")
         if capacity < 1 or not 1 <= weight <= capacity:
             raise InvalidRequest(f"weight must be between 1 and the capacity: weight {weight}, capacity {capacity}")
-        self._kv = kv
-        self._name = name
-        self._prefix = prefix_of(name)
         self._capacity = capacity
         self._priority = as_integer(priority, "priority")
         self._weight = weight
         self._owner = owner
-        self._ttl = ttl
-        self._timeout = timeout
-        self._lease = lease
-        self._holdings = Holdings(kv)
-        self._what = f"a share of semaphore {printable(name)!r}"
+
+    acquire = AsyncAcquirable.acquire  # integrations/opentelemetry.py replaces it in each class
 
     @property
     def _value(self) -> str:
         """What this owner's keys say. Forked children that share the object have different ones."""
         owner = self._owner or process_name()
         return json.dumps({"weight": self._weight, "priority": self._priority, "owner": owner})
-
-    @overload
-    def acquire(self, timeout: None = None, *, blocking: Literal[False]) -> Coroutine[Any, Any, bool]: ...
-
-    @overload
-    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]: ...
-
-    @own_timeout
-    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]:
-        """Wait for a share, for `timeout` seconds at most (None: no limit; 0: only if it fits now).
-
-        Without `timeout` it waits as long as `with` does: for the semaphore's own `timeout`. Returns the fencing token.
-        Raises NotAcquired when the time is over, and InvalidRequest when this thread or task already holds a share
-        through this object, or when the semaphore exists with another capacity.
-
-        With `blocking=False` it does not wait, and returns whether it has a share, as threading.Lock does.
-        """
-        # Its owner is the task that calls it, also if asyncio.wait_for runs the coroutine in another one.
-        owner = self._holdings.enter()
-        return self._acquire(owner, timeout) if blocking else self._try(owner, timeout)
-
-    async def _try(self, owner: object, timeout: float | None) -> bool:
-        """Whether a share could be acquired without waiting."""
-        check_not_blocking(timeout)
-        try:
-            await self._acquire(owner, 0)
-        except NotAcquired:
-            return False
-        return True
-
-    async def _acquire(self, owner: object, timeout: float | None) -> Revision:
-        lost = self._holdings.take_lost(owner)
-        if lost is not None:
-            await leave_lost(self._kv, *lost)
-        if self._holdings.of(owner) is not None:
-            raise self._held_already()
-        deadline = Deadline(timeout)
-        await self._check_capacity()
-        return await self._take(owner, lambda: self._enqueue(deadline, timeout))
-
-    async def release(self) -> None:
-        """Release the share. Raises NotHeld when none is held, and LockLost when it was lost before."""
-        await self._release(*self._held())
 
     async def resize(self, capacity: int) -> None:
         """Change the capacity for all clients, whatever capacity they were made with.
@@ -226,10 +158,10 @@ class AsyncSemaphore(AsyncHeld):
     standing = status
     """The older name of `status`."""
 
-    async def __aenter__(self) -> "AsyncSemaphore":
-        await self.acquire()
-        self._holdings.enter_block()
-        return self
+    async def _acquire(self, owner: object, timeout: float | None) -> Revision:
+        deadline = Deadline(timeout)
+        await self._check_capacity()
+        return await self._take(owner, deadline, self._join)
 
     async def _check_capacity(self) -> None:
         """Create the semaphore with this capacity, or check that it has it. Raises InvalidRequest.
@@ -243,7 +175,7 @@ class AsyncSemaphore(AsyncHeld):
         limit = await self._kv.get_kv(key)
         if limit is None or _capacity(limit) == self._capacity:
             return
-        capacity, name = _capacity(limit), printable(self._name)
+        capacity, name = _capacity(limit), self._name
         if limit.version == 1 or not capacity:
             raise InvalidRequest(f"semaphore {name!r} has a capacity of {capacity}, not {self._capacity}: see resize")
         if self._weight > capacity:
@@ -251,47 +183,35 @@ class AsyncSemaphore(AsyncHeld):
                 f"semaphore {name!r} now has a capacity of {capacity}: a weight of {self._weight} cannot fit"
             )
 
-    async def _enqueue(self, deadline: Deadline, timeout: float | None) -> QueueEntry | None:
-        """Join the queue and wait for a share. Returns None when the lease was lost meanwhile. Raises NotAcquired."""
-        lease, owns_lease = await enter_lease(self._kv, self._ttl, self._lease, timeout, reuses=True)
-        tail = f"{lease.id:x}-{nonce()}".encode()
-        waiting, holding = self._prefix + b"q/" + tail, self._prefix + b"h/" + tail
-        token: Revision = 0
+    async def _join(self, place: Place, deadline: Deadline) -> None:
+        """Join the queue and wait for a share. Raises NotAcquired and LockLost."""
+        lease, name = place.lease, place.lease.new_name().encode()
+        waiting = Place(lease)
+        waiting.key, place.key = self._prefix + b"q/" + name, self._prefix + b"h/" + name
         try:
-            put = Put(waiting, self._value, lease=lease.id)
-            queued = await self._kv.txn().if_(missing(waiting)).then(put).commit()
-            token = await self._wait_turn(waiting, queued.revision, holding, lease, deadline)
-        except BaseException as error:
-            await leave(self._kv, waiting, 0, lease, owns_lease)
-            if not owns_lease:
-                await leave(self._kv, holding, 0, lease, owns_lease)  # the move may have happened
-            is_lost = isinstance(error, LockLost) and owns_lease and not deadline.has_passed
-            if is_lost or has_ended_idle(lease, owns_lease, error):
-                return None
-            if isinstance(error, RaftKVError):
-                fail_acquisition(error, f"semaphore {printable(self._name)!r}")
-            raise
-        if token:
-            return QueueEntry(holding, token, lease, owns_lease)
-        await leave(self._kv, waiting, 0, lease, owns_lease)
-        raise NotAcquired(
-            f"semaphore {printable(self._name)!r} did not have enough free capacity within {timeout:g} s",
-            details={"name": self._prefix[:-1]},
-        )
+            put = Put(waiting.key, self._value, lease=lease.id)
+            queued = await self._kv.txn().if_(missing(waiting.key)).then(put).commit()
+            place.token = await self._wait_turn(waiting.key, queued.revision, place.key, lease, deadline)
+        finally:
+            if not place.token and not lease.is_own:
+                await waiting.leave()  # before `place`, which a move may have written
+        if not place.token:
+            raise NotAcquired(
+                f"semaphore {self._name!r} did not have enough free capacity within {deadline.timeout_s:g} s",
+                details={"name": self._prefix[:-1]},
+            )
 
     async def _wait_turn(
         self, waiting: bytes, queued: Revision, holding: bytes, lease: LeaseHandle, deadline: Deadline
     ) -> Revision:
         """The fencing token of the share; 0 when the deadline passed. Raises LockLost."""
-        what = f"semaphore {printable(self._name)!r}"
         bell = self._prefix + b"bell"
         while True:
             found = await self._kv.range(prefix=self._prefix, limit=SHORT_QUEUE)
             if found.more:
                 before = await self._key_before(waiting, queued)
                 if before is not None:
-                    keys = [before]
-                    if await wait_keys(self._kv, keys, until="deleted", deadline=deadline, lease=lease, what=what):
+                    if await wait_keys(self._kv, [before], until="deleted", deadline=deadline, lease=lease):
                         continue
                     return 0
                 found = await self._kv.range(prefix=self._prefix)
@@ -300,7 +220,7 @@ class AsyncSemaphore(AsyncHeld):
             if fits:
                 moved = await self._move(waiting, holding, lease, status.revision)
                 if moved:
-                    check_lease(lease, what)
+                    lease.check()
                     return moved
                 continue
             if status.waiting[0].key == waiting:
@@ -311,8 +231,8 @@ class AsyncSemaphore(AsyncHeld):
             recheck = deadline
             if len(ahead) > WATCHED_MAX:
                 # One wait takes a limited number of keys. Whether another holder has left is checked every RECHECK_S.
-                ahead, recheck = ahead[-WATCHED_MAX:], Deadline(min(deadline.remaining_s, RECHECK_S))
-            done = await wait_keys(self._kv, ahead, until="deleted", any=True, deadline=recheck, lease=lease, what=what)
+                ahead, recheck = ahead[-WATCHED_MAX:], deadline.at_most(RECHECK_S)
+            done = await wait_keys(self._kv, ahead, until="deleted", any=True, deadline=recheck, lease=lease)
             if done is None and deadline.has_passed:
                 return 0
 
@@ -345,33 +265,11 @@ class AsyncSemaphore(AsyncHeld):
 # The rest is generated by `make blocking-client`: do not edit.
 
 
-class Semaphore(Held):
+class Semaphore(Acquirable):
     """A share of a semaphore; made by `kv.semaphore(name, capacity)`. Tasks or threads can use it together: each gets a share."""
 
     _recipe = AsyncSemaphore
     _async: AsyncSemaphore
-
-    @overload
-    def acquire(self, timeout: None = None, *, blocking: Literal[False]) -> bool: ...
-
-    @overload
-    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Revision: ...
-
-    @own_timeout
-    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Revision:
-        """Wait for a share, for `timeout` seconds at most (None: no limit; 0: only if it fits now).
-
-        Without `timeout` it waits as long as `with` does: for the semaphore's own `timeout`. Returns the fencing token.
-        Raises NotAcquired when the time is over, and InvalidRequest when this thread or task already holds a share
-        through this object, or when the semaphore exists with another capacity.
-
-        With `blocking=False` it does not wait, and returns whether it has a share, as threading.Lock does.
-        """
-        return run_or_abandon(self._async._kv, self._async.acquire(timeout, blocking=blocking))
-
-    def release(self) -> None:
-        """Release the share. Raises NotHeld when none is held, and LockLost when it was lost before."""
-        run_or_abandon(self._async._kv, self._async.release())
 
     def resize(self, capacity: int) -> None:
         """Change the capacity for all clients, whatever capacity they were made with.
@@ -386,7 +284,3 @@ class Semaphore(Held):
 
     standing = status
     """The older name of `status`."""
-
-    def __enter__(self) -> "Semaphore":
-        run_or_abandon(self._async._kv, self._async.__aenter__())
-        return self

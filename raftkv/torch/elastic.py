@@ -34,10 +34,7 @@ from torch.distributed.elastic.rendezvous.api import (
     RendezvousStateError,
     RendezvousStoreInfo,
 )
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
-    DynamicRendezvousHandler,
-    create_handler,
-)
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler, create_handler
 from torch.distributed.elastic.utils.logging import get_logger
 
 from raftkv.client.options import DEFAULT_ENDPOINTS, find_target

@@ -18,9 +18,9 @@ from pathlib import Path
 from socket import gethostname
 from typing import Any, Coroutine, Final
 
+from raftkv.client.kept_lease import AsyncKeptLease
 from raftkv.client.txn import Delete, Operation, Put, Value, missing
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, MissingExtra, RaftKVError
-from raftkv.recipes.client_protocol import LeaseHandle
 from raftkv.recipes.clients import AsyncClient, connect
 from raftkv.recipes.queue_entry import process_name
 from raftkv.recipes.rendezvous import OPERATIONS_PER_TXN
@@ -239,7 +239,7 @@ class Lighthouse:
                 replica.waiting.answer(message)
                 replica.waiting = None
 
-    async def _publish(self, kv: AsyncClient, lease: LeaseHandle) -> None:
+    async def _publish(self, kv: AsyncClient, lease: AsyncKeptLease) -> None:
         """Write down which replicas send heartbeats, and which wait for a quorum."""
         self._unwritten |= self._replicas.keys()
         while True:
@@ -249,13 +249,13 @@ class Lighthouse:
             self._has_unwritten.clear()
             await self._has_unwritten.wait()
 
-    def _write_of(self, name: str, lease: LeaseHandle) -> Operation:
+    def _write_of(self, name: str, lease: AsyncKeptLease) -> Operation:
         replica, key = self._replicas.get(name), self._prefix + REPLICA + name.encode()
         if replica is None or replica.is_silent:
             return Delete(key)
         return Put(key, b"" if replica.waiting is None else replica.call, lease=lease.id)
 
-    async def _lead(self, kv: AsyncClient, lease: LeaseHandle, current: RoundIncarnation) -> None:
+    async def _lead(self, kv: AsyncClient, lease: AsyncKeptLease, current: RoundIncarnation) -> None:
         """Wait to be elected, then form quorums."""
         election = kv.election(self._prefix + LEAD, lease=lease)
         await election.campaign(f"{process_name()} {_place()}")
@@ -389,7 +389,7 @@ async def _until_one_ends(*parts: Coroutine[Any, Any, None]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _lost(lease: LeaseHandle) -> None:
+async def _lost(lease: AsyncKeptLease) -> None:
     await lease.lost.wait()
     raise LockLost("the cluster did not answer in time")
 

@@ -6,7 +6,6 @@ It is one key, which is written by compare-and-set on the key's revision.
 import pickle
 import time
 from datetime import timedelta
-from hashlib import blake2b
 from io import BytesIO
 from typing import Any, Callable, Final, Iterable
 
@@ -19,6 +18,7 @@ from raftkv.client.results import TxnResult
 from raftkv.client.txn import ModRevision, Put, missing
 from raftkv.errors import LeaseNotFound, RaftKVError
 from raftkv.recipes.clients_blocking import Client
+from raftkv.recipes.rendezvous_round import shared_lease_id
 from raftkv.recipes.rendezvous_runs import STATE_PREFIX, TorchrunRecord
 from raftkv.torch.local_times import LocalTimes
 from raftkv.torch.url import TTL_S
@@ -143,8 +143,7 @@ class RaftKVBackend(RendezvousBackend):
         """Write the state on the lease that all agents of the run keep alive together."""
         for last in (False, True):
             if self._lease is None or self._lease.lost.is_set():
-                shared_id = (int.from_bytes(blake2b(self._key, digest_size=8).digest()) >> 1) or 1
-                self._lease = self._client.lease(self._ttl_s, shared_id=shared_id).__enter__()
+                self._lease = self._client.lease(self._ttl_s, shared_id=shared_lease_id(self._key)).__enter__()
             put = Put(self._key, value, lease=self._lease.id)
             try:
                 return self._client.txn().if_(condition).then(put).commit(timeout=self.call_timeout_s)

@@ -70,7 +70,7 @@ INTERNAL = {
     "Job": {"begun", "given_up", "is_same", "moved", "pack", "released"},
     **{key: {"command"} for key in ("Put", "Delete", "Get", "Range", "Txn")},
     "AsyncJobs": {"kv"},
-    "AsyncQueue": {"kv", "prefix"},
+    "AsyncQueue": {"kv"},
     "Compare": {"items"},
     "Watch": {"abandon"},
 }

@@ -334,8 +334,8 @@ async def test_no_pool_is_overcommitted_while_nodes_and_workers_die(cluster: Clu
             add({**demand, **solver}, -1)
             if randomness.random() < 0.05:
                 died += 1
-                grant._watching.cancel()  # dies without a word: its session runs out
-                await grant._lease.revoke()
+                grant._watch.end()  # dies without a word: its session runs out
+                await grant._lease.end()
                 continue
             try:
                 await grant.release()

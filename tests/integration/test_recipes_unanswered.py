@@ -144,7 +144,7 @@ async def test_a_request_that_is_granted_while_it_is_given_up(healthy: Cluster) 
 
         async def get_kv(key: Any, **options: Any) -> Any:
             found = await real(key, **options)
-            if key.startswith(b"raftkv.pools/r/") and grant._open:
+            if key.startswith(b"raftkv.pools/r/") and grant._is_open:
                 await grant.release()
             return found
 

@@ -33,7 +33,7 @@ GPUS = 3
 LOST_ANSWERS = 0.01
 CLOCKS_S = (0, 0, 0, -300, 300)
 STEPS_MAX = 200_000
-FILES = ("/jobs.py", "job_choice.py", "entry_choice.py", "job_table.py", "job_workers.py", "queue_entry.py")
+FILES = ("/jobs.py", "job_choice.py", "entry_choice.py", "job_table.py", "job_workers.py", "claims.py")
 """Threads can be interrupted at any line of these."""
 
 action = ContextVar("action", default="")

@@ -8,7 +8,7 @@ from typing import Any, Callable, Final, Sequence, cast
 
 from raftkv.daemon.etcd import election
 from raftkv.recipes import lock, semaphore
-from raftkv.recipes.queue_entry import check_lease, wait_keys
+from raftkv.recipes.queue_entry import wait_keys
 from raftkv.replica.groups import Group
 from raftkv.replica.lessor import Lessor
 from raftkv.replica.reads import ReadExecutor
@@ -107,15 +107,15 @@ def lock_without_recheck() -> None:
     """In the client: a lock is acquired as soon as the key before its own is gone, although that may have been a waiter that gave up."""
 
     async def wait_until_first(
-        self: lock.AsyncLock, key: bytes, created: int, ahead: bytes | None, lease: Any, deadline: Any
+        self: lock.LockQueue, key: bytes, created: int, ahead: bytes | None, lease: Any, deadline: Any
     ) -> bool:
-        check_lease(lease, "lock")
+        lease.check()
         if ahead is None:
             return True
-        waited = await wait_keys(self._kv, [ahead], until="deleted", deadline=deadline, lease=lease, what="lock")
+        waited = await wait_keys(self._kv, [ahead], until="deleted", deadline=deadline, lease=lease)
         return waited is not None
 
-    lock.AsyncLock._wait_turn = wait_until_first  # type: ignore[method-assign]
+    lock.LockQueue._wait_turn = wait_until_first  # type: ignore[method-assign]
 
 
 def stale_permissions() -> None:

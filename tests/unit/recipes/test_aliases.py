@@ -8,7 +8,6 @@ import pytest
 
 from raftkv.errors import InvalidRequest
 from raftkv.recipes import group, jobs, jobs_blocking, lock, pool, pool_blocking, queue, semaphore
-from raftkv.recipes.client_protocol import as_lease_handle, at_risk_flag
 
 ALIASES = [
     ("at_risk", "doubt", [lock.AsyncLock, lock.Lock]),
@@ -29,9 +28,11 @@ def test_the_older_name_is_an_alias(name, older, classes):
         assert vars(cls)[name] is vars(cls)[older]
 
 
-def test_a_lease_class_of_a_program_may_have_the_older_name_only():
+async def test_a_lease_class_of_a_program_may_have_the_older_name_only(kv):
     event = threading.Event()
-    assert at_risk_flag(as_lease_handle(SimpleNamespace(id=7, lost=threading.Event(), doubt=event))) is event
+    lease = SimpleNamespace(id=(await kv.lease_grant(10)).id, lost=threading.Event(), valid_for=10, doubt=event)
+    async with kv.lock("x", lease=lease) as held:
+        assert held.at_risk is event
 
 
 @pytest.fixture

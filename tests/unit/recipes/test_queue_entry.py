@@ -2,7 +2,8 @@
 
 import pytest
 
-from raftkv.recipes.queue_entry import Session, enter_lease
+from raftkv.recipes.claims import Session
+from raftkv.recipes.queue_entry import enter_lease
 
 
 @pytest.mark.parametrize(("wait", "grant_timeout"), [(None, None), (0, None), (0.1, 5.0), (60.0, 60.0)])
@@ -10,13 +11,13 @@ async def test_a_short_wait_does_not_shorten_the_grant(kv, monkeypatch, wait, gr
     """Otherwise a slow disk would look like a lock that is not free."""
     timeouts, lease = [], kv.lease
     monkeypatch.setattr(kv, "lease", lambda ttl, timeout: timeouts.append(timeout) or lease(ttl))
-    await enter_lease(kv, 10.0, None, wait)
+    await enter_lease(kv, 10.0, None, "x", wait)
     assert timeouts == [grant_timeout]
 
 
 async def test_a_caller_does_not_end_a_lease_that_another_one_has_just_entered(kv):
     """Two threads: the second one reads `_current`, then the first one enters, then the second one goes on."""
-    first = await kv.lease(10).__aenter__()
+    first = await enter_lease(kv, 10, None, "x")
 
     class Overtaken(dict):
         def get(self, key, default=None):

@@ -34,8 +34,9 @@ class Lease:
     async def __aenter__(self):
         await asyncio.sleep(0)
         self.cluster.renewed.append(self)
+        return self
 
-    async def revoke(self):
+    async def _end(self, *_):
         self.cluster.renewed.remove(self)
 
 
@@ -48,7 +49,7 @@ async def test_a_participant_goes_on_in_a_round_that_has_outlived_its_outage():
         cluster.renewed.clear()
         again = await asyncio.gather(*(round_.incarnation() for _ in range(3)))
         assert [one.token for one in again] == [first.token] * 3
-        assert cluster.renewed == [again[0].lease], "several that find out at once renew one lease"
+        assert cluster.renewed == [again[0].lease.kept], "several that find out at once renew one lease"
     cluster.renewed[0].lost.set()
     cluster.renewed.clear()
     cluster.token = 9  # the round has ended, and started again

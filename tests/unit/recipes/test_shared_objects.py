@@ -166,7 +166,7 @@ async def test_a_participant_that_has_left_cannot_leave_for_another_one(kv):
     async with barrier:
         pass
     await in_another_task(barrier.enter)
-    with pytest.raises(NotHeld, match="not entered by this thread or task, but by another one"):
+    with pytest.raises(NotHeld, match="not held by this thread or task, but by another one"):
         await barrier.leave()
 
 

@@ -101,7 +101,7 @@ class QueueLoad(Handing):
         if not number and claim.attempt == 1:
             self.seen.note("order", int(value))
         try:
-            with self.has((queue.prefix, claim.id), claim):
+            with self.has((queue._prefix, claim.id), claim):
                 await queue.length()
         except RaftKVError:
             await self.give_up(claim, queue)
