@@ -13,18 +13,29 @@ import os
 from threading import local
 from typing import Final, Sequence
 
+from raftkv.client.requests import as_integer
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Compare, ModRevision
+from raftkv.errors import InvalidRequest
 from raftkv.recipes.idle_workers import CARE_S
 from raftkv.recipes.queue_entry import Deadline
 from raftkv.units import Revision
 
+PRIORITY_MAX: Final = 10**9
 SPREAD_MIN: Final = 32
 SPREAD_GROWTH: Final = 4
 SPREAD_MAX: Final = 100_000
 CARE_S_PER_SPREAD: Final = 0.01
 PRIORITY_BYTES: Final = len("q/0000000000/")
 """The names of entries begin with their table and their priority."""
+
+
+def checked_priority(priority: int) -> int:
+    """Raises InvalidRequest."""
+    priority = as_integer(priority, "priority")
+    if not -PRIORITY_MAX <= priority <= PRIORITY_MAX:
+        raise InvalidRequest(f"the priority must be between -{PRIORITY_MAX} and {PRIORITY_MAX}")
+    return priority
 
 
 class EntryChoice(local):

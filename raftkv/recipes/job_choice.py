@@ -12,10 +12,10 @@ from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import Get, Operation
 from raftkv.recipes import job_model
 from raftkv.recipes.entry_choice import EntryChoice, random_below
-from raftkv.recipes.job_model import QUEUED, Job, find_job
+from raftkv.recipes.job_model import QUEUED, Job, find_job, job_in
 from raftkv.recipes.job_resources import NO_RESOURCES, has_all
 from raftkv.recipes.job_table import JobTable
-from raftkv.recipes.paging import PAGE_KEYS, after, page, ranges_of
+from raftkv.recipes.paging import PAGE_KEYS, after, page, ranges_of, read
 from raftkv.units import Revision
 
 QUEUED_READ: Final = 32
@@ -143,7 +143,7 @@ class JobChoice(EntryChoice):
         queued = passed.without(entries)
         while not queued and first.more:
             following = page(self._prefix, limit=PAGE_KEYS, start=after(first.kvs[-1]))
-            (first,) = ranges_of(await kv.txn().then(following).commit())
+            (first,) = await read(kv, following)
             following_entries = await self._entries_of(first, others)
             entries += following_entries
             queued = passed.without(following_entries)
@@ -169,8 +169,8 @@ class JobChoice(EntryChoice):
     async def leave_out_stale(self, entry: KeyValue, passed: Passed) -> None:
         """Pass an entry that stands for no queued job, as after damage: otherwise it would be tried without end."""
         job_key = self._table.job_key(self.id_of(entry.key))
-        entries, documents = ranges_of(await self._table.kv.txn().then(Get(entry.key), Get(job_key)).commit())
-        job = find_job(documents.kvs[0]) if documents.kvs else None
+        entries, documents = await read(self._table.kv, Get(entry.key), Get(job_key))
+        job = job_in(documents)
         if entries.kvs and (job is None or job.state != QUEUED):
             passed.leave_out(entry.key)
 
@@ -182,12 +182,8 @@ class JobChoice(EntryChoice):
         start = len(self._prefix)
         entries = [kv for kv in found.kvs if job_model.is_queue_name(kv.key[start:])]
         unknown = {demand: entry for entry in entries if (demand := job_model.demand_of(entry)) not in self._demands}
-        if unknown:
-            documents = ranges_of(await self._table.kv.txn().then(*self._reads_of(list(unknown.values()))).commit())
-            for demand, document in zip(unknown, documents, strict=True):
-                job = find_job(document.kvs[0]) if document.kvs else None
-                if job is not None:
-                    self._demands[demand] = job.resources
+        jobs = await self._table.find_all([self.id_of(entry.key) for entry in unknown.values()])
+        self._demands.update((demand, job.resources) for demand, job in zip(unknown, jobs, strict=True) if job)
         able = []
         for entry in entries:
             wanted = self._demands.get(job_model.demand_of(entry))
@@ -208,7 +204,7 @@ class JobChoice(EntryChoice):
     async def _read_job(self) -> Job | None:
         """The next job that still waits."""
         if entries := self.take(self._jobs_read):
-            found = ranges_of(await self._table.kv.txn().then(*self._reads_of(entries)).commit())
+            found = await read(self._table.kv, *self._reads_of(entries))
             self.on_documents(each.kvs[0] for each in found if each.kvs)
         return self._next_queued()
 

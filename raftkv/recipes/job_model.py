@@ -14,10 +14,10 @@ from dataclasses import MISSING, dataclass, field, fields, replace
 from time import time
 from typing import Any, Final, Mapping, Sequence
 
-from raftkv.client.requests import as_integer
-from raftkv.client.results import KeyValue
+from raftkv.client.results import KeyValue, RangeResult
 from raftkv.errors import InvalidRequest, JobState
 from raftkv.limits import DEFAULT_LIMITS, KIB
+from raftkv.recipes.entry_choice import PRIORITY_MAX
 from raftkv.recipes.job_reports import as_text
 from raftkv.recipes.job_resources import DEMAND, demand
 from raftkv.units import Revision
@@ -27,7 +27,6 @@ SUCCEEDED, FAILED, CANCELLED, TIMED_OUT = "succeeded", "failed", "cancelled", "t
 STATES: Final = (SUBMITTED, QUEUED, RUNNING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT)
 ENDED: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, TIMED_OUT})
 RETRIED: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
-PRIORITY_MAX: Final = 10**9
 NEEDS_MAX: Final = 1_000
 PAUSE_MAX_S: Final = 3600.0
 RETURNS_AT_ONCE: Final = 3
@@ -373,12 +372,9 @@ def find_job(kv: KeyValue) -> Job | None:
         return None
 
 
-def checked_priority(priority: int) -> int:
-    """Raises InvalidRequest."""
-    priority = as_integer(priority, "priority")
-    if not -PRIORITY_MAX <= priority <= PRIORITY_MAX:
-        raise InvalidRequest(f"the priority must be between -{PRIORITY_MAX} and {PRIORITY_MAX}")
-    return priority
+def job_in(document: RangeResult) -> Job | None:
+    """As `find_job`, for the answer to a read of one key."""
+    return find_job(document.kvs[0]) if document.kvs else None
 
 
 def as_labels(labels: Mapping[str, object] | None) -> dict[str, str]:

@@ -6,6 +6,7 @@ from typing import Mapping, Sequence
 from raftkv.client.requests import as_integer
 from raftkv.errors import InvalidRequest
 from raftkv.recipes import job_model
+from raftkv.recipes.entry_choice import checked_priority
 from raftkv.recipes.job_model import Job
 from raftkv.recipes.job_resources import DEMAND, checked_resources
 from raftkv.recipes.queue_entry import check_duration
@@ -57,7 +58,7 @@ class NewJob:
         job = Job(
             job_id,
             self.payload,
-            priority=job_model.checked_priority(self.priority),
+            priority=checked_priority(self.priority),
             attempts_max=as_integer(self.attempts, "attempts"),
             run_limit=float(self.run_limit),
             workers=as_integer(self.workers, "workers"),

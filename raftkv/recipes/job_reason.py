@@ -3,14 +3,14 @@
 from time import time
 from typing import Final, NamedTuple, Sequence
 
-from raftkv.client.txn import Get, Range
+from raftkv.client.txn import Range
 from raftkv.recipes import job_model
 from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.recipes.idle_workers import worker_counts
 from raftkv.recipes.job_model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job
 from raftkv.recipes.job_table import JobTable
 from raftkv.recipes.job_workers import ELSEWHERE_S, WorkerTable
-from raftkv.recipes.paging import page, ranges_of
+from raftkv.recipes.paging import page, read
 
 NEEDED_READ: Final = 50
 NAMES_LISTED: Final = 10
@@ -32,8 +32,8 @@ class Workers(NamedTuple):
 
 async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     """Why a job does not run; "" if it runs or has succeeded. `prefix`: that of its queue's keys."""
+    table = JobTable(kv, prefix)
     if job.state == QUEUED:
-        table = JobTable(kv, prefix)
         if await kv.get_kv(table.paused_key) is not None:
             return "The queue is paused."
         others = WorkerTable(table, {})
@@ -48,10 +48,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         aside = sorted({worker.machine for worker in await others.list() if worker.is_set_aside})
         return f"{why} Set aside, because job after job has failed there: {', '.join(aside)}." if aside else why
     if job.state == SUBMITTED and job.waits_for:
-        keys = [prefix + b"j/" + needed.encode() for needed in job.waits_for[:NEEDED_READ]]
-        found = ranges_of(await kv.txn().then(*map(Get, keys)).commit())
-        needed = [job_model.unpack_job(document.kvs[0]) if document.kvs else None for document in found]
-        return _why_needing(job, needed)
+        return _why_needing(job, await table.find_all(job.waits_for[:NEEDED_READ]))
     if job.state == SUBMITTED:
         return _why_submitted(job)
     return _why_ended(job)
@@ -66,7 +63,7 @@ async def _look(kv: ClientOperations, prefix: bytes, job: Job) -> tuple[int, Wor
         *worker_counts(prefix),
         page(prefix + b"r/", limit=RUNNING_READ),
     ]
-    before, joined, claimed, *idle, running = ranges_of(await kv.txn().then(*reads).commit())
+    before, joined, claimed, *idle, running = await read(kv, *reads)
     others = claimed.count - joined.count
     busy = others if running.more else min(others, sum(job_model.unpack_needs(entry)[0] for entry in running.kvs))
     total = claimed.count + sum(found.count for found in idle)

@@ -21,13 +21,13 @@ from time import time
 from typing import Callable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import KeyValue, RangeResult
-from raftkv.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, missing
+from raftkv.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Range, missing
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, LeaseNotFound, RaftKVError, TooManyKeys
 from raftkv.recipes import job_model
 from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.recipes.idle_workers import bell
 from raftkv.recipes.job_model import ENDED, QUEUED, RUNNING, SUCCEEDED, Job, unpack_job
-from raftkv.recipes.paging import page, pages, ranges_of
+from raftkv.recipes.paging import page, pages, ranges_of, read
 from raftkv.recipes.queue_entry import printable
 from raftkv.units import Revision
 from raftkv.wire.commands import prefix_range_end
@@ -95,16 +95,18 @@ class JobTable:
             raise InvalidRequest(f"the key {printable(kv.key)!r} holds no job: delete it, or use another name")
         return job
 
+    async def find_all(self, job_ids: Sequence[str], revision: Revision = 0) -> list[Job | None]:
+        """These jobs at a revision (0: now); None for those that do not exist."""
+        found: list[Job | None] = []
+        for first in range(0, len(job_ids), DOCUMENTS_READ):
+            reads = [Range(self.job_key(each), revision=revision) for each in job_ids[first : first + DOCUMENTS_READ]]
+            found += map(job_model.job_in, await read(self.kv, *reads))
+        return found
+
     async def states(self, job_ids: Sequence[str]) -> dict[str, str | None]:
         """The states of these jobs; None for those that do not exist."""
-        found: dict[str, str | None] = {}
-        for first in range(0, len(job_ids), DOCUMENTS_READ):
-            some = job_ids[first : first + DOCUMENTS_READ]
-            done = await self.kv.txn().then(*(Get(self.job_key(job_id)) for job_id in some)).commit()
-            for job_id, document in zip(some, ranges_of(done), strict=True):
-                job = job_model.find_job(document.kvs[0]) if document.kvs else None
-                found[job_id] = None if job is None else job.state
-        return found
+        jobs = zip(job_ids, await self.find_all(job_ids), strict=True)
+        return {job_id: None if job is None else job.state for job_id, job in jobs}
 
     async def get(self, job_id: str) -> Job:
         """The job. Raises JobNotFound."""

@@ -21,7 +21,7 @@ from raftkv.recipes.idle_workers import CARE_S, bell
 from raftkv.recipes.job_model import RUNNING, SUBMITTED, TIMED_OUT, Job
 from raftkv.recipes.job_table import NO_WORKER, JobTable
 from raftkv.recipes.job_workers import WorkerTable
-from raftkv.recipes.paging import page, pages, ranges_of
+from raftkv.recipes.paging import page, pages, ranges_of, read
 from raftkv.units import Revision
 
 DUE_MAX: Final = 64
@@ -66,12 +66,8 @@ class Upkeep:
         """Do it, unless another client begins now. Returns whether a job has changed."""
         self._last = monotonic()
         table = self._table
-        done = await (
-            table.kv.txn()
-            .then(*(page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/")))
-            .commit()
-        )
-        running, delayed, waiting = (bool(found.kvs) for found in ranges_of(done))
+        firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/")]
+        running, delayed, waiting = (bool(found.kvs) for found in await read(table.kv, *firsts))
         self.has_cares = running or delayed or waiting
         if not self.has_cares:
             return False
@@ -175,7 +171,7 @@ class Upkeep:
         table, begun = self._table, 0
         prefix = table.prefix + b"s/"
         counts = [Range(prefix=table.prefix + part, count_only=True) for part in (b"s/", b"d/")]
-        delayed, waiting = (found.count for found in ranges_of(await table.kv.txn().then(*counts).commit()))
+        delayed, waiting = (found.count for found in await read(table.kv, *counts))
         due_left = delayed - waiting
         if due_left <= 0:
             return 0
@@ -183,7 +179,7 @@ class Upkeep:
         async for entries in pages(table.kv, prefix, limit=DUE_MAX, keys_only=True):
             names = list(filter(job_model.is_delay_name, (kv.key[len(prefix) :] for kv in entries)))
             timers = [Get(table.delay_key(job_model.id_of_delay_name(name))) for name in names]
-            found = ranges_of(await table.kv.txn().then(*timers).commit()) if timers else []
+            found = await read(table.kv, *timers) if timers else []
             for name, timer in zip(names, found, strict=True):
                 if not timer.kvs:
                     begun += await self._queue(name)
@@ -241,8 +237,7 @@ class Upkeep:
         prefix = table.prefix + b"w/"
         for _ in range(NEEDED_MAX):
             start = table.need_prefix(cursor)[:-1] + b"0" if cursor else b""  # behind all keys of `cursor`
-            done = await table.kv.txn().then(page(prefix, start=start, limit=1, keys_only=True)).commit()
-            (found,) = ranges_of(done)
+            (found,) = await read(table.kv, page(prefix, start=start, limit=1, keys_only=True))
             if not found.kvs:
                 return ""
             cursor = found.kvs[0].key[len(prefix) :].split(b"/")[0].decode()

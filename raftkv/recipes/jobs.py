@@ -33,6 +33,7 @@ from raftkv.recipes import job_model
 from raftkv.recipes.block import begins_block
 from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
+from raftkv.recipes.entry_choice import checked_priority
 from raftkv.recipes.idle_workers import CARE_S, IdleWorker, bell, worker_counts
 from raftkv.recipes.job_choice import JobChoice, Look, Passed
 from raftkv.recipes.job_model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, find_job, unpack_job
@@ -364,9 +365,8 @@ class AsyncJobs(AsyncWorkQueue):
         """
         if state is not None and state not in job_model.STATES:
             raise InvalidRequest(f"the state must be one of {', '.join(job_model.STATES)}, not {state!r}")
-        async for kvs in self._indexed(state) if state in (QUEUED, RUNNING) else pages(self.kv, self._prefix + b"j/"):
-            for kv in kvs:
-                job = find_job(kv)
+        async for jobs in self._pages(state):
+            for job in jobs:
                 if job is not None and not job_model.is_filtered(job, state, labels):
                     yield job
 
@@ -407,7 +407,7 @@ class AsyncJobs(AsyncWorkQueue):
 
         Raises JobNotFound, or JobState when it has ended.
         """
-        priority = job_model.checked_priority(priority)
+        priority = checked_priority(priority)
         return await self._table.change(job_id, lambda job: job.prioritized(priority))
 
     async def pause(self) -> None:
@@ -847,8 +847,12 @@ class AsyncJobs(AsyncWorkQueue):
         except RaftKVError:
             await self._session.end()
 
-    async def _indexed(self, state: str | None) -> AsyncIterator[Sequence[KeyValue]]:
-        """The documents of all queued or running jobs, by the index of that state."""
+    async def _pages(self, state: str | None) -> AsyncIterator[Iterable[Job | None]]:
+        """All jobs, or only those in `state` if that has an index."""
+        if state not in (QUEUED, RUNNING):
+            async for documents in pages(self.kv, self._prefix + b"j/"):
+                yield map(find_job, documents)
+            return
         prefix = self._prefix + (b"q/" if state == QUEUED else b"r/")
         revision = (await self.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision
         async for entries in pages(self.kv, prefix, keys_only=True, revision=revision):
@@ -857,12 +861,8 @@ class AsyncJobs(AsyncWorkQueue):
                 ids = [job_model.id_of_queue_name(name) for name in names if job_model.is_queue_name(name)]
             else:
                 ids = [name.decode(errors="replace") for name in names]
-            for first in range(0, len(ids), DOCUMENTS_READ):
-                keys = [self._table.job_key(job_id) for job_id in ids[first : first + DOCUMENTS_READ]]
-                parts = [page(key, limit=1, start=key, revision=revision) for key in keys]
-                done = await self.kv.txn().then(*parts).commit()
-                found = zip(keys, ranges_of(done), strict=True)
-                yield [document.kvs[0] for key, document in found if document.kvs and document.kvs[0].key == key]
+            for first in range(0, len(ids), DOCUMENTS_READ):  # each may be large
+                yield await self._table.find_all(ids[first : first + DOCUMENTS_READ], revision)
 
 
 def same_job(existing: Job, job: Job) -> Job:

@@ -19,7 +19,6 @@ class Grant(Hold):
     It lasts until `release`, the end of its `with` block, the end of its lease, or until the cluster ends it.
     """
 
-    _recipe = AsyncGrant
     _async: AsyncGrant
 
     @property

@@ -19,7 +19,8 @@ from raftkv.errors import InvalidRequest, LockLost, NotAcquired, NotHeld, RaftKV
 from raftkv.recipes.block import begins_block
 from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue, Hold, WorkQueue
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, iterate, run
-from raftkv.recipes.entry_choice import EntryChoice
+from raftkv.recipes.entry_choice import PRIORITY_MAX as PRIORITY_MAX
+from raftkv.recipes.entry_choice import EntryChoice, checked_priority
 from raftkv.recipes.idle_workers import IdleWorker, bell
 from raftkv.recipes.job_reports import is_success
 from raftkv.recipes.paging import page, ranges_of
@@ -27,7 +28,6 @@ from raftkv.recipes.queue_entry import TTL_S, check_duration, printable
 from raftkv.units import Revision
 from raftkv.wire.commands import IGNORE_VALUE
 
-PRIORITY_MAX = 10**9
 ITEMS_READ = 32
 ITEMS_READ_MAX = 2_000
 CLAIMS_BEFORE_LAST = 3
@@ -162,9 +162,7 @@ class AsyncQueue(AsyncWorkQueue):
 
         Items of a larger `priority` are claimed first. Returns the item's id. Raises InvalidRequest.
         """
-        priority = as_integer(priority, "priority")
-        if not -PRIORITY_MAX <= priority <= PRIORITY_MAX:
-            raise InvalidRequest(f"the priority must be between -{PRIORITY_MAX} and {PRIORITY_MAX}")
+        priority = checked_priority(priority)
         number = await self.kv.increment(self._prefix + b"n", timeout=timeout)
         item = b"%010d/%020d" % (PRIORITY_MAX - priority, number)
         await self.kv.txn().then(Put(self._prefix + b"i/" + item, value), bell(self._prefix)).commit(timeout=timeout)
@@ -339,7 +337,6 @@ class Claim(Hold):
     Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another exception.
     """
 
-    _recipe = AsyncClaim
     _async: AsyncClaim
 
     @property

@@ -37,7 +37,7 @@ from typing import (
 from raftkv.client.fork import inherited_error
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes, Until, as_bytes, check_number
-from raftkv.client.results import KeyValue, RangeResult, WaitResult
+from raftkv.client.results import KeyValue, WaitResult
 from raftkv.client.txn import CreateRevision, Delete, Get, Operation
 from raftkv.client.txn import Lease as LeaseOf
 from raftkv.errors import (
@@ -51,6 +51,7 @@ from raftkv.errors import (
     Unreachable,
 )
 from raftkv.recipes.client_protocol import Blocking, ClientOperations, LeaseHandle, is_blocking, run_or_abandon
+from raftkv.recipes.paging import read
 from raftkv.units import Revision
 from raftkv.wire.commands import KEYS_ONLY, RANGE, SORT_ASCEND, SORT_CREATE, SORT_DESCEND, UNCOUNTED, prefix_range_end
 
@@ -93,9 +94,7 @@ async def entries_before(
     """
     before, limit = created, 1
     while True:
-        reads = kv.txn().then(Get(key), newest(prefix, limit, before=before, keys_only=keys_only))
-        own, older = (await reads.commit()).responses
-        assert isinstance(own, RangeResult) and isinstance(older, RangeResult), "two ranges"
+        own, older = await read(kv, Get(key), newest(prefix, limit, before=before, keys_only=keys_only))
         if not own.kvs or own.kvs[0].create_revision != created:
             raise LockLost(f"the entry {printable(key)!r} in the queue is gone: its lease has ended")
         for entry in older.kvs:
@@ -116,8 +115,7 @@ async def oldest_entry(
     while True:
         bounds = (0, 0, after, 0)
         command = [RANGE, UNCOUNTED, prefix, prefix_range_end(prefix), limit, revision, SORT_ASCEND, SORT_CREATE]
-        found = (await kv.txn().then(Operation([*command, *bounds])).commit()).responses[0]
-        assert isinstance(found, RangeResult), "a range"
+        (found,) = await read(kv, Operation([*command, *bounds]))
         own = (entry for entry in found.kvs if is_entry(entry, prefix) and mark_of(entry.key) not in unless)
         entry = next(own, None)
         if entry is not None or not found.more:

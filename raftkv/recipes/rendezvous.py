@@ -13,12 +13,12 @@ gets the next item of a queue.
 import json
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, Iterator, Sequence, TypeVar
+from typing import TYPE_CHECKING, Awaitable, Callable, Final, Iterator, Sequence, TypeVar
 
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes, as_bytes, check_number
-from raftkv.client.results import RangeResult, TxnResult, WaitResult
-from raftkv.client.txn import Delete, Get, Operation, Put, Range, Value, missing
+from raftkv.client.results import TxnResult, WaitResult
+from raftkv.client.txn import Compare, Delete, Get, Operation, Put, Range, Value, missing
 from raftkv.errors import (
     DeadlineExceeded,
     FencingTokenStale,
@@ -29,9 +29,10 @@ from raftkv.errors import (
     RaftKVError,
     Unsupported,
 )
-from raftkv.recipes.client_protocol import ClientOperations
+from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations
+from raftkv.recipes.paging import ranges_of, read
 from raftkv.recipes.queue_entry import Deadline, check_seconds, repeat_wait
-from raftkv.recipes.rendezvous_round import RANKS, RANKS_BYTES_MAX, Round, RoundIncarnation
+from raftkv.recipes.rendezvous_round import RANKS, RANKS_BYTES_MAX, Round
 from raftkv.units import Revision
 from raftkv.wire.protocol import WAIT_VALUES
 
@@ -70,6 +71,7 @@ class AsyncStore(Remade):
         check_number(timeout)
         self._round = round_
         self._kv = round_.kv
+        self._lease_id = round_.lease_id
         self._prefix = prefix
         self._timeout = timeout
 
@@ -98,7 +100,7 @@ class AsyncStore(Remade):
 
     async def set(self, key: Bytes, value: Bytes) -> None:
         """Write a value. This wakes the ranks that wait for the key."""
-        await self._write(lambda current: current.kv.put(self._key(key), value, lease=current.lease.id))
+        await self._write(lambda kv: kv.put(self._key(key), value, lease=self._lease_id))
 
     async def get(self, key: Bytes, timeout: float | None = None) -> bytes:
         """Wait until the key exists and return its value. `timeout` is in seconds. Raises DeadlineExceeded."""
@@ -109,11 +111,11 @@ class AsyncStore(Remade):
 
         Returns the new number. Raises NotANumber.
         """
-        return await self._write(lambda current: current.kv.increment(self._key(key), amount, lease=current.lease.id))
+        return await self._write(lambda kv: kv.increment(self._key(key), amount, lease=self._lease_id))
 
     async def append(self, key: Bytes, value: Bytes) -> None:
         """Append to a value, initially empty."""
-        await self._write(lambda current: current.kv.append(self._key(key), value, lease=current.lease.id))
+        await self._write(lambda kv: kv.append(self._key(key), value, lease=self._lease_id))
 
     async def compare_set(self, key: Bytes, expected: Bytes, desired: Bytes) -> bytes:
         """Write `desired` if the value is `expected`, or if the key is missing and `expected` is empty.
@@ -122,22 +124,16 @@ class AsyncStore(Remade):
         If the key is missing and `expected` is not empty, it writes nothing and returns `expected`, as TCPStore does.
         """
         name, wanted, new = self._key(key), as_bytes(expected), as_bytes(desired)
-
-        def swap(current: RoundIncarnation) -> Awaitable[TxnResult]:
-            put = Put(name, new, lease=current.lease.id)
-            otherwise = self._kv.txn().if_(missing(name)).then(*([] if wanted else [put])).else_(Get(name))
-            return current.kv.txn().if_(Value(name) == wanted).then(put).else_(otherwise).commit()
-
-        done = await self._write(swap)
+        put = Put(name, new, lease=self._lease_id)
+        otherwise = self._kv.txn().if_(missing(name)).then(*([] if wanted else [put])).else_(Get(name))
+        done = await self._write(lambda kv: kv.txn().if_(Value(name) == wanted).then(put).else_(otherwise).commit())
         if done.succeeded:
             return new
         inner = done.responses[0]
         assert isinstance(inner, TxnResult), "the branch is a transaction"
         if inner.succeeded:
             return wanted if wanted else new
-        found = inner.responses[0]
-        assert isinstance(found, RangeResult), "a read"
-        return found.kvs[0].value
+        return ranges_of(inner)[0].kvs[0].value
 
     async def check(self, keys: Sequence[Bytes]) -> bool:
         """Whether all keys exist; True for an empty list. A queue that is not empty counts as an existing key."""
@@ -204,21 +200,14 @@ class AsyncStore(Remade):
         if len(keys) != len(values):
             raise InvalidRequest(f"{len(keys)} keys and {len(values)} values")
         pairs = {self._key(key): value for key, value in zip(keys, values, strict=True)}
-        names = list(pairs)
-        for start in range(0, len(names), OPERATIONS_PER_TXN):
-            part = {name: pairs[name] for name in names[start : start + OPERATIONS_PER_TXN]}
+        puts = [Put(name, value, lease=self._lease_id) for name, value in pairs.items()]
+        for start in range(0, len(puts), OPERATIONS_PER_TXN):
             with _after_a_write() if start else nullcontext():
-                await self._write(partial(self._put_all, part))
-
-    @staticmethod
-    def _put_all(pairs: dict[bytes, Bytes], current: RoundIncarnation) -> Awaitable[TxnResult]:
-        return (
-            current.kv.txn().then(*(Put(name, value, lease=current.lease.id) for name, value in pairs.items())).commit()
-        )
+                await self._commit([], *puts[start : start + OPERATIONS_PER_TXN])
 
     async def delete_key(self, key: Bytes) -> bool:
         """Delete a key. Returns whether it existed."""
-        return bool(await self._write(lambda current: current.kv.delete(self._key(key))))
+        return bool(await self._write(lambda kv: kv.delete(self._key(key))))
 
     async def num_keys(self) -> int:
         """The number of keys of the whole round, also through a prefixed store. Queues are not counted."""
@@ -234,8 +223,8 @@ class AsyncStore(Remade):
         """Append to a first-in, first-out queue. This wakes the ranks that wait for an item."""
         while True:
             head, tail, unchanged = await self._bounds(key)
-            done = await self._write(partial(self._push, key, value, head, tail, unchanged))
-            if done.succeeded:
+            item = Put(self._item(key, tail), value, lease=self._lease_id)
+            if (await self._commit([unchanged], self._new_bounds(key, head, tail + 1), item)).succeeded:
                 return
 
     async def queue_pop(self, key: Bytes, block: bool = True, timeout: float | None = None) -> bytes:
@@ -253,30 +242,9 @@ class AsyncStore(Remade):
                     raise DeadlineExceeded(f"timed out waiting for an item in queue {as_bytes(key)!r}")
                 continue
             item = self._item(key, head)
-            taken = await self._write(partial(self._pop, key, item, head, tail, unchanged))
+            taken = await self._commit([unchanged], Get(item), Delete(item), self._new_bounds(key, head + 1, tail))
             if taken.succeeded:
-                found = taken.responses[0]
-                assert isinstance(found, RangeResult), "a read"
-                return found.kvs[0].value
-
-    def _push(
-        self, key: Bytes, value: Bytes, head: int, tail: int, unchanged: Any, current: RoundIncarnation
-    ) -> Awaitable[TxnResult]:
-        bounds = Put(self._bounds_key(key), b"%d %d" % (head, tail + 1), lease=current.lease.id)
-        return (
-            current.kv.txn()
-            .if_(unchanged)
-            .then(bounds, Put(self._item(key, tail), value, lease=current.lease.id))
-            .commit()
-        )
-
-    def _pop(
-        self, key: Bytes, item: bytes, head: int, tail: int, unchanged: Any, current: RoundIncarnation
-    ) -> Awaitable[TxnResult]:
-        bounds: Operation = Put(self._bounds_key(key), b"%d %d" % (head + 1, tail), lease=current.lease.id)
-        if head + 1 == tail:
-            bounds = Delete(self._bounds_key(key))
-        return current.kv.txn().if_(unchanged).then(Get(item), Delete(item), bounds).commit()
+                return ranges_of(taken)[0].kvs[0].value
 
     async def queue_len(self, key: Bytes) -> int:
         """The number of items in a queue."""
@@ -291,10 +259,10 @@ class AsyncStore(Remade):
         deadline = self._deadline(timeout)
         count = self._round.prefix + b"b/" + self._prefix + as_bytes(key)
         opened = count + b"/open"
-        arrived = await self._write(lambda current: current.kv.increment(count + b"/n", lease=current.lease.id))
+        arrived = await self._write(lambda kv: kv.increment(count + b"/n", lease=self._lease_id))
         if arrived >= world_size:
             with _after_a_write():
-                await self._write(lambda current: current.kv.put(opened, "", lease=current.lease.id))
+                await self._write(lambda kv: kv.put(opened, "", lease=self._lease_id))
             return
         if await self._wait([opened], deadline) is None:
             raise DeadlineExceeded(
@@ -324,7 +292,7 @@ class AsyncStore(Remade):
         """Write down who takes part, by rank, for `raftkv rendezvous`."""
         text = json.dumps(names)
         if len(text) <= RANKS_BYTES_MAX:
-            await self._write(lambda current: current.kv.put(self._round.prefix + RANKS, text, lease=current.lease.id))
+            await self._write(lambda kv: kv.put(self._round.prefix + RANKS, text, lease=self._lease_id))
 
     # For the TCPStore proxy, whose clients wait and read in separate requests.
 
@@ -367,13 +335,17 @@ class AsyncStore(Remade):
     def _deadline(self, timeout: float | None) -> Deadline:
         return Deadline(self._timeout if timeout is None else timeout)
 
-    async def _write(self, write: Callable[[RoundIncarnation], Awaitable[T]]) -> T:
+    async def _write(self, write: Callable[[GuardedOperations], Awaitable[T]]) -> T:
         """Write in the incarnation of the round that this client is in. Raises LockLost when it has ended."""
         current = await self._round.incarnation()
         try:
-            return await write(current)
+            return await write(current.kv)
         except (LeaseNotFound, FencingTokenStale) as error:
             raise await self._round.ended(may_have_happened=error.may_have_happened) from error
+
+    async def _commit(self, conditions: Sequence[Compare], *operations: Operation) -> TxnResult:
+        """As `_write`, for a transaction."""
+        return await self._write(lambda kv: kv.txn().if_(*conditions).then(*operations).commit())
 
     async def _wait(self, names: Sequence[bytes], deadline: Deadline, *, any: bool = False) -> WaitResult | None:
         """Wait until they exist, as `_repeat` does."""
@@ -394,7 +366,7 @@ class AsyncStore(Remade):
             raise await self._round.ended() from error
         return found
 
-    async def _bounds(self, key: Bytes) -> tuple[int, int, Any]:
+    async def _bounds(self, key: Bytes) -> tuple[int, int, Compare]:
         """The numbers of a queue's first item and of its next one, and the condition that they are unchanged."""
         name = self._bounds_key(key)
         kv = await self._kv.get_kv(name)
@@ -403,14 +375,17 @@ class AsyncStore(Remade):
         head, tail = map(int, kv.value.split())
         return head, tail, Value(name) == kv.value
 
+    def _new_bounds(self, key: Bytes, head: int, tail: int) -> Operation:
+        name = self._bounds_key(key)
+        return Delete(name) if head == tail else Put(name, b"%d %d" % (head, tail), lease=self._lease_id)
+
     async def _missing(self, keys: list[Bytes]) -> list[Bytes]:
         """The keys that have neither a value nor a queue with items. It reads 64 keys with each request."""
         absent: list[Bytes] = []
         for start in range(0, len(keys), OPERATIONS_PER_TXN):
             part = keys[start : start + OPERATIONS_PER_TXN]
             reads = [Range(name, count_only=True) for key in part for name in (self._key(key), self._bounds_key(key))]
-            found = (await self._kv.txn().then(*reads).commit()).responses
-            counts = [row.count for row in found if isinstance(row, RangeResult)]
+            counts = [found.count for found in await read(self._kv, *reads)]
             absent += [key for place, key in enumerate(part) if not (counts[2 * place] or counts[2 * place + 1])]
         return absent
 

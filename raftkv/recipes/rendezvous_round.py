@@ -14,10 +14,10 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from raftkv.client.pickling import Remade
-from raftkv.client.results import RangeResult
 from raftkv.client.txn import Get, Put, missing
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations, LeaseHandle
+from raftkv.recipes.paging import ranges_of
 from raftkv.recipes.queue_entry import check_seconds
 from raftkv.units import Revision
 
@@ -51,6 +51,7 @@ class Round(Remade):
             raise InvalidRequest(f"a round must be a number of 0 or more, not {round_}")
         self.kv = kv
         self.prefix = round_prefix(run_id, round_)
+        self.lease_id = shared_lease_id(self.prefix)
         self._ttl = ttl
         self._incarnation: dict[int, RoundIncarnation] = {}  # by process id: a forked child takes part by itself
         self._resumed: dict[LeaseHandle, RoundIncarnation] = {}  # by the lease that was lost
@@ -71,7 +72,7 @@ class Round(Remade):
         if incarnation is None:
             lease = await self._renew()
             try:
-                token = await self._begin(lease.id)
+                token = await self._begin()
             except BaseException:
                 await lease.end()
                 raise
@@ -106,7 +107,7 @@ class Round(Remade):
 
     async def _renew(self) -> LeaseHandle:
         """Keep the lease of the round alive, which is granted if it does not exist."""
-        lease = self.kv.lease(self._ttl, shared_id=shared_lease_id(self.prefix))
+        lease = self.kv.lease(self._ttl, shared_id=self.lease_id)
         return await LeaseHandle.enter(self.kv, lease, "this rendezvous")
 
     async def _resume(self, lost: RoundIncarnation) -> RoundIncarnation:
@@ -136,26 +137,17 @@ class Round(Remade):
     def _name(self) -> bytes:
         return self.prefix + b"life"
 
-    async def _begin(self, lease: int) -> Revision:
+    async def _begin(self) -> Revision:
         """The revision at which this incarnation started. If there is none, start it."""
         found = await self.kv.get_kv(self._name)
         if found is not None:
             return found.create_revision
+        put = Put(self._name, "", lease=self.lease_id)
         try:
-            done = (
-                await self.kv.txn()
-                .if_(missing(self._name))
-                .then(Put(self._name, "", lease=lease))
-                .else_(Get(self._name))
-                .commit()
-            )
+            done = await self.kv.txn().if_(missing(self._name)).then(put).else_(Get(self._name)).commit()
         except LeaseNotFound as error:
             raise round_ended() from error
-        if done.succeeded:
-            return done.revision
-        other = done.responses[0]
-        assert isinstance(other, RangeResult), "a read"
-        return other.kvs[0].create_revision
+        return done.revision if done.succeeded else ranges_of(done)[0].kvs[0].create_revision
 
 
 async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:

@@ -20,7 +20,7 @@ from raftkv.client.results import KeyValue
 from raftkv.client.txn import ModRevision, Put, Range
 from raftkv.errors import InvalidRequest, LeaseNotFound
 from raftkv.recipes.client_protocol import ClientOperations
-from raftkv.recipes.paging import ranges_of
+from raftkv.recipes.paging import read
 from raftkv.recipes.rendezvous_round import PREFIX, RANKS, close_round, round_prefix
 from raftkv.recipes.torchft_quorum import (
     CALL_BYTES,
@@ -232,9 +232,9 @@ async def _rounds(kv: ClientOperations, bounds: Bounds) -> dict[tuple[str, int],
     start, end = bounds
     more = True
     while more:
-        read = Range(start, end, keys_only=True, limit=_KEYS_READ)
-        read.command[1] |= UNCOUNTED
-        (found,) = ranges_of(await kv.txn().then(read).commit())
+        part = Range(start, end, keys_only=True, limit=_KEYS_READ)
+        part.command[1] |= UNCOUNTED
+        (found,) = await read(kv, part)
         for key in found.kvs:
             if key.key < start:
                 continue  # of the same round as the one before
@@ -254,7 +254,7 @@ async def _existing(kv: ClientOperations, keys: list[bytes]) -> set[bytes]:
     found: set[bytes] = set()
     for start in range(0, len(keys), _KEYS_PER_TXN):
         reads = [Range(key, keys_only=True) for key in keys[start : start + _KEYS_PER_TXN]]
-        found |= {kv.key for result in ranges_of(await kv.txn().then(*reads).commit()) for kv in result.kvs}
+        found |= {kv.key for result in await read(kv, *reads) for kv in result.kvs}
     return found
 
 
