@@ -594,7 +594,11 @@ class AsyncJobs(AsyncWorkQueue):
         reads_on = known is not None and len(known.job.payload) <= READ_AHEAD_BYTES_MAX
         following = self._choice.take_ids() if reads_on else []
         while True:
-            job, claim, unfinished, timers = known or await self._table.read_attempt(job_id, token)
+            try:
+                job, claim, unfinished, timers = known or await self._table.read_attempt(job_id, token)
+            except (FencingTokenStale, JobNotFound):
+                self._session.tokens.discard(token)
+                raise
             known = None
             changed = change(job, claim.value.decode(errors="replace"), unfinished)
             conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
@@ -613,6 +617,7 @@ class AsyncJobs(AsyncWorkQueue):
                 )
                 written = await self._table.write(job, brief, *conditions, also=also, claim=claim)
             if written is not None:
+                self._session.tokens.discard(token)
                 self._choice.on_documents(documents.values())
                 return written
 

@@ -2,6 +2,9 @@
 
 import gc
 
+import pytest
+
+from raftkv.errors import FencingTokenStale
 from raftkv.recipes.jobs import AsyncJobs
 from raftkv.recipes.queue import AsyncQueue
 
@@ -47,3 +50,20 @@ async def test_a_lease_of_the_program_stays(kv):
     gc.collect()
     assert not lease.lost.is_set()
     assert [item.claimed for item in await AsyncQueue(kv, "q").items()] == [True]
+
+
+@pytest.mark.parametrize("report", ["complete", "fail", "nack", "too late"])
+async def test_no_lease_stays_after_a_report_by_token(kv, report):
+    jobs = AsyncJobs(kv, "j")
+    await jobs.submit("x", job_id="a", attempts=1)
+    token = (await jobs.claim(0)).token
+    (lease,) = await kv.leases()
+    if report == "too late":
+        await jobs.cancel("a")
+        with pytest.raises(FencingTokenStale):
+            await jobs.complete("a", token)
+    else:
+        await getattr(jobs, report)("a", token, *["error"] * (report == "fail"))
+    del jobs
+    gc.collect()
+    assert lease not in await kv.leases()
