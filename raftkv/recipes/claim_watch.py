@@ -32,6 +32,7 @@ class ClaimWatch:
         self._keys = keys
         self._event: asyncio.Event | None = None
         self._task: Any = None
+        self._is_lost = False
         self._is_over = False
         self._timer: Any = None
         if not is_blocking(self._kv):
@@ -47,10 +48,11 @@ class ClaimWatch:
     @property
     def is_lost(self) -> bool:
         """Whether it is known to be lost. This starts no watch."""
-        return self._lease.lost.is_set() or (self._event is not None and self._event.is_set())
+        return self._is_lost or self._lease.lost.is_set()
 
     def lose(self) -> None:
-        """Tell those that wait for the event."""
+        """Set the event, also if it is made later."""
+        self._is_lost = True
         if self._event is not None:
             self._event.set()
 
@@ -70,11 +72,11 @@ class ClaimWatch:
     def _begin(self) -> "asyncio.Event":
         if self._event is None:
             self._event = new_event(self._kv)
-            if self._lease.lost.is_set():
+            if self.is_lost:
                 self.lose()
             elif not self._is_over:
                 revision = run(self._look(LOOK_S)) if is_blocking(self._kv) else None
-                if not self._event.is_set():
+                if not self._is_lost:
                     self._task = start(self._kv, self._watch(revision), "raftkv-claim")
         return self._event
 
@@ -93,7 +95,7 @@ class ClaimWatch:
         """Wait until a key is deleted, or written again. `revision`: that of the first look, if there was one."""
         if revision is None:
             revision = await self._look(None)
-        if self._event is not None and self._event.is_set():
+        if self._is_lost:
             return
         until: Until = "differs" if revision else "deleted"
         keys, forever = list(self._keys), Deadline(None)

@@ -70,3 +70,12 @@ async def test_a_short_claim_costs_no_request(cluster, take, monkeypatch):
     async with claim:
         pass
     assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+async def test_a_job_that_was_taken_back_before_the_first_look(cluster, monkeypatch):
+    """As by the end of `jobs.work`."""
+    monkeypatch.setattr(claim_watch, "WATCHED_AFTER_S", 100.0)
+    claim, _ = await a_job(cluster.connect())
+    await claim._take_back()
+    assert claim.valid_for == 0
+    assert claim.lost.is_set()
