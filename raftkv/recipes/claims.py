@@ -5,13 +5,12 @@ from typing import TYPE_CHECKING, Any, Awaitable, Callable, Mapping, Self, TypeV
 
 from raftkv.client.pickling import Remade, refuse_pickle
 from raftkv.client.requests import Bytes
-from raftkv.client.shown import shown
 from raftkv.errors import LeaseNotFound, LockLost, NotAcquired
 from raftkv.recipes.claim_watch import ClaimWatch
 from raftkv.recipes.client_protocol import Blocking, BlockingHold, ClientOperations, LeaseHandle, run
 from raftkv.recipes.entry_choice import EntryChoice
 from raftkv.recipes.idle_workers import IdleWorker
-from raftkv.recipes.queue_entry import Deadline, check_seconds, enter_lease, prefix_of
+from raftkv.recipes.queue_entry import Deadline, check_seconds, enter_lease, prefix_of, printable
 from raftkv.units import Revision
 
 if TYPE_CHECKING:
@@ -70,11 +69,17 @@ class Session:
             await lease.end()
 
 
+def _shown(hold: Any) -> str:
+    """`<JobClaim 'a': token 41>`, for either client. It does not use `lost`, which would begin to watch the claim."""
+    name = printable(hold.id) if isinstance(hold.id, bytes) else hold.id
+    return f"<{type(hold).__name__} {name!r}: {f'token {hold.token}' if hold.valid_for else 'lost'}>"
+
+
 class AsyncHold:
     """The base of claims and grants."""
 
     __reduce__ = refuse_pickle
-    __repr__ = shown
+    __repr__ = _shown
 
     def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision]) -> None:
         """It is lost when one of `keys` has not its create revision any more. That of the first one is the token."""
@@ -181,7 +186,7 @@ class Hold(BlockingHold):
         return self._async.token
 
     __reduce__ = refuse_pickle
-    __repr__ = shown
+    __repr__ = _shown
 
     @property
     def lost(self) -> "threading.Event":

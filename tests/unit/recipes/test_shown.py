@@ -42,3 +42,13 @@ async def test_watches_guards_and_transactions(raftkv_cluster):
     async with kv.watch(prefix="a/", start_revision=1) as watch:
         assert repr(watch) == "<AsyncWatch 'a/': next revision 1>"
     assert repr(watch) == "<AsyncWatch 'a/': closed>"
+
+
+@pytest.mark.parametrize(("recipe", "add"), [("queue", "put"), ("jobs", "submit")])
+def test_a_claim_is_shown_without_a_request(raftkv_cluster, recipe, add):
+    work = getattr(raftkv.Client(), recipe)("x")
+    getattr(work, add)("x")
+    with work.claim() as claim:
+        before = raftkv_cluster.now_s  # each request takes some time
+        assert re.fullmatch(rf"<(Job)?Claim '\S+': token {claim.token}>", repr(claim))
+        assert raftkv_cluster.now_s == before
