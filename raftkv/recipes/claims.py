@@ -101,7 +101,7 @@ class AsyncHold:
     @property
     def valid_for(self) -> float:
         """Seconds from now for which it is certainly held, unless it is taken away: see `lost`."""
-        return 0.0 if self._watch.is_lost else self._lease.kept.valid_for
+        return 0.0 if self._watch.is_lost else self._lease.valid_for
 
     def guard(self, kv: Any = None) -> "AsyncGuarded":
         """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost."""

@@ -170,6 +170,10 @@ class LeaseHandle:
         return cls(kv, lease.__enter__() if is_blocking(kv) else await lease.__aenter__(), what, is_own=True)
 
     @property
+    def valid_for(self) -> float:
+        return self.kept.valid_for
+
+    @property
     def is_inherited(self) -> bool:
         """Whether this is a forked child of the process that holds the lease."""
         return getattr(self.lost, "is_inherited", False)
@@ -180,7 +184,7 @@ class LeaseHandle:
 
     def check(self) -> None:
         """Raise LockLost if the lease is lost, or may have expired."""
-        if self.lost.is_set() or self.kept.valid_for <= 0:
+        if self.lost.is_set() or self.valid_for <= 0:
             raise LockLost(f"{self.what}: its lease has ended")
 
     def check_process(self) -> None:

@@ -1,14 +1,24 @@
 """The blocking twin of jobs.py, generated from it by `make blocking-client`: do not edit."""
 
 import builtins
-from typing import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import (
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 
 from raftkv.recipes.claims import Hold, WorkQueue
 from raftkv.recipes.client_protocol import iterate, run
 from raftkv.recipes.job_model import Job
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.job_workers import Worker
-from raftkv.recipes.jobs import Action, AsyncJobClaim, AsyncJobs
+from raftkv.recipes.jobs import (
+    Action,
+    AsyncJobClaim,
+    AsyncJobs,
+)
 from raftkv.recipes.worker import work
 from raftkv.units import Revision
 

@@ -319,7 +319,7 @@ async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline,
         wait_s = min(deadline.remaining_s, WAIT_S_MAX)
         if lease is not None:
             lease.check()
-            wait_s = min(wait_s, lease.kept.valid_for)
+            wait_s = min(wait_s, lease.valid_for)
         if wait_s <= 0:
             continue
         try:
@@ -474,7 +474,7 @@ class AsyncParticipant(Remade):
     @property
     def valid_for(self) -> float:
         """Seconds from now for which it is certainly held, even if no renewal succeeds. Raises NotHeld."""
-        return self._held()[1].lease.kept.valid_for
+        return self._held()[1].lease.valid_for
 
     def _held(self) -> tuple[object, Place]:
         """The owner, and what it holds."""
@@ -509,6 +509,8 @@ class AsyncParticipant(Remade):
                 self._check_not_held(owner)  # two calls at once
                 break
             except BaseException as error:
+                if not isinstance(error, NotAcquired):
+                    place.token = 0  # a request may still be under way, so the lease serves no later holder
                 await place.leave()
                 if lease.is_own and isinstance(error, LockLost) and not deadline.has_passed:
                     continue  # with a new lease, at the end of the queue

@@ -44,7 +44,7 @@ async def hold_semaphore(kv: raftkv.AsyncClient, name: str, ttl: float) -> int:
 async def hold_office(kv: raftkv.AsyncClient, name: str, ttl: float) -> int:
     election = kv.election(name, ttl=ttl)
     await election.campaign("me")
-    return int(election._lock._held()[1].lease.id)
+    return int(election._held()[1].lease.id)
 
 
 async def held_by(holder: Any) -> int:
@@ -62,7 +62,7 @@ async def hold_gate(kv: raftkv.AsyncClient, name: str, ttl: float) -> int:
 async def hold_meeting(kv: raftkv.AsyncClient, name: str, ttl: float) -> int:
     point = kv.double_barrier(name, 1, ttl=ttl)
     await point.enter()
-    return point._participation()[1].lease.id
+    return point._held()[1].lease.id
 
 
 async def hold_item(kv: raftkv.AsyncClient, name: str, ttl: float) -> int:
@@ -76,7 +76,7 @@ async def hold_item(kv: raftkv.AsyncClient, name: str, ttl: float) -> int:
 async def hold_membership(kv: raftkv.AsyncClient, name: str, ttl: float) -> int:
     group = kv.group(name, ttl=ttl)
     await group.join("x")
-    return group._membership()[2].id
+    return group._held()[1].lease.id
 
 
 async def hold_share(kv: raftkv.AsyncClient, name: str, ttl: float) -> int:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftkv.errors import LeaseNotFound, LockLost
+from raftkv.errors import LeaseNotFound, LockLost, Unreachable
 
 from .conftest import lose_lease
 
@@ -39,6 +39,7 @@ async def test_a_task_that_finds_its_lease_lost_leaves_the_new_one_to_others(clu
         kv.wait_for = wait_for
         lose_lease(kv)
         await go_on.wait()
+        raise Unreachable("no member")
 
     kv.wait_for = late
     while kv.wait_for is late:

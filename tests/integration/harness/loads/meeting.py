@@ -190,7 +190,7 @@ class GroupLoad(Load):
         try:
             await group.update("still here")
             there = {member.name: member.value for member in await group.members()}
-            lease: Any = group._membership()[2]
+            lease: Any = group._held()[1].lease
             assert name in there or lease.valid_for <= 0, "a living member was not seen"
         finally:
             await group.leave()
