@@ -16,6 +16,7 @@ import os
 import socket
 import threading
 import time
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_address
@@ -39,7 +40,7 @@ from torch.distributed.elastic.utils.logging import get_logger
 
 from raftkv.client.options import DEFAULT_ENDPOINTS, find_target
 from raftkv.errors import ConfigError, RaftKVError
-from raftkv.recipes.clients import connect
+from raftkv.recipes.clients import AsyncClient
 from raftkv.recipes.clients_blocking import Client
 from raftkv.torch.proxy import Proxy
 from raftkv.torch.run_state import NAME, RaftKVBackend, listed
@@ -50,6 +51,7 @@ NO_RUN_ID: Final = "none"  # torchrun's default
 TORCH_VERSIONS: Final = "2.6 to 2.13"
 CONNECT_TIMEOUT_S: Final = 5.0
 LEAVE_TIMEOUT_S: Final = 5.0
+CLOSE_TIMEOUT_S: Final = 10.0
 RETRY_S: Final = 1.0
 _ROUND_KEY: Final = "raftkv/round"
 _LOOPBACK: Final = "127.0.0.1"
@@ -65,9 +67,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self,
         inner: DynamicRendezvousHandler,
         backend: RaftKVBackend,
-        endpoints: str,
+        client: Client,
         ttl_s: float,
-        client: dict[str, Any],
         close: Callable[[], None],
         *,
         shares_address: bool,
@@ -80,7 +81,6 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._nodes_changed = False
         self._world: frozenset[Any] = frozenset()
         self._thread: threading.Thread | None = None
-        self._endpoints = endpoints
         self._ttl_s = ttl_s
         self._client = client
         self._listener: _Listener | None = None
@@ -138,7 +138,7 @@ class RaftKVRendezvousHandler(RendezvousHandler):
     def _listen(self, round_name: str, host: str) -> int:
         """Open this agent's listener. Returns its port."""
         run_id = f"{self.get_run_id()}.{round_name}".replace("/", "_")
-        self._listener = _Listener(self._endpoints, run_id, self._ttl_s, self._client, host)
+        self._listener = _Listener(self._client, run_id, self._ttl_s, host)
         return self._listener.port
 
     def is_closed(self) -> bool:
@@ -280,48 +280,27 @@ def _without_torch_store() -> Iterator[None]:
 
 
 class _Listener:
-    """A proxy in a thread of its own: the agent blocks for as long as its workers run."""
+    """A proxy in the client's background thread: the agent blocks for as long as its workers run."""
 
-    def __init__(self, endpoints: str, run_id: str, ttl_s: float, client: dict[str, Any], host: str) -> None:
-        self.port = 0
-        self._host = host
-        self._error: BaseException | None = None
-        self._ready = threading.Event()
-        self._loop = asyncio.new_event_loop()
-        self._stop = asyncio.Event()
-        self._thread = threading.Thread(
-            target=self._run, args=(endpoints, run_id, ttl_s, client), name="raftkv-tcpstore", daemon=True
-        )
-        self._thread.start()
-        self._ready.wait()
-        if self._error is not None:
-            raise RendezvousConnectionError(
-                f"cannot start the listener for the workers: {self._error}"
-            ) from self._error
+    def __init__(self, client: Client, run_id: str, ttl_s: float, host: str) -> None:
+        listening: Future[int] = Future()
+        self._stop: Future[None] = Future()
 
-    def _run(self, endpoints: str, run_id: str, ttl_s: float, client: dict[str, Any]) -> None:
-        try:
-            self._loop.run_until_complete(self._serve(endpoints, run_id, ttl_s, client))
-        except BaseException as error:
-            self._error = error
-        finally:
-            self._ready.set()
-            self._loop.close()
+        async def serve(kv: AsyncClient) -> None:
+            async with kv.rendezvous(run_id, 0, ttl=ttl_s) as store, Proxy(store, host) as proxy:
+                listening.set_result(proxy.port)
+                await asyncio.wrap_future(self._stop)
 
-    async def _serve(self, endpoints: str, run_id: str, ttl_s: float, client: dict[str, Any]) -> None:
-        async with (
-            connect(endpoints, **client) as kv,
-            kv.rendezvous(run_id, 0, ttl=ttl_s) as store,
-            Proxy(store, self._host) as proxy,
-        ):
-            self.port = proxy.port
-            self._ready.set()
-            await self._stop.wait()
+        self._serving: Future[Any] = client.start(serve)
+        wait([listening, self._serving], return_when=FIRST_COMPLETED)
+        if not listening.done():
+            error = self._serving.exception()
+            raise RendezvousConnectionError(f"cannot start the listener for the workers: {error}") from error
+        self.port = listening.result()
 
     def close(self) -> None:
-        if self._thread.is_alive():
-            self._loop.call_soon_threadsafe(self._stop.set)
-            self._thread.join(10)
+        self._stop.set_result(None)
+        wait([self._serving], CLOSE_TIMEOUT_S)
 
 
 def _check_torch(inner: DynamicRendezvousHandler) -> None:
@@ -382,9 +361,7 @@ def create(params: RendezvousParameters) -> RendezvousHandler:
         logger.warning(
             "this job has no --rdzv-id, so any other job without one on this cluster joins it: give each job its own"
         )
-    handler = RaftKVRendezvousHandler(
-        inner, backend, endpoints, ttl_s, arguments, close, shares_address=master == "rank0"
-    )
+    handler = RaftKVRendezvousHandler(inner, backend, client, ttl_s, close, shares_address=master == "rank0")
     atexit.register(handler.leave)
     _handlers.add(handler)
     return handler

@@ -55,6 +55,3 @@ class LocalTimes:
     def _raw(self, what: Any, shown: datetime | None) -> datetime | None:
         seen = self._seen.get(what)
         return seen.raw if seen is not None and seen.shown == shown else shown
-
-
-__all__ = ["LocalTimes"]

@@ -116,6 +116,3 @@ def _who_is_missing(store: Store, step: str, world_size: int) -> str:
     missing = [str(rank) for rank in range(world_size) if rank not in came]
     more = f" and {len(missing) - 10} more" if len(missing) > 10 else ""
     return f"timed out waiting for {len(missing)} of {world_size} ranks: {', '.join(missing[:10])}{more}"
-
-
-__all__ = ["meet"]

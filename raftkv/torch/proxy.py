@@ -213,10 +213,14 @@ class _ProxyConnection:
     async def _value(self) -> bytes:
         return await self._bytes(VALUE_BYTES_MAX)
 
-    async def _key_list(self) -> _KeyList:
+    async def _key_count(self) -> int:
         count = await self._u64()
         if count > KEYS_MAX:
             raise _ProtocolError(f"{count} keys exceed the limit of {KEYS_MAX}")
+        return count
+
+    async def _key_list(self) -> _KeyList:
+        count = await self._key_count()
         for known in tuple(self._key_lists):
             if len(known.keys) == count and await self._skip(known.encoded):
                 return known
@@ -341,10 +345,7 @@ class _ProxyConnection:
         self._writer.write(await asked.read.run(read))
 
     async def _multi_set(self) -> None:
-        count = await self._u64()
-        if count > KEYS_MAX:
-            raise _ProtocolError(f"{count} keys exceed the limit of {KEYS_MAX}")
-        pairs = [(await self._key(), await self._value()) for _ in range(count)]
+        pairs = [(await self._key(), await self._value()) for _ in range(await self._key_count())]
         await self._store.multi_set([key for key, _ in pairs], [value for _, value in pairs])
 
     async def _queue_push(self) -> None:
