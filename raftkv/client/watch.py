@@ -5,21 +5,20 @@ little memory, and other watches do not wait for it. A silent member is pinged, 
 """
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import suppress
-from typing import Any, AsyncIterator, Callable, Final, cast
+from typing import Any, AsyncIterator, Final
 
-from raftkv.client.connection import connect
+from raftkv.client.connection import MemberConnection
 from raftkv.client.debug_log import debug
 from raftkv.client.endpoints import ClusterView
 from raftkv.client.fork import after_fork
-from raftkv.client.home_loop import PARENTS, check_loop, is_over, let_go
+from raftkv.client.home_loop import PARENTS, check_loop, is_over
 from raftkv.client.options import Options
 from raftkv.client.pickling import refuse_pickle
-from raftkv.client.protocol import LOGIN_TIMEOUT_S, ClientProtocol
-from raftkv.client.requests import draw
-from raftkv.client.retry import connect_error, connection_lost_error, no_answer_error
-from raftkv.client.stall_timeout import StallTolerantTimeout
+from raftkv.client.requests import check_number, draw
+from raftkv.client.retry import no_answer_error
 from raftkv.client.watch_state import Event, MemberSelector, WatchBatch, WatchState, is_transient
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.shielded import shielded
@@ -44,7 +43,7 @@ class AsyncWatch:
     __reduce__ = refuse_pickle
 
     def __init__(
-        self, owner: "AsyncWatches", state: WatchState, timeout_s: float, reconnect_timeout_s: float | None
+        self, owner: "Watches", state: WatchState, timeout_s: float, reconnect_timeout_s: float | None
     ) -> None:
         self._owner = owner
         self._feed = Feed(state, FOR_EVER_S if reconnect_timeout_s is None else reconnect_timeout_s)
@@ -107,6 +106,14 @@ class AsyncWatch:
                 raise StopAsyncIteration
             self._events.extend(batch.events)
         return self._events.popleft()
+
+    async def poll(self, timeout: float) -> Event | None:
+        """The next event; None if there is none within `timeout` seconds, or the watch was closed. The watch goes on."""
+        check_number(timeout)
+        with suppress(TimeoutError):
+            async with self._owner.time_limit(timeout):
+                return await anext(self, None)
+        return None
 
     async def batches(self) -> AsyncIterator[WatchBatch]:
         """The events in batches: each holds all events of one revision."""
@@ -201,89 +208,77 @@ def _bytes_of(batch: WatchBatch) -> int:
     return sum(len(event.kv.key) + len(event.kv.value) + 100 for event in batch.events)
 
 
-class _WatchConnection(asyncio.Protocol):
+class _WatchConnection(MemberConnection):
     """The connection of the watches to one member."""
 
-    def __init__(self, owner: "AsyncWatches", wire: ClientProtocol, greeting_timeout_s: float) -> None:
-        loop = asyncio.get_running_loop()
-        self.wire = wire
+    def __init__(self, owner: "AsyncWatches", options: Options) -> None:
+        super().__init__(options.new_wire(None), options)
         self.watches: dict[int, Feed] = {}
-        self.received_at = loop.time()
-        self.greeted: asyncio.Future[None] = loop.create_future()
-        self.closed: asyncio.Future[RaftKVError] = loop.create_future()
-        self.on_login: Callable[[], None] = lambda: None
         self._owner = owner
-        self._time = loop.time
-        self._greeting_timeout_s = greeting_timeout_s
-        self._transport: asyncio.Transport | None = None
-        self._reason: RaftKVError | None = None
 
     def send(self, command: Command) -> int:
         """Send a request and return its id. Raises RaftKVError when it is too large."""
         request_id, frame = self.wire.request(command, 0)
-        if self._transport is not None:
-            self._transport.write(frame)
+        self._write(frame)
         return request_id
-
-    def ping(self) -> None:
-        if self._transport is not None:
-            self._transport.write(self.wire.ping(self._greeting_timeout_s))
-
-    def let_go(self) -> None:
-        """In a child of os.fork: leave the socket to the parent."""
-        let_go(self._transport)
-
-    def abort(self, reason: RaftKVError) -> None:
-        """Close at once."""
-        self._reason = self._reason or reason
-        if self._transport is not None:
-            self._transport.abort()
-        elif not self.closed.done():
-            self.closed.set_result(self._reason)
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(self.wire.greeting(self._greeting_timeout_s))
 
     def data_received(self, data: bytes) -> None:
         self.received_at = self._time()
-        answers = self.wire.receive(data)
-        reply = self.wire.take_reply()
-        if reply and self._transport is not None:
-            self._transport.write(reply)
-            self.on_login()
-        for request_id, answer in answers:
+        for request_id, answer in self._receive(data):
             watch = self.watches.get(request_id)
             if watch is not None:
                 self._owner.on_answer(self, watch, answer)
         if self.wire.broken is not None:
-            self.abort(self.wire.broken)
-        elif self.wire.handshake is not None and not self.greeted.done():
-            self.greeted.set_result(None)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._transport = None
-        error = self._reason or self.wire.broken or connection_lost_error(exc)
-        if not self.greeted.done():
-            self.greeted.set_exception(error)
-            self.greeted.exception()  # marks it as retrieved: possibly nothing awaits it any more
-        if not self.closed.done():
-            self.closed.set_result(error)
+            self.close()
 
 
-class AsyncWatches:
-    """All watches of one client. A task keeps a connection open while there are any."""
+class Watches(ABC):
+    """What serves all watches of one client."""
+
+    home: object
+    """Their event loop (home_loop.py)."""
+    _last_error: RaftKVError | None = None
+    _closed = False
+
+    @abstractmethod
+    def add(self, watch: Feed) -> None:
+        """Start to serve a watch."""
+
+    @abstractmethod
+    def remove(self, watch: Feed) -> None:
+        """Stop serving a watch."""
+
+    def resume(self, watch: Feed) -> None:
+        """The consumer of a suspended watch has emptied its queue: continue with the next events."""
+        watch.suspended = False
+
+    @abstractmethod
+    async def close(self) -> None:
+        """End all watches."""
+
+    def time_limit(self, seconds: float) -> asyncio.Timeout:
+        """For a consumer that waits."""
+        return asyncio.timeout(seconds)
+
+    def start_error(self, timeout_s: float) -> RaftKVError:
+        """The error of a watch that no member served in time."""
+        error = self._last_error or no_answer_error(False)
+        return type(error)(
+            f"no member served the watch within {timeout_s:.3g} s: {error.message}", details=error.details
+        )
+
+
+class AsyncWatches(Watches):
+    """The watches on a raftkv cluster. A task keeps a connection open while there are any."""
 
     def __init__(self, cluster_view: ClusterView, options: Options) -> None:
         self._cluster_view = cluster_view
         self._options = options
         self._loop = asyncio.get_running_loop()
-        self.home: object = self._loop
+        self.home = self._loop
         self._watches: dict[Feed, None] = {}
         self._connection: _WatchConnection | None = None
         self._task: asyncio.Task[None] | None = None
-        self._last_error: RaftKVError | None = None
-        self._closed = False
         after_fork.add(self)
 
     def on_forked(self) -> None:
@@ -295,7 +290,6 @@ class AsyncWatches:
             self._connection.let_go()
 
     def add(self, watch: Feed) -> None:
-        """Start to serve a watch."""
         if self._closed:
             watch.fail(ClientClosed())
             return
@@ -308,28 +302,18 @@ class AsyncWatches:
             self._task.add_done_callback(self._on_task_done)
 
     def remove(self, watch: Feed) -> None:
-        """Stop serving a watch."""
         if watch in self._watches:
             del self._watches[watch]
             self._cancel(watch)
             if not self._watches and self._connection is not None:
-                self._connection.abort(ClientClosed())
+                self._connection.close(ClientClosed())
 
     def resume(self, watch: Feed) -> None:
-        """The consumer has emptied its queue: continue with the next events."""
-        watch.suspended = False
+        super().resume(watch)
         if watch in self._watches and self._connection is not None:
             self._create(self._connection, watch)
 
-    def start_error(self, timeout_s: float) -> RaftKVError:
-        """The error of a watch that no member served in time."""
-        error = self._last_error or no_answer_error(False)
-        return type(error)(
-            f"no member served the watch within {timeout_s:.3g} s: {error.message}", details=error.details
-        )
-
     async def close(self) -> None:
-        """End all watches."""
         self._closed = True
         for watch in list(self._watches):
             watch.fail(ClientClosed())
@@ -349,9 +333,13 @@ class AsyncWatches:
             address, pause_s = selector.choose(self._loop.time())
             if pause_s:
                 await asyncio.sleep(pause_s)
+            connection = _WatchConnection(self, self._options)
             try:
-                connection = await self._open(address)
+                await connection.open(address)
+                assert connection.wire.handshake is not None, "the connection is greeted"
+                self._cluster_view.on_handshake(address, connection.wire.handshake)
             except RaftKVError as error:
+                connection.close()
                 self._on_failed(selector, address, error)
                 continue
             self._connection = connection
@@ -361,30 +349,12 @@ class AsyncWatches:
                 ended = await self._keep_alive(connection, selector)
             finally:
                 self._connection = None
-                connection.abort(ClientClosed())
+                connection.close(ClientClosed())
                 for watch in self._watches:
                     watch.request_id = 0
             if not isinstance(ended, ClientClosed):  # closed by this client
                 debug("%s: connection lost with %d watches on it: %s", address, len(self._watches), ended)
                 self._on_failed(selector, address, ended)
-
-    async def _open(self, address: str) -> _WatchConnection:
-        options = self._options
-        wire = options.new_wire(None)
-        connection = _WatchConnection(self, wire, options.connect_timeout_s)
-        try:
-            async with StallTolerantTimeout(options.connect_timeout_s) as timeout:
-                connection.on_login = lambda: timeout.restart(LOGIN_TIMEOUT_S)
-                await connect(connection, address, options)
-                await connection.greeted
-            assert wire.handshake is not None, "the connection is greeted"
-            self._cluster_view.on_handshake(address, wire.handshake)
-        except BaseException as error:
-            connection.abort(ClientClosed())
-            if isinstance(error, (OSError, UnicodeError)):
-                raise connect_error(error) from None
-            raise
-        return connection
 
     async def _keep_alive(self, connection: _WatchConnection, selector: MemberSelector) -> RaftKVError:
         """Ping the member when it is silent, until the connection ends. Returns the reason."""
@@ -401,7 +371,7 @@ class AsyncWatches:
                 )  # this process was stalled: the member gets its time to answer
                 connection.ping()
             elif now - connection.received_at > SILENCE_ATTEMPTS * every_s:
-                connection.abort(no_answer_error(False))
+                connection.close(no_answer_error(False))
             elif now - connection.received_at >= every_s:
                 connection.ping()
         return connection.closed.result()
@@ -456,7 +426,7 @@ class AsyncWatches:
         except RaftKVError as error:
             del connection.watches[watch.request_id]
             if is_transient(error, self._options.login):
-                connection.abort(error)
+                connection.close(error)
             else:
                 self._end(watch, error)
             return
