@@ -1,6 +1,5 @@
 """Writes docs/methods.md, the list of all methods of the Python client: `make methods`. With --check it only says whether the page is current."""
 
-import importlib
 import inspect
 import re
 import sys
@@ -38,18 +37,6 @@ CLASSES = [
     "Store",
 ]
 INTERNAL = ("abandon", "command")
-HOMES = {
-    "Guarded": "raftkv.client.guarded_blocking",
-    "Store": "raftkv.recipes.rendezvous_blocking",
-    "Txn": "raftkv.client.txn",
-    "Watch": "raftkv.client.watch_blocking",
-}
-
-
-def class_of(name: str) -> type:
-    found = getattr(importlib.import_module(HOMES[name]) if name in HOMES else raftkv, name)
-    assert isinstance(found, type), name
-    return found
 
 
 def rows(cls: type) -> Iterator[tuple[str, str]]:
@@ -82,7 +69,7 @@ def first_sentence(text: str) -> str:
 def page() -> str:
     parts = [HEAD]
     for name in CLASSES:
-        cls = class_of(name)
+        cls = getattr(raftkv, name)
         lines = [f"| `{method}` | {text} |" for method, text in rows(cls)]
         parts.append(
             "\n".join([f"## {name}", first_sentence(inspect.getdoc(cls) or ""), "", "| | |", "|---|---|", *lines, ""])

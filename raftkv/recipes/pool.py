@@ -65,6 +65,8 @@ if TYPE_CHECKING:
 WITHDRAW_S = 1.0
 Amounts = Mapping[str, int]
 Demands = dict[str, dict[str, int]]
+Granted = tuple[Revision, Mapping[str, str]]
+"""The token of a grant, or 0 while the request waits, and its machines."""
 _MILLISECONDS = ("max_wait", "max_run", "grace")
 
 
@@ -268,13 +270,8 @@ class AsyncGrant(AsyncHold):
         self.preempted.set()
 
 
-class _Granted(NamedTuple):
-    token: Revision
-    machines: Mapping[str, str]
-
-
-def _granted(answer: Answer) -> _Granted:
-    return _Granted(answer[2], answer[3] if len(answer) > 3 else {})
+def _granted(answer: Answer) -> Granted:
+    return answer[2], answer[3] if len(answer) > 3 else {}
 
 
 class AsyncPool(Remade):
@@ -326,16 +323,11 @@ class AsyncPool(Remade):
 
     async def info(self) -> PoolInfo:
         """The capacity, the current use and the settings. Raises PoolNotFound."""
-        for pool in await list_pools(self._kv):
-            if pool.name == self._name:
-                return pool
-        raise PoolNotFound(f"there is no pool {self._name!r}")
+        return pool_info(await self._row())
 
     async def machines(self) -> list[PoolMachine]:
         """The machines with their use, by name. Empty for a pool without machines. Raises PoolNotFound."""
-        row = next((row for row in await pool_rows(self._kv) if row["name"] == self._name), None)
-        if row is None:
-            raise PoolNotFound(f"there is no pool {self._name!r}")
+        row = await self._row()
         if not row.get("machines"):
             return []
         requests = [request for request in await self.queue() if request.token]
@@ -348,6 +340,12 @@ class AsyncPool(Remade):
             )
             for name, used in sorted(row["machines_used"].items())
         ]
+
+    async def _row(self) -> dict[str, Any]:
+        for row in await pool_rows(self._kv):
+            if row["name"] == self._name:
+                return row
+        raise PoolNotFound(f"there is no pool {self._name!r}")
 
     async def queue(self) -> list[PoolRequest]:
         """The granted requests, then the waiting ones in order. Raises PoolNotFound."""
@@ -435,7 +433,7 @@ class AsyncPool(Remade):
 
     async def _ask(
         self, name: str, lease: LeaseHandle, demands: Demands, options: dict[str, Any], *, is_repeatable: bool
-    ) -> "_Granted":
+    ) -> Granted:
         """Request the grant. `is_repeatable`: a request with this id and lease can exist, and gets the new options."""
         rest = [0, name, lease.id, demands, options]
         if not is_repeatable and "avoid" not in options:
@@ -458,7 +456,7 @@ class AsyncPool(Remade):
         """
         await self._kv._write([POOL_RELEASE, 0, request_id, token], None)
 
-    async def _wait(self, name: str, lease: LeaseHandle, deadline: Deadline) -> "_Granted":
+    async def _wait(self, name: str, lease: LeaseHandle, deadline: Deadline) -> Granted:
         """Wait for the grant. Raises NotAcquired and LockLost."""
         if await wait_keys(self._kv, [request_key(name)], until="deleted", deadline=deadline, lease=lease) is None:
             raise NotAcquired(f"request {name!r} was not granted within the timeout", details={"id": name})
@@ -466,7 +464,7 @@ class AsyncPool(Remade):
         if kv is None or kv.lease != lease.id:
             lease.check()
             raise NotAcquired(f"request {name!r} exceeded its max_wait, or was withdrawn", details={"id": name})
-        return _Granted(kv.create_revision, json.loads(kv.value).get("machines", {}))
+        return kv.create_revision, json.loads(kv.value).get("machines", {})
 
     async def _withdraw(self, name: str, lease: LeaseHandle) -> None:
         """End what this call has requested. All pools share the ids, so another request can have the same one."""

@@ -7,6 +7,8 @@ itself. Its name begins with the lease id in hex, as with etcd's own clients, so
 A wait is one request, which the cluster answers when the condition is true; there is no polling. It is repeated
 before the waiter's own lease could expire, so that a waiter that has lost its place in a queue learns it in time, and
 when no member could serve it.
+
+Locks, semaphores, elections, double barriers and groups differ only in how they join: `AsyncParticipant._take` does the rest.
 """
 
 import os
