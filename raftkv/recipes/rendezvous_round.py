@@ -14,10 +14,10 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from raftkv.client.pickling import Remade
-from raftkv.client.results import RangeResult
 from raftkv.client.txn import Get, Put, missing
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
-from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations, LeaseHandle, check_owner
+from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations, LeaseHandle
+from raftkv.recipes.paging import ranges_of
 from raftkv.recipes.queue_entry import check_seconds
 from raftkv.units import Revision
 
@@ -51,6 +51,7 @@ class Round(Remade):
             raise InvalidRequest(f"a round must be a number of 0 or more, not {round_}")
         self.kv = kv
         self.prefix = round_prefix(run_id, round_)
+        self.lease_id = shared_lease_id(self.prefix)
         self._ttl = ttl
         self._incarnation: dict[int, RoundIncarnation] = {}  # by process id: a forked child takes part by itself
         self._resumed: dict[LeaseHandle, RoundIncarnation] = {}  # by the lease that was lost
@@ -71,15 +72,15 @@ class Round(Remade):
         if incarnation is None:
             lease = await self._renew()
             try:
-                token = await self._begin(lease.id)
+                token = await self._begin()
             except BaseException:
-                await lease.revoke()
+                await lease.end()
                 raise
             mine = RoundIncarnation(lease, token, self.kv.guarded(self._name, token))
             # Tasks and threads share this object. If two enter at once, both use the first lease, which `leave` revokes.
             incarnation = self._incarnation.setdefault(os.getpid(), mine)
             if incarnation is not mine:
-                await lease.revoke()
+                await lease.end()
         if incarnation.lease.lost.is_set():
             raise await self.ended()
         return incarnation
@@ -99,17 +100,15 @@ class Round(Remade):
     async def leave(self) -> None:
         """Stop keeping the lease alive."""
         if self.entered is not None:
-            check_owner(self.kv, self.entered.lease, "this rendezvous")  # before it is forgotten
+            self.entered.lease.check_owner()  # before it is forgotten
         incarnation = self._incarnation.pop(os.getpid(), None)
         if incarnation is not None:
-            await incarnation.lease.revoke()
+            await incarnation.lease.end()
 
     async def _renew(self) -> LeaseHandle:
         """Keep the lease of the round alive, which is granted if it does not exist."""
-        shared_id = (int.from_bytes(blake2b(self.prefix, digest_size=8).digest()) >> 1) or 1
-        lease = self.kv.lease(self._ttl, shared_id=shared_id)
-        await lease.__aenter__()
-        return lease
+        lease = self.kv.lease(self._ttl, shared_id=self.lease_id)
+        return await LeaseHandle.enter(self.kv, lease, "this rendezvous")
 
     async def _resume(self, lost: RoundIncarnation) -> RoundIncarnation:
         """The incarnation whose lease this client could not renew in time: on a new lease, unless it has ended.
@@ -121,12 +120,12 @@ class Round(Remade):
             return lost
         lease = await self._renew()
         if not await self._goes_on(lost):  # it ended meanwhile, and the lease belongs to the next one
-            await lease.revoke()
+            await lease.end()
             return lost
         # As in `incarnation`: if several resume at once, all use the first lease.
         resumed = self._resumed.setdefault(lost.lease, lost._replace(lease=lease))
         if resumed.lease is not lease:
-            await lease.revoke()
+            await lease.end()
         self._incarnation[os.getpid()] = resumed
         return resumed
 
@@ -138,26 +137,17 @@ class Round(Remade):
     def _name(self) -> bytes:
         return self.prefix + b"life"
 
-    async def _begin(self, lease: int) -> Revision:
+    async def _begin(self) -> Revision:
         """The revision at which this incarnation started. If there is none, start it."""
         found = await self.kv.get_kv(self._name)
         if found is not None:
             return found.create_revision
+        put = Put(self._name, "", lease=self.lease_id)
         try:
-            done = (
-                await self.kv.txn()
-                .if_(missing(self._name))
-                .then(Put(self._name, "", lease=lease))
-                .else_(Get(self._name))
-                .commit()
-            )
+            done = await self.kv.txn().if_(missing(self._name)).then(put).else_(Get(self._name)).commit()
         except LeaseNotFound as error:
             raise round_ended() from error
-        if done.succeeded:
-            return done.revision
-        other = done.responses[0]
-        assert isinstance(other, RangeResult), "a read"
-        return other.kvs[0].create_revision
+        return done.revision if done.succeeded else ranges_of(done)[0].kvs[0].create_revision
 
 
 async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
@@ -176,6 +166,11 @@ async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
     except LeaseNotFound:
         pass  # it has expired meanwhile
     return True
+
+
+def shared_lease_id(name: bytes) -> int:
+    """The id of the lease that all who know this name keep alive together."""
+    return (int.from_bytes(blake2b(name, digest_size=8).digest()) >> 1) or 1
 
 
 def round_prefix(run_id: str, round_: int) -> bytes:
