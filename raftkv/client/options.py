@@ -1,14 +1,14 @@
 """The options of both clients, with their defaults and checks, and the variables that give them."""
 
 from os import environ
-from typing import Any, Final, Mapping, NamedTuple, Sequence
+from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.endpoints import parse_endpoints
 from raftkv.client.protocol import ClientProtocol
 from raftkv.client.retry import default_attempt_timeout_s
 from raftkv.client.session import Session
 from raftkv.client.tls import Tls, TlsConnector, connector
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, MissingExtra
 from raftkv.input_text import clean_value
 
 
@@ -106,6 +106,27 @@ def find_target(
         raise ConfigError(str(error)) from None
 
 
+def speaks_etcd(endpoints: Any) -> bool:
+    """Whether the endpoints are those of an etcd cluster, by their scheme."""
+    if isinstance(endpoints, DefaultEndpoints):
+        endpoints = environ.get("RAFTKV_ENDPOINTS", "")
+    texts = endpoints if isinstance(endpoints, Iterable) else ()  # anything else is refused later
+    first = endpoints if isinstance(endpoints, str) else next(iter(texts), "")
+    return isinstance(first, str) and first.lstrip().lower().startswith(("etcd://", "etcds://"))
+
+
+def import_for_etcd(name: str) -> Any:
+    """Import a module that needs gRPC. Raises MissingExtra."""
+    from importlib import import_module
+
+    try:
+        return import_module(name)
+    except ImportError as error:
+        if (error.name or "").startswith("raftkv"):
+            raise
+        raise MissingExtra(f"an etcd:// endpoint needs {error.name}: pip install 'raftkv[etcd]'") from None
+
+
 # The variables. The command line reads them by the same functions.
 
 SWITCH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
@@ -140,7 +161,7 @@ def login_of(options: Mapping[str, object], environment: Mapping[str, str]) -> t
 def _endpoints_of(environment: Mapping[str, str]) -> str | None:
     """Raises ValueError that names the variable and the invalid part."""
     text = variable(environment, "RAFTKV_ENDPOINTS")
-    if text is not None and not text.lower().startswith(("etcd://", "etcds://")):
+    if text is not None and not speaks_etcd(text):
         try:
             parse_endpoints(text)
         except ConfigError as error:

@@ -91,7 +91,7 @@ class RaftKVInstrumentor:
             setattr(owner, name, former)
 
     def _replace(self, owner: Any, name: str, new: Callable[[Any], Any]) -> None:
-        former = vars(owner)[name]
+        former = getattr(owner, name)
         self._replaced.append((owner, name, former))
         setattr(owner, name, new(former))
 

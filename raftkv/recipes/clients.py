@@ -5,10 +5,9 @@ raftkv.client knows no recipes, and a program that uses none must not load them,
 """
 
 import inspect
-import os
-from typing import TYPE_CHECKING, Any, Callable, Iterable, Mapping, ParamSpec, Self
+from typing import TYPE_CHECKING, Any, Callable, Mapping, ParamSpec, Self
 
-from raftkv.client.options import DEFAULT_ENDPOINTS, DefaultEndpoints
+from raftkv.client.options import DEFAULT_ENDPOINTS, import_for_etcd, speaks_etcd
 from raftkv.client.pickling import Remade, check_login
 from raftkv.client.requests import Bytes, LiveLease
 from raftkv.recipes.starting import AsyncClient as PlainClient
@@ -26,29 +25,6 @@ if TYPE_CHECKING:
     from raftkv.recipes.semaphore import AsyncSemaphore
 
 
-def speaks_etcd(endpoints: Any) -> bool:
-    """Whether the endpoints are those of an etcd cluster, by their scheme."""
-    if isinstance(endpoints, DefaultEndpoints):
-        endpoints = os.environ.get("RAFTKV_ENDPOINTS", "")
-    texts = endpoints if isinstance(endpoints, Iterable) else ()  # anything else is refused later
-    first = endpoints if isinstance(endpoints, str) else next(iter(texts), "")
-    return isinstance(first, str) and first.lstrip().lower().startswith(("etcd://", "etcds://"))
-
-
-def load(name: str) -> Any:
-    """Import a module that needs gRPC. Raises MissingExtra."""
-    from importlib import import_module
-
-    try:
-        return import_module(name)
-    except ImportError as error:
-        if (error.name or "").startswith("raftkv"):
-            raise
-        from raftkv.errors import MissingExtra
-
-        raise MissingExtra(f"an etcd:// endpoint needs {error.name}: pip install 'raftkv[etcd]'") from None
-
-
 class AsyncClient(Remade, PlainClient):
     __doc__ = PlainClient.__doc__
 
@@ -58,7 +34,7 @@ class AsyncClient(Remade, PlainClient):
             """Returns a client for an etcd cluster if the endpoints are etcd://. Raises MissingExtra."""
             endpoints = args[0] if args else options.get("endpoints", DEFAULT_ENDPOINTS)
             if cls is AsyncClient and speaks_etcd(endpoints):
-                cls = load("raftkv.recipes.etcd_clients").AsyncEtcdClient
+                cls = import_for_etcd("raftkv.recipes.etcd_clients").AsyncEtcdClient
             return super().__new__(cls, *args, **options)
 
         __new__.__wrapped__ = PlainClient.__init__  # what help() and signature() show

@@ -1,9 +1,8 @@
 """The blocking twin of clients.py, generated from it by `make blocking-client`: do not edit."""
 
-import os
-from typing import TYPE_CHECKING, Any, Iterable, Mapping, Self
+from typing import TYPE_CHECKING, Any, Mapping, Self
 
-from raftkv.client.options import DEFAULT_ENDPOINTS, DefaultEndpoints
+from raftkv.client.options import DEFAULT_ENDPOINTS, import_for_etcd, speaks_etcd
 from raftkv.client.pickling import Remade, check_login
 from raftkv.client.requests import Bytes, LiveLease
 from raftkv.recipes.starting_blocking import Client as PlainClient
@@ -21,29 +20,6 @@ if TYPE_CHECKING:
     from raftkv.recipes.semaphore import Semaphore
 
 
-def speaks_etcd(endpoints: Any) -> bool:
-    """Whether the endpoints are those of an etcd cluster, by their scheme."""
-    if isinstance(endpoints, DefaultEndpoints):
-        endpoints = os.environ.get("RAFTKV_ENDPOINTS", "")
-    texts = endpoints if isinstance(endpoints, Iterable) else ()  # anything else is refused later
-    first = endpoints if isinstance(endpoints, str) else next(iter(texts), "")
-    return isinstance(first, str) and first.lstrip().lower().startswith(("etcd://", "etcds://"))
-
-
-def load(name: str) -> Any:
-    """Import a module that needs gRPC. Raises MissingExtra."""
-    from importlib import import_module
-
-    try:
-        return import_module(name)
-    except ImportError as error:
-        if (error.name or "").startswith("raftkv"):
-            raise
-        from raftkv.errors import MissingExtra
-
-        raise MissingExtra(f"an etcd:// endpoint needs {error.name}: pip install 'raftkv[etcd]'") from None
-
-
 class Client(Remade, PlainClient):
     __doc__ = PlainClient.__doc__
 
@@ -53,7 +29,7 @@ class Client(Remade, PlainClient):
             """Returns a client for an etcd cluster if the endpoints are etcd://. Raises MissingExtra."""
             endpoints = args[0] if args else options.get("endpoints", DEFAULT_ENDPOINTS)
             if cls is Client and speaks_etcd(endpoints):
-                cls = load("raftkv.recipes.etcd_clients_blocking").EtcdClient
+                cls = import_for_etcd("raftkv.recipes.etcd_clients_blocking").EtcdClient
             return super().__new__(cls, *args, **options)
 
         __new__.__wrapped__ = PlainClient.__init__  # what help() and signature() show

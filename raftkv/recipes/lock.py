@@ -149,8 +149,6 @@ class AsyncLock(AsyncAcquirable):
         self._reentrant = reentrant
         self._join = partial(LockQueue(kv, self._prefix, READER if shared else WRITER).join, as_bytes(owner) or None)
 
-    acquire = AsyncAcquirable.acquire  # integrations/opentelemetry.py replaces it in each class
-
     @property
     def at_risk(self) -> "asyncio.Event":
         """An event, set while a renewal of the lock's lease is overdue: there still is time to finish. Raises NotHeld."""

@@ -126,8 +126,6 @@ class AsyncSemaphore(AsyncAcquirable):
         self._weight = weight
         self._owner = owner
 
-    acquire = AsyncAcquirable.acquire  # integrations/opentelemetry.py replaces it in each class
-
     @property
     def _value(self) -> str:
         """What this owner's keys say. Forked children that share the object have different ones."""
