@@ -518,7 +518,8 @@ def check_whole(path: str, map_bytes: int) -> None:
     LMDB ends the process that comes upon one, so another process reads the file.
     """
     code = "import sys; from raftkv.store import lmdb_keyspace; lmdb_keyspace.read_whole(sys.argv[1], int(sys.argv[2]))"
-    done = subprocess.run([sys.executable, "-c", code, path, str(map_bytes)], capture_output=True, check=False)
+    words = [sys.executable, "-P", "-c", code, path, str(map_bytes)]  # -P: nothing from the working directory
+    done = subprocess.run(words, capture_output=True, check=False)
     if -done.returncode in _ENDED_BY_DAMAGE or done.returncode == _EXIT_DAMAGED:
         raise damage(path, "not all of its pages can be read")
 

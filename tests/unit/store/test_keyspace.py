@@ -225,7 +225,9 @@ def test_free_pages_at_the_end_may_be_unwritten(tmp_path: Path) -> None:
         keyspace.close()
 
 
-def test_a_damaged_page_is_found_without_ending_this_process(tmp_path: Path) -> None:
+def test_a_damaged_page_is_found_without_ending_this_process(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("lmdb.py").write_text("raise SystemExit")  # the reading process must not import it
     path = tmp_path / "store.mdb"
     keyspace = LmdbKeyspace.open(str(path), LIMITS)
     check_whole(str(path), LIMITS.map_bytes)
