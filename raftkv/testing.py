@@ -24,6 +24,7 @@ import pytest
 import raftkv.recipes
 from raftkv.client import kept_lease, kept_lease_blocking, lease_keepalive, lease_keepalive_blocking
 from raftkv.client.lease_schedule import Renewal
+from raftkv.client.options import Target
 from raftkv.client.pickling import Remade
 from raftkv.client.signal_safe_lock import SignalSafeLock
 from raftkv.client.watch import Feed, Watches
@@ -522,8 +523,8 @@ class _MemoryClient(Client):
     _cluster: Cluster
     _is_connected = True
 
-    def __init__(self, *_: Any, **options: Any) -> None:
-        super().__init__("memory", **{name: value for name, value in options.items() if name != "tls"})
+    def _reach(self, target: Target) -> Target:
+        return target._replace(endpoints="memory", tls=None)
 
     def _new_dispatcher(self, connections_max: int) -> Any:
         self._line = _Line(self)
@@ -543,8 +544,8 @@ class _AsyncMemoryClient(AsyncClient):
     _cluster: Cluster
     _is_connected = True
 
-    def __init__(self, *_: Any, **options: Any) -> None:
-        super().__init__("memory", **{name: value for name, value in options.items() if name != "tls"})
+    def _reach(self, target: Target) -> Target:
+        return target._replace(endpoints="memory", tls=None)
 
     async def _between(self) -> None:
         """Between two steps of time, and before each request, other tasks can go on."""

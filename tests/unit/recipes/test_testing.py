@@ -9,7 +9,7 @@ import raftkv
 
 
 def test_all_clients_are_on_one_cluster(raftkv_cluster):
-    with raftkv.Client("a:1") as first, raftkv.Client("b:1", timeout=1) as second:
+    with raftkv.Client("a:1") as first, raftkv.Client(endpoints="etcds://b:1", timeout=1) as second:
         first.put("a", "b")
         assert second.get("a") == b"b"
         assert second.endpoints != ("127.0.0.1:2379",), "no real one is asked"
