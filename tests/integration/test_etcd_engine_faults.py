@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from pathlib import Path
 from typing import Iterator
 
 import pytest
@@ -11,9 +12,8 @@ from raftkv.errors import RaftKVError
 from tests.differential.real import binary
 
 from .harness.faults import LeaderKilled, LeaderStopped, kill_and_pause_leaders
-from .harness.loads import LOADS
-from .harness.loads.driver import run_under
 from .harness.overetcd import OverEtcd
+from .test_recipes_faults import TURNS, run_patiently, run_workloads
 
 pytestmark = [
     pytest.mark.integration,
@@ -31,9 +31,13 @@ def cluster() -> Iterator[OverEtcd]:
         yield cluster
 
 
-@pytest.mark.parametrize("recipe", ["lock", "semaphore", "election", "double barrier", "queue", "counter", "jobs"])
-async def test_recipe(cluster: OverEtcd, recipe: str) -> None:
-    await run_under([LOADS[recipe]("load", 20)], cluster.endpoints, LeaderStopped(cluster), LeaderKilled(cluster))
+@pytest.mark.parametrize("name", [name for name in TURNS if name != "pool"])
+async def test_recipe(cluster: OverEtcd, name: str, tmp_path: Path) -> None:
+    await run_workloads([name], [LeaderStopped(cluster), LeaderKilled(cluster)], tmp_path, clients=20)
+
+
+async def test_patient_clients_notice_nothing(cluster: OverEtcd) -> None:
+    await run_patiently([LeaderStopped(cluster), LeaderKilled(cluster)])
 
 
 def test_threads_count_and_append_and_every_call_is_done_once(cluster: OverEtcd) -> None:

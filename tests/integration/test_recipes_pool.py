@@ -1,7 +1,6 @@
 """Pools on three nodes: what is given is never more than there is, whoever dies, and a grant that is taken back cannot write any more."""
 
 import asyncio
-import random
 import sys
 import threading
 import time
@@ -23,14 +22,12 @@ from raftkv.errors import (
     PoolNotFound,
     PoolRequestExists,
     PoolRequestNotFound,
-    RaftKVError,
 )
 
 from .harness.cluster import Cluster
 from .harness.process import RAFTKV, Process
 from .harness.waiting import wait_until
 from .in_process import raftkv_
-from .struck_leaders import strike_leaders
 
 pytestmark = pytest.mark.integration
 
@@ -299,63 +296,6 @@ async def test_asyncio(healthy: Cluster) -> None:
         with pytest.raises(LockLost):
             await cut_off.release()
         await pool.delete()
-
-
-async def test_no_pool_is_overcommitted_while_nodes_and_workers_die(cluster: Cluster) -> None:
-    """Dozens of workers of all sizes over two pools; what they hold by their own clocks is never more than there is."""
-    capacity = {"gpu": 8, "mem": 20}
-    opened = [raftkv.connect(cluster.endpoints, timeout=20) for _ in range(4)]
-    await opened[0].pool("work").create(capacity, age_weight=1000)
-    await opened[0].pool("licences").create({"solver": 3})
-    randomness = random.Random(5)
-    held = {"gpu": 0, "mem": 0, "solver": 0}
-    done = died = 0
-    ending = asyncio.Event()
-
-    def add(demand: dict[str, int], sign: int) -> None:
-        for resource, amount in demand.items():
-            held[resource] += sign * amount
-        assert all(held[name] <= {**capacity, "solver": 3}[name] for name in held), "more is held than there is"
-
-    async def work(number: int) -> None:
-        nonlocal done, died
-        kv = opened[number % 4]
-        while not ending.is_set():
-            demand = {"gpu": randomness.randint(1, 4), "mem": randomness.randint(1, 9)}
-            solver = {"solver": 1} if randomness.random() < 0.3 else {}
-            try:
-                grant = await kv.pool("work").acquire(
-                    demand, also={"licences": solver} if solver else None, ttl=2.0, timeout=30, weight=number % 3
-                )
-            except RaftKVError:
-                continue
-            add({**demand, **solver}, 1)
-            await asyncio.sleep(randomness.random() * 0.02)
-            add({**demand, **solver}, -1)
-            if randomness.random() < 0.05:
-                died += 1
-                grant._watch.end()  # dies without a word: its session runs out
-                await grant._lease.end()
-                continue
-            try:
-                await grant.release()
-                done += 1
-            except (LockLost, RaftKVError):
-                pass
-
-    try:
-        async with asyncio.TaskGroup() as group:
-            for number in range(60):
-                group.create_task(work(number))
-            await strike_leaders(cluster, lambda: done)
-            await asyncio.to_thread(wait_until, lambda: died > 0, "a worker that dies", deadline_s=60)
-            ending.set()
-        assert (await opened[0].pool("work").info()).used == {"gpu": 0, "mem": 0}
-        assert (await opened[0].pool("licences").info()).used == {"solver": 0}
-    finally:
-        for kv in opened:
-            await kv.close()
-    await asyncio.to_thread(cluster.wait_applied_equal)
 
 
 @pytest.mark.long

@@ -10,6 +10,8 @@ from raftkv_jepsen.history import OK, Operation
 ACQUIRE: Final = "acquire"
 HOLD: Final = "hold"
 GUARDED: Final = "guarded-write"
+STEAL: Final = "steal"
+"""Another client revokes the lease of an owner. argument: the owner's token."""
 
 
 def check_exclusion(operations: Iterable[Operation]) -> Verdict:
@@ -30,7 +32,10 @@ def check_exclusion(operations: Iterable[Operation]) -> Verdict:
 
 
 def check_fencing(operations: Iterable[Operation]) -> Verdict:
-    """A guarded write carries its owner's token. In the order of revisions tokens never fall, and no token has two owners."""
+    """A guarded write carries its owner's token.
+
+    In the order of revisions tokens never fall, no token has two owners, and none writes after it was taken away.
+    """
     verdict = Verdict("fencing")
     count = refused = 0
     for key, part in by_key(operations).items():
@@ -42,6 +47,11 @@ def check_fencing(operations: Iterable[Operation]) -> Verdict:
         written = sorted((o for o in part if o.function == GUARDED and o.outcome == OK), key=lambda o: int(o.result))
         refused += sum(o.function == GUARDED and o.outcome != OK for o in part)
         count += len(written)
+        stolen = {o.argument: o for o in part if o.function == STEAL and o.outcome == OK}
+        for write in written:
+            theft = stolen.get(write.argument)
+            if theft is not None and write.invoked_ns > theft.completed_ns:
+                verdict.fail(f"{key}: holder {write.argument} wrote after its lease was revoked", [theft, write])
         for earlier, later in pairwise(written):
             if later.argument < earlier.argument:
                 verdict.fail(

@@ -15,7 +15,10 @@ ENDED: Final = {ACKNOWLEDGE: "acknowledged", CANCEL: "cancelled"}
 
 
 def check_queue(operations: Iterable[Operation]) -> Verdict:
-    """Every value is put once. Lost items are reported only if the queue was emptied at the end."""
+    """Every value is put once. Lost items are reported only if the queue was emptied at the end.
+
+    An acknowledgement that is answered without a result has left the item to its other workers.
+    """
     verdict = Verdict("queue")
     puts: dict[str, Operation] = {}
     claims: dict[str, list[Operation]] = {}
@@ -28,7 +31,7 @@ def check_queue(operations: Iterable[Operation]) -> Verdict:
             puts[operation.argument] = operation
         elif operation.function == CLAIM and operation.outcome == OK:
             claims.setdefault(operation.result[0], []).append(operation)
-        elif operation.function == ACKNOWLEDGE and operation.outcome != FAIL:
+        elif operation.function == ACKNOWLEDGE and (operation.outcome == INFO or operation.result is not None):
             done.setdefault(operation.argument, []).append(operation)
         elif operation.function == CANCEL and operation.outcome != FAIL:
             cancelled[operation.argument] = operation

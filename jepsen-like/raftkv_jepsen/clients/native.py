@@ -47,7 +47,7 @@ class NativeClient:
         endpoints: Sequence[str],
         addresses: Mapping[str, str],
         *,
-        cluster_name: str,
+        cluster_name: str | None,
         session: bool = True,
         login: tuple[str, str] | None = None,
     ) -> None:

@@ -11,13 +11,15 @@ from dataclasses import dataclass, field
 from typing import Any, Awaitable, Callable, ClassVar, Coroutine, Final, Mapping, Sequence
 
 from raftkv_jepsen.checkers.verdict import Verdict
-from raftkv_jepsen.clients.base import Client, UserConnection
+from raftkv_jepsen.clients.base import Client, ClientError, UserConnection, asked
 from raftkv_jepsen.history import Operation
 from raftkv_jepsen.recorder import Recorder
 
 OBJECT_OPERATIONS: Final = 120
 """Operations on one object before a new one is used."""
 HOLD_STEP_S: Final = 0.02
+FREE_S: Final = 30.0
+"""After healing, for what was held to become free."""
 FINAL_OBJECTS_MAX: Final = 300
 """The number of recent objects that are read after healing."""
 
@@ -104,6 +106,13 @@ class Workload:
             ended_ns = now_ns
             await asyncio.sleep(HOLD_STEP_S)
         recorder.record_observation(held, began_ns, ended_ns)
+
+    async def expect_free(self, key: str, acquiring: Awaitable[Any]) -> None:
+        """After healing nothing is held for good, although its former owners are still connected."""
+        try:
+            await asked(acquiring)
+        except ClientError as error:
+            self.context.problems.append(f"{key}: not free after healing: {error}")
 
     def object_key(self, draw: random.Random, breadth: int = 2) -> str:
         """The key of one of the current objects."""

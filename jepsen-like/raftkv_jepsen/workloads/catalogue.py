@@ -9,13 +9,13 @@ from raftkv_jepsen.workloads.appends import Appends
 from raftkv_jepsen.workloads.auth import Auth
 from raftkv_jepsen.workloads.barriers import Barriers
 from raftkv_jepsen.workloads.base import Workload
-from raftkv_jepsen.workloads.capacity import Pools, Semaphores
+from raftkv_jepsen.workloads.capacity import Pools, Readers, Semaphores
 from raftkv_jepsen.workloads.counter import Counter
 from raftkv_jepsen.workloads.double_barriers import DoubleBarriers
 from raftkv_jepsen.workloads.elections import Elections
 from raftkv_jepsen.workloads.leases import Leases
 from raftkv_jepsen.workloads.locks import Locks
-from raftkv_jepsen.workloads.queue import Jobs, Queues
+from raftkv_jepsen.workloads.queue import Gangs, Jobs, Queues
 from raftkv_jepsen.workloads.register import Register
 from raftkv_jepsen.workloads.rendezvous import Rendezvous
 from raftkv_jepsen.workloads.sets import Sets
@@ -33,8 +33,10 @@ WORKLOAD_CLASSES: Final[tuple[type[Workload], ...]] = (
     Locks,
     Semaphores,
     Pools,
+    Readers,
     Queues,
     Jobs,
+    Gangs,
     DoubleBarriers,
     Barriers,
     Rendezvous,

@@ -2,7 +2,7 @@
 
 Half of the clients put items, half work. A worker acknowledges its item, returns it, or abandons it. After healing the
 rest is worked off, and every acknowledged item must have been acknowledged by exactly one worker. Workers write under the
-guard of their claims, also when they have lost them. Some jobs are cancelled.
+guard of their claims, also when they have lost them, and no two may rely on one item at once. Some jobs are cancelled.
 """
 
 import asyncio
@@ -10,9 +10,10 @@ import random
 from contextlib import suppress
 from typing import Any, Awaitable, ClassVar, Final, Sequence, TypeAlias
 
-from raftkv import AsyncClaim, AsyncJobClaim, AsyncJobs, AsyncQueue
+from raftkv import AsyncClaim, AsyncJobClaim, AsyncJobs, AsyncQueue, Job
 from raftkv.errors import RaftKVError
-from raftkv_jepsen.checkers.queues import ACKNOWLEDGE, CANCEL, CLAIM, PUT, WRITE, check_queue
+from raftkv_jepsen.checkers.locks import HOLD, check_exclusion
+from raftkv_jepsen.checkers.queues import ACKNOWLEDGE, CANCEL, CLAIM, DRAINED, PUT, WRITE, check_queue
 from raftkv_jepsen.checkers.verdict import Verdict
 from raftkv_jepsen.clients.base import RECIPES, Client
 from raftkv_jepsen.history import FAIL, OK, Operation
@@ -20,6 +21,7 @@ from raftkv_jepsen.workloads.base import Workload
 
 TTL_S: Final = 2.0
 DRAIN_S: Final = 30.0
+DRAINERS: Final = 4
 WAITING_MAX: Final = 60
 """More items than this are not put, so that the rest can be worked off in time."""
 LATE_WRITES: Final = 0.2
@@ -37,11 +39,20 @@ def value_of(claim: Claim) -> str:
     return claim.value.decode() if isinstance(claim, AsyncClaim) else claim.id
 
 
+async def is_empty(queue: Queue) -> bool:
+    """Whether no item is left, claimed or not. Raises RaftKVError."""
+    if isinstance(queue, AsyncQueue):
+        return not await queue.length()
+    return all(job.has_ended for job in await queue.list())
+
+
 class Queues(Workload):
     """One queue for all."""
 
     name: ClassVar[str] = "queue"
     needs: ClassVar[frozenset[str]] = frozenset({RECIPES})
+    workers: ClassVar[int] = 1
+    """Of each item."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -73,27 +84,39 @@ class Queues(Workload):
     async def _put(self, process: int, queue: Queue) -> str:
         value = str(self.fresh_value())
         put = Operation(process, PUT, self.key, value)
-        call = queue.put(value) if isinstance(queue, AsyncQueue) else queue.submit("x", job_id=value, attempts=ATTEMPTS)
+        priority = self.draw.randrange(3)
+        call = (
+            queue.put(value, priority=priority)
+            if isinstance(queue, AsyncQueue)
+            else queue.submit("x", job_id=value, attempts=ATTEMPTS, priority=priority, workers=self.workers)
+        )
         await self.context.recorder.perform(put, call, result=lambda _: None)
         self._waiting += put.outcome != FAIL
         return value
 
-    async def _claim(self, operation: Operation, queue: Queue, timeout_s: float) -> Claim | None:
-        call: Awaitable[Claim] = queue.claim(timeout_s)
+    async def _claim(self, process: int, queue: Queue) -> Claim | None:
+        call: Awaitable[Claim] = queue.claim(0.5 if self.workers == 1 else 3.0)  # several have to wait at the same time
+        operation = Operation(process, CLAIM, self.key)
         return await self.context.recorder.perform(operation, call, result=lambda claim: [value_of(claim), claim.token])
 
     async def _work(self, process: int, queue: Queue, draw: random.Random) -> None:
-        claim = await self._claim(Operation(process, CLAIM, self.key), queue, 0.5)
+        claim = await self._claim(process, queue)
         if claim is None:
             return
-        await asyncio.sleep(draw.uniform(0, 0.1))
+        if self.workers == 1:
+            held = Operation(process, HOLD, f"{self.key}/{value_of(claim)}")
+            await self.hold(held, lambda: claim.valid_for > 0, draw)
+        elif isinstance(claim, AsyncJobClaim) and len(claim.job.owners) != self.workers:
+            self.context.problems.append(f"{self.key}: job {claim.id} began with the workers {claim.job.owners}")
         await self._write(process, claim)
         lot = draw.random()
         if lot < 0.75:
             await self._acknowledge(process, claim)
         elif lot < 0.9:
-            with suppress(RaftKVError):  # the claim was lost: another worker has the item
+            try:
                 await claim.nack()
+            except RaftKVError:  # if it still has the item, its session would keep it from the others
+                await self._walk_away(process)
         else:
             await self._walk_away(process)
         if draw.random() < LATE_WRITES:
@@ -106,9 +129,13 @@ class Queues(Workload):
 
     async def _acknowledge(self, process: int, claim: Claim) -> None:
         operation = Operation(process, ACKNOWLEDGE, self.key, value_of(claim))
-        call = claim.ack() if isinstance(claim, AsyncClaim) else claim.complete("done")
-        await self.context.recorder.perform(operation, call, result=lambda _: claim.token)
-        self._waiting -= operation.outcome == OK
+        call: Awaitable[Job | None] = claim.ack() if isinstance(claim, AsyncClaim) else claim.complete("done")
+        await self.context.recorder.perform(
+            operation, call, result=lambda job: claim.token if job is None or job.has_ended else None
+        )
+        self._waiting -= operation.result is not None
+        if operation.outcome != OK:
+            await self._walk_away(process)
 
     async def _walk_away(self, process: int) -> None:
         """Abandons the item as a failed worker would, but faster: its session ends, and the item is given to another worker."""
@@ -117,33 +144,31 @@ class Queues(Workload):
             await queue.close()
 
     async def finish(self) -> None:
-        """Works off the rest. The queue is empty when one claim found nothing for longer than a claim without an owner lasts.
-
-        Several short claims would not prove that: a busy cluster may need longer for the answer to each of them.
-        """
-        client, process = self.clients[0], self.first_process
-        for other in list(self._queues):
-            await self._walk_away(other)
-        queue = self._queue(process, client)
-        loop = asyncio.get_running_loop()
-        deadline, is_drained = loop.time() + DRAIN_S, False
-        while loop.time() < deadline and not is_drained:
-            operation = Operation(process, CLAIM, self.key)
-            claim = await self._claim(operation, queue, 2 * TTL_S)
-            if claim is not None:
-                await self._acknowledge(process, claim)
-            is_drained = operation.outcome == FAIL and "not_acquired" in operation.error
-        drained = Operation(process, "drained", self.key, outcome=OK)
-        now_ns = self.context.recorder.now_ns()
-        if is_drained:
-            self.context.recorder.record_observation(drained, now_ns, now_ns)
+        """Works off the rest. All sessions go on meanwhile, so what one has claimed without knowing it would stay."""
+        drainers = enumerate(self.clients[:DRAINERS], self.first_process)
+        if all(await asyncio.gather(*(self._drain(process, client) for process, client in drainers))):
+            now_ns = self.context.recorder.now_ns()
+            self.context.recorder.record_observation(Operation(self.first_process, DRAINED, self.key), now_ns, now_ns)
         else:
             self.context.problems.append(f"{self.name}: not worked off {DRAIN_S:g} s after healing")
-        await self._walk_away(process)
+
+    async def _drain(self, process: int, client: Client) -> bool:
+        """Whether the queue became empty in time."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + DRAIN_S
+        while loop.time() < deadline:
+            queue = self._queue(process, client)
+            if (claim := await self._claim(process, queue)) is not None:
+                await self._acknowledge(process, claim)
+                continue
+            with suppress(RaftKVError):
+                if await is_empty(queue):
+                    return True
+        return False
 
     @classmethod
     def check(cls, operations: Sequence[Operation]) -> list[Verdict]:
-        return [check_queue(operations)]
+        return [check_queue(operations), check_exclusion(operations)]
 
 
 class Jobs(Queues):
@@ -165,3 +190,11 @@ class Jobs(Queues):
         cancel = Operation(process, CANCEL, self.key, value)
         await self.context.recorder.perform(cancel, jobs.cancel(value), result=lambda _: None)
         self._waiting -= cancel.outcome == OK
+
+
+class Gangs(Jobs):
+    """Jobs for three workers at once: a job is acknowledged when the last of them completes it."""
+
+    name: ClassVar[str] = "gangs"
+    clients_min: ClassVar[int] = 8
+    workers: ClassVar[int] = 3

@@ -1,7 +1,7 @@
 """What happens to a cluster while a recipe is at work: leaders killed, stopped and cut off, clients cut off from them, and all brought back."""
 
 import asyncio
-from typing import Protocol, Sequence
+from typing import Sequence
 
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.netns import CLIENTS, Network
@@ -10,18 +10,8 @@ from raftkv_jepsen.machines.node import Node
 BUSY_DEADLINE_S = 60.0  # hundreds of clients share the machine with the cluster
 
 
-class Fault(Protocol):
-    """One fault of a cluster: `begin` returns once it is felt, `end` once it is over."""
-
-    async def begin(self) -> None: ...
-
-    async def end(self) -> None: ...
-
-
 class LeaderFault:
-    """The base: it is the leader that it happens to, and there is another one soon."""
-
-    needs_network = False
+    """One fault of the leader: `begin` returns once there is another one, `end` once the fault is over."""
 
     def __init__(self, cluster: Cluster, network: Network | None = None) -> None:
         self.cluster = cluster
@@ -75,8 +65,6 @@ class LeaderStopped(LeaderFault):
 class LeaderCutOff(LeaderFault):
     """The leader has lost its peers; all clients still reach it, and at first it believes that it leads."""
 
-    needs_network = True
-
     def strike(self, leader: Node) -> None:
         assert self.network is not None
         self.network.isolate(leader.name, [node.name for node in self.cluster.others(leader)])
@@ -96,14 +84,6 @@ class ClientsCutOff(LeaderCutOff):
     def strike(self, leader: Node) -> None:
         assert self.network is not None
         self.network.isolate(CLIENTS, [leader.name])
-
-
-FAULTS: dict[str, type[LeaderFault]] = {
-    "leader killed": LeaderKilled,
-    "leader stopped": LeaderStopped,
-    "leader cut off": LeaderCutOff,
-    "clients cut off": ClientsCutOff,
-}
 
 
 async def kill_and_pause_leaders(cluster: Cluster, *, rounds: int = 2, between_s: float = 1.5) -> None:

@@ -8,7 +8,7 @@ from raftkv_jepsen.checkers.capacity import check_capacity
 from raftkv_jepsen.checkers.counters import check_counters
 from raftkv_jepsen.checkers.double_barriers import check_double_barriers
 from raftkv_jepsen.checkers.leases import ATTACH, GRANT, RENEW, REVOKE, check_leases
-from raftkv_jepsen.checkers.locks import ACQUIRE, GUARDED, HOLD, check_exclusion, check_fencing
+from raftkv_jepsen.checkers.locks import ACQUIRE, GUARDED, HOLD, STEAL, check_exclusion, check_fencing
 from raftkv_jepsen.checkers.members import check_agreement, check_crashes, check_logs
 from raftkv_jepsen.checkers.queues import ACKNOWLEDGE, CANCEL, CLAIM, PUT, WRITE, check_queue
 from raftkv_jepsen.checkers.revisions import check_revisions
@@ -194,6 +194,11 @@ def test_an_earlier_owner_writes_nothing_after_a_later_one(revisions: tuple[int,
     assert check_fencing(writes).word == word
 
 
+@pytest.mark.parametrize(("write_at", "word"), [((1, 4), VALID), ((3, 4), INVALID)])
+def test_an_owner_writes_nothing_after_its_lease_was_revoked(write_at: tuple[float, float], word: str) -> None:
+    assert check_fencing([op(STEAL, "k", 5, None, (0, 2)), op(GUARDED, "k", 5, 11, write_at)]).word == word
+
+
 def test_a_token_is_given_once() -> None:
     acquired = [op(ACQUIRE, "k", None, 5, (0, 1)), op(ACQUIRE, "k", None, 5, (2, 3), process=1)]
     assert check_fencing(acquired).word == INVALID
@@ -224,6 +229,7 @@ DRAINED = op("drained", "q", None, None, (60, 60))
         ([op(CLAIM, "q", None, ["1", 7], (2, 3), process=1)], INVALID, "under one token"),
         ([op(ACKNOWLEDGE, "q", "1", 9, (4, 5), process=1)], INVALID, "2 times"),
         ([op(ACKNOWLEDGE, "q", "1", None, (4, 5), FAIL, process=1)], VALID, "it was told that it was too late"),
+        ([op(ACKNOWLEDGE, "q", "1", None, (3, 4), process=1)], VALID, "it was not the last of several workers"),
         ([op(WRITE, "q", "1", 7, (3, 6))], VALID, "it may have come before"),
         ([op(WRITE, "q", "1", 7, (6, 7))], INVALID, "written under a claim after it was acknowledged"),
         ([op(CANCEL, "q", "1", None, (3, 6))], INVALID, "cancelled and acknowledged"),
