@@ -1,5 +1,6 @@
 """The cluster in memory of raftkv.testing. What recipes draw on it is the same each time."""
 
+import asyncio
 import os
 from random import Random
 
@@ -28,6 +29,28 @@ def cluster(monkeypatch):
 @pytest.fixture
 def kv(cluster):
     return cluster.connect()
+
+
+@pytest.fixture
+def jobs(kv):
+    return kv.jobs("jobs", worker="w")
+
+
+async def until(condition):
+    """Let other tasks run."""
+    for _ in range(1_000):
+        if condition():
+            return
+        await asyncio.sleep(0)
+    raise AssertionError("it did not happen")
+
+
+async def queued(recipe, call):
+    """Start a call, and return its task once it is in the queue of this lock or pool."""
+    before, task = len(await recipe.queue()), asyncio.ensure_future(call)
+    while len(await recipe.queue()) == before:
+        assert not task.done(), task.result()
+    return task
 
 
 def lose_lease(kv, *, has_ended=True):
