@@ -1,5 +1,6 @@
 """Fixtures of the integration tests: clusters that always end, and logs in every failure report."""
 
+from pathlib import Path
 from typing import Callable, Generator, Iterator
 
 import pytest
@@ -11,6 +12,7 @@ from .harness.cluster import Cluster, ClusterOptions
 from .harness.loop_probe import LoopProbe
 from .harness.netns import NamespacesUnavailable, Network
 from .harness.node import Node
+from .harness.process import Process, raftkv_environment
 from .harness.relay import relays
 
 GROWTH_MAX_BYTES = 96 * MIB
@@ -86,6 +88,21 @@ def healthy(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Cluster:
 def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
     with raftkv.Client(healthy.endpoints) as client:
         yield client
+
+
+@pytest.fixture
+def start(healthy: Cluster, tmp_path: Path) -> Iterator[Callable[..., Process]]:
+    """Starts a program that knows the shared cluster, in a process group of its own. It ends with the test."""
+    started: list[Process] = []
+
+    def begin(*words: str) -> Process:
+        environment = raftkv_environment({"RAFTKV_ENDPOINTS": healthy.endpoints})
+        started.append(Process(words, tmp_path / f"log{len(started)}", environment=environment))
+        return started[-1]
+
+    yield begin
+    for process in started:
+        process.kill()
 
 
 @pytest.fixture

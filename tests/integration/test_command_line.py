@@ -83,13 +83,6 @@ def test_the_short_way_of_get_prints_the_same(healthy: Cluster, kv, monkeypatch)
             assert read_key("short-1") is None
 
 
-@pytest.fixture
-def kv(healthy):
-    """For what a test only needs to be there: a command line costs a fifth of a second."""
-    with Client(healthy.endpoints) as client:
-        yield client
-
-
 def test_history_and_its_end(healthy, kv):
     """Reading the past, compacting it, and the two errors, which name the revisions."""
     first = kv.put("past", "1").revision

@@ -14,7 +14,7 @@ import pytest
 
 import raftkv
 
-from .harness.process import RAFTKV, Process, raftkv_environment
+from .harness.process import RAFTKV, raftkv_environment
 from .harness.waiting import wait_until
 from .shell import PROMPT, Shell
 
@@ -28,21 +28,6 @@ def shell(healthy):
     shell = Shell({"RAFTKV_ENDPOINTS": healthy.endpoints})
     yield shell
     shell.close()
-
-
-@pytest.fixture
-def start(healthy, tmp_path):
-    """Starts a command that ends with the test."""
-    started = []
-
-    def begin(*words):
-        environment = raftkv_environment({"RAFTKV_ENDPOINTS": healthy.endpoints})
-        started.append(Process(words, tmp_path / f"log{len(started)}", environment=environment))
-        return started[-1]
-
-    yield begin
-    for process in started:
-        process.kill()
 
 
 _numbers = itertools.count(1)

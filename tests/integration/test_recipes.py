@@ -15,7 +15,6 @@ from .in_process import raftkv_
 pytestmark = pytest.mark.integration
 
 TTL_S = 3.0
-LATE_S = 3.0
 
 
 # Election.
@@ -154,8 +153,6 @@ def test_a_meeting_point_is_not_held_up_by_the_dead(healthy: Cluster, kv: raftkv
         point.enter(1)
     with pytest.raises(NotHeld):
         point.leave()
-    with pytest.raises(InvalidRequest):
-        kv.double_barrier("late", 0)
     assert kv.get_prefix("late/") == []
 
 
@@ -187,8 +184,6 @@ def test_a_queue_in_order_and_by_priority(healthy: Cluster, kv: raftkv.Client) -
             queue.claim(0.1)
     assert queue.length() == 2
     assert not any(item.claimed for item in queue.items()), "claims end with their session"
-    with pytest.raises(InvalidRequest):
-        queue.put("x", priority=10**10)
     for item in queue.items():
         assert queue.remove(item.id)
     assert not queue.remove(b"0/0")

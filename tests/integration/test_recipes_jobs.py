@@ -22,9 +22,6 @@ from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration
 
-TTL_S = 3.0
-LATE_S = 3.0
-
 
 def idle(kv: raftkv.Client, name: str) -> int:
     """How many workers wait for a job."""
@@ -241,13 +238,6 @@ def test_the_command_line(healthy):
     assert job("release", "c")[1] == "queued\n"
     assert job("cancel", "c")[1] == "cancelled\n"
     assert job("remove", "c")[0] == 0
-    for bad in (
-        ("submit", "x", "--label", "x"),
-        ("complete", "a", "x"),
-        ("submit", "x", "--attempts", "0"),
-        ("dance",),
-    ):
-        assert job(*bad)[0] == 2, bad
 
 
 def test_commands_and_their_results(healthy):

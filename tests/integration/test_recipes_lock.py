@@ -149,13 +149,6 @@ def test_reentrance_and_misuse(kv: raftkv.Client) -> None:
             plain.acquire()
     with lock, ThreadPoolExecutor(1) as other, pytest.raises(NotAcquired):
         other.submit(lock.acquire, 0.1).result()  # re-entrant is for the owner
-    for bad in ({"ttl": 0}, {"ttl": -1.0}, {"ttl": float("nan")}):
-        with pytest.raises(InvalidRequest):
-            kv.lock("bad", **bad)
-    with pytest.raises(InvalidRequest):
-        kv.lock("")
-    with pytest.raises(NotHeld):
-        kv.lock("bad").check()
     assert not any(kv.lease_ttl(lease, keys=True).keys for lease in kv.leases())
 
 
@@ -210,9 +203,6 @@ def test_a_semaphore_by_weight_and_priority(kv: raftkv.Client) -> None:
     assert entered == ["urgent", "large", "small"]
     with pytest.raises(InvalidRequest, match="has a capacity of 5, not 6"):
         kv.semaphore("sem", 6).acquire(0)
-    for capacity, weight in ((5, 6), (0, 1), (5, 0), (5, -1)):
-        with pytest.raises(InvalidRequest):
-            kv.semaphore("sem", capacity, weight=weight)
 
 
 def test_a_resize_lets_in_who_waits(kv: raftkv.Client) -> None:

@@ -21,12 +21,6 @@ TIMEOUT_S = 60
 
 
 @pytest.fixture
-def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
-
-
-@pytest.fixture
 def store(kv: raftkv.Client, request: pytest.FixtureRequest) -> Iterator[Store]:
     with kv.rendezvous(request.node.name, timeout=TIMEOUT_S) as made:
         yield made

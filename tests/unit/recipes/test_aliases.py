@@ -1,6 +1,5 @@
 """Older names of methods, attributes and arguments do the same as the current ones."""
 
-import asyncio
 import threading
 from types import SimpleNamespace
 
@@ -8,6 +7,8 @@ import pytest
 
 from raftkv.errors import InvalidRequest
 from raftkv.recipes import group, jobs, jobs_blocking, lock, pool, pool_blocking, queue, semaphore
+
+from .conftest import queued
 
 ALIASES = [
     ("at_risk", "doubt", [lock.AsyncLock, lock.Lock]),
@@ -51,10 +52,8 @@ async def test_a_grant_has_both_names(gpus):
 @pytest.mark.parametrize("name", ["priority_class", "klass"])
 async def test_the_class_of_a_request_has_both_names(gpus, name):
     async with gpus.acquire({"gpu": 1}):
-        waiting = asyncio.create_task(gpus.acquire({"gpu": 1}, **{name: "urgent"}))
-        while len(rows := await gpus.queue()) < 2:
-            await asyncio.sleep(0)
-        assert rows[1].weight == 100
+        waiting = await queued(gpus, gpus.acquire({"gpu": 1}, **{name: "urgent"}))
+        assert (await gpus.queue())[1].weight == 100
     await waiting
 
 

@@ -8,10 +8,7 @@ from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, JobSta
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.jobs import AsyncJobs
 
-
-@pytest.fixture
-def jobs(cluster):
-    return AsyncJobs(cluster.connect(), "jobs", worker="w")
+from .conftest import until
 
 
 async def test_many_jobs_by_one_call(jobs):
@@ -63,9 +60,7 @@ async def test_a_job_that_reports_no_progress_has_failed(jobs, cluster, run_limi
     await claim.heartbeat()  # it is alive, which is no progress
     await claim.guard().put("k", "in time")
     cluster.advance(3)
-    for _ in range(100):
-        await asyncio.sleep(0)
-    assert lost.is_set()
+    await until(lost.is_set)
     with pytest.raises(FencingTokenStale):
         await claim.guard().put("k", "late")
     with pytest.raises(FencingTokenStale, match="reported no progress for 10 s"):

@@ -9,7 +9,6 @@ import pytest
 
 from raftkv.errors import NotAcquired, RaftKVError, ValueTooLarge
 from raftkv.recipes.job_reports import as_text
-from raftkv.recipes.jobs import AsyncJobs
 from raftkv.recipes.queue import AsyncQueue
 
 
@@ -50,11 +49,6 @@ VALUES = {
     ValueError(): "ValueError",
     UnreadableError(): "UnreadableError: <UnreadableError>",
 }
-
-
-@pytest.fixture
-def jobs(kv):
-    return AsyncJobs(kv, "jobs", worker="w")
 
 
 async def work_off(jobs, attempts, work):
@@ -131,9 +125,10 @@ async def test_a_program_that_exits_without_an_error_has_succeeded(jobs, code):
 )
 async def test_an_interrupted_program_gives_its_job_back(jobs, error):
     await jobs.submit("x", job_id="a", attempts=1)
-    with pytest.raises(type(error)):
-        async with await jobs.claim(0):
-            raise error
+    for _ in range(3):
+        with pytest.raises(type(error)):
+            async with await jobs.claim(0):
+                raise error
     job = await jobs.show("a")
     assert (job.state, job.attempt) == ("queued", 0)
 

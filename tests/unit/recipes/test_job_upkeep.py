@@ -11,11 +11,6 @@ from raftkv.recipes.jobs import AsyncJobs
 
 
 @pytest.fixture
-def jobs(cluster):
-    return AsyncJobs(cluster.connect(), "jobs", worker="w")
-
-
-@pytest.fixture
 def set_wall_clock(cluster, monkeypatch):
     """From now on, the clock of this machine differs by so many seconds."""
 

@@ -21,27 +21,13 @@ from raftkv.recipes.jobs import AsyncJobs
 from raftkv.recipes.queue import CLAIMS_BEFORE_LAST, ITEMS_READ, AsyncQueue
 from raftkv.recipes.semaphore import AsyncSemaphore
 
-from .conftest import new_cluster
+from .conftest import new_cluster, until
 
 FIELDS_OF_0_1 = {
     *("id", "payload", "state", "priority", "attempt", "attempts_max", "run_limit", "workers", "labels"),
     *("progress", "result", "error", "dead", "owners", "history", "order"),
 }
 SMALL_REPLIES = 4 * 1024
-
-
-@pytest.fixture
-def jobs(cluster):
-    return AsyncJobs(cluster.connect(), "jobs", worker="w")
-
-
-async def until(condition):
-    """Let other tasks run."""
-    for _ in range(1_000):
-        if condition():
-            return
-        await asyncio.sleep(0)
-    raise AssertionError("it did not happen")
 
 
 async def states(jobs):
@@ -77,16 +63,6 @@ async def test_after_the_run_limit_nothing_counts_and_the_state_says_why(jobs, c
     with pytest.raises(FencingTokenStale, match="ran for longer than 3 s"):
         await claim.complete()
     assert (await jobs.show("a")).state == "timed_out"
-
-
-async def test_an_interrupted_worker_gives_its_job_back(jobs):
-    await jobs.submit("x", job_id="a", attempts=1)
-    for _ in range(3):
-        with pytest.raises(asyncio.CancelledError):
-            async with await jobs.claim(0):
-                raise asyncio.CancelledError
-    job = await jobs.show("a")
-    assert (job.state, job.attempt) == ("queued", 0)
 
 
 async def test_a_job_for_several_succeeds_when_all_have_completed_it(jobs, cluster):
