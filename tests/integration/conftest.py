@@ -86,7 +86,7 @@ def healthy(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Cluster:
 
 @pytest.fixture
 def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints) as client:
+    with raftkv.Client(healthy.endpoints, timeout=20) as client:
         yield client
 
 

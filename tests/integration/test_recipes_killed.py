@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import signal
 import sys
 import time
 
@@ -10,8 +9,6 @@ import pytest
 
 import raftkv
 
-from .harness.holder import PAIRS
-from .harness.process import Process
 from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -20,45 +17,100 @@ TTL_S = 5.0
 FREE_DEADLINE_S = 30.0
 
 
+async def take_one_of_each(kv):
+    """Yields the name of each, and what has to be kept: a claim that is dropped ends."""
+    for name, held in {
+        "lock": kv.lock("lock", ttl=TTL_S),
+        "reader": kv.lock("reader", ttl=TTL_S, shared=True),
+        "semaphore": kv.semaphore("semaphore", 3, weight=2, ttl=TTL_S),
+        "election": kv.election("election", ttl=TTL_S).lead("me"),
+        "meeting": kv.double_barrier("meeting", 1, ttl=TTL_S),
+    }.items():
+        yield name, (held, await held.__aenter__())
+    twice = kv.lock("reentrant", ttl=TTL_S, reentrant=True)
+    yield "reentrant", (twice, await twice.acquire(), await twice.acquire())
+    lease = await kv.lease(TTL_S).__aenter__()
+    yield "gate", (lease, await kv.barrier("gate").close(lease=lease.id))
+    group = kv.group("group", ttl=TTL_S)
+    yield "group", (group, await group.join("x"))
+    store = kv.rendezvous("run", 1, ttl=TTL_S)
+    yield "rendezvous", (store, await store.set("address", "x"))
+    await kv.pool("pool").create({"gpu": 2})
+    yield "pool", await kv.pool("pool").acquire({"gpu": 2}, ttl=TTL_S)
+    await kv.queue("queue").put("x")
+    yield "queue", await kv.queue("queue", ttl=TTL_S).claim()
+    for name, workers in (("job", 1), ("gang", 2)):
+        jobs = kv.jobs(name, ttl=TTL_S)
+        await jobs.submit("x", workers=workers)
+        yield name, await asyncio.gather(*(jobs.claim() for _ in range(workers)))
+
+
 async def hold_everything(endpoints):
     """The program that is killed: it holds one of each, under a lease each, and goes on for good."""
+    leases, kept = {}, []
     async with raftkv.connect(endpoints, timeout=20) as kv:
-        leases = await asyncio.gather(*(pair.hold(kv, f"killed.{recipe}", TTL_S) for recipe, pair in PAIRS.items()))
-        print(json.dumps(dict(zip(PAIRS, leases, strict=True))), flush=True)
+        async for name, held in take_one_of_each(kv):
+            (leases[name],) = {*await kv.leases()} - {*leases.values()}
+            kept.append(held)
+        print(json.dumps(leases), flush=True)
         await asyncio.Event().wait()
 
 
-async def test_what_the_killed_held_is_free_in_its_time_and_not_before(healthy, tmp_path):
+async def next_item(kv):
+    assert (await kv.queue("queue").claim()).attempt == 2
+
+
+async def next_job(jobs, workers):
+    claims = await asyncio.gather(*(jobs.claim() for _ in range(workers)))
+    assert [claim.job.attempt for claim in claims] == [2] * workers
+
+
+async def nobody_there(kv):
+    async for members in kv.group("group").changes():
+        if not members:
+            return
+
+
+NEXT = {
+    "lock": lambda kv: kv.lock("lock").acquire(),
+    "reader": lambda kv: kv.lock("reader").acquire(),
+    "semaphore": lambda kv: kv.semaphore("semaphore", 3, weight=2).acquire(),
+    "election": lambda kv: kv.election("election").campaign("next"),
+    "meeting": lambda kv: kv.double_barrier("meeting", 1).enter(),
+    "reentrant": lambda kv: kv.lock("reentrant").acquire(),
+    "gate": lambda kv: kv.barrier("gate").wait(),
+    "group": nobody_there,
+    "rendezvous": lambda kv: kv.wait_for(["rdzv/run/1/k/address"], until="deleted", timeout=60),
+    "pool": lambda kv: kv.pool("pool").acquire({"gpu": 1}),
+    "queue": next_item,
+    "job": lambda kv: next_job(kv.jobs("job"), 1),
+    "gang": lambda kv: next_job(kv.jobs("gang"), 2),
+}
+"""Each returns once the next one can have it."""
+
+
+async def test_what_the_killed_held_is_free_in_its_time_and_not_before(healthy, start):
     """A holder of every recipe, and one who waits for each. What counts is the last renewal that the cluster has seen."""
-    holder = Process(
-        (sys.executable, "-m", "tests.integration.test_recipes_killed", healthy.endpoints), tmp_path / "holder"
-    )
-    try:
-        wait_until(lambda: holder.log_text().endswith("}\n"), "all to be held", deadline_s=30, seen=holder.log_text)
-        leases = json.loads(holder.log_text())
-        assert len(set(leases.values())) == len(PAIRS)
-        async with raftkv.connect(healthy.endpoints, timeout=20) as kv, asyncio.timeout(FREE_DEADLINE_S + TTL_S):
-            freed_at: dict[str, float] = {}
+    holder = start(sys.executable, "-m", "tests.integration.test_recipes_killed", healthy.endpoints)
+    wait_until(lambda: holder.log_text().endswith("}\n"), "all to be held", deadline_s=30, seen=holder.log_text)
+    leases, freed_at = json.loads(holder.log_text()), {}
 
-            async def wait_for(recipe: str) -> None:
-                await PAIRS[recipe].await_free(kv, f"killed.{recipe}")
-                freed_at[recipe] = time.monotonic()
+    async def wait_for(recipe):
+        await NEXT[recipe](kv)
+        freed_at[recipe] = time.monotonic()
 
-            async with asyncio.TaskGroup() as group:
-                for recipe in PAIRS:
-                    group.create_task(wait_for(recipe))
-                await outlive(kv, leases)
-                assert not freed_at, "freed under a living holder"
-                asked_at = time.monotonic()  # and not after the kill: on a busy machine a lease may be over by then
-                left = await asyncio.gather(*(kv.lease_ttl(lease) for lease in leases.values()))
-                earliest_at = {recipe: asked_at + each.remaining for recipe, each in zip(leases, left, strict=True)}
-                holder.send(signal.SIGKILL)
-                holder.wait_exit()
-    finally:
+    async with raftkv.connect(healthy.endpoints, timeout=20) as kv, asyncio.timeout(FREE_DEADLINE_S + TTL_S):
+        waiting = asyncio.gather(*map(wait_for, leases))
+        await outlive(kv, leases)
+        assert not freed_at, "freed under a living holder"
+        asked_at = time.monotonic()  # and not after the kill: on a busy machine a lease may be over by then
+        left = await asyncio.gather(*(kv.lease_ttl(lease) for lease in leases.values()))
+        earliest_at = {recipe: asked_at + each.remaining for recipe, each in zip(leases, left, strict=True)}
         holder.kill()
+        await waiting
     early = {recipe: at - earliest_at[recipe] for recipe, at in freed_at.items() if at < earliest_at[recipe] - 0.1}
     assert not early, f"freed so many seconds too early: {early}"
-    assert freed_at.keys() == PAIRS.keys()
+    assert freed_at.keys() == NEXT.keys()
 
 
 async def outlive(kv: raftkv.AsyncClient, leases: dict[str, int]) -> None:
