@@ -6,6 +6,8 @@ import re
 import select
 import signal
 import time
+from contextlib import suppress
+from pathlib import Path
 
 from .harness.process import raftkv_environment
 from .harness.waiting import wait_until
@@ -56,3 +58,10 @@ class Shell:
             time.sleep(0.05)
         os.kill(self.pid, signal.SIGKILL)
         os.waitpid(self.pid, 0)
+
+
+def state_of(pid):
+    """The letter that ps shows; empty if there is no such process."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    return ""

@@ -1,4 +1,4 @@
-"""The command line against real members: output, JSON fields and the exit codes that scripts rely on (docs/cli.md)."""
+"""The command line against real members: large values, outages and the exit codes that scripts rely on (docs/cli.md)."""
 
 import json
 import os
@@ -57,9 +57,10 @@ def document(where: Cluster | str, *arguments: str, code: int = OK) -> Any:
 
 
 def test_put_get_del(healthy: Cluster) -> None:
-    """The three verbs of the first minute."""
+    """The verbs of the first minute. tests/unit/cli has their options and formats."""
     assert raftkv(healthy, "put", "simple", "value") == b"OK\n"
     assert raftkv(healthy, "get", "simple") == b"value\n"
+    assert raftkv(healthy, "txn", standard_input=b"\nget simple\n") == b"SUCCESS\nsimple\nvalue\n"
     assert raftkv(healthy, "del", "simple") == b"1\n"
     assert raftkv(healthy, "get", "simple", code=NOT_FOUND) == b""
     assert raftkv(healthy, "del", "simple", code=NOT_FOUND) == b"0\n"
@@ -107,35 +108,11 @@ def test_value_from_standard_input_is_kept_as_it_is(healthy: Cluster) -> None:
     largest = b"\xff" * 1024 * 1024
     raftkv(healthy, "put", "largest", "-", standard_input=largest)
     assert raftkv(healthy, "get", "largest") == largest + b"\n"
+    code, _, error = raftkv_(healthy, "put", "huge", "-", stdin=largest + b"x")
+    assert (code, "value_too_large" in error) == (FAILED, True)
+    raftkv(healthy, "get", "huge", code=NOT_FOUND)
     raftkv(healthy, "put", "empty", "-")
     assert raftkv(healthy, "get", "empty") == b"\n"
-
-
-def test_json_of_text_and_of_bytes(healthy, kv):
-    """UTF-8 as text, everything else as base64, with the four numbers."""
-    kv.put("text", "größe")
-    raftkv(healthy, "put", "text", "größer")
-    found = document(healthy, "get", "text")
-    assert (found["key"], found["value"], found["version"], found["lease"]) == ("text", "größer", 2, 0)
-    assert 1 < found["create_revision"] < found["mod_revision"]
-    kv.put("bytes", b"\xff\xfe")
-    found = document(healthy, "get", "bytes")
-    assert found["value_b64"] == "//4="
-    assert "value" not in found
-
-
-def test_prefix_in_key_order(healthy, kv):
-    """A key line and a value line each; JSON is a list; nothing found is exit code 3."""
-    for name in ("b", "a", "c"):
-        kv.put(f"prefix/{name}", name.upper())
-    assert raftkv(healthy, "get", "prefix/", "--prefix") == b"prefix/a\nA\nprefix/b\nB\nprefix/c\nC\n"
-    assert [item["key"] for item in document(healthy, "get", "prefix/", "--prefix")] == [
-        "prefix/a",
-        "prefix/b",
-        "prefix/c",
-    ]
-    assert raftkv(healthy, "get", "nothing/", "--prefix", code=NOT_FOUND) == b""
-    assert raftkv(healthy, "del", "prefix/", "--prefix") == b"3\n"
 
 
 def test_more_keys_than_one_reply_holds(healthy: Cluster) -> None:
@@ -146,27 +123,6 @@ def test_more_keys_than_one_reply_holds(healthy: Cluster) -> None:
     listed = raftkv(healthy, "get", "paged/", "--prefix").splitlines()
     assert listed[::2] == [b"paged/%03d" % number for number in range(60)]
     assert {len(value) for value in listed[1::2]} == {100_000}
-
-
-def test_txn(healthy: Cluster) -> None:
-    """Exit code 1 only when the comparison failed and nothing else was asked for."""
-    take = b'version("txn/lock") = "0"\n\nput txn/lock me\n'
-    assert raftkv(healthy, "txn", standard_input=take).startswith(b"SUCCESS\n")
-    assert raftkv(healthy, "txn", standard_input=take, code=FAILED).startswith(b"FAILURE\n")
-    otherwise = take + b"\nget txn/lock\n"
-    assert raftkv(healthy, "txn", standard_input=otherwise) == b"FAILURE\ntxn/lock\nme\n"
-
-
-def test_options_before_and_after_the_verb(healthy, kv):
-    """Endpoints, timeout and output may stand on either side."""
-    kv.put("sides", "1")
-    for words in (
-        ["--endpoints", healthy.endpoints, "-o", "json", "get", "sides"],
-        ["get", "sides", "-o", "json", "--endpoints", healthy.endpoints, "--timeout", "3"],
-    ):
-        done = run_raftkv(*words)
-        assert done.returncode == OK, done.stderr
-        assert json.loads(done.stdout)["value"] == "1"
 
 
 def test_any_member_will_do(healthy, kv):
@@ -225,6 +181,7 @@ def test_without_a_quorum(cluster, kv):
         follows_nobody, "the survivor to see that it is alone"
     )  # until then a leader takes writes, and cannot finish them
     raftkv(cluster, "get", "kept", "--timeout", "1", code=NOT_DONE)
+    assert raftkv_(cluster, "lock", "alone", "--timeout", "1", "--", "true")[0] == NOT_DONE
     surely_not_done(cluster, "put", "kept", "2", "--timeout", "1")
     assert raftkv(survivor.client_endpoint, "get", "kept", "--stale") == b"1\n"
     for node in cluster.others(survivor):
@@ -276,18 +233,11 @@ def has_connection_to(pid: int, endpoint: str) -> bool:
     return False
 
 
-def test_nobody_there(closed_address: str) -> None:
-    """Surely not done: 4, quickly, for reads and writes."""
-    for arguments in (("get", "key"), ("put", "key", "1")):
-        done = run_raftkv(*arguments, "--timeout", "0.3", environment={"RAFTKV_ENDPOINTS": closed_address})
-        assert (done.returncode, b"within 0.3 s" in done.stderr) == (NOT_DONE, True), done.stderr
-
-
-def test_server_that_takes_connections_and_says_nothing() -> None:
-    """A hanging endpoint: the deadline holds, and a put that was never accepted was surely not done."""
+@pytest.mark.parametrize("arguments", [("get", "key"), ("put", "key", "1")])
+def test_nobody_there(closed_address, arguments):
+    """Or a server that takes connections and says nothing: the deadline holds, and a put was surely not done."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
-        for arguments in (("get", "key"), ("put", "key", "1")):
+        for endpoint in (closed_address, f"127.0.0.1:{silent.getsockname()[1]}"):
             done = run_raftkv(*arguments, "--timeout", "0.3", environment={"RAFTKV_ENDPOINTS": endpoint})
             assert (done.returncode, b"within 0.3 s" in done.stderr) == (NOT_DONE, True), done.stderr
 
@@ -322,27 +272,6 @@ def test_bad_input(healthy: Cluster, arguments: list[str], code: int) -> None:
         assert len(done.stderr.splitlines()) == 1, done.stderr.decode()
         assert b"Traceback" not in done.stderr
         assert connection.status()["revision"] == before
-
-
-def test_bad_transaction(healthy):
-    """One line, nothing is changed."""
-    done = run_raftkv(
-        "txn", environment={"RAFTKV_ENDPOINTS": healthy.endpoints}, standard_input=b'\n\nput k "unclosed\n'
-    )
-    assert done.returncode == FAILED, done
-    assert len(done.stderr.splitlines()) == 1, done.stderr.decode()
-    assert b"Traceback" not in done.stderr
-    raftkv(healthy, "get", "k", code=NOT_FOUND)
-
-
-def test_value_over_the_limit(healthy: Cluster) -> None:
-    """Refused with its name."""
-    done = run_raftkv(
-        "put", "huge", "-", standard_input=b"x" * (1024 * 1024 + 1), environment={"RAFTKV_ENDPOINTS": healthy.endpoints}
-    )
-    assert done.returncode == FAILED, done
-    assert b"value_too_large" in done.stderr
-    raftkv(healthy, "get", "huge", code=NOT_FOUND)
 
 
 def test_move_leader(cluster: Cluster) -> None:

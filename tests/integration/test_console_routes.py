@@ -101,12 +101,6 @@ def browser(healthy: Cluster) -> Browser:
     return browser
 
 
-@pytest.fixture
-def kv(healthy: Cluster) -> Iterator[raftkv.Client]:
-    with raftkv.Client(healthy.endpoints, timeout=20) as client:
-        yield client
-
-
 def knows_times(kv: raftkv.Client, node: Node) -> bool:
     """Not in the first half second of a member: what it applies then may be older than itself."""
     with kv.lock("console/first"):

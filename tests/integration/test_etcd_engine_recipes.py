@@ -1,6 +1,6 @@
 """The recipes on an etcd cluster: their own tests, word for word, with a client that was given etcd://.
 
-The same recipe has to behave the same, so nothing is written anew here: the tests of the four files run against one member of etcd 3.5.1, and those in
+The same recipe has to behave the same, so nothing is written anew here: the tests of the five files run against one member of etcd 3.5.1, and those in
 which leaders die against three. `make test` runs those that are QUICK.
 """
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.differential.real import binary
 
-from . import test_recipes, test_recipes_jobs, test_recipes_lock, test_recipes_rendezvous
+from . import test_lock_command, test_recipes, test_recipes_jobs, test_recipes_lock, test_recipes_rendezvous
 from .harness.overetcd import OverEtcd
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(binary() is None, reason="etcd is not installed")]
@@ -28,9 +28,7 @@ QUICK = {
     "test_queues",
     "test_compare_set",
 }
-NEEDS_RAFTKV = {
-    "test_no_quorum_is_not_acquired",  # stops members of raftkv by their ways
-}
+NEEDS_RAFTKV = {"test_names_in_the_cluster_are_listed_and_offered"}  # by the console of a member
 store = test_recipes_rendezvous.store
 
 
@@ -65,7 +63,7 @@ def again(test: Any, module: ModuleType) -> Any:
     return copy
 
 
-for _module in (test_recipes, test_recipes_lock, test_recipes_jobs, test_recipes_rendezvous):
+for _module in (test_recipes, test_recipes_lock, test_lock_command, test_recipes_jobs, test_recipes_rendezvous):
     for _name, _test in list(vars(_module).items()):
         if _name.startswith("test_") and _name not in NEEDS_RAFTKV:
             globals()[f"{_name}__{_module.__name__.rpartition('.')[2]}"] = again(_test, _module)

@@ -33,12 +33,6 @@ def path(healthy, monkeypatch, tmp_path):
     return str(tmp_path / "x.lock")
 
 
-@pytest.fixture
-def kv(healthy):
-    with raftkv.Client(healthy.endpoints, timeout=20) as client:
-        yield client
-
-
 def test_as_filelock_documents_it(path):
     lock = raftkv.FileLock(path, timeout=0.2)
     other = raftkv.FileLock(path)

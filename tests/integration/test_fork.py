@@ -20,12 +20,6 @@ pytestmark = pytest.mark.integration
 TTL_S = 3.0
 
 
-@pytest.fixture
-def kv(healthy):
-    with raftkv.Client(healthy.endpoints, timeout=20.0) as client:
-        yield client
-
-
 def only_here(call):
     """The call, which does nothing in a child."""
     process_id = os.getpid()

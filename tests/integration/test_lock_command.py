@@ -1,11 +1,11 @@
-"""`raftkv lock NAME -- COMMAND` in the middle of things: Ctrl-C while it waits, runs or just holds, and a loss that ends all that it runs."""
+"""`raftkv lock NAME -- COMMAND`: exit codes, tokens, signals while it waits, runs or just holds, and a loss that ends all that it runs."""
 
 import ctypes
 import os
 import signal
+import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Callable, Iterator
 
 import pytest
 
@@ -14,38 +14,13 @@ import raftkv
 from .harness.cluster import Cluster
 from .harness.process import RAFTKV, Process, run_raftkv
 from .harness.waiting import wait_until
+from .in_process import raftkv_
+from .shell import state_of
 
 pytestmark = pytest.mark.integration
 
-StartLock = Callable[..., Process]
-
-
-@pytest.fixture
-def start(healthy: Cluster, tmp_path: Path) -> Iterator[StartLock]:
-    """Starts `raftkv lock` in a process group of its own, as a shell would."""
-    started: list[Process] = []
-
-    def begin(*words: str) -> Process:
-        command = (*RAFTKV, "lock", "--endpoints", healthy.endpoints, *words)
-        started.append(Process(command, tmp_path / f"log{len(started)}"))
-        return started[-1]
-
-    yield begin
-    for process in started:
-        process.kill()
-
-
-def interrupt(process: Process, number: int = signal.SIGINT) -> None:
-    """Ctrl-C goes to the whole foreground group."""
-    os.killpg(process.pid, number)
-
-
-def runs(pid: int) -> bool:
-    """Whether it is there and no corpse that waits to be collected."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
+LOCK = (*RAFTKV, "lock")
+LOOP = "while :; do sleep 0.05; done"
 
 
 def number_in(path: Path) -> int:
@@ -53,16 +28,71 @@ def number_in(path: Path) -> int:
     return int(path.read_text())
 
 
-def test_ctrl_c_goes_to_the_command_and_the_lock_comes_back(
-    kv: raftkv.Client, start: StartLock, tmp_path: Path
-) -> None:
+def runs(pid):
+    return state_of(pid) not in ("", "Z")
+
+
+def lock_command(cluster, *words, **options):
+    return run_raftkv("lock", *words, environment={"RAFTKV_ENDPOINTS": cluster.endpoints}, **options)
+
+
+def test_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:
+    leases = {*kv.leases()}
+    ran = lock_command(healthy, "cli", "--", "sh", "-c", 'echo "$RAFTKV_LOCK_NAME $RAFTKV_LOCK_TOKEN -x"; exit 7')
+    assert ran.returncode == 7, ran.stderr
+    name, token, rest = ran.stdout.decode().split()
+    assert (name, rest) == ("cli", "-x")
+    assert int(token) > 1
+    assert lock_command(healthy, "cli", "--", "sh", "-c", "kill -9 $$").returncode == 128 + 9
+    assert lock_command(healthy, "cli", "--", "/no/such/command").returncode == 127
+    assert lock_command(healthy, "cli", "--", "/etc/passwd").returncode == 126
+    said = lock_command(healthy, "cli", "--", "cat", standard_input=b"through\xff")
+    assert (said.returncode, said.stdout) == (0, b"through\xff")
+    assert {*kv.leases()} <= leases
+    with kv.lock("cli", owner="a test"):
+        refused = lock_command(healthy, "cli", "--wait", "0.3", "--", "true")
+        assert refused.returncode == 4
+        assert refused.stderr.decode().startswith("raftkv lock: not_acquired: ")
+        listed = raftkv_(healthy, "lock", "cli", "--queue")[1]
+        assert "held" in listed
+        assert "a test" in listed
+    assert lock_command(healthy, "cli", "--queue", "--", "true").returncode == 2
+
+
+def test_a_command_writes_under_its_token(healthy: Cluster, kv: raftkv.Client) -> None:
+    program = " ".join(RAFTKV)
+    guard = '--guard "$RAFTKV_LOCK_KEY:$RAFTKV_LOCK_TOKEN"'
+    said = lock_command(
+        healthy, "token", "--", "sh", "-c", f"{program} put shell x {guard}; {program} del shell {guard}"
+    )
+    assert (said.returncode, said.stdout) == (0, b"OK\n1\n"), said.stderr
+    with kv.lock("token") as lock:
+        stale = f"{lock.key.decode()}:{lock.token - 1}"
+        for words in (("put", "shell", "x"), ("del", "shell")):
+            code, _, error = raftkv_(healthy, *words, "--guard", stale)
+            assert (code, "fencing_token_stale" in error) == (1, True)
+    for bad in ("token", "token:", ":5", "token:x", "token:0"):
+        assert raftkv_(healthy, "put", "shell", "x", "--guard", bad)[0] == 2
+    assert kv.get("shell") is None
+
+
+@pytest.mark.parametrize(
+    ("send", "number", "trap", "code"),
+    [
+        (os.killpg, signal.SIGINT, "", 128 + signal.SIGINT),  # Ctrl-C goes to the whole foreground group
+        (os.killpg, signal.SIGINT, "trap 'exit 7' INT;", 7),
+        (os.kill, signal.SIGTERM, "", 128 + signal.SIGTERM),
+    ],
+    ids=["Ctrl-C", "its own answer to Ctrl-C", "SIGTERM"],
+)
+def test_a_signal_goes_to_the_command_and_the_lock_comes_back(kv, start, tmp_path, send, number, trap, code):
     # `sh -c` catches the signal. While it starts a command, it handles it only after that one has ended.
-    process = start("shell", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; while :; do sleep 0.05; done")
+    process = start(*LOCK, "told", "--", "sh", "-c", f"{trap} echo $$ > {tmp_path}/pid; {LOOP}")
     pid = number_in(tmp_path / "pid")
-    interrupt(process)
-    assert process.wait_exit() == 128 + signal.SIGINT
+    send(process.pid, number)
+    assert process.wait_exit() == code
     assert not runs(pid)
-    kv.lock("shell").acquire(0)  # given back, and not run out
+    kv.lock("told").acquire(0)  # given back, and not run out
 
 
 def threads_that_take(process: Process, number: int) -> list[int]:
@@ -76,57 +106,57 @@ def threads_that_take(process: Process, number: int) -> list[int]:
     return sorted(found)
 
 
-def test_a_signal_that_another_thread_receives_ends_the_command(
-    kv: raftkv.Client, start: StartLock, tmp_path: Path
-) -> None:
+def test_a_signal_that_another_thread_receives_ends_the_command(kv: raftkv.Client, start, tmp_path: Path) -> None:
     """As one does that comes right before the main thread begins to wait."""
-    process = start("thread", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; exec sleep 100")
+    process = start(*LOCK, "thread", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; exec sleep 100")
     number_in(tmp_path / "pid")
     other, *_ = threads_that_take(process, signal.SIGTERM)
     assert ctypes.CDLL(None).tgkill(process.pid, other, signal.SIGTERM) == 0
     assert process.wait_exit() == 128 + signal.SIGTERM
 
 
-def test_a_command_may_have_its_own_answer_to_ctrl_c(kv: raftkv.Client, start: StartLock, tmp_path: Path) -> None:
-    script = f"trap 'exit 7' INT; echo $$ > {tmp_path}/pid; while :; do sleep 0.05; done"
-    process = start("trap", "--", "sh", "-c", script)
-    number_in(tmp_path / "pid")
-    interrupt(process)
-    assert process.wait_exit() == 7
-    kv.lock("trap").acquire(0)
-
-
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_while_it_waits_leaves_no_place(kv: raftkv.Client, start: StartLock, number: int) -> None:
+def test_a_signal_while_it_waits_leaves_no_place(kv: raftkv.Client, start, number: int) -> None:
     with kv.lock("busy") as lock:
-        process = start("busy", "--", "true")
+        process = start(*LOCK, "busy", "--", "true")
         wait_until(lambda: len(lock.queue()) == 2, "it to queue up")
-        interrupt(process, number)
+        os.killpg(process.pid, number)
         assert process.wait_exit() == 128 + number
         assert len(lock.queue()) == 1
         assert "Traceback" not in process.log_text()
 
 
-def test_ctrl_c_while_it_just_holds(kv: raftkv.Client, start: StartLock) -> None:
-    process = start("held")
-    wait_until(lambda: kv.lock("held").queue() and process.log_text(), "it to hold the lock")
-    interrupt(process)
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_while_it_just_holds(kv, start, number):
+    process = start(*LOCK, "held")
+    wait_until(lambda: process.log_text().endswith("\n"), "it to say that it holds the lock")
+    os.killpg(process.pid, number)
     assert process.wait_exit() == 0
     kv.lock("held").acquire(0)
 
 
-def test_a_loss_ends_children_that_outlive_the_command(kv: raftkv.Client, start: StartLock, tmp_path: Path) -> None:
-    """The command ends at the first word, one of its children does not listen."""
-    child = f"trap '' TERM; echo $$ > {tmp_path}/child; while :; do sleep 0.05; done"
-    script = (
-        f'sh -c "$0" & while [ ! -s {tmp_path}/child ]; do sleep 0.02; done; echo $$ > {tmp_path}/pid; exec sleep 100'
-    )
-    process = start("lost", "--ttl", "3", "--grace", "0.5", "--", "sh", "-c", script, child)
+def test_a_holder_that_is_killed_frees_the_lock_in_its_time_and_not_before(kv, start, tmp_path):
+    process = start(*LOCK, "killed", "--ttl", "3", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; {LOOP}")
+    pid = number_in(tmp_path / "pid")
+    (holder,) = kv.lock("killed").queue()
+    earliest_at = time.monotonic() + kv.lease_ttl(holder.lease).remaining
+    process.kill()
+    with kv.lock("killed") as lock:
+        assert time.monotonic() >= earliest_at - 0.1
+        assert lock.token > holder.token
+    wait_until(lambda: not runs(pid), "the command to have ended with its holder")
+
+
+@pytest.mark.parametrize("trap", ["", "trap '' TERM;"], ids=["it ends when it is told", "it ignores SIGTERM"])
+def test_a_loss_ends_the_command_and_children_that_do_not_listen(kv, start, tmp_path, trap):
+    child = f"trap '' TERM; echo $$ > {tmp_path}/child; {LOOP}"
+    script = f'{trap} sh -c "$0" & echo $$ > {tmp_path}/pid; exec sleep 100'
+    process = start(*LOCK, "lost", "--ttl", "3", "--grace", "0.5", "--", "sh", "-c", script, child)
     pid, child_pid = number_in(tmp_path / "pid"), number_in(tmp_path / "child")
     kv.lease_revoke(kv.lock("lost").queue()[0].lease)
-    assert process.wait_exit(30) == 1
+    assert process.wait_exit(13) == 1
     assert "lock_lost" in process.log_text()
-    assert not runs(pid)
+    assert not state_of(pid)
     wait_until(lambda: not runs(child_pid), "the child to be gone")
 
 

@@ -16,7 +16,7 @@ import raftkv
 
 from .harness.process import RAFTKV, raftkv_environment
 from .harness.waiting import wait_until
-from .shell import PROMPT, Shell
+from .shell import PROMPT, Shell, state_of
 
 pytestmark = pytest.mark.integration
 
@@ -47,12 +47,6 @@ def pids_of(command):
 def is_running(command):
     """Whether it runs and is not stopped."""
     return any(state_of(pid) not in ("", "T", "Z") for pid in pids_of(command))
-
-
-def state_of(pid):
-    with suppress(FileNotFoundError, ProcessLookupError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    return ""
 
 
 def is_held(kv, name):

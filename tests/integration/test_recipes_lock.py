@@ -1,13 +1,8 @@
-"""Locks and semaphores on three nodes: order, fencing tokens, the command line. test_recipes_faults.py has them under faults."""
+"""Locks and semaphores on three nodes: order and fencing tokens. test_recipes_faults.py has them under faults."""
 
 import asyncio
-import os
-import signal
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,9 +10,7 @@ import raftkv
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld
 
 from .harness.cluster import Cluster
-from .harness.process import RAFTKV, Process, run_raftkv
 from .harness.waiting import wait_until
-from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration
 
@@ -239,108 +232,6 @@ async def test_hundreds_of_rivals_all_get_their_turn(healthy: Cluster) -> None:
         await kv.close()
     async with raftkv.connect(healthy.endpoints) as kv:
         assert await kv.leases() == []
-
-
-def test_a_holder_that_is_killed_frees_the_lock_in_its_time_and_not_before(
-    healthy: Cluster, kv: raftkv.Client, tmp_path: Path
-) -> None:
-    command = (*RAFTKV, "lock", "killed", "--ttl", str(TTL_S), "--endpoints", healthy.endpoints)
-    marks = tmp_path / "marks"
-    script = f"while :; do date >> {marks}; sleep 0.05; done"
-    process = Process((*command, "--", "sh", "-c", script), tmp_path / "log")
-    try:
-        wait_until(marks.exists, "the command to run")
-        (holder,) = kv.lock("killed").queue()
-        asked_s = time.monotonic()
-        remaining_s = kv.lease_ttl(holder.lease).remaining
-        process.send(signal.SIGKILL)
-        process.wait_exit()
-        with kv.lock("killed") as lock:
-            assert time.monotonic() - asked_s >= remaining_s - 0.1, "not before its time"
-            assert lock.token > holder.token
-        wait_until(lambda: marks.stat().st_mtime < time.time() - 1, "the command to have ended with its holder")
-    finally:
-        process.kill()
-
-
-def lock_command(cluster: Cluster, *words: str) -> Any:
-    return run_raftkv("lock", *words, environment={"RAFTKV_ENDPOINTS": cluster.endpoints})
-
-
-def test_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:
-    ran = lock_command(healthy, "cli", "--", "sh", "-c", 'echo "$RAFTKV_LOCK_NAME $RAFTKV_LOCK_TOKEN -x"; exit 7')
-    assert ran.returncode == 7, ran.stderr
-    name, token, rest = ran.stdout.decode().split()
-    assert (name, rest) == ("cli", "-x")
-    assert int(token) > 1
-    assert lock_command(healthy, "cli", "--", "sh", "-c", "kill -9 $$").returncode == 128 + 9
-    assert lock_command(healthy, "cli", "--", "/no/such/command").returncode == 127
-    assert lock_command(healthy, "cli", "--", "/etc/passwd").returncode == 126
-    assert kv.leases() == []
-    with kv.lock("cli", owner="a test"):
-        refused = lock_command(healthy, "cli", "--wait", "0.3", "--", "true")
-        assert refused.returncode == 4
-        assert refused.stderr.decode().startswith("raftkv lock: not_acquired: ")
-        listed = raftkv_(healthy, "lock", "cli", "--queue")[1]
-        assert "held" in listed
-        assert "a test" in listed
-    assert lock_command(healthy, "cli", "--queue", "--", "true").returncode == 2
-
-
-def test_signals_and_input_go_to_the_command(healthy: Cluster, kv: raftkv.Client, tmp_path: Path) -> None:
-    said = run_raftkv("lock", "cat", "--endpoints", healthy.endpoints, "--", "cat", standard_input=b"through\xff")
-    assert (said.returncode, said.stdout) == (0, b"through\xff")
-    words = ("lock", "told", "--endpoints", healthy.endpoints, "--", "sh", "-c", f"echo > {tmp_path}/on; sleep 100")
-    process = Process((*RAFTKV, *words), tmp_path / "log")
-    wait_until((tmp_path / "on").exists, "the command to run")
-    process.send(signal.SIGTERM)
-    assert process.wait_exit() == 128 + signal.SIGTERM
-    kv.lock("told").acquire(0)  # it was given back, and did not run out
-    holding = Process((*RAFTKV, "lock", "held", "--endpoints", healthy.endpoints), tmp_path / "held")
-    wait_until(lambda: holding.log_text().endswith("\n"), "it to say that it holds the lock")
-    holding.send(signal.SIGTERM)
-    assert holding.wait_exit() == 0
-    kv.lock("held").acquire(0)
-
-
-def test_a_command_writes_under_its_token(healthy: Cluster, kv: raftkv.Client) -> None:
-    program = " ".join(RAFTKV)
-    guard = '--guard "$RAFTKV_LOCK_KEY:$RAFTKV_LOCK_TOKEN"'
-    said = lock_command(
-        healthy, "token", "--", "sh", "-c", f"{program} put shell x {guard}; {program} del shell {guard}"
-    )
-    assert (said.returncode, said.stdout) == (0, b"OK\n1\n"), said.stderr
-    with kv.lock("token") as lock:
-        stale = f"{lock.key.decode()}:{lock.token - 1}"
-        for words in (("put", "shell", "x"), ("del", "shell")):
-            code, _, error = raftkv_(healthy, *words, "--guard", stale)
-            assert (code, "fencing_token_stale" in error) == (1, True)
-    for bad in ("token", "token:", ":5", "token:x", "token:0"):
-        assert raftkv_(healthy, "put", "shell", "x", "--guard", bad)[0] == 2
-    assert kv.get("shell") is None
-
-
-def test_a_command_is_ended_when_its_lock_is_lost(healthy: Cluster, kv: raftkv.Client, tmp_path: Path) -> None:
-    words = ("lock", "ended", "--ttl", str(TTL_S), "--grace", "0.5", "--endpoints", healthy.endpoints)
-    script = f"trap '' TERM; echo $$ > {tmp_path}/pid; sleep 100 & wait; sleep 100"
-    process = Process((*RAFTKV, *words, "--", "sh", "-c", script), tmp_path / "log")
-    try:
-        wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text(), "the command to run")
-        kv.lease_revoke(kv.lock("ended").queue()[0].lease)
-        assert process.wait_exit(TTL_S + 10) == 1
-        child = int((tmp_path / "pid").read_text())
-        with pytest.raises(ProcessLookupError):
-            os.kill(child, 0)
-        assert "lock_lost" in (tmp_path / "log").read_text()
-    finally:
-        process.kill()
-
-
-def test_no_quorum_is_not_acquired(cluster: Cluster) -> None:
-    for node in cluster.followers():
-        node.kill()
-    ran = lock_command(cluster, "alone", "--timeout", "2", "--", "true")
-    assert ran.returncode == 4, ran.stderr
 
 
 def test_threads_share_one_object(kv: raftkv.Client) -> None:

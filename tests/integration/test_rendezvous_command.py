@@ -20,12 +20,6 @@ TTL_S = 3.0  # a waiting participant notices the end within this time
 
 
 @pytest.fixture
-def kv(healthy):
-    with raftkv.Client(healthy.endpoints) as client:
-        yield client
-
-
-@pytest.fixture
 def command(healthy):
     """Runs `raftkv rendezvous`. Returns its output, or the document that it prints."""
 

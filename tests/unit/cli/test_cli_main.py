@@ -196,7 +196,13 @@ def test_interrupt_is_quiet(cli: RunCli, cluster: Cluster) -> None:
 
 @pytest.mark.parametrize(
     ("script", "complaint"),
-    [(b"", "the transaction is empty"), (b"nonsense\n", "line 1"), (b"\xff\n", "line 1"), (b"\nput k\n", "line 2")],
+    [
+        (b"", "the transaction is empty"),
+        (b"nonsense\n", "line 1"),
+        (b"\xff\n", "line 1"),
+        (b"\nput k\n", "line 2"),
+        (b'\n\nput k "unclosed\n', "line 3"),
+    ],
 )
 def test_a_bad_transaction_names_its_line(cli: RunCli, cluster: Cluster, script: bytes, complaint: str) -> None:
     code, stdout, stderr = cli("txn", stdin=script)
