@@ -27,6 +27,12 @@ class Result(NamedTuple):
 RunCli = Callable[..., Result]
 
 
+@pytest.fixture(autouse=True)
+def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("USER", "PASSWORD", "CACERT", "CERT", "KEY", "INSECURE_SKIP_TLS_VERIFY"):
+        monkeypatch.delenv(f"RAFTKV_{name}", raising=False)
+
+
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """The store behind every client that the command line opens in this test."""
@@ -44,5 +50,18 @@ def cli(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPat
         code = main(words)
         captured = capfdbinary.readouterr()
         return Result(code, captured.out, captured.err.decode())
+
+    return run
+
+
+@pytest.fixture
+def bad_usage(cli: RunCli, cluster: Cluster) -> Callable[..., str]:
+    """Runs a command line that has to be refused: exit code 2, one line, no request. Returns the line."""
+
+    def run(*words: str) -> str:
+        code, stdout, stderr = cli(*words)
+        assert (code, stdout, cluster.asked) == (2, b"", []), (words, stderr)
+        assert stderr.startswith("raftkv") and len(stderr.splitlines()) == 1, stderr
+        return stderr
 
     return run

@@ -16,12 +16,6 @@ from .conftest import RunCli
 OK, FAILED, USAGE = 0, 1, 2
 
 
-@pytest.fixture(autouse=True)
-def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("RAFTKV_USER", "RAFTKV_PASSWORD"):
-        monkeypatch.delenv(name, raising=False)
-
-
 @pytest.mark.parametrize(
     ("words", "variables", "login"),
     [
@@ -209,11 +203,8 @@ def test_output_of_users_roles_and_status(cli: RunCli, cluster: Cluster) -> None
         ["auth"],
     ],
 )
-def test_bad_usage_sends_no_request(cli: RunCli, cluster: Cluster, words: list[str]) -> None:
-    result = cli(*words)
-    assert result.code == USAGE
-    assert result.stderr.count("\n") == 1
-    assert cluster.asked == []
+def test_bad_usage_sends_no_request(bad_usage, words):
+    bad_usage(*words)
 
 
 @pytest.mark.parametrize(

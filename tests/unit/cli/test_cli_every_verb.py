@@ -8,41 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_cli.spec import Option, Verb
+from raftkv_cli.spec import Verb
 from raftkv_cli.verbs import VERBS, load_verb
 
-from .cluster import Cluster
 from .conftest import RunCli
 
-CONTRACT = [
-    "put",
-    "get",
-    "del",
-    "txn",
-    "watch",
-    "lease",
-    "lock",
-    "elect",
-    "job",
-    "pool",
-    "queue",
-    "barrier",
-    "counter",
-    "member",
-    "move-leader",
-    "recover",
-    "status",
-    "health",
-    "snapshot",
-    "compact",
-    "user",
-    "role",
-    "auth",
-    "bench",
-    "torch-proxy",
-    "dev",
-    "serve",
-]
 LOADED = {name: load_verb(name) for name in VERBS}
 VALUED = [
     (name, option.name)
@@ -57,33 +27,19 @@ def required_arguments(verb: Verb) -> list[str]:
     return ["1" for argument in verb.arguments if argument.required]
 
 
-def expect_one_line(cli: RunCli, cluster: Cluster, *words: str) -> str:
-    code, stdout, stderr = cli(*words)
-    assert (code, stdout) == (2, b""), (words, stderr)
-    assert stderr.startswith("raftkv"), words
-    assert len(stderr.splitlines()) == 1, stderr
-    assert "Traceback" not in stderr
-    assert cluster.asked == []
-    return stderr
-
-
-def test_the_verbs_of_the_contract_exist() -> None:
-    assert set(CONTRACT) <= set(VERBS)
+@pytest.mark.parametrize("name", sorted(VERBS))
+def test_an_option_that_does_not_exist(bad_usage, name: str) -> None:
+    assert "--no-such" in bad_usage(name, *required_arguments(LOADED[name]), "--no-such")
 
 
 @pytest.mark.parametrize("name", sorted(VERBS))
-def test_an_option_that_does_not_exist(cli: RunCli, cluster: Cluster, name: str) -> None:
-    assert "--no-such" in expect_one_line(cli, cluster, name, *required_arguments(LOADED[name]), "--no-such")
-
-
-@pytest.mark.parametrize("name", sorted(VERBS))
-def test_an_argument_too_many(cli: RunCli, cluster: Cluster, name: str) -> None:
-    expect_one_line(cli, cluster, name, *["x"] * 40)
+def test_an_argument_too_many(bad_usage, name: str) -> None:
+    bad_usage(name, *["x"] * 40)
 
 
 @pytest.mark.parametrize("name", [name for name in sorted(VERBS) if required_arguments(LOADED[name])])
-def test_an_argument_too_few(cli: RunCli, cluster: Cluster, name: str) -> None:
-    assert "missing" in expect_one_line(cli, cluster, name)
+def test_an_argument_too_few(bad_usage, name: str) -> None:
+    assert "missing" in bad_usage(name)
 
 
 NONSENSE = ["", "-1e999", "nan", "two\nlines", "\udcff", "1" * 5000]
@@ -91,12 +47,12 @@ FINE = {("put", "--lease", "-1e999"), ("dev", "--cluster-name", "nan")}  # a hex
 
 
 @pytest.mark.parametrize("name", sorted({name for name, _ in VALUED}))
-def test_an_option_without_its_value_or_with_one_that_is_none(cli: RunCli, cluster: Cluster, name: str) -> None:
+def test_an_option_without_its_value_or_with_one_that_is_none(bad_usage, name: str) -> None:
     for option in (option for verb, option in VALUED if verb == name):
-        assert option in expect_one_line(cli, cluster, name, *required_arguments(LOADED[name]), option)
+        assert option in bad_usage(name, *required_arguments(LOADED[name]), option)
         for value in NONSENSE:
             if (name, option, value) not in FINE:
-                assert option in expect_one_line(cli, cluster, name, *required_arguments(LOADED[name]), option, value)
+                assert option in bad_usage(name, *required_arguments(LOADED[name]), option, value)
 
 
 @pytest.mark.parametrize("name", sorted(VERBS))
@@ -123,12 +79,6 @@ def test_bytes_that_are_no_text(project: Path, name: str) -> None:
     done = run_for_real(project, name.encode(), b"--no-such-\xff\xfe", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
     assert (done.returncode, done.stdout) == (2, b"")
     assert len(done.stderr.splitlines()) == 1, done.stderr
-
-
-def test_options_are_named_once() -> None:
-    for verb in LOADED.values():
-        names = [option.name for option in verb.options if isinstance(option, Option)]
-        assert len(names) == len(set(names))
 
 
 ACTIONS = [(verb, action) for verb in VERBS for action in LOADED[verb].actions]

@@ -90,14 +90,8 @@ def test_a_lease_that_does_not_exist(cli: RunCli, cluster: Cluster, action: str)
         ((), "ACTION"),
     ],
 )
-def test_bad_input_is_one_line_and_sends_no_request(
-    cli: RunCli, cluster: Cluster, words: tuple[str, ...], text: str
-) -> None:
-    result = cli("lease", *words)
-    assert result.code == USAGE
-    assert text in result.stderr
-    assert result.stderr.count("\n") == 1
-    assert cluster.asked == []
+def test_bad_input_is_one_line_and_sends_no_request(bad_usage, words, text):
+    assert text in bad_usage("lease", *words)
 
 
 def test_put_with_a_lease(cli: RunCli, cluster: Cluster) -> None:

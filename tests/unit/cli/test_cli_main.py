@@ -103,15 +103,8 @@ def test_a_misspelled_option_is_named_without_its_value(cli: RunCli, words: list
 
 
 @pytest.mark.parametrize(("words", "complaint"), BAD_USAGE, ids=[" ".join(words) for words, _ in BAD_USAGE])
-def test_bad_usage_is_one_line_and_sends_no_request(
-    cli: RunCli, cluster: Cluster, words: list[str], complaint: str
-) -> None:
-    code, stdout, stderr = cli(*words)
-    assert (code, stdout) == (2, b"")
-    assert len(stderr.splitlines()) == 1
-    assert stderr.startswith("raftkv")
-    assert complaint in stderr
-    assert cluster.asked == []
+def test_bad_usage_is_one_line_and_sends_no_request(bad_usage, words, complaint):
+    assert complaint in bad_usage(*words)
 
 
 def test_a_bad_variable_is_named(cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

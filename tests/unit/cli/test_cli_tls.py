@@ -8,12 +8,6 @@ from .cluster import Cluster
 from .conftest import RunCli
 
 
-@pytest.fixture(autouse=True)
-def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("CACERT", "CERT", "KEY", "INSECURE_SKIP_TLS_VERIFY", "ENDPOINTS"):
-        monkeypatch.delenv(f"RAFTKV_{name}", raising=False)
-
-
 @pytest.mark.parametrize(
     ("words", "variables", "tls"),
     [
@@ -53,8 +47,6 @@ def test_options_and_variables_give_the_tls_settings(
         (["--endpoints", "ftp://a:1"], "nor https://HOST:PORT"),
     ],
 )
-def test_contradictions_are_refused(cli: RunCli, cluster: Cluster, words: list[str], complaint: str) -> None:
-    result = cli(*words, "get", "k")
-    assert result.code == 2
-    assert complaint in result.stderr
+def test_contradictions_are_refused(bad_usage, cluster, words, complaint):
+    assert complaint in bad_usage(*words, "get", "k")
     assert not cluster.opened

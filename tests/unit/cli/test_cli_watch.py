@@ -13,7 +13,7 @@ from raftkv.client.watch_state import Event, WatchBatch
 from .cluster import Cluster
 from .conftest import RunCli
 
-OK, USAGE, INTERRUPTED = 0, 2, 130
+OK, INTERRUPTED = 0, 130
 
 
 @pytest.fixture
@@ -69,6 +69,5 @@ def test_what_is_asked_for(cli: RunCli, busy: Cluster) -> None:
 @pytest.mark.parametrize(
     "words", [("",), ("a", "--prefix", "--range-end", "b"), ("a", "--rev", "0"), ("a", "--only", "x")]
 )
-def test_bad_usage(cli: RunCli, cluster: Cluster, words: tuple[str, ...]) -> None:
-    assert cli("watch", *words).code == USAGE
-    assert not cluster.asked
+def test_bad_usage(bad_usage, words):
+    bad_usage("watch", *words)

@@ -7,7 +7,7 @@ import pytest
 
 import raftkv
 
-from .fakeserver import FakeCluster
+from .fakeserver import FakeCluster, FakeMember
 
 
 class ThreadedWatch:
@@ -80,6 +80,12 @@ class Threaded:
 def cluster() -> Iterator[FakeCluster]:
     with FakeCluster() as running:
         yield running
+
+
+@pytest.fixture
+def first(cluster: FakeCluster) -> FakeMember:
+    """The member that clients ask first. It leads until the test says otherwise."""
+    return cluster.members[0]
 
 
 @pytest.fixture(params=["async", "blocking"])

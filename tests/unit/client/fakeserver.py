@@ -438,6 +438,16 @@ class FakeCluster:
 
         return self.run(run())
 
+    def set_mode(self, mode: Any) -> None:
+        """Of all members."""
+        for member in self.members:
+            member.mode = mode
+
+    def stop(self) -> None:
+        """All members."""
+        for member in self.members:
+            member.stop()
+
     def __enter__(self) -> "FakeCluster":
         self._thread.start()
         for member in self.members:

@@ -1,6 +1,8 @@
 """What only the asyncio client does: one connection for all, one write per loop turn, cancellation, deadlines, lifetimes."""
 
 import asyncio
+from contextlib import AsyncExitStack
+from time import monotonic
 
 import pytest
 
@@ -12,6 +14,19 @@ from raftkv.wire.protocol import ACK
 
 from .conftest import eventually
 from .fakeserver import FakeCluster
+
+
+@pytest.fixture
+async def connected(cluster):
+    """Opens a client that has put the key k, and so has a connection and a session."""
+    async with AsyncExitStack() as stack:
+
+        async def connect(**options):
+            kv = await stack.enter_async_context(raftkv.connect(cluster.endpoints, **options))
+            await kv.put("k", "v")
+            return kv
+
+        yield connect
 
 
 async def test_requests_of_one_loop_turn_are_sent_in_one_write(cluster: FakeCluster) -> None:
@@ -30,35 +45,31 @@ async def test_all_calls_share_one_connection(cluster: FakeCluster) -> None:
         assert cluster.members[0].connections_seen == 1
 
 
-async def test_answers_may_arrive_in_any_order(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        first.mode = "slow"
-        reads = [asyncio.create_task(kv.get("k")) for _ in range(10)]
-        await eventually(lambda: len(first.held) == 10)
-        cluster.call(first.held.reverse)
-        first.release()
-        assert await asyncio.gather(*reads) == [b"v"] * 10
+async def test_answers_may_arrive_in_any_order(connected, cluster: FakeCluster, first) -> None:
+    kv = await connected()
+    first.mode = "slow"
+    reads = [asyncio.create_task(kv.get("k")) for _ in range(10)]
+    await eventually(lambda: len(first.held) == 10)
+    cluster.call(first.held.reverse)
+    first.release()
+    assert await asyncio.gather(*reads) == [b"v"] * 10
 
 
-async def test_a_cancelled_call_does_not_affect_others_and_its_sequence_is_finished(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        first.mode = "slow"
-        cancelled = asyncio.create_task(kv.put("k", "cancelled"))
-        other = asyncio.create_task(kv.put("k", "other"))
-        await eventually(lambda: len(first.held) == 2)
-        cancelled.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await cancelled
-        first.mode = "serve"
-        first.release()
-        assert (await other).revision == 4
-        await kv.put("k", "later")
-        assert first.connections_seen == 1
-        assert first.notices[-1] == [ACK, 4, False], "its sequence was acknowledged with the others"
+async def test_a_cancelled_call_does_not_affect_others_and_its_sequence_is_finished(connected, first) -> None:
+    kv = await connected()
+    first.mode = "slow"
+    cancelled = asyncio.create_task(kv.put("k", "cancelled"))
+    other = asyncio.create_task(kv.put("k", "other"))
+    await eventually(lambda: len(first.held) == 2)
+    cancelled.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await cancelled
+    first.mode = "serve"
+    first.release()
+    assert (await other).revision == 4
+    await kv.put("k", "later")
+    assert first.connections_seen == 1
+    assert first.notices[-1] == [ACK, 4, False], "its sequence was acknowledged with the others"
 
 
 async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster: FakeCluster) -> None:
@@ -74,120 +85,101 @@ async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster: FakeCl
         assert cluster.members[0].notices[-1][1] == 3
 
 
-async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        first.script.append("hang")
-        write = asyncio.create_task(kv.put("k", "x"))
-        await eventually(lambda: len(first.requests) == 2)
-        write.cancel()
-        await asyncio.gather(write, return_exceptions=True)
-        first.hang_up()
-        await kv.put("k", "y")
-        assert [command[3] for command in cluster.store.applied] == [b"v", b"y"]
+async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(
+    connected, cluster: FakeCluster, first
+) -> None:
+    kv = await connected()
+    first.script.append("hang")
+    write = asyncio.create_task(kv.put("k", "x"))
+    await eventually(lambda: len(first.requests) == 2)
+    write.cancel()
+    await asyncio.gather(write, return_exceptions=True)
+    first.hang_up()
+    await kv.put("k", "y")
+    assert [command[3] for command in cluster.store.applied] == [b"v", b"y"]
 
 
-async def test_more_writes_than_the_window_wait_for_room(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints, timeout=20.0) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        first.mode = "slow"
-        writes = [asyncio.create_task(kv.increment("n")) for _ in range(3 * WINDOW)]
-        await eventually(lambda: len(first.held) == WINDOW)
-        read = asyncio.create_task(kv.get("k"))
-        await eventually(lambda: len(first.held) == WINDOW + 1)
-        first.mode = "serve"
-        first.release()
-        assert await read == b"v", "reads pass the window"
-        assert sorted(await asyncio.gather(*writes)) == list(range(1, 3 * WINDOW + 1))
+async def test_more_writes_than_the_window_wait_for_room(connected, first) -> None:
+    kv = await connected(timeout=20.0)
+    first.mode = "slow"
+    writes = [asyncio.create_task(kv.increment("n")) for _ in range(3 * WINDOW)]
+    await eventually(lambda: len(first.held) == WINDOW)
+    read = asyncio.create_task(kv.get("k"))
+    await eventually(lambda: len(first.held) == WINDOW + 1)
+    first.mode = "serve"
+    first.release()
+    assert await read == b"v", "reads pass the window"
+    assert sorted(await asyncio.gather(*writes)) == list(range(1, 3 * WINDOW + 1))
 
 
-async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints, timeout=20.0, attempt_timeout=6.0) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        first.mode = "slow"
-        writes = [asyncio.create_task(kv.increment("n")) for _ in range(WINDOW)]
-        await eventually(lambda: len(first.held) == WINDOW)
-        with pytest.raises(DeadlineExceeded) as raised:
-            await kv.put("late", "v", timeout=0.1)
-        assert raised.value.may_have_happened is False
-        waiting = asyncio.create_task(kv.put("later", "v"))
-        first.mode = "serve"
-        first.release()
-        await asyncio.gather(*writes)
-        await waiting
-        assert b"late" not in cluster.store.items
+async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(
+    connected, cluster: FakeCluster, first
+) -> None:
+    kv = await connected(timeout=20.0, attempt_timeout=6.0)
+    first.mode = "slow"
+    writes = [asyncio.create_task(kv.increment("n")) for _ in range(WINDOW)]
+    await eventually(lambda: len(first.held) == WINDOW)
+    with pytest.raises(DeadlineExceeded) as raised:
+        await kv.put("late", "v", timeout=0.1)
+    assert raised.value.may_have_happened is False
+    waiting = asyncio.create_task(kv.put("later", "v"))
+    first.mode = "serve"
+    first.release()
+    await asyncio.gather(*writes)
+    await waiting
+    assert b"late" not in cluster.store.items
 
 
-async def test_deadlines_of_single_calls(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints, timeout=30.0) as kv:
-        await kv.put("k", "v")
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
-        for member in cluster.members:
-            member.mode = "hang"
-        with pytest.raises(DeadlineExceeded, match=r"within 0\.1 s"):
-            await kv.get("k", timeout=0.1)
-        assert 0.09 < loop.time() - started_at < 2.0
+async def test_deadlines_of_single_calls(connected, cluster: FakeCluster) -> None:
+    kv = await connected(timeout=30.0)
+    started_at = monotonic()
+    cluster.set_mode("hang")
+    with pytest.raises(DeadlineExceeded, match=r"within 0\.1 s"):
+        await kv.get("k", timeout=0.1)
+    assert 0.09 < monotonic() - started_at < 2.0
 
 
-async def test_a_member_that_hangs_between_answers_is_left(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints, timeout=20.0, attempt_timeout=0.4) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        first.script.extend(["serve"] * 50)
-        first.mode = "hang"  # the first fifty answers come after all hundred requests were sent
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
-        cluster.leader = first
-        writes = asyncio.gather(*(kv.increment("n") for _ in range(100)))
-        await eventually(lambda: len(cluster.store.applied) == 51)
-        cluster.leader = cluster.members[1]
-        assert sorted(await writes) == list(range(1, 101))
-        assert loop.time() - started_at < 5.0, "answers to others are no sign of life for ever"
+async def test_a_member_that_hangs_between_answers_is_left(connected, cluster: FakeCluster, first) -> None:
+    kv = await connected(timeout=20.0, attempt_timeout=0.4)
+    first.script.extend(["serve"] * 50)
+    first.mode = "hang"  # the first fifty answers come after all hundred requests were sent
+    started_at = monotonic()
+    cluster.leader = first
+    writes = asyncio.gather(*(kv.increment("n") for _ in range(100)))
+    await eventually(lambda: len(cluster.store.applied) == 51)
+    cluster.leader = cluster.members[1]
+    assert sorted(await writes) == list(range(1, 101))
+    assert monotonic() - started_at < 5.0, "answers to others are no sign of life for ever"
 
 
-async def test_an_expired_connection_closes_after_its_last_answer(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints, connection_lifetime=0.2) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        first.script.append("slow")
-        held = asyncio.create_task(kv.get("k"))
-        await eventually(lambda: len(first.held) == 1)
-        loop = asyncio.get_running_loop()
-        over_at = loop.time() + 0.25
-        await eventually(lambda: loop.time() > over_at)
-        assert await kv.get("k") == b"v"
-        assert first.connections_seen == 2, "a new connection for new calls"
-        assert len(first.connections) == 2, "the old one waits for its answer"
-        first.release()
-        assert await held == b"v"
-        await eventually(lambda: len(first.connections) == 1)
+async def test_an_expired_connection_closes_after_its_last_answer(connected, first) -> None:
+    kv = await connected(connection_lifetime=0.2)
+    first.script.append("slow")
+    held = asyncio.create_task(kv.get("k"))
+    await eventually(lambda: len(first.held) == 1)
+    await asyncio.sleep(0.25)
+    assert await kv.get("k") == b"v"
+    assert first.connections_seen == 2, "a new connection for new calls"
+    assert len(first.connections) == 2, "the old one waits for its answer"
+    first.release()
+    assert await held == b"v"
+    await eventually(lambda: len(first.connections) == 1)
 
 
-async def test_a_half_open_connection_is_detected_before_it_is_used(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints, session=False, idle_check_after=0.05, attempt_timeout=1.0) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        first.answers_pings = False  # what it is sent disappears, as behind a middlebox that forgot the connection
-        loop = asyncio.get_running_loop()
-        idle_until = loop.time() + 0.06
-        await eventually(lambda: loop.time() > idle_until)
-        assert (await kv.put("k", "w")).revision == 3, "without a session a lost write could not be repeated"
-        assert first.pings == 1
-        assert first.connections_seen == 2
+async def test_a_half_open_connection_is_detected_before_it_is_used(connected, first) -> None:
+    kv = await connected(session=False, idle_check_after=0.05, attempt_timeout=1.0)
+    first.answers_pings = False  # what it is sent disappears, as behind a middlebox that forgot the connection
+    await asyncio.sleep(0.06)
+    assert (await kv.put("k", "w")).revision == 3, "without a session a lost write could not be repeated"
+    assert first.pings == 1
+    assert first.connections_seen == 2
 
 
-async def test_an_idle_connection_that_answers_is_kept(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints, idle_check_after=0.05) as kv:
-        await kv.put("k", "v")
-        loop = asyncio.get_running_loop()
-        idle_until = loop.time() + 0.06
-        await eventually(lambda: loop.time() > idle_until)
-        assert await kv.get("k") == b"v"
-        assert (cluster.members[0].pings, cluster.members[0].connections_seen) == (1, 1)
+async def test_an_idle_connection_that_answers_is_kept(connected, cluster: FakeCluster) -> None:
+    kv = await connected(idle_check_after=0.05)
+    await asyncio.sleep(0.06)
+    assert await kv.get("k") == b"v"
+    assert (cluster.members[0].pings, cluster.members[0].connections_seen) == (1, 1)
 
 
 async def test_closing_ends_calls_in_flight(cluster: FakeCluster) -> None:
@@ -230,18 +222,16 @@ async def test_a_client_that_was_never_used_closes(cluster: FakeCluster) -> None
         await kv.get("k")
 
 
-async def test_a_member_that_does_not_read_delays_only_its_own_calls(cluster: FakeCluster) -> None:
-    async with raftkv.connect(cluster.endpoints, timeout=10.0) as kv:
-        await kv.put("k", "v")
-        first = cluster.members[0]
-        cluster.call(lambda: [c.transport.pause_reading() for c in first.connections])
-        value = b"x" * 60_000
-        writes = [asyncio.create_task(kv.put(f"k{number}", value)) for number in range(300)]
-        connection = kv._dispatcher._fast_connection
-        assert connection is not None
-        await eventually(lambda: not connection.usable)
-        late = asyncio.create_task(kv.put("late", "v"))
-        cluster.call(lambda: [c.transport.resume_reading() for c in first.connections])
-        await asyncio.gather(*writes, late)
-        assert len(cluster.store.items) == 302
-        assert first.connections_seen == 1
+async def test_a_member_that_does_not_read_delays_only_its_own_calls(connected, cluster: FakeCluster, first) -> None:
+    kv = await connected(timeout=10.0)
+    cluster.call(lambda: [c.transport.pause_reading() for c in first.connections])
+    value = b"x" * 60_000
+    writes = [asyncio.create_task(kv.put(f"k{number}", value)) for number in range(300)]
+    connection = kv._dispatcher._fast_connection
+    assert connection is not None
+    await eventually(lambda: not connection.usable)
+    late = asyncio.create_task(kv.put("late", "v"))
+    cluster.call(lambda: [c.transport.resume_reading() for c in first.connections])
+    await asyncio.gather(*writes, late)
+    assert len(cluster.store.items) == 302
+    assert first.connections_seen == 1

@@ -1,8 +1,6 @@
 """What only the blocking client does: threads, forks, closing under other threads."""
 
 import asyncio
-import os
-import signal
 import socket
 import threading
 import time
@@ -14,7 +12,7 @@ import pytest
 import raftkv
 from raftkv.errors import ClientClosed, ConfigError, DeadlineExceeded
 from raftkv_jepsen.machines.waiting import wait_until
-from tests.forked import in_child
+from tests.forked import in_child, start
 
 from .conftest import eventually
 from .fakeserver import FakeCluster
@@ -114,18 +112,10 @@ def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster: FakeClus
         thread = threading.Thread(target=hold)
         thread.start()
         held.wait(60)
-        child = os.fork()
-        if child == 0:
-            code = 1
-            try:
-                signal.alarm(20)
-                found = kv.wait("k")
-                code = 0 if found is not None and found.value == b"v" else 2
-            finally:
-                os._exit(code)
+        result = start(lambda: kv.wait("k").value)
         over.set()
         thread.join()
-        assert os.waitpid(child, 0)[1] == 0
+        assert result() == b"v"
 
 
 @pytest.mark.parametrize("room", [0, 7])
@@ -146,18 +136,17 @@ def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster: FakeC
     assert cluster.members[0].connections_seen == 1
 
 
-def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster: FakeCluster) -> None:
-    leader = cluster.members[0]
+def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster: FakeCluster, first) -> None:
     with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv, ThreadPoolExecutor(1) as thread:
         kv.put("k", "1")
-        leader.script.append("slow")
+        first.script.append("slow")
         second = thread.submit(kv.put, "k", "2")
-        wait_until(lambda: leader.held, "the second write to arrive")
+        wait_until(lambda: first.held, "the second write to arrive")
         for value in "34":
             kv.put("k", value)
         (session,) = cluster.store.sessions.values()
         assert session.ack_below == 2
-        leader.release()
+        first.release()
         second.result()
         kv.put("k", "5")
         (session,) = cluster.store.sessions.values()
@@ -205,33 +194,24 @@ def test_an_interrupted_call_finishes_its_sequence(cluster: FakeCluster, monkeyp
 def test_a_forked_child_has_a_session_of_its_own(cluster: FakeCluster) -> None:
     with raftkv.Client(cluster.endpoints, timeout=10.0) as kv:
         assert kv.increment("n") == 1
-        child = os.fork()
-        if child == 0:
-            status = 1
-            try:
-                status = 0 if kv.increment("n") == 2 and kv.get("n") == b"2" else 2
-            finally:
-                os._exit(status)
-        _, exit_status = os.waitpid(child, 0)
-        assert exit_status == 0
+        assert in_child(lambda: (kv.increment("n"), kv.get("n"))) == (2, b"2")
         assert kv.increment("n") == 3, "the parent's connection and sequences are untouched"
         assert kv.increment("n") == 4
     assert len(cluster.store.sessions) == 2
 
 
-def test_a_child_that_closes_the_client_ends_no_call_of_its_parent(cluster):
-    leader = cluster.members[0]
+def test_a_child_that_closes_the_client_ends_no_call_of_its_parent(cluster, first):
     with raftkv.Client(cluster.endpoints, timeout=20.0, attempt_timeout=20.0) as kv, ThreadPoolExecutor(3) as threads:
         kv.put("n", "0")
-        leader.mode = "slow"
+        first.mode = "slow"
         calls = [threads.submit(kv.increment, "n") for _ in range(3)]
-        wait_until(lambda: len(leader.held) == 3, "the calls to be sent")
-        connections = leader.connections_seen
+        wait_until(lambda: len(first.held) == 3, "the calls to be sent")
+        connections = first.connections_seen
         in_child(kv.close)
-        leader.mode = "serve"
-        leader.release()
+        first.mode = "serve"
+        first.release()
         assert sorted(call.result(timeout=20) for call in calls) == [1, 2, 3]
-        assert leader.connections_seen == connections, "no connection was lost"
+        assert first.connections_seen == connections, "no connection was lost"
 
 
 def test_connections_max_is_at_least_one() -> None:

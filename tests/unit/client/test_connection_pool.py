@@ -31,11 +31,6 @@ class Clock:
 
 
 @pytest.fixture
-def member(cluster: FakeCluster) -> FakeMember:
-    return cluster.members[0]
-
-
-@pytest.fixture
 def pool() -> Iterator[Pool]:
     pool = Pool(OPTIONS, new_wire, connections_max=2)
     yield pool
@@ -63,100 +58,100 @@ def borrow(pool: Pool, member: FakeMember, session: Session | None = None, secon
     return Loan(pool, member, session, seconds)
 
 
-def test_a_returned_connection_is_used_again(pool: Pool, member: FakeMember) -> None:
-    with borrow(pool, member) as first:
-        assert first.is_new
-    with borrow(pool, member) as second:
-        assert not second.is_new
-        assert second.connection is first.connection
-    assert member.connections_seen == 1
+def test_a_returned_connection_is_used_again(pool: Pool, first: FakeMember) -> None:
+    with borrow(pool, first) as one:
+        assert one.is_new
+    with borrow(pool, first) as other:
+        assert not other.is_new
+        assert other.connection is one.connection
+    assert first.connections_seen == 1
 
 
-def test_a_connection_on_which_an_answer_is_due_is_not_used_again(pool, member):
-    member.script.append("hang")
-    with borrow(pool, member) as loan:
+def test_a_connection_on_which_an_answer_is_due_is_not_used_again(pool, first):
+    first.script.append("hang")
+    with borrow(pool, first) as loan:
         loan.connection.send([GET, 0, b"k"], 5.0, time.monotonic() + 5)
     assert loan.connection.is_open() is False
-    with borrow(pool, member) as loan:
+    with borrow(pool, first) as loan:
         assert loan.is_new
 
 
-def test_a_connection_serves_the_session_that_it_was_greeted_with(pool: Pool, member: FakeMember) -> None:
-    first, second = Session(b"1" * 16), Session(b"2" * 16)
-    with borrow(pool, member, first):
+def test_a_connection_serves_the_session_that_it_was_greeted_with(pool: Pool, first: FakeMember) -> None:
+    one, other = Session(b"1" * 16), Session(b"2" * 16)
+    with borrow(pool, first, one):
         pass
-    with borrow(pool, member, second) as loan:
+    with borrow(pool, first, other) as loan:
         assert loan.is_new
 
 
-def test_a_closed_connection_is_detected_before_reuse(pool: Pool, member: FakeMember) -> None:
-    with borrow(pool, member) as loan:
+def test_a_closed_connection_is_detected_before_reuse(pool: Pool, first: FakeMember) -> None:
+    with borrow(pool, first) as loan:
         connection = loan.connection
-    member.hang_up()
+    first.hang_up()
     deadline = time.monotonic() + 5
     while connection.is_open():
         assert time.monotonic() < deadline
-    with borrow(pool, member) as loan:
+    with borrow(pool, first) as loan:
         assert loan.is_new
 
 
-def test_an_idle_connection_is_pinged_before_reuse(cluster: FakeCluster, member: FakeMember) -> None:
+def test_an_idle_connection_is_pinged_before_reuse(cluster: FakeCluster, first: FakeMember) -> None:
     clock = Clock()
     pool = Pool(OPTIONS, new_wire, clock=clock)
-    with borrow(pool, member) as loan:
+    with borrow(pool, first) as loan:
         clock.now = loan.connection.received_at + 29.0
-    with borrow(pool, member) as loan:
+    with borrow(pool, first) as loan:
         assert not loan.is_new
-    assert member.pings == 0
+    assert first.pings == 0
     clock.now += 2.0
-    with borrow(pool, member) as loan:
+    with borrow(pool, first) as loan:
         assert not loan.is_new
-    assert member.pings == 1
+    assert first.pings == 1
     clock.now = loan.connection.received_at + 31.0
-    member.answers_pings = False
-    with borrow(pool, member) as loan:
+    first.answers_pings = False
+    with borrow(pool, first) as loan:
         assert loan.is_new, "half open: replaced"
     pool.close()
 
 
-def test_an_old_connection_is_replaced(member: FakeMember) -> None:
+def test_an_old_connection_is_replaced(first: FakeMember) -> None:
     clock = Clock()
     pool = Pool(OPTIONS, new_wire, clock=clock)
-    with borrow(pool, member) as loan:
+    with borrow(pool, first) as loan:
         assert 540.0 <= loan.connection.retire_at - clock.now <= 660.0
         clock.now = loan.connection.retire_at - 0.1
         loan.connection.received_at = clock.now
-    with borrow(pool, member) as loan:
+    with borrow(pool, first) as loan:
         assert not loan.is_new
     clock.now += 0.2
-    with borrow(pool, member) as loan:
+    with borrow(pool, first) as loan:
         assert loan.is_new
     pool.close()
 
 
-def test_borrowing_waits_for_a_returned_connection(pool: Pool, member: FakeMember) -> None:
-    first, second = borrow(pool, member), borrow(pool, member)
+def test_borrowing_waits_for_a_returned_connection(pool: Pool, first: FakeMember) -> None:
+    one, other = borrow(pool, first), borrow(pool, first)
     got: list[Loan] = []
 
     def wait() -> None:
-        with borrow(pool, member) as loan:
+        with borrow(pool, first) as loan:
             got.append(loan)
 
     thread = threading.Thread(target=wait)
     thread.start()
-    first.__exit__()
+    one.__exit__()
     thread.join(timeout=5)
-    assert got[0].connection is first.connection
-    second.__exit__()
+    assert got[0].connection is one.connection
+    other.__exit__()
 
 
-def test_an_exhausted_pool_names_the_borrower(pool: Pool, member: FakeMember) -> None:
-    first, second = borrow(pool, member), borrow(pool, member)
+def test_an_exhausted_pool_names_the_borrower(pool: Pool, first: FakeMember) -> None:
+    one, other = borrow(pool, first), borrow(pool, first)
     with pytest.raises(DeadlineExceeded, match="all 2 connections") as raised:
-        borrow(pool, member, seconds=0.05)
+        borrow(pool, first, seconds=0.05)
     assert "test_an_exhausted_pool_names_the_borrower" in raised.value.message
     assert raised.value.may_have_happened is False
-    for loan in (first, second):
+    for loan in (one, other):
         loan.__exit__()
 
 
@@ -167,35 +162,35 @@ ENDS = {
 
 
 @pytest.mark.parametrize("end", ENDS.values(), ids=ENDS)
-def test_what_a_borrower_did_not_give_back_is_free_at_its_end(pool, member, end):
+def test_what_a_borrower_did_not_give_back_is_free_at_its_end(pool, first, end):
     for _ in range(5):
-        loan = borrow(pool, member)
-        member.script.append("hang")
+        loan = borrow(pool, first)
+        first.script.append("hang")
         loan.connection.send([GET, 0, b"k"], 5.0, time.monotonic() + 5)
         end(loan)
-    with borrow(pool, member), borrow(pool, member):
+    with borrow(pool, first), borrow(pool, first):
         pass
 
 
-def test_a_waiting_thread_gets_what_was_not_given_back(pool, member):
-    first, second = borrow(pool, member), borrow(pool, member)
-    threading.Timer(0.1, setattr, (first.borrower, "is_over", True)).start()
-    with borrow(pool, member, seconds=30.0):
-        second.__exit__()
+def test_a_waiting_thread_gets_what_was_not_given_back(pool, first):
+    one, other = borrow(pool, first), borrow(pool, first)
+    threading.Timer(0.1, setattr, (one.borrower, "is_over", True)).start()
+    with borrow(pool, first, seconds=30.0):
+        other.__exit__()
 
 
-def test_closing_wakes_borrowers(member: FakeMember) -> None:
+def test_closing_wakes_borrowers(first: FakeMember) -> None:
     pool = Pool(OPTIONS, new_wire)
-    loan = borrow(pool, member)
+    loan = borrow(pool, first)
     pool.close()
     assert loan.connection.is_open() is False
     loan.__exit__()
     with pytest.raises(ClientClosed):
-        borrow(pool, member)
+        borrow(pool, first)
 
 
 def test_a_connection_opened_while_the_pool_closes_is_closed(
-    member: FakeMember, monkeypatch: pytest.MonkeyPatch
+    first: FakeMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pool, made, real = Pool(OPTIONS, new_wire), [], BlockingConnection.open
 
@@ -206,12 +201,12 @@ def test_a_connection_opened_while_the_pool_closes_is_closed(
 
     monkeypatch.setattr(BlockingConnection, "open", open_)
     with pytest.raises(ClientClosed):
-        borrow(pool, member)
+        borrow(pool, first)
     assert made[0].is_open() is False
 
 
-def test_a_failed_connect_frees_its_place(pool: Pool, member: FakeMember) -> None:
-    member.stop()
+def test_a_failed_connect_frees_its_place(pool: Pool, first: FakeMember) -> None:
+    first.stop()
     for _ in range(5):
         with pytest.raises(Unreachable, match="connection refused"):
-            borrow(pool, member)
+            borrow(pool, first)

@@ -102,9 +102,8 @@ def test_a_client_without_calls_belongs_to_no_loop(cluster):
 
 
 @pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(cluster, loop_factory):
+def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(cluster, first, loop_factory):
     """It awaits the parent's client, uses it in another loop, and leaves the blocks. It must not suspend: its copy of the running loop shares the parent's wake-ups."""
-    leader = cluster.members[0]
 
     async def be_child(kv, lease):
         assert "parent process" in await outcome(CALLS["put"], kv)
@@ -125,22 +124,22 @@ def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(cluster, loop_f
                 kv.watch("k"),
             ):
                 await kv.put("k", "v")
-                leader.mode = "slow"
+                first.mode = "slow"
                 pending = [asyncio.create_task(kv.increment("n")) for _ in range(5)]
-                await eventually(lambda: len(leader.held) == 5)
-                connections = leader.connections_seen
+                await eventually(lambda: len(first.held) == 5)
+                connections = first.connections_seen
                 child = fork()
                 if child == 0:
                     await be_child(kv, lease)
                     raise SystemExit
                 assert (await asyncio.to_thread(os.waitpid, child, 0))[1] == 0
-                leader.mode = "serve"
-                leader.release()
+                first.mode = "serve"
+                first.release()
                 assert sorted(await asyncio.gather(*pending)) == [1, 2, 3, 4, 5]
                 assert await kv.get("k") == b"v"
                 assert not lease.lost.is_set()
                 assert list(cluster.store.leases) == [lease.id]
-                assert leader.connections_seen == connections, "no connection was lost"
+                assert first.connections_seen == connections, "no connection was lost"
         except BaseException as error:
             if child == 0:
                 os._exit(0 if isinstance(error, SystemExit) else 1)

@@ -118,10 +118,8 @@ async def test_an_idle_session_is_replaced(cluster: FakeCluster, open_client: An
     for member in cluster.members:
         member.greeting_changes["limits"] = {"request_bytes_max": 96 * 1024, "session_ttl_ms": 100}
     kv = open_client(cluster.endpoints)
-    loop = asyncio.get_running_loop()
     await kv.put("k", "1")
-    idle_until = loop.time() + 0.06
-    await eventually(lambda: loop.time() > idle_until)
+    await asyncio.sleep(0.06)
     cluster.call(cluster.store.sessions.clear)
     assert (await kv.put("k", "2")).revision == 3
     assert [command[3] for command in cluster.store.applied] == [b"1", b"2"]

@@ -84,24 +84,6 @@ def test_the_asyncio_client_needs_no_extra() -> None:
     assert modules.isdisjoint({"aiohttp", "lmdb", "uvloop", "rich", "raftkv.raft"})
 
 
-def test_every_public_name_exists() -> None:
-    code = "import raftkv; [getattr(raftkv, name) for name in raftkv.__all__]; assert set(raftkv.__all__) <= set(dir(raftkv))"
-    assert "raftkv.client.txn" in loaded_by(code)
-
-
-def test_an_unknown_name_is_an_attribute_error() -> None:
-    code = """
-import raftkv
-try:
-    raftkv.nothing
-except AttributeError as error:
-    assert "'nothing'" in str(error)
-else:
-    raise SystemExit(1)
-"""
-    loaded_by(code)
-
-
 @pytest.mark.parametrize(
     "verb", [("proxy", "--run-id", "x"), ("lighthouse", "--job", "x", "--min-replicas", "1")], ids=lambda verb: verb[0]
 )
@@ -114,14 +96,16 @@ def test_commands_for_pytorch_do_not_import_torch(tmp_path: Path, closed_address
 
 def test_the_package_has_each_name_that_a_program_uses() -> None:
     """Also every error, and the classes of what the client returns, for type hints and `except`."""
-    for name in dir(raftkv):
+    for name in (*raftkv.__all__, *dir(raftkv)):
         getattr(raftkv, name)
+    assert {*raftkv.__all__} <= {*dir(raftkv)}
     for cls in raftkv.errors.all_codes().values():
         assert getattr(raftkv, cls.__name__) is cls
     for client in (raftkv.Client("a:1"), raftkv.AsyncClient("a:1")):
         for recipe in (client.lock("x"), client.jobs("x"), client.pool("x"), client.queue("x")):
             assert getattr(raftkv, type(recipe).__name__) is type(recipe)
-    assert not hasattr(raftkv, "Mapping")
+    with pytest.raises(AttributeError, match="'Mapping'"):
+        raftkv.Mapping  # noqa: B018
 
 
 def test_the_common_verbs_import_nothing_heavy(closed_address: str) -> None:

@@ -1,7 +1,6 @@
 """Leases and guarded writes of both clients: the verbs, and leases that are kept alive until they are lost."""
 
 import asyncio
-import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +28,7 @@ from raftkv.errors import (
 from raftkv.etcdclient.idempotency import is_session
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK
 from raftkv.wire.protocol import FORWARD, KEEP_ALIVE
+from tests.forked import in_child
 
 from .conftest import Threaded, eventually
 from .fakeserver import FakeCluster
@@ -133,19 +133,18 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_schedule, "RENEW_BEFORE_END_MAX", 0.99)
 
 
-async def test_a_kept_lease_is_renewed_until_its_block_ends(cluster: FakeCluster, often: None) -> None:
-    leader = cluster.members[0]
+async def test_a_kept_lease_is_renewed_until_its_block_ends(cluster: FakeCluster, first, often: None) -> None:
     async with raftkv.connect(cluster.endpoints) as kv:
         async with kv.lease(30.0) as lease:
             await kv.put("k", "v", lease=lease.id)
             assert 0 < lease.valid_for <= 30.0
-            await eventually(lambda: leader.requests.count([KEEP_ALIVE, [lease.id]]) >= 3)
+            await eventually(lambda: first.requests.count([KEEP_ALIVE, [lease.id]]) >= 3)
             assert not lease.lost.is_set()
             assert lease.ttl == 30.0
         assert lease.lost.is_set()
         assert lease.valid_for == 0.0
         assert await kv.get("k") is None
-    assert leader.requests[-2][0] == LEASE_REVOKE
+    assert first.requests[-2][0] == LEASE_REVOKE
 
 
 def renewals(cluster: FakeCluster) -> int:
@@ -169,14 +168,13 @@ def test_a_kept_lease_of_threads(cluster: FakeCluster, often: None) -> None:
     assert "raftkv-leases" not in names, "the thread ended with the client"
 
 
-async def test_leases_share_requests(cluster: FakeCluster, often: None) -> None:
-    leader = cluster.members[0]
+async def test_leases_share_requests(cluster: FakeCluster, first, often: None) -> None:
     async with raftkv.connect(cluster.endpoints) as kv:
         kept = [kv.lease(30.0) for _ in range(20)]
         for lease in kept:
             await lease.__aenter__()
-        await eventually(lambda: sum(len(r[1]) for r in leader.requests if r[0] == KEEP_ALIVE) >= 40)
-        assert sum(r[0] == KEEP_ALIVE for r in leader.requests) < 30
+        await eventually(lambda: sum(len(r[1]) for r in first.requests if r[0] == KEEP_ALIVE) >= 40)
+        assert sum(r[0] == KEEP_ALIVE for r in first.requests) < 30
         assert not any(lease.lost.is_set() for lease in kept)
 
 
@@ -199,16 +197,14 @@ async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster:
         is_lost: list[bool] = []
         loop.call_at(ends_at - 0.1, lambda: is_lost.append(lease.lost.is_set()))
         loop.call_at(ends_at + 0.5, lambda: is_lost.append(lease.lost.is_set()))
-        for member in cluster.members:
-            member.mode = "hang"
+        cluster.set_mode("hang")
         await asyncio.wait_for(lease.at_risk.wait(), timeout=15)
         assert lease.doubt is lease.at_risk
         assert lease.valid_for > 0
         await asyncio.wait_for(lease.lost.wait(), timeout=15)
         await eventually(lambda: len(is_lost) == 2)
         assert is_lost == [False, True]
-        for member in cluster.members:
-            member.mode = "serve"
+        cluster.set_mode("serve")
 
 
 @pytest.fixture
@@ -250,23 +246,19 @@ def test_after_a_suspended_time_a_lease_of_the_blocking_client_is_lost_at_the_fi
 
 def test_without_answers_a_lease_of_the_blocking_client_is_lost(cluster: FakeCluster) -> None:
     with raftkv.Client(cluster.endpoints, timeout=0.4) as kv, kv.lease(4.0) as lease:
-        for member in cluster.members:
-            member.mode = "hang"
+        cluster.set_mode("hang")
         assert lease.at_risk.wait(15)
         assert lease.doubt is lease.at_risk
         assert not lease.lost.is_set()
         assert lease.lost.wait(15)
-        for member in cluster.members:
-            member.mode = "serve"
+        cluster.set_mode("serve")
 
 
 async def test_a_lease_is_safe_again_when_the_cluster_answers(cluster: FakeCluster) -> None:
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(2.0) as lease:
-        for member in cluster.members:
-            member.mode = NotLeader
+        cluster.set_mode(NotLeader)
         await asyncio.wait_for(lease.at_risk.wait(), timeout=2)
-        for member in cluster.members:
-            member.mode = "serve"
+        cluster.set_mode("serve")
         await eventually(lambda: not lease.at_risk.is_set())
         assert lease.valid_for > 1.0
 
@@ -362,14 +354,13 @@ def test_a_grant_interrupted_by_ctrl_c_is_withdrawn(cluster: FakeCluster, monkey
     assert cluster.store.leases == []
 
 
-async def test_a_grant_that_is_cancelled_is_withdrawn(cluster: FakeCluster) -> None:
-    leader = cluster.members[0]
+async def test_a_grant_that_is_cancelled_is_withdrawn(cluster: FakeCluster, first) -> None:
     async with raftkv.connect(cluster.endpoints) as kv:
-        leader.script.append("slow")
+        first.script.append("slow")
         task = asyncio.create_task(kv.lease(10).__aenter__())
-        await eventually(lambda: bool(leader.held))
-        ((connection, _, command),) = leader.held
-        cluster.call(lambda: leader.serve(connection, command))
+        await eventually(lambda: bool(first.held))
+        ((connection, _, command),) = first.held
+        cluster.call(lambda: first.serve(connection, command))
         assert len(cluster.store.leases) == 1
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -378,26 +369,25 @@ async def test_a_grant_that_is_cancelled_is_withdrawn(cluster: FakeCluster) -> N
 
 
 def test_a_grant_that_is_done_after_it_was_withdrawn_is_refused(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: FakeCluster, first, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On another connection the withdrawal may overtake it: the session has gone on, and takes nothing older any more."""
-    leader = cluster.members[0]
     receive = BlockingConnection.receive
 
     def interrupted(self: BlockingConnection, request_id: int, deadline: float) -> Any:
         monkeypatch.setattr(BlockingConnection, "receive", receive)
-        while not leader.held:
+        while not first.held:
             receive(self, request_id, monotonic() + 0.01)
         raise KeyboardInterrupt
 
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("k", "v")  # there is a session
-        leader.script.append("slow")
+        first.script.append("slow")
         monkeypatch.setattr(BlockingConnection, "receive", interrupted)
         with pytest.raises(KeyboardInterrupt):
             kv.lease(10).__enter__()
-        ((connection, _, command),) = leader.held
-        assert cluster.call(lambda: leader.serve(connection, command))[0] != OK
+        ((connection, _, command),) = first.held
+        assert cluster.call(lambda: first.serve(connection, command))[0] != OK
     assert cluster.store.leases == []
 
 
@@ -444,20 +434,16 @@ def test_an_interrupted_program_revokes_its_own_leases_but_not_shared_ones(clust
             assert lease.id != 7
 
 
-def test_a_forked_child_keeps_leases_of_its_own(cluster: FakeCluster, often: None) -> None:
+def test_a_forked_child_keeps_leases_of_its_own(cluster, often):
+    def is_renewed():
+        with kv.lease(30) as own:
+            left_s = own.valid_for
+            while not own.lost.wait(0.01) and own.valid_for <= left_s:
+                left_s = own.valid_for
+            return not own.lost.is_set()
+
     with raftkv.Client(cluster.endpoints) as kv, kv.lease(5):
-        child = os.fork()
-        if child == 0:
-            code = 1
-            try:
-                with kv.lease(30) as own:
-                    left_s = own.valid_for
-                    while not own.lost.wait(0.01) and own.valid_for <= left_s:  # until it is renewed
-                        left_s = own.valid_for
-                    code = 2 if own.lost.is_set() else 0
-            finally:
-                os._exit(code)
-        assert os.waitpid(child, 0)[1] == 0
+        assert in_child(is_renewed)
 
 
 def test_threads_that_open_their_first_leases_together_share_one_renewer(cluster: FakeCluster) -> None:

@@ -166,17 +166,10 @@ async def test_watches_log_in_again_and_continue(guarded: FakeCluster, open_clie
     assert logins(guarded) >= 2
 
 
-async def test_a_watch_with_a_wrong_password_ends(guarded: FakeCluster, open_client: OpenClient) -> None:
-    kv = open_client(guarded.endpoints, user="ann", password="wrong", timeout=20.0)
-    with pytest.raises(AuthFailed):
-        async with kv.watch("k") as watch:
-            await watch.started()
-
-
-async def test_a_watch_without_a_user_gets_an_error(guarded: FakeCluster, open_client: OpenClient) -> None:
-    kv = open_client(guarded.endpoints, timeout=20.0)
-    with pytest.raises(UserEmpty):
-        async with kv.watch("k") as watch:
+@pytest.mark.parametrize(("login", "error"), [({**ANN, "password": "wrong"}, AuthFailed), ({}, UserEmpty)])
+async def test_a_watch_without_a_login_ends(guarded, open_client, login, error):
+    with pytest.raises(error):
+        async with open_client(guarded.endpoints, timeout=20.0, **login).watch("k") as watch:
             await watch.started()
 
 

@@ -71,22 +71,9 @@ TABLE = [
     ("deadline_exceeded", False, ELSEWHERE, ELSEWHERE, ELSEWHERE),
     ("deadline_exceeded", True, ELSEWHERE, ELSEWHERE, UNKNOWN),
     ("unreachable", None, ELSEWHERE, ELSEWHERE, ELSEWHERE),
-    *[
-        (code, None, RAISED, RAISED, RAISED)
-        for code in errors.all_codes()
-        if code
-        not in (
-            "not_leader",
-            "no_quorum",
-            "shutting_down",
-            "overloaded",
-            "membership_busy",
-            "outcome_unknown",
-            "leadership_lost",
-            "deadline_exceeded",
-            "unreachable",
-        )
-    ],
+]
+TABLE += [
+    (code, None, RAISED, RAISED, RAISED) for code in sorted(errors.all_codes().keys() - {row[0] for row in TABLE})
 ]
 
 

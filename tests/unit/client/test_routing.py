@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from time import monotonic
 from typing import Any, Callable
 
 import pytest
@@ -67,15 +68,13 @@ async def test_calls_wait_during_an_election(kv: Any, cluster: FakeCluster) -> N
     assert await kv.get("k") == b"2"
 
 
-async def test_after_no_quorum_another_member_is_asked_at_once(kv: Any, cluster: FakeCluster) -> None:
+async def test_after_no_quorum_another_member_is_asked_at_once(kv: Any, cluster: FakeCluster, first) -> None:
     await kv.put("k", "1")
-    first = cluster.members[0]
     first.mode = first.no_quorum()
     cluster.leader = cluster.members[2]
-    loop = asyncio.get_running_loop()
-    started_at = loop.time()
+    started_at = monotonic()
     await kv.put("k", "2")
-    assert loop.time() - started_at < 1.0, "it did not wait for a deadline"
+    assert monotonic() - started_at < 1.0, "it did not wait for a deadline"
     assert operations(cluster, 1) == [PUT, PUT]
     await kv.get("k")
     await kv.put("k", "3")
@@ -130,34 +129,29 @@ async def test_a_hanging_member_is_left_after_one_attempt(cluster: FakeCluster, 
     await kv.put("k", "1")
     cluster.members[0].mode = "hang"
     cluster.leader = cluster.members[1]
-    loop = asyncio.get_running_loop()
-    started_at = loop.time()
+    started_at = monotonic()
     await kv.put("k", "2")
-    assert 0.3 < loop.time() - started_at < 5.0, "one attempt's deadline, not the call's"
+    assert 0.3 < monotonic() - started_at < 5.0, "one attempt's deadline, not the call's"
     asked = len(operations(cluster, 1))
     await kv.put("k", "3")
     assert len(operations(cluster, 1)) == asked, "the next call does not try it again"
 
 
-async def test_a_member_that_answers_pings_may_answer_slowly(cluster: FakeCluster, open_client: Any) -> None:
+async def test_a_member_that_answers_pings_may_answer_slowly(cluster: FakeCluster, first, open_client: Any) -> None:
     kv = open_client(cluster.endpoints, timeout=20.0, attempt_timeout=1.2)
     await kv.put("k", "1")
-    first = cluster.members[0]
     first.mode = "slow"
     read = asyncio.create_task(kv.get("k"))
     await eventually(lambda: first.pings > 0)
-    loop = asyncio.get_running_loop()
-    attempt_over_at = loop.time() + 1.2  # it began half an attempt before the sign of life
-    await eventually(lambda: loop.time() > attempt_over_at)
+    await asyncio.sleep(1.2)  # it began half an attempt before the sign of life
     first.release()
     assert await read == b"1"
     assert operations(cluster, 2) == operations(cluster, 3) == [], "nobody else was asked"
 
 
-async def test_a_stalled_event_loop_does_not_mark_its_member_unreachable(cluster: FakeCluster) -> None:
+async def test_a_stalled_event_loop_does_not_mark_its_member_unreachable(cluster: FakeCluster, first) -> None:
     async with raftkv.connect(cluster.endpoints, timeout=20.0, attempt_timeout=0.4) as kv:
         await kv.put("k", "1")
-        first = cluster.members[0]
         first.mode = "slow"
         read = asyncio.create_task(kv.get("k"))
         await eventually(lambda: bool(first.held))
@@ -176,26 +170,23 @@ async def test_a_failed_leader_is_left_for_the_next_one(kv: Any, cluster: FakeCl
     assert await kv.get("k") == b"2"
 
 
-async def test_a_restarted_member_is_used_again(cluster: FakeCluster, open_client: Any) -> None:
-    only = cluster.members[0]
-    kv = open_client(only.address, timeout=5.0)
+async def test_a_restarted_member_is_used_again(cluster: FakeCluster, first, open_client: Any) -> None:
+    kv = open_client(first.address, timeout=5.0)
     await kv.put("k", "1")
-    for member in cluster.members:
-        member.stop()
+    cluster.stop()
     read = asyncio.create_task(kv.get("k"))
-    only.start()
+    first.start()
     assert await read == b"1"
 
 
-async def test_a_call_without_a_timeout_outwaits_the_start_of_a_member(cluster: FakeCluster, open_client: Any) -> None:
+async def test_a_call_without_a_timeout_outwaits_the_start_of_a_member(first, open_client: Any) -> None:
     """Its port is open already, but nothing answers for longer than the default timeout."""
-    only = cluster.members[0]
-    only.refuses_greetings = True
-    kv = open_client(only.address, timeout=DefaultTimeout(1.0))
+    first.refuses_greetings = True
+    kv = open_client(first.address, timeout=DefaultTimeout(1.0))
     write = asyncio.create_task(kv.put("k", "v"))
     await asyncio.wait([write], timeout=1.2)
     assert not write.done()
-    only.refuses_greetings = False
+    first.refuses_greetings = False
     await write
 
 
@@ -203,8 +194,7 @@ async def test_a_call_without_a_timeout_outwaits_the_start_of_a_member(cluster: 
 async def test_without_members_the_error_is_unreachable_with_the_reasons(
     cluster: FakeCluster, open_client: Any
 ) -> None:
-    for member in cluster.members:
-        member.stop()
+    cluster.stop()
     kv = open_client(cluster.endpoints, timeout=1.2)
     with pytest.raises(Unreachable) as raised:
         await kv.put("k", "v")
@@ -218,10 +208,9 @@ async def test_a_member_that_accepts_but_never_greets(cluster: FakeCluster, open
     cluster.members[0].refuses_greetings = True
     cluster.leader = cluster.members[1]
     kv = open_client(cluster.endpoints, timeout=3.0)
-    loop = asyncio.get_running_loop()
-    started_at = loop.time()
+    started_at = monotonic()
     await kv.put("k", "v")
-    assert loop.time() - started_at < 1.5
+    assert monotonic() - started_at < 1.5
 
 
 async def test_a_name_that_does_not_resolve(open_client: Any) -> None:
@@ -274,14 +263,13 @@ async def test_a_mismatch_of_the_pinned_cluster_name_names_both(cluster: FakeClu
     for member in cluster.members:
         member.cluster_name = "dev"
     kv = open_client(cluster.endpoints, cluster_name="prod", timeout=5.0)
-    loop = asyncio.get_running_loop()
-    started_at = loop.time()
+    started_at = monotonic()
     with pytest.raises(ClusterMismatch) as raised:
         await kv.get("k")
     assert "'prod'" in raised.value.message
     assert "'dev'" in raised.value.message
     assert raised.value.may_have_happened is False
-    assert loop.time() - started_at < 2.0, "all mismatch: there is nothing to wait for"
+    assert monotonic() - started_at < 2.0, "all mismatch: there is nothing to wait for"
     assert all(member.requests == [] for member in cluster.members)
 
 

@@ -46,13 +46,12 @@ def test_a_request_takes_few_calls(cluster: FakeCluster, name: str) -> None:
     assert len({*way}) <= files_max, sorted({path.name for path in way})
 
 
-def test_a_free_lock_takes_two_requests_with_its_release_and_few_files(cluster: FakeCluster) -> None:
-    leader = cluster.members[0]
+def test_a_free_lock_takes_two_requests_with_its_release_and_few_files(cluster: FakeCluster, first) -> None:
     with raftkv.Client(cluster.endpoints) as kv:
         for name in ("first", "second"):
             with kv.lock(name, ttl=60):
                 pass
-        lock, before = kv.lock("third", ttl=60), len(leader.requests)
+        lock, before = kv.lock("third", ttl=60), len(first.requests)
         ways = [{path.name for path in way_of(step) if "raftkv" in path.parts} for step in (lock.acquire, lock.release)]
-        assert len(leader.requests) - before == 2
+        assert len(first.requests) - before == 2
     assert max(map(len, ways)) <= 14, ways

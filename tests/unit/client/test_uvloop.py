@@ -27,8 +27,7 @@ def test_the_client_on_uvloop(cluster: FakeCluster) -> None:
                 cluster.endpoints, timeout=5.0
             ) as patient:  # asks for no sign of life before it sends
                 assert await patient.get("n") == b"401"
-                for member in cluster.members:
-                    member.mode = "hang"
+                cluster.set_mode("hang")
                 with pytest.raises(DeadlineExceeded):
                     await patient.get("n", timeout=0.1)
             pending = asyncio.ensure_future(kv.put("k", "v"))
@@ -42,8 +41,7 @@ def test_the_client_on_uvloop(cluster: FakeCluster) -> None:
 
 
 def test_an_unreachable_member_on_uvloop(cluster: FakeCluster) -> None:
-    for member in cluster.members:
-        member.stop()
+    cluster.stop()
 
     async def story() -> None:
         async with raftkv.connect(cluster.endpoints, timeout=0.2) as kv:

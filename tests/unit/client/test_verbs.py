@@ -216,8 +216,7 @@ async def test_status_finds_members_that_the_endpoints_do_not_name(cluster: Fake
 
 
 async def test_status_without_members_has_one_row_per_endpoint(cluster: FakeCluster, open_client: Any) -> None:
-    for member in cluster.members:
-        member.stop()
+    cluster.stop()
     kv = open_client(cluster.endpoints, timeout=0.5)
     assert [(row["endpoint"], row["role"]) for row in await kv.status()] == [
         (member.address, "unreachable") for member in cluster.members

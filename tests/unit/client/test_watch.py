@@ -130,8 +130,7 @@ async def test_bad_requests_are_refused_before_anything_is_sent(kv: Any, cluster
 
 async def test_a_final_refusal_ends_the_watch(kv: Any, cluster: FakeCluster) -> None:
     assert cluster.leader is not None
-    for member in cluster.members:
-        member.mode = InvalidRequest("no")
+    cluster.set_mode(InvalidRequest("no"))
     with pytest.raises(InvalidRequest):
         await kv.watch("k").started()
 
@@ -152,8 +151,7 @@ async def test_a_watch_without_a_member_ends_in_time(cluster, open_client, name)
     kv = open_client(cluster.endpoints, timeout=3.0, attempt_timeout=0.1)
     async with kv.watch("k", **{name: 0.2}) as watch:
         await watched_by(cluster)
-        for member in cluster.members:
-            member.stop()
+        cluster.stop()
         with pytest.raises(RaftKVError) as told_so:
             await take(watch, 1)
         assert told_so.value.code == "unreachable"
@@ -303,8 +301,7 @@ async def test_a_wait_stays_at_a_member_that_answers_pings(
 
 async def test_the_timeout_of_a_wait_names_its_condition(cluster: FakeCluster, open_client: Callable[..., Any]) -> None:
     kv = open_client(cluster.endpoints)
-    for member in cluster.members:
-        member.mode = "slow"
+    cluster.set_mode("slow")
     with pytest.raises(RaftKVError, match=r"timed out waiting for b'k' \(exists\)") as wait_timeout_error:
         await kv.wait("k", timeout=0.3)
     assert wait_timeout_error.value.code == "deadline_exceeded"
