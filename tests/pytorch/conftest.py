@@ -112,6 +112,22 @@ def start(tmp_path: Path) -> Iterator[Start]:
             process.wait()
 
 
+@pytest.fixture
+def fork(tmp_path):
+    """As `start`, for a script or `torchrun`, without the seconds that an import of torch takes."""
+    from .hosts import HostProcess
+
+    started = []
+
+    def run(*words, **environment):
+        started.append(HostProcess(None, tmp_path / f"forked{len(started)}.log", words, environment))
+        return started[-1]
+
+    yield run
+    for process in started:
+        process.kill()
+
+
 def torch_environment() -> dict[str, str]:
     """What keeps torch to this machine and to few threads."""
     import torch

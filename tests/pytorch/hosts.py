@@ -49,7 +49,7 @@ class Site:
         """Start a script on a host, or `torchrun`."""
         self.started += 1
         log = self.directory / f"{self.started}-{host}.log"
-        process = HostProcess(self.network.namespace_path(host), log, (str(script), *map(str, words)), environment)
+        process = HostProcess(self.network.namespace_path(host), log, (script, *words), environment)
         self.processes.append(process)
         return process
 
@@ -85,10 +85,10 @@ class Site:
 
 
 class HostProcess:
-    """A process on a host, and all that it starts."""
+    """A process on a host, and all that it starts. Without a namespace it is on this machine's loopback interface."""
 
     def __init__(self, namespace, log, words, environment):
-        self.args = words
+        self.args = words = [*map(str, words)]
         self.log = str(log)
         log.touch()
         self._process = _forks.Process(target=_run, args=(namespace, self.log, words, environment))
@@ -125,7 +125,8 @@ def _run(namespace, log, words, environment):
     os.close(forkserver._forkserver._forkserver_alive_fd)  # the fork server ends with the tests, not with this process
     die_with_parent()
     os.setsid()
-    enter_namespace(namespace)
+    if namespace is not None:
+        enter_namespace(namespace)
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
@@ -133,7 +134,8 @@ def _run(namespace, log, words, environment):
     faulthandler.register(signal.SIGUSR1, file=2)
     if "CLOCK_OFFSET_S" in environment:
         _move_clock(timedelta(seconds=float(environment["CLOCK_OFFSET_S"])))
-    os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="eth0", TORCH_CPP_LOG_LEVEL="ERROR", **environment)
+    interface = "lo" if namespace is None else "eth0"
+    os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME=interface, TORCH_CPP_LOG_LEVEL="ERROR", **environment)
     sys.argv = list(words)
     code = 0
     try:

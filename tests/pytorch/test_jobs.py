@@ -20,11 +20,11 @@ def expect_ranks(*hosts):
     assert sorted(said) == [f"rank {rank} of {RANKS}: 10" for rank in range(RANKS)]
 
 
-def test_ranks_meet_by_the_init_method_and_again_at_once(shared_cluster, start):
+def test_ranks_meet_by_the_init_method_and_again_at_once(shared_cluster, fork):
     """The ranks end by os._exit, so the keys of the first run are still there when the second one starts."""
     url = f"raftkv://{shared_cluster.endpoints}/job-1"
     for _ in range(2):
-        expect_ranks(start(*script("ranks.py", url, "0,1,2,3", str(RANKS))))
+        expect_ranks(fork(SCRIPTS / "ranks.py", url, "0,1,2,3", RANKS))
 
 
 def test_the_init_method_names_the_ranks_that_are_missing(shared_cluster):
@@ -60,14 +60,14 @@ def test_rpc_workers_read_all_names_and_addresses_at_once(shared_cluster, start)
     ]
 
 
-def test_an_unmodified_script_meets_through_the_proxy(shared_cluster, ports, start):
+def test_an_unmodified_script_meets_through_the_proxy(shared_cluster, ports, start, fork):
     """Two hosts, each with a proxy of its own."""
     common = {"MASTER_ADDR": "127.0.0.1", "TORCHELASTIC_USE_AGENT_STORE": "True"}
     hosts = []
     for ranks in ("0,2", "1,3"):
         port = ports.take()
         start_proxy(start, shared_cluster.endpoints, "job-3", port)
-        hosts.append(start(*script("ranks.py", "env://", ranks, str(RANKS)), **common, MASTER_PORT=str(port)))
+        hosts.append(fork(SCRIPTS / "ranks.py", "env://", ranks, RANKS, **common, MASTER_PORT=str(port)))
     expect_ranks(*hosts)
 
 

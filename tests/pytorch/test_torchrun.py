@@ -5,28 +5,28 @@ import pickle
 import re
 import signal
 import subprocess
-import sys
 
 import pytest
 
 import raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import SCRIPTS, finish, output_of
+from .conftest import finish, output_of
+from .hosts import STEPS
 
 
 @pytest.fixture
-def agent(start, shared_cluster):
+def agent(fork, shared_cluster):
     """Starts one torchrun with one worker. `address` is that of its host."""
 
     def run(run_id, *words, nodes="1", conf="", options=(), address="127.0.0.1", endpoints="", **environment):
-        return start(
-            *(sys.executable, "-m", "torch.distributed.run", "--rdzv-backend=raftkv"),
+        return fork(
+            *("torchrun", "--rdzv-backend=raftkv"),
             *(f"--rdzv-endpoint={endpoints or shared_cluster.endpoints}", f"--nnodes={nodes}", "--nproc-per-node=1"),
             *([f"--rdzv-id={run_id}"] if run_id else []),
             *([f"--rdzv-conf={conf}"] if conf else []),
             *("--monitor-interval=0.2", f"--local-addr={address}", *options),
-            *(str(SCRIPTS / "steps.py"), *map(str, words)),
+            *("--run-path", "--start-method=fork", STEPS, *words),
             **environment,
         )
 
@@ -48,7 +48,7 @@ def test_the_same_command_runs_again_at_once_after_an_interrupt(agent, end):
     conf = "keep_alive_interval=60"  # a node that only vanished would be missed after 180 s
     first = agent("interrupted", end, conf=conf)
     wait_for(first, "rank 0 of 1")
-    first.send_signal(signal.SIGINT)
+    os.kill(first.pid, signal.SIGINT)
     assert first.wait(60) != 0
     end.touch()
     assert "rank 0 has finished" in finish(agent("interrupted", end, conf=conf), 90)
@@ -111,7 +111,7 @@ def test_a_run_of_two_nodes_starts_after_its_agents_were_killed(agent, end):
     for one in pair:
         wait_for(one, "of 2")
     for one in pair:
-        os.killpg(one.pid, signal.SIGKILL)
+        one.kill()
     end.touch()
     for one in [agent("nightly", end, nodes="2") for _ in range(2)]:
         assert "has finished" in finish(one)
@@ -174,7 +174,7 @@ def test_an_interrupt_ends_the_agent_without_the_cluster(agent, end, cluster):
     wait_for(one, "rank 0 of 1")
     for member in cluster.nodes:
         member.kill()
-    one.send_signal(signal.SIGINT)
+    os.kill(one.pid, signal.SIGINT)
     assert one.wait(90) != 0
     assert "this node could not leave" in output_of(one)
 
