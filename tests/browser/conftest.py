@@ -6,8 +6,8 @@ import shutil
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
+from raftkv_jepsen.machines.cluster import Cluster
 from tests.integration.conftest import make_cluster  # noqa: F401
-from tests.integration.harness.cluster import Cluster
 
 EXPECT_TIMEOUT_MS = 20_000
 # The browser reaches nothing but this machine, whatever it would like to look up.

@@ -8,7 +8,8 @@ import time
 from typing import Iterator
 
 import pytest
-from integration.harness.waiting import wait_until
+
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.compose import MEMBERS, ComposeCluster
 from .harness.writing import Writing

@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from integration.harness.waiting import wait_until
+
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import IMAGE
 from .harness.compose import ComposeCluster

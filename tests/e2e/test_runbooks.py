@@ -5,8 +5,8 @@ import subprocess
 from typing import Iterator
 
 import pytest
-from integration.harness.waiting import wait_until
 
+from raftkv_jepsen.machines.waiting import wait_until
 from tests.runbook import block, certificates, row, section
 
 from .harness.compose import MEMBERS, ComposeCluster

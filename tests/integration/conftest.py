@@ -7,12 +7,12 @@ import pytest
 
 import raftkv
 from raftkv.limits import MIB
+from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
+from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.process import Process, raftkv_environment
 
-from .harness.cluster import Cluster, ClusterOptions
 from .harness.loop_probe import LoopProbe
-from .harness.netns import NamespacesUnavailable, Network
-from .harness.node import Node
-from .harness.process import Process, raftkv_environment
 from .harness.relay import relays
 
 GROWTH_MAX_BYTES = 96 * MIB

@@ -7,8 +7,7 @@ from subprocess import CompletedProcess
 from unittest import mock
 
 from raftkv_cli.main import main
-
-from .harness.process import run_raftkv
+from raftkv_jepsen.machines.process import run_raftkv
 
 
 def run_in_process(*words, environment, standard_input=b""):

@@ -9,8 +9,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from .harness.process import raftkv_environment
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.process import raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 
 PROMPT = "READY> "
 

@@ -10,12 +10,12 @@ from raftkv.errors import InsecurePeers, InvalidRequest, RaftKVError, UserEmpty
 from raftkv.wire import commands, pools, protocol, users
 from raftkv.wire.passwords import hash_password
 from raftkv.wire.watching import UNTIL_EXISTS
+from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
+from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import clusters_key
-from .harness.cluster import Cluster, ClusterOptions
-from .harness.native import ConnectionEnded, NativeConnection
-from .harness.node import Node
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -18,10 +18,10 @@ import pytest
 
 import raftkv
 from raftkv.errors import AuthFailed, LeaseExists, PermissionDenied
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
-from .harness.waiting import wait_until
 from .test_auth import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
@@ -144,7 +144,7 @@ def leased(root: raftkv.Client) -> None:
 
 @pytest.fixture(scope="module")
 def guarded() -> Iterator[Cluster]:
-    from .harness.cluster import ClusterOptions
+    from raftkv_jepsen.machines.cluster import ClusterOptions
 
     cluster = Cluster(ClusterOptions(environment=ENVIRONMENT))
     try:

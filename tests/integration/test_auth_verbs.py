@@ -12,9 +12,9 @@ import pytest
 import raftkv
 from raftkv.errors import UserEmpty
 from raftkv_cli.verbs import VERBS
+from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
+from raftkv_jepsen.machines.process import run_raftkv
 
-from .harness.cluster import Cluster, ClusterOptions
-from .harness.process import run_raftkv
 from .in_process import run_in_process
 from .test_auth import ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
 

@@ -12,11 +12,11 @@ import pytest
 
 import raftkv
 from raftkv.errors import Compacted
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.bulk import put_all
-from .harness.cluster import Cluster
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .in_process import run_in_process
 
 pytestmark = pytest.mark.integration

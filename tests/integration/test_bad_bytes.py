@@ -15,11 +15,10 @@ import pytest
 from raftkv.errors import ClusterMismatch, RaftKVError
 from raftkv.limits import MIB
 from raftkv.wire import commands, protocol
-
-from .harness.cluster import CLUSTER_NAME
-from .harness.native import ConnectionEnded
-from .harness.node import Node
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.cluster import CLUSTER_NAME
+from raftkv_jepsen.machines.native import ConnectionEnded
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -7,9 +7,8 @@ import pytest
 from raftkv.errors import KeyEmpty, KeyTooLarge, RaftKVError, RequestTooLarge, ValueTooLarge
 from raftkv.limits import DEFAULT_LIMITS
 from raftkv.wire import commands, protocol
-
-from .harness.native import ConnectionEnded, NativeConnection
-from .harness.node import Node
+from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
+from raftkv_jepsen.machines.node import Node
 
 pytestmark = pytest.mark.integration
 

@@ -18,9 +18,8 @@ import pytest
 
 import raftkv
 from raftkv_jepsen.machines.ports import PortReservations
-
-from .harness.process import raftkv_environment
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.process import raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

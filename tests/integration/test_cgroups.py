@@ -16,12 +16,12 @@ import raftkv
 from raftkv.daemon.host.control_group import THROTTLED_PERCENT_MAX, read_memory_used
 from raftkv.limits import MIB
 from raftkv.wire import commands
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.process import RAFTKV, Process
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
 from .harness.large_lists import LISTERS, ask_without_reading, fill, list_at_once
-from .harness.process import RAFTKV, Process
-from .harness.waiting import wait_until
 from .test_scarce_resources import GREETING
 
 pytestmark = pytest.mark.integration

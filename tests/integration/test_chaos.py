@@ -9,11 +9,12 @@ from typing import Callable
 
 import pytest
 
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.netns import Network
+from raftkv_jepsen.machines.node import Node
+
 from .conftest import StartCluster
-from .harness.cluster import SMALL_LOG, Cluster
 from .harness.ledger import check_everywhere
-from .harness.netns import Network
-from .harness.node import Node
 from .harness.workload import LibraryWorkload, RawWorkload
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]

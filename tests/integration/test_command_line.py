@@ -13,11 +13,11 @@ import pytest
 
 from raftkv import Client
 from raftkv_cli.start import read_key
+from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster
+from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment, run_raftkv
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import CLUSTER_NAME, Cluster
 from .harness.offices import MOVE_DEADLINE_S, is_too_slow, move_leader
-from .harness.process import RAFTKV, Process, raftkv_environment, run_raftkv
-from .harness.waiting import wait_until
 from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration

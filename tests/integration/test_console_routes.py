@@ -26,11 +26,11 @@ from raftkv.recipes.rendezvous_runs import TorchrunRecord
 from raftkv.torch import Lighthouse
 from raftkv.wire import commands, protocol
 from raftkv.wire.protocol import REPORT
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .test_auth import ANN, ROOT, guarded, shared_guarded
 
 __all__ = ["guarded", "shared_guarded"]

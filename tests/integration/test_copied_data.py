@@ -4,10 +4,10 @@ import shutil
 
 import pytest
 
-from .harness.cluster import Cluster
-from .harness.node import Node
-from .harness.process import run_raftkv
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.process import run_raftkv
+from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

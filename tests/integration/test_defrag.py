@@ -13,13 +13,13 @@ import pytest
 import raftkv
 from raftkv.errors import NoSpace, RaftKVError
 from raftkv.limits import MIB
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import SMALL_LOG, Cluster
-from .harness.disk import DiskFaultUnavailable, SmallDisk
 from .harness.ledger import check_everywhere
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload, gap_s
 from .in_process import run_in_process
 from .test_snapshot import figure

@@ -10,10 +10,9 @@ from typing import Callable, Iterator
 import pytest
 
 import raftkv
-
-from .harness.ports import PortReservations
-from .harness.process import RAFTKV, Process, run_raftkv
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.process import RAFTKV, Process, run_raftkv
+from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

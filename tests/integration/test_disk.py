@@ -12,14 +12,14 @@ from raftkv.limits import MIB
 from raftkv.store.keyspace import HEAD, TableChange
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.wire import commands
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk, SyncFault
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
 from .harness.bulk import put_all
-from .harness.cluster import Cluster
-from .harness.disk import DiskFaultUnavailable, SmallDisk, SyncFault
 from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

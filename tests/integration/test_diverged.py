@@ -14,12 +14,12 @@ from raftkv.limits import DEFAULT_LIMITS
 from raftkv.store.keyspace import HEAD, META, TableChange
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.meta import STATE_KEY, load_state
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
-from .harness.node import Node
 from .harness.offices import move_leader
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

@@ -29,13 +29,13 @@ from raftkv.errors import (
     UserNotFound,
     WatchCompacted,
 )
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import binary
 from tests.etcd_clients.servers import EtcdCluster, EtcdOptions
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
 from .harness.overetcd import OverEtcd
-from .harness.waiting import wait_until
 from .in_process import raftkv_
 from .test_auth import ENVIRONMENT
 

@@ -12,10 +12,10 @@ from raftkv.daemon.etcd.services import PROCEDURES
 from raftkv.etcdpb import election_pb2 as election
 from raftkv.etcdpb import lock_pb2 as lock
 from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import Etcd, binary
 
 from .conftest import StartCluster
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -18,15 +18,15 @@ from raftkv.etcdpb import health_pb2 as health
 from raftkv.etcdpb import lock_pb2 as lock
 from raftkv.etcdpb import reflection_pb2 as reflection
 from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.netns import Network
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import binary
 from tests.etcd_clients.etcdctl import Etcdctl
 
-from .harness.cluster import Cluster
-from .harness.netns import Network
-from .harness.node import Node
-from .harness.process import RAFTKV, raftkv_environment
 from .harness.relay import grpc_target
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

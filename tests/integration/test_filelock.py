@@ -16,9 +16,8 @@ import pytest
 import raftkv
 from raftkv.errors import LockLost, NotHeld
 from raftkv.integrations.filelock import lock_name
+from raftkv_jepsen.machines.waiting import wait_until
 from tests.forked import fork, in_child, start
-
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -5,9 +5,10 @@ import random
 
 import pytest
 
+from raftkv_jepsen.machines.cluster import SMALL_LOG
+
 from .conftest import StartCluster
 from .harness.bit_flips import WAYS, Load, Trials
-from .harness.cluster import SMALL_LOG
 
 pytestmark = pytest.mark.integration
 

@@ -11,9 +11,8 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired, NotHeld, RaftKVError
+from raftkv_jepsen.machines.waiting import wait_until
 from tests.forked import fork, in_child, start
-
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

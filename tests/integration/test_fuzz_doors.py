@@ -16,9 +16,8 @@ from raftkv.etcdpb import election_pb2 as election
 from raftkv.etcdpb import lock_pb2 as lock
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire import commands, protocol
-
-from .harness.node import Node
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 h2_connection = pytest.importorskip("h2.connection", reason="h2 is not installed: pip install 'raftkv[dev]'")
 

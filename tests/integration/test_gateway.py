@@ -13,11 +13,11 @@ from typing import Any, Iterator
 
 import pytest
 
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import Etcd, binary
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from .harness.process import raftkv_environment
+from raftkv_jepsen.machines.process import raftkv_environment
 
 pytestmark = pytest.mark.integration
 

@@ -10,11 +10,11 @@ import grpc
 import pytest
 
 from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
 from .harness.relay import grpc_target
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -15,10 +15,10 @@ from raftkv.http2 import frames
 from raftkv.http2.grpc import prefixed
 from raftkv.http2.headers import literal
 from raftkv.limits import MIB
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.node import Node
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

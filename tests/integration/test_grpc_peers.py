@@ -10,10 +10,10 @@ import pytest
 
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.http2 import frames
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
-from .harness.waiting import wait_until
 from .test_grpc import Channel, Stream, refused
 from .test_grpc_abuse import GREETING, attackers, ends_with
 

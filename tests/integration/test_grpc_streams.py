@@ -10,11 +10,11 @@ import grpc
 import pytest
 
 from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.netns import Network
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import Cluster
-from .harness.netns import Network
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .test_grpc import Channel, Stream
 
 pytestmark = pytest.mark.integration

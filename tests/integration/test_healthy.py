@@ -7,11 +7,11 @@ import pytest
 
 import raftkv
 from raftkv.wire import commands
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
 from .harness.ledger import REFUSED, UNKNOWN, check_everywhere
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

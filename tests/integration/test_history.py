@@ -7,12 +7,12 @@ import pytest
 import raftkv
 from raftkv.errors import Compacted
 from raftkv.limits import MIB
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
 from .harness.bulk import put_all
-from .harness.cluster import Cluster
-from .harness.node import Node
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

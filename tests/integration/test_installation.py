@@ -11,10 +11,9 @@ import urllib.request
 
 import pytest
 
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.process import Process, raftkv_environment
 from tests.wheel import build_wheel
-
-from .harness.ports import PortReservations
-from .harness.process import Process, raftkv_environment
 
 pytestmark = pytest.mark.integration
 

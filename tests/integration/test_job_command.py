@@ -5,8 +5,8 @@ import json
 import pytest
 
 import raftkv
+from raftkv_jepsen.machines.cluster import Cluster
 
-from .harness.cluster import Cluster
 from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration

@@ -3,9 +3,9 @@
 import pytest
 
 import raftkv
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import Cluster
-from .harness.waiting import wait_until
 from .test_auth import ANN, guarded, shared_guarded
 
 __all__ = ["guarded", "shared_guarded"]

@@ -4,12 +4,13 @@ import time
 
 import pytest
 
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.proxy import LossyProxy
+from raftkv_jepsen.machines.waiting import wait_until
+
 from .conftest import StartCluster
-from .harness.cluster import Cluster
 from .harness.ledger import ACKNOWLEDGED, REFUSED, UNKNOWN, check_everywhere
-from .harness.ports import PortReservations
-from .harness.proxy import LossyProxy
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload, RawWorkload, gap_s
 
 pytestmark = pytest.mark.integration

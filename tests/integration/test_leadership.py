@@ -7,13 +7,13 @@ import pytest
 import raftkv
 from raftkv.errors import TransferRefused
 from raftkv.wire import protocol
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SyncFault
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
-from .harness.disk import DiskFaultUnavailable, SyncFault
 from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

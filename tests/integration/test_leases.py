@@ -9,12 +9,12 @@ import pytest
 
 import raftkv
 from raftkv.errors import LeaseNotFound, RaftKVError
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.process import run_raftkv
+from raftkv_jepsen.machines.waiting import holds_for, wait_until
 
-from .harness.cluster import Cluster
-from .harness.node import Node
 from .harness.offices import leading_term, move_leader
-from .harness.process import run_raftkv
-from .harness.waiting import holds_for, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -28,11 +28,11 @@ from raftkv.wire import commands, pools, protocol, users
 from raftkv.wire.passwords import hash_password
 from raftkv.wire.protocol import hello_options
 from raftkv.wire.watching import UNTIL_EXISTS
+from raftkv_jepsen.machines.cluster import CLUSTER_NAME, Cluster, ClusterOptions
 from raftkv_jepsen.machines.native import ConnectionEnded
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import CLUSTER_NAME, Cluster, ClusterOptions
 from .harness.loop_probe import LoopProbe
-from .harness.waiting import wait_until
 from .test_grpc_abuse import GREETING, body, head, put
 
 pytestmark = pytest.mark.integration

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.process import RAFTKV, Process, run_raftkv
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import Cluster
-from .harness.process import RAFTKV, Process, run_raftkv
-from .harness.waiting import wait_until
 from .in_process import raftkv_
 from .shell import state_of
 

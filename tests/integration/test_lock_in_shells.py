@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.process import RAFTKV, raftkv_environment
-from .harness.waiting import wait_until
 from .shell import PROMPT, Shell, state_of
 
 pytestmark = pytest.mark.integration

@@ -9,12 +9,12 @@ import pytest
 
 import raftkv
 from raftkv.errors import MembershipRefused
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import SMALL_LOG, Cluster
 from .harness.ledger import check_everywhere
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

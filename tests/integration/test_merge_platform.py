@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from .harness.cluster import Cluster
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
+
 from .harness.merge_platform import EXAMPLE, MergePlatform, choose
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.process import run_raftkv
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
 from .harness.bulk import put_all
-from .harness.cluster import SMALL_LOG, Cluster
 from .harness.ledger import check_everywhere
-from .harness.node import Node
-from .harness.process import run_raftkv
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

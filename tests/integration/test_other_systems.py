@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from .harness.cluster import Cluster
-from .harness.process import raftkv_environment
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.process import raftkv_environment
 
 pytestmark = pytest.mark.integration
 

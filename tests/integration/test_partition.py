@@ -10,14 +10,14 @@ import pytest
 import raftkv
 from raftkv.errors import NoQuorum, RaftKVError
 from raftkv.wire import commands, protocol
+from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
+from raftkv_jepsen.machines.native import NativeConnection
+from raftkv_jepsen.machines.netns import CLIENTS, NamespacesUnavailable, Network
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import holds_for, wait_until
 
 from .conftest import clusters_key
-from .harness.cluster import Cluster, ClusterOptions
 from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.native import NativeConnection
-from .harness.netns import CLIENTS, NamespacesUnavailable, Network
-from .harness.node import Node
-from .harness.waiting import holds_for, wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]

@@ -6,12 +6,12 @@ import pytest
 
 from raftkv.errors import RaftKVError
 from raftkv.wire import commands
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import Cluster
 from .harness.ledger import check_everywhere
-from .harness.native import ConnectionEnded, NativeConnection
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

@@ -13,13 +13,13 @@ from collections.abc import Iterator
 import pytest
 
 import raftkv
+from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import clusters_key
-from .harness.cluster import Cluster, ClusterOptions
 from .harness.machine_waits import MachineWaits
-from .harness.node import Node
 from .harness.steady_clients import SteadyClients
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -11,10 +11,9 @@ from typing import Iterator
 import pytest
 
 import raftkv
-
-from .harness.cluster import Cluster
-from .harness.process import Process, raftkv_environment
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.process import Process, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -6,8 +6,7 @@ import sys
 import pytest
 
 import raftkv
-
-from .harness.cluster import Cluster
+from raftkv_jepsen.machines.cluster import Cluster
 
 pytestmark = pytest.mark.integration
 

@@ -4,9 +4,9 @@ import pytest
 
 import raftkv
 from raftkv.errors import NoSpace
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

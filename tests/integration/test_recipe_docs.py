@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 import raftkv
-
-from .harness.cluster import Cluster
+from raftkv_jepsen.machines.cluster import Cluster
 
 pytestmark = pytest.mark.integration
 

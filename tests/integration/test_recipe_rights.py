@@ -10,8 +10,8 @@ import pytest
 
 import raftkv
 from raftkv.errors import RaftKVError
+from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 
-from .harness.cluster import Cluster, ClusterOptions
 from .test_auth import ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration

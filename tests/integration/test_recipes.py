@@ -6,10 +6,10 @@ import pytest
 
 import raftkv
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotANumber, NotHeld
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.process import run_raftkv
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import Cluster
-from .harness.process import run_raftkv
-from .harness.waiting import wait_until
 from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration

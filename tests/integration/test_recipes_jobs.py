@@ -15,9 +15,9 @@ from raftkv.errors import (
     NotAcquired,
 )
 from raftkv.recipes.jobs_blocking import JobClaim
+from raftkv_jepsen.machines.process import RAFTKV
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.process import RAFTKV
-from .harness.waiting import wait_until
 from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration

@@ -8,8 +8,7 @@ import time
 import pytest
 
 import raftkv
-
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

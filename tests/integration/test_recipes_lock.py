@@ -8,9 +8,8 @@ import pytest
 
 import raftkv
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld
-
-from .harness.cluster import Cluster
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

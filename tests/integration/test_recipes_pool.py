@@ -11,10 +11,10 @@ from raftkv.errors import (
     LockLost,
     NotAcquired,
 )
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.process import RAFTKV
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import Cluster
-from .harness.process import RAFTKV
-from .harness.waiting import wait_until
 from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration

@@ -9,10 +9,10 @@ import pytest
 import raftkv
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, NotANumber, QueueEmpty
 from raftkv.recipes.rendezvous_blocking import Store
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import Cluster
 from .harness.faults import kill_and_pause_leaders
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

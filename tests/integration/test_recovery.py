@@ -12,13 +12,13 @@ import pytest
 
 import raftkv
 from raftkv.errors import ClusterMismatch, Compacted
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
 from .harness.bulk import put_all
-from .harness.cluster import SMALL_LOG, Cluster
-from .harness.disk import DiskFaultUnavailable, SmallDisk
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .in_process import run_in_process
 
 pytestmark = pytest.mark.integration

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.process import Process, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
+
 from .conftest import StartCluster
-from .harness.cluster import SMALL_LOG, Cluster
-from .harness.node import Node
-from .harness.process import Process, raftkv_environment
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -10,8 +10,8 @@ import raftkv
 from raftkv.errors import LockLost
 from raftkv.recipes.rendezvous_runs import TorchrunRecord
 from raftkv.torch.meeting import meet
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.waiting import wait_until
 from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration

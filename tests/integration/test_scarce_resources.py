@@ -14,12 +14,12 @@ import pytest
 import raftkv
 from raftkv.errors import Unreachable
 from raftkv.wire.protocol import HELLO, PREFACE, hello_options
+from raftkv_jepsen.machines.cluster import SMALL_LOG
+from raftkv_jepsen.machines.process import run_raftkv
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
 from .harness.bulk import put_all
-from .harness.cluster import SMALL_LOG
-from .harness.process import run_raftkv
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

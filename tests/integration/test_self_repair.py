@@ -7,13 +7,13 @@ import time
 import pytest
 
 from raftkv.errors import RaftKVError
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.native import ConnectionEnded
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.damage import place_in_store
 
 from .conftest import StartCluster
-from .harness.cluster import SMALL_LOG, Cluster
-from .harness.native import ConnectionEnded
-from .harness.node import Node
-from .harness.waiting import wait_until
 from .test_refusal import damage, find_in_log, flip_bit, last_words
 
 pytestmark = pytest.mark.integration

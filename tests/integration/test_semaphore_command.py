@@ -6,9 +6,8 @@ from typing import Any
 import pytest
 
 import raftkv
-
-from .harness.cluster import Cluster
-from .harness.process import run_raftkv
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.process import run_raftkv
 
 pytestmark = pytest.mark.integration
 

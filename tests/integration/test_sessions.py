@@ -12,12 +12,12 @@ import raftkv
 from raftkv.errors import RaftKVError, SessionExpired, SessionWindow
 from raftkv.limits import DEFAULT_LIMITS
 from raftkv.wire import commands, protocol
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.native import NativeConnection
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import SMALL_LOG, Cluster
-from .harness.native import NativeConnection
-from .harness.node import Node
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

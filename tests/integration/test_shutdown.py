@@ -10,14 +10,14 @@ import pytest
 
 from raftkv.errors import RaftKVError
 from raftkv.wire import commands, protocol
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.native import ConnectionEnded
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
-from .harness.cluster import Cluster
 from .harness.ledger import UNKNOWN, check_everywhere
-from .harness.native import ConnectionEnded
-from .harness.node import Node
 from .harness.offices import is_too_slow
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload, gap_s
 
 pytestmark = pytest.mark.integration

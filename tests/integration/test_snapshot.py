@@ -10,16 +10,16 @@ import pytest
 
 import raftkv
 from raftkv.limits import MIB
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster, Place
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.proxy import LossyProxy
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster
 from .harness.bulk import put_all
-from .harness.cluster import SMALL_LOG, Cluster, Place
 from .harness.ledger import Ledger, check_everywhere
-from .harness.node import Node
 from .harness.offices import move_leader
-from .harness.ports import PortReservations
-from .harness.proxy import LossyProxy
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload, gap_s
 
 pytestmark = pytest.mark.integration

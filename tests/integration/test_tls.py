@@ -19,12 +19,12 @@ import trustme
 
 import raftkv
 from raftkv.errors import PermissionDenied, RaftKVError, Unreachable
+from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions, Place
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .conftest import StartCluster, clusters_key
-from .harness.cluster import Cluster, ClusterOptions, Place
-from .harness.node import Node
-from .harness.ports import PortReservations
-from .harness.waiting import wait_until
 from .in_process import run_in_process
 
 pytestmark = pytest.mark.integration

@@ -15,9 +15,9 @@ from raftkv.errors import InvalidRequest
 from raftkv.recipes.torchft_quorum import LEAD, QUORUM, REPLICA, job_prefix, read_fields, sized
 from raftkv.torch import Lighthouse
 from raftkv.varints import varint
+from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.process import RAFTKV, raftkv_environment
-from .harness.waiting import wait_until
 from .in_process import raftkv_
 
 pytestmark = pytest.mark.integration

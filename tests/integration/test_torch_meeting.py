@@ -7,8 +7,7 @@ import pytest
 import raftkv
 from raftkv.errors import DeadlineExceeded, InvalidRequest
 from raftkv.torch.meeting import meet
-
-from .harness.waiting import wait_until
+from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

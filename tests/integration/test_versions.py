@@ -6,12 +6,11 @@ import raftkv
 from raftkv.errors import Unsupported
 from raftkv.wire.commands import PUT
 from raftkv.wire.protocol import MEMBERS
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.process import RAFTKV
+from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.testbuild import program, versions
-
-from .harness.cluster import Cluster
-from .harness.node import Node
-from .harness.process import RAFTKV
-from .harness.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -13,12 +13,12 @@ import pytest
 
 import raftkv
 from raftkv.limits import MIB
+from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.netns import Network
+from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 
-from .harness.cluster import SMALL_LOG, Cluster
-from .harness.netns import Network
 from .harness.offices import move_leader
-from .harness.process import RAFTKV, Process, raftkv_environment
-from .harness.waiting import wait_until
 from .harness.workload import LibraryWorkload
 
 pytestmark = pytest.mark.integration

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from integration.harness.ports import PortReservations
-from integration.harness.waiting import wait_until
+from raftkv_jepsen.machines.ports import PortReservations
+from raftkv_jepsen.machines.waiting import wait_until
 
 from .engine import Engine, run
 from .images import WHEELS

@@ -12,11 +12,10 @@ from typing import Any, Callable
 
 import raftkv
 from raftkv.errors import RaftKVError
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.node import Node
+from raftkv_jepsen.machines.waiting import DeadlinePassed, wait_until
 from raftkv_jepsen.nemesis.damage import flip_bit, flip_bit_on_disk, place_in_store
-
-from .cluster import Cluster
-from .node import Node
-from .waiting import DeadlinePassed, wait_until
 
 STORE = "store/store.lmdb"
 STEADY_KEYS = 1500

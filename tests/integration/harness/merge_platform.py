@@ -13,10 +13,9 @@ from types import TracebackType
 from typing import Any
 
 from raftkv_cli import process_tree
-
-from .cluster import Cluster
-from .process import Process, raftkv_environment
-from .waiting import wait_until
+from raftkv_jepsen.machines.cluster import Cluster
+from raftkv_jepsen.machines.process import Process, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "merge_platform"
 WORKER_TTL_S = 3

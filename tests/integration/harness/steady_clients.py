@@ -22,8 +22,7 @@ import raftkv
 from raftkv.daemon.etcd.services import PROCEDURES
 from raftkv.etcdpb import lock_pb2 as lock
 from raftkv.etcdpb import rpc_pb2 as rpc
-
-from .waiting import wait_until
+from raftkv_jepsen.machines.waiting import wait_until
 
 PERIOD_S = 0.02
 TTL_S = 120
