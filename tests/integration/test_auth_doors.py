@@ -9,7 +9,7 @@ import http.client
 import json
 import socket
 from base64 import b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -21,7 +21,6 @@ from raftkv.errors import AuthFailed, LeaseExists, PermissionDenied
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .test_auth import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT, USER, Needs, found
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
@@ -113,13 +112,13 @@ def row_of(path: str) -> tuple[Needs, dict[str, Any]]:
     return ROWS[method_of(path)]
 
 
-def test_every_route_has_a_row() -> None:
+def test_every_route_has_a_row():
     assert {*map(method_of, PROCEDURES)} == {*ROWS}
     assert {*PAGES} == {*PAGES_ROWS}
 
 
 @pytest.fixture(scope="module")
-def root(guarded: Cluster) -> Iterator[raftkv.Client]:
+def root(guarded):
     with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1], timeout=20) as client:
         client.user_add(*EVE)
         guarded.wait_applied_equal()  # each member is asked whether it knows her
@@ -127,7 +126,7 @@ def root(guarded: Cluster) -> Iterator[raftkv.Client]:
 
 
 @pytest.fixture(scope="module")
-def peer_url() -> Iterator[str]:
+def peer_url():
     """Of a member that never starts: this process holds the port."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
@@ -135,7 +134,7 @@ def peer_url() -> Iterator[str]:
 
 
 @pytest.fixture
-def leased(root: raftkv.Client) -> None:
+def leased(root):
     """Lease 7 with a key, which a test may have revoked."""
     with suppress(LeaseExists):
         root.lease_grant(600, lease_id=7)
@@ -143,7 +142,7 @@ def leased(root: raftkv.Client) -> None:
 
 
 @pytest.fixture(scope="module")
-def guarded() -> Iterator[Cluster]:
+def guarded():
     from raftkv_jepsen.machines.cluster import ClusterOptions
 
     cluster = Cluster(ClusterOptions(environment=ENVIRONMENT))
@@ -225,7 +224,7 @@ def check_who_may(cluster: Cluster, needs: Needs, refusal: Callable[..., str]) -
 
 
 @pytest.mark.parametrize("path", sorted(PROCEDURES))
-def test_who_may_call_a_method(guarded: Cluster, root: raftkv.Client, leased: None, peer_url: str, path: str) -> None:
+def test_who_may_call_a_method(guarded, root, leased, peer_url, path):
     check_who_may(guarded, row_of(path)[0], partial(grpc_refusal, path, peer_url))
     if path.endswith("AuthDisable"):
         root.auth_enable()
@@ -233,9 +232,7 @@ def test_who_may_call_a_method(guarded: Cluster, root: raftkv.Client, leased: No
 
 
 @pytest.mark.parametrize("path", sorted(GATEWAY))
-def test_who_may_call_the_gateway(
-    guarded: Cluster, root: raftkv.Client, leased: None, peer_url: str, path: str
-) -> None:
+def test_who_may_call_the_gateway(guarded, root, leased, peer_url, path):
     needs = row_of(GATEWAY[path].path)[0]
     check_who_may(guarded, needs, partial(gateway_refusal, path, peer_url))
     if path == "/auth/disable":
@@ -244,7 +241,7 @@ def test_who_may_call_the_gateway(
 
 
 @pytest.mark.parametrize("path", PAGES_ROWS)
-def test_who_may_read_a_page(guarded: Cluster, root: raftkv.Client, path: str) -> None:
+def test_who_may_read_a_page(guarded, root, path):
     def status(login: tuple[str, str] | None, method: str = "GET") -> int:
         headers = {"Content-Type": "application/json"}
         if login is not None:
@@ -266,7 +263,7 @@ def test_who_may_read_a_page(guarded: Cluster, root: raftkv.Client, path: str) -
         assert status(ROOT, "POST") not in (401, 403)
 
 
-def test_a_token_is_good_on_every_member_at_once(guarded: Cluster) -> None:
+def test_a_token_is_good_on_every_member_at_once(guarded):
     """As clients use it that spread their calls over the members."""
     for number, node in enumerate(guarded.nodes):
         token = token_of(node.client_endpoint, ANN)
@@ -282,7 +279,7 @@ def test_a_token_is_good_on_every_member_at_once(guarded: Cluster) -> None:
                 assert caught.value.details() == "etcdserver: permission denied"
 
 
-def test_each_member_refuses_a_token_from_before_a_new_password(guarded: Cluster, root: raftkv.Client) -> None:
+def test_each_member_refuses_a_token_from_before_a_new_password(guarded, root):
     """With the status on which clients log in again."""
     root.user_add("tim", "old")
     root.role_add("t")
@@ -304,7 +301,7 @@ def test_each_member_refuses_a_token_from_before_a_new_password(guarded: Cluster
             )
 
 
-def test_a_watch_over_grpc_ends_with_its_permission(guarded: Cluster) -> None:
+def test_a_watch_over_grpc_ends_with_its_permission(guarded):
     with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as root:
         root.user_add("wat", "x")
         root.role_add("w")
@@ -329,7 +326,7 @@ def test_a_watch_over_grpc_ends_with_its_permission(guarded: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_clients_go_on_while_leaders_die_and_passwords_change(make_cluster: StartCluster) -> None:
+def test_clients_go_on_while_leaders_die_and_passwords_change(make_cluster):
     cluster = make_cluster(environment=ENVIRONMENT).start()
     found(cluster)
     password = ANN[1]

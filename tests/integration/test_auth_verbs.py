@@ -3,9 +3,7 @@
 A new verb or action fails here until it has a row.
 """
 
-from collections.abc import Iterator
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
@@ -124,12 +122,12 @@ def all_commands() -> list[str]:
     return found
 
 
-def test_every_command_has_a_row() -> None:
+def test_every_command_has_a_row():
     assert {*ROWS} | WITHOUT_A_CLUSTER == {*all_commands()}
 
 
 @pytest.fixture(scope="module")
-def guarded() -> Iterator[Cluster]:
+def guarded():
     with Cluster(ClusterOptions(environment=ENVIRONMENT, size=1)) as cluster:
         found(cluster.start())
         with raftkv.Client(cluster.endpoints, user=ROOT[0], password=ROOT[1]) as root:
@@ -151,7 +149,7 @@ def refusal(cluster: Cluster, command: str, words: list[str], login: tuple[str, 
 
 
 @pytest.mark.parametrize("command", ROWS)
-def test_who_may(guarded: Cluster, command: str, tmp_path: Path) -> None:
+def test_who_may(guarded, command, tmp_path):
     needs, line = ROWS[command]
     script = tmp_path / "txn"
     script.write_text("version(a/1) > 0\n\nput a/1 v\n")

@@ -12,7 +12,6 @@ import pytest
 
 import raftkv
 from raftkv.errors import Compacted
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -27,7 +26,7 @@ def snapshot(*words):
     return CompletedProcess(words, done.returncode, done.stdout.decode(), done.stderr.decode())
 
 
-def test_a_folder_of_backups_keeps_the_last_ones(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_a_folder_of_backups_keeps_the_last_ones(shared_cluster, tmp_path):
     """Old ones are deleted once a new one is whole, and other files stay."""
     node = shared_cluster.nodes[0]
     old, other = tmp_path / "raftkv-2026-01-01T000000Z.rkv", tmp_path / "mine.rkv"
@@ -52,7 +51,7 @@ def test_a_folder_of_backups_keeps_the_last_ones(shared_cluster: Cluster, tmp_pa
     assert "--keep needs a folder" in refused.stderr
 
 
-def test_a_saved_member_becomes_a_new_cluster(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
     file, follower = tmp_path / "backup.rkv", cluster.followers()[0]
     with raftkv.Client(cluster.endpoints) as kv:
         put_all(cluster.leader(), ((b"k%d" % number, b"v%d" % number * 100) for number in range(500)))
@@ -111,7 +110,7 @@ def all_vote(node: Node) -> bool:
         return [member.voter for member in kv.members()] == [True, True]
 
 
-async def test_the_asyncio_client_fetches_one_too(healthy: Cluster) -> None:
+async def test_the_asyncio_client_fetches_one_too(healthy):
     parts: list[bytes] = []
     async with raftkv.connect(healthy.nodes[1].client_endpoint) as kv:
         await kv.put("big", b"v" * 1_000_000)
@@ -122,7 +121,7 @@ async def test_the_asyncio_client_fetches_one_too(healthy: Cluster) -> None:
     assert len(parts) > 1
 
 
-def test_a_backup_through_a_pipe(healthy: Cluster, tmp_path: Path) -> None:
+def test_a_backup_through_a_pipe(healthy, tmp_path):
     saved = run_in_process("snapshot", "save", "-", "--endpoints", healthy.nodes[0].client_endpoint, environment={})
     assert (saved.returncode, saved.stderr) == (0, b"")
     file = tmp_path / "backup.rkv"
@@ -130,9 +129,7 @@ def test_a_backup_through_a_pipe(healthy: Cluster, tmp_path: Path) -> None:
     assert snapshot("status", str(file)).returncode == 0
 
 
-def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(
-    healthy: Cluster, tmp_path: Path, closed_address: str
-) -> None:
+def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(healthy, tmp_path, closed_address):
     file = tmp_path / "backup.rkv"
     endpoint = healthy.nodes[0].client_endpoint
     assert snapshot("save", str(file), "--endpoints", endpoint).returncode == 0

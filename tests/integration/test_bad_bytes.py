@@ -7,7 +7,7 @@ serve, as the same processes, in the same term, without having grown.
 import random
 import socket
 import struct
-from typing import Any, Callable
+from typing import Callable
 
 import msgpack
 import pytest
@@ -17,7 +17,6 @@ from raftkv.limits import MIB
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import CLUSTER_NAME
 from raftkv_jepsen.machines.native import ConnectionEnded
-from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -75,7 +74,7 @@ FRAMES: dict[str, Callable[[], bytes]] = {
 
 
 @pytest.mark.parametrize("frame", FRAMES.values(), ids=FRAMES.keys())
-def test_broken_frame_after_the_handshake(victim: Node, frame: Callable[[], bytes]) -> None:
+def test_broken_frame_after_the_handshake(victim, frame):
     """An answer, a closed connection, or silence: never a broken daemon, and no effect on a neighbour."""
     with victim.connect() as neighbour, victim.connect() as connection:
         connection.send_bytes(frame())
@@ -84,14 +83,14 @@ def test_broken_frame_after_the_handshake(victim: Node, frame: Callable[[], byte
 
 
 @pytest.mark.parametrize("frame", FRAMES.values(), ids=FRAMES.keys())
-def test_broken_frame_instead_of_the_handshake(victim: Node, frame: Callable[[], bytes]) -> None:
+def test_broken_frame_instead_of_the_handshake(victim, frame):
     """Nothing is answered before a HELLO."""
     with victim.connect(hello=False) as connection:
         connection.send_bytes(protocol.PREFACE + frame())
         connection.finish()
 
 
-def test_request_before_the_handshake_is_not_served(victim: Node) -> None:
+def test_request_before_the_handshake_is_not_served(victim):
     """A put without a HELLO changes nothing."""
     with victim.connect(hello=False) as connection:
         connection.send_bytes(protocol.PREFACE)
@@ -104,7 +103,7 @@ def test_request_before_the_handshake_is_not_served(victim: Node) -> None:
         assert connection.get(b"early") is None
 
 
-def test_other_cluster_name_is_refused_with_both_names(victim: Node) -> None:
+def test_other_cluster_name_is_refused_with_both_names(victim):
     """And the connection is closed."""
     with victim.connect(hello=False) as connection:
         with pytest.raises(ClusterMismatch) as refused:
@@ -122,7 +121,7 @@ def test_other_cluster_name_is_refused_with_both_names(victim: Node) -> None:
      {"protocol": 1, "session": "text"}, {"protocol": 1, "cluster_name": 7}, {"protocol": 1, "client": b"\xff" * 100_000}],
     ids=lambda options: repr(options)[:40],
 )  # fmt: skip
-def test_broken_hello(victim: Node, options: Any) -> None:
+def test_broken_hello(victim, options):
     """A refusal or a closed connection, or a lenient answer; the daemon goes on."""
     with victim.connect(hello=False) as connection:
         connection.send_bytes(protocol.PREFACE)
@@ -133,7 +132,7 @@ def test_broken_hello(victim: Node, options: Any) -> None:
         assert not isinstance(outcome, RaftKVError) or outcome.code != "internal", outcome
 
 
-def test_random_bytes_on_the_client_port(victim: Node) -> None:
+def test_random_bytes_on_the_client_port(victim):
     """Many seeds, with and without a preface in front."""
     for seed in range(GARBAGE_SEEDS):
         draw = random.Random(seed)
@@ -141,7 +140,7 @@ def test_random_bytes_on_the_client_port(victim: Node) -> None:
         send_all_quietly(victim.client_endpoint, prefix + draw.randbytes(draw.randint(1, 4_096)))
 
 
-def test_damaged_requests_after_a_good_handshake(victim: Node) -> None:
+def test_damaged_requests_after_a_good_handshake(victim):
     """Valid requests with one byte changed at every place, and cut at every place."""
     hello = msgpack.packb([1, 0, [protocol.HELLO, protocol.hello_options(cluster_name=None, session=None, client="x")]])
     request = msgpack.packb([2, 0, [commands.RANGE, 0, b"a", b"b", 1, 0, 0, 0, 0, 0, 0, 0]])
@@ -152,7 +151,7 @@ def test_damaged_requests_after_a_good_handshake(victim: Node) -> None:
         send_all_quietly(victim.client_endpoint, protocol.PREFACE + hello + request[:place])
 
 
-def test_random_bytes_on_the_peer_port(victim: Node) -> None:
+def test_random_bytes_on_the_peer_port(victim):
     """Peers are not trusted to be peers: noise, huge lengths, and the client's preface."""
     for seed in range(GARBAGE_SEEDS):
         draw = random.Random(seed)
@@ -168,7 +167,7 @@ def test_random_bytes_on_the_peer_port(victim: Node) -> None:
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_half_open_connections(victim: Node, port: str) -> None:
+def test_half_open_connections(victim, port):
     """Connections that say nothing, or half a word, do not keep others out."""
     endpoint = victim.client_endpoint if port == "client" else victim.peer_endpoint
     held = [open_socket(endpoint) for _ in range(HOSTILE_CONNECTIONS)]
@@ -183,7 +182,7 @@ def test_half_open_connections(victim: Node, port: str) -> None:
     wait_until(lambda: victim.daemon.open_files_count() < HOSTILE_CONNECTIONS, "the sockets to be closed")
 
 
-def test_connections_that_are_reset(victim: Node) -> None:
+def test_connections_that_are_reset(victim):
     """Requests in flight on a connection that dies by RST leave no open file behind."""
     files_before = victim.daemon.open_files_count()
     for _ in range(50):
@@ -194,7 +193,7 @@ def test_connections_that_are_reset(victim: Node) -> None:
     wait_until(lambda: victim.daemon.open_files_count() <= files_before + 5, "the sockets to be closed")
 
 
-def test_client_that_never_reads_its_answers(victim: Node) -> None:
+def test_client_that_never_reads_its_answers(victim):
     """Its socket is not read any more; the daemon neither buffers without bound nor stops serving others."""
     with victim.connect() as connection:
         connection.put(b"large", b"x" * MIB)
@@ -208,7 +207,7 @@ def test_client_that_never_reads_its_answers(victim: Node) -> None:
         connection.call([commands.DELETE_RANGE, 0, b"large", b"", 0])
 
 
-def test_one_byte_at_a_time(victim: Node) -> None:
+def test_one_byte_at_a_time(victim):
     """Frames may be split anywhere."""
     hello = msgpack.packb([1, 0, [protocol.HELLO, protocol.hello_options(cluster_name=None, session=None, client="x")]])
     put = msgpack.packb([2, 0, [commands.PUT, 0, b"slow", b"value", 0, 0]])
@@ -219,7 +218,7 @@ def test_one_byte_at_a_time(victim: Node) -> None:
         assert connection.answer(2)[0] == commands.OK
 
 
-def test_id_in_use(victim: Node) -> None:
+def test_id_in_use(victim):
     """Two requests with one id: refused or both answered, nothing else breaks."""
     with victim.connect() as connection:
         request = msgpack.packb([77, 0, [commands.PUT, 0, b"key", b"value", 0, 0]])
@@ -239,7 +238,7 @@ def test_id_in_use(victim: Node) -> None:
     ],
     ids=["unknown path", "long header", "huge body", "path traversal", "broken chunk", "odd version"],
 )
-def test_bad_http(victim: Node, request_bytes: bytes) -> None:
+def test_bad_http(victim, request_bytes):
     """HTTP has its own ways to be broken; no 500 and no end."""
     with open_socket(victim.client_endpoint) as connection:
         connection.sendall(request_bytes)

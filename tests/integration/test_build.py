@@ -7,5 +7,5 @@ from raftkv.daemon.build import BUILD
 pytestmark = pytest.mark.integration
 
 
-def test_members_run_the_build_under_test(healthy) -> None:
+def test_members_run_the_build_under_test(healthy):
     assert {status["build"] for status in healthy.statuses().values()} == {BUILD}

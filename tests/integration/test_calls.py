@@ -14,7 +14,7 @@ FILES_MAX = {"put": 28, "get": 22}
 MEASUREMENTS_MAX = 4  # a busy machine can add calls to a request, and removes none
 
 
-def test_a_request_crosses_few_functions_and_files(monkeypatch) -> None:
+def test_a_request_crosses_few_functions_and_files(monkeypatch):
     monkeypatch.syspath_prepend(str(BENCH))
     spec = importlib.util.spec_from_file_location("calls", BENCH / "calls.py")
     calls = importlib.util.module_from_spec(spec)

@@ -90,7 +90,7 @@ class Group:
 
 
 @pytest.fixture
-def make_group(make_cluster: StartCluster):
+def make_group(make_cluster):
     """Makes groups that are removed after the test. Depends on `make_cluster`, so that members end with their group."""
     with contextlib.ExitStack() as stack:
 
@@ -107,7 +107,7 @@ def make_group(make_cluster: StartCluster):
         yield make
 
 
-def test_a_container_that_is_short_of_memory(make_cluster: StartCluster, make_group) -> None:
+def test_a_container_that_is_short_of_memory(make_cluster, make_group):
     """By another process in it. The member is not killed: writes are refused, another member leads, and it goes on."""
     cluster = make_cluster()
     groups = {node.name: make_group("memory", MEMORY) for node in cluster.nodes}
@@ -144,7 +144,7 @@ def start_with_memory(make_cluster: StartCluster, make_group, *, size: int, limi
     return cluster.start()
 
 
-def test_more_clients_than_memory(make_cluster: StartCluster, make_group) -> None:
+def test_more_clients_than_memory(make_cluster, make_group):
     """Another member leads while the leader is short of memory, which ends at the latest when the clients have left."""
     cluster = start_with_memory(make_cluster, make_group, size=3, limit_bytes=112 * MIB)
     leader = cluster.leader()
@@ -166,7 +166,7 @@ def test_more_clients_than_memory(make_cluster: StartCluster, make_group) -> Non
     cluster.wait_applied_equal()
 
 
-def test_more_large_requests_at_once_than_memory(make_cluster: StartCluster, make_group) -> None:
+def test_more_large_requests_at_once_than_memory(make_cluster, make_group):
     """Each arrives in part. Some clients are told to try again, and the member serves the others."""
     (node,) = start_with_memory(make_cluster, make_group, size=1, limit_bytes=MEMORY_BYTES).nodes
     request = msgpack.packb([2, 0, [commands.PUT, 0, b"large", bytes(MIB), 0, 0]])
@@ -195,7 +195,7 @@ def is_closed(client: socket.socket) -> bool:
     return True
 
 
-def test_large_lists_at_once_fit_into_the_memory(make_cluster: StartCluster, make_group) -> None:
+def test_large_lists_at_once_fit_into_the_memory(make_cluster, make_group):
     """Each takes a fifth of it."""
     cluster = start_with_memory(make_cluster, make_group, size=1, limit_bytes=224 * MIB)
     size_bytes = fill(cluster.endpoints, keys=500)
@@ -206,7 +206,7 @@ def test_large_lists_at_once_fit_into_the_memory(make_cluster: StartCluster, mak
 
 
 @pytest.mark.long
-def test_forty_lists_of_90_mb(make_cluster: StartCluster, make_group) -> None:
+def test_forty_lists_of_90_mb(make_cluster, make_group):
     """With the documented 512 MiB. Small reads and writes go on, also beside clients that do not read their lists."""
     cluster = start_with_memory(make_cluster, make_group, size=3, limit_bytes=512 * MIB)
     size_bytes = fill(cluster.endpoints, keys=1500)
@@ -226,7 +226,7 @@ def test_forty_lists_of_90_mb(make_cluster: StartCluster, make_group) -> None:
 
 
 @pytest.mark.long
-def test_a_tenth_of_a_core_causes_no_elections(make_cluster: StartCluster, make_group) -> None:
+def test_a_tenth_of_a_core_causes_no_elections(make_cluster, make_group):
     """Under load. The log and the status say why requests are slow."""
     cluster = make_cluster()
     for node in cluster.nodes:

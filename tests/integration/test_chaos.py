@@ -13,7 +13,6 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.netns import Network
 from raftkv_jepsen.machines.node import Node
 
-from .conftest import StartCluster
 from .harness.ledger import check_everywhere
 from .harness.workload import LibraryWorkload, RawWorkload
 
@@ -84,7 +83,7 @@ def victim_of(draw: random.Random, cluster: Cluster) -> Node:
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_one_fault_after_the_other(network: Network, make_cluster: StartCluster, seed: int) -> None:
+def test_one_fault_after_the_other(network, make_cluster, seed):
     """At most one member is faulty at a time, so there is progress under every fault; then all is equal and nothing is lost."""
     draw = random.Random(seed)
     cluster = make_cluster(places=network.places(), environment=SMALL_LOG).start()

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.cluster import Cluster
 
 pytestmark = pytest.mark.integration
 
@@ -26,7 +25,7 @@ def work_a_little() -> None:
 
 
 @pytest.mark.parametrize("code", [code for code in SNIPPETS if not re.search("kv.watch|multiprocessing", code)])
-async def test_snippet(healthy: Cluster, code: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snippet(healthy, code, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     compiled = compile(code, str(PAGE), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     with raftkv.Client() as kv:
@@ -39,7 +38,7 @@ async def test_snippet(healthy: Cluster, code: str, monkeypatch: pytest.MonkeyPa
                     await running
 
 
-async def test_text_comes_out_as_it_went_in(healthy: Cluster) -> None:
+async def test_text_comes_out_as_it_went_in(healthy):
     with raftkv.Client(healthy.endpoints) as kv:
         kv.put("text", "größe")
         pair = kv.get_kv("text")
@@ -54,5 +53,5 @@ async def test_text_comes_out_as_it_went_in(healthy: Cluster) -> None:
         assert await other.get_text("text") == "größe"
 
 
-def test_there_are_snippets() -> None:
+def test_there_are_snippets():
     assert len(SNIPPETS) > 5

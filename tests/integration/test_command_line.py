@@ -56,7 +56,7 @@ def document(where: Cluster | str, *arguments: str, code: int = OK) -> Any:
     return json.loads(raftkv(where, *arguments, "-o", "json", code=code))
 
 
-def test_put_get_del(healthy: Cluster) -> None:
+def test_put_get_del(healthy):
     """The verbs of the first minute. tests/unit/cli has their options and formats."""
     assert raftkv(healthy, "put", "simple", "value") == b"OK\n"
     assert raftkv(healthy, "get", "simple") == b"value\n"
@@ -66,7 +66,7 @@ def test_put_get_del(healthy: Cluster) -> None:
     assert raftkv(healthy, "del", "simple", code=NOT_FOUND) == b"0\n"
 
 
-def test_the_short_way_of_get_prints_the_same(healthy: Cluster, kv, monkeypatch) -> None:
+def test_the_short_way_of_get_prints_the_same(healthy, kv, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     values = {f"short-{size}": os.urandom(size) for size in (0, 1, 31, 32, 255, 256, 65_000)}
     for key, value in values.items():
@@ -100,7 +100,7 @@ def test_history_and_its_end(healthy, kv):
     raftkv(healthy, "compact", str(second + 1000), code=FAILED)
 
 
-def test_value_from_standard_input_is_kept_as_it_is(healthy: Cluster) -> None:
+def test_value_from_standard_input_is_kept_as_it_is(healthy):
     """Every byte, no newline added or taken, up to the largest value."""
     value = bytes(range(256)) + b"\n\n"
     raftkv(healthy, "put", "binary", "-", standard_input=value)
@@ -115,7 +115,7 @@ def test_value_from_standard_input_is_kept_as_it_is(healthy: Cluster) -> None:
     assert raftkv(healthy, "get", "empty") == b"\n"
 
 
-def test_more_keys_than_one_reply_holds(healthy: Cluster) -> None:
+def test_more_keys_than_one_reply_holds(healthy):
     """6 MB of values: the range is cut by the member and paged by the client."""
     with healthy.leader().connect() as connection:
         for number in range(60):
@@ -132,7 +132,7 @@ def test_any_member_will_do(healthy, kv):
         assert kv.get(f"via/{node.name}") == node.name.encode()
 
 
-def test_status_of_all_members(healthy: Cluster) -> None:
+def test_status_of_all_members(healthy):
     """One object per member with the fields that scripts use, and one leader that all name."""
     members = document(healthy, "status")
     fields = {
@@ -242,7 +242,7 @@ def test_nobody_there(closed_address, arguments):
             assert (done.returncode, b"within 0.3 s" in done.stderr) == (NOT_DONE, True), done.stderr
 
 
-def test_other_cluster_is_refused(healthy: Cluster) -> None:
+def test_other_cluster_is_refused(healthy):
     """Pinned to production, pointed at dev: refused with both names, nothing written."""
     done = run_raftkv("put", "pinned", "1", "--cluster-name", "production", "--endpoints", healthy.endpoints)
     assert done.returncode == FAILED, done
@@ -262,7 +262,7 @@ def test_other_cluster_is_refused(healthy: Cluster) -> None:
     ],
     ids=lambda value: " ".join(value)[:40] if isinstance(value, list) else str(value),
 )
-def test_bad_input(healthy: Cluster, arguments: list[str], code: int) -> None:
+def test_bad_input(healthy, arguments, code):
     """One line on stderr that says what and where; exit code 1 or 2; nothing changed. The unit tests have all that needs no member."""
     with healthy.leader().connect() as connection:
         before = connection.status()["revision"]
@@ -274,7 +274,7 @@ def test_bad_input(healthy: Cluster, arguments: list[str], code: int) -> None:
         assert connection.status()["revision"] == before
 
 
-def test_move_leader(cluster: Cluster) -> None:
+def test_move_leader(cluster):
     """To the member that was named."""
     target = cluster.followers()[0]
 
@@ -329,7 +329,7 @@ def test_output_into_a_closed_pipe(healthy, kv):
     assert piped.stderr == b""
 
 
-def test_an_interrupted_bench_prints_what_it_measured(healthy: Cluster) -> None:
+def test_an_interrupted_bench_prints_what_it_measured(healthy):
     with subprocess.Popen(
         [*RAFTKV, "bench", "put", "--seconds", "100", "--processes", "2", "--endpoints", healthy.endpoints],
         env=raftkv_environment(),
@@ -344,7 +344,7 @@ def test_an_interrupted_bench_prints_what_it_measured(healthy: Cluster) -> None:
     assert re.match(r"put: [1-9][0-9,]* operations", printed)
 
 
-def test_bench_reports_its_figures(healthy: Cluster) -> None:
+def test_bench_reports_its_figures(healthy):
     """A short one: operations per second and percentiles, exit code 0."""
     for verb in ("put", "get"):
         output = raftkv(

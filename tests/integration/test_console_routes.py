@@ -26,11 +26,9 @@ from raftkv.recipes.rendezvous_runs import TorchrunRecord
 from raftkv.torch import Lighthouse
 from raftkv.wire import commands, protocol
 from raftkv.wire.protocol import REPORT
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .test_auth import ANN, ROOT, guarded, shared_guarded
 
 __all__ = ["guarded", "shared_guarded"]
@@ -95,7 +93,7 @@ class Browser:
 
 
 @pytest.fixture
-def browser(healthy: Cluster) -> Browser:
+def browser(healthy):
     browser = Browser(healthy.followers()[0])
     browser.get("session")
     return browser
@@ -107,7 +105,7 @@ def knows_times(kv: raftkv.Client, node: Node) -> bool:
         return Browser(node).until_listed("locks", "console/first")["holders"][0]["since"] is not None
 
 
-def test_who_holds_a_lock_since_when_and_who_waits(healthy: Cluster, kv: raftkv.Client, browser: Browser) -> None:
+def test_who_holds_a_lock_since_when_and_who_waits(healthy, kv, browser):
     for node in healthy.nodes:
         wait_until(lambda node=node: knows_times(kv, node), "the member to know times")
     began = time.time()
@@ -131,7 +129,7 @@ def test_who_holds_a_lock_since_when_and_who_waits(healthy: Cluster, kv: raftkv.
     waiting.join(20)
 
 
-def test_an_election_shows_what_its_leader_proclaims(kv: raftkv.Client, browser: Browser) -> None:
+def test_an_election_shows_what_its_leader_proclaims(kv, browser):
     election = kv.election("console/scheduler")
     election.campaign("host-1")
     assert browser.until_listed("locks", "console/scheduler")["kind"] == "election"
@@ -141,7 +139,7 @@ def test_an_election_shows_what_its_leader_proclaims(kv: raftkv.Client, browser:
     election.resign()
 
 
-def test_semaphores_and_barriers(kv: raftkv.Client, browser: Browser) -> None:
+def test_semaphores_and_barriers(kv, browser):
     with kv.semaphore("console/downloads", 4, weight=3, owner="a"):
         row = browser.until_listed("locks", "console/downloads")
         assert (row["kind"], row["capacity"], row["used"]) == ("semaphore", 4, 3)
@@ -162,7 +160,7 @@ def test_semaphores_and_barriers(kv: raftkv.Client, browser: Browser) -> None:
     wait_until(lambda: browser.items("locks?search=console/downloads") == [], "it to be gone")
 
 
-def test_why_a_job_waits_and_what_can_be_done(kv: raftkv.Client, browser: Browser) -> None:
+def test_why_a_job_waits_and_what_can_be_done(kv, browser):
     jobs = kv.jobs("console/train", worker="gpu-1")
     first = jobs.submit("prepare", priority=1)
     claim = jobs.claim(20)
@@ -192,7 +190,7 @@ def test_why_a_job_waits_and_what_can_be_done(kv: raftkv.Client, browser: Browse
     jobs.close()
 
 
-def test_a_paused_queue_and_a_machine_that_is_set_aside(kv: raftkv.Client, browser: Browser) -> None:
+def test_a_paused_queue_and_a_machine_that_is_set_aside(kv, browser):
     with kv.jobs("console/broken", worker="gpu-1") as broken, kv.jobs("console/broken", worker="gpu-2") as other:
         broken.submit_all(["x"] * 5)
         other.claim(20)
@@ -203,7 +201,7 @@ def test_a_paused_queue_and_a_machine_that_is_set_aside(kv: raftkv.Client, brows
         assert (shown["paused"], shown["set_aside"]) == (True, ["gpu-1"])
 
 
-def test_how_many_jobs_have_failed(kv: raftkv.Client, browser: Browser) -> None:
+def test_how_many_jobs_have_failed(kv, browser):
     with kv.jobs("console/failures", worker="gpu-1") as jobs:
         for payload in ("failed", "x", "y"):
             jobs.submit(payload, attempts=1)
@@ -213,7 +211,7 @@ def test_how_many_jobs_have_failed(kv: raftkv.Client, browser: Browser) -> None:
         assert shown["counts"] == {"queued": 0, "running": 0, "other": 3, "failed": 2, "timed_out": 0}
 
 
-def test_items_of_a_queue(kv: raftkv.Client, browser: Browser) -> None:
+def test_items_of_a_queue(kv, browser):
     queue = kv.queue("console/mail", attempts=1)
     for number in range(3):
         queue.put(f"mail {number}", priority=number)
@@ -232,7 +230,7 @@ def test_items_of_a_queue(kv: raftkv.Client, browser: Browser) -> None:
     queue.close()
 
 
-def test_pools_and_why_a_request_waits(kv: raftkv.Client, browser: Browser) -> None:
+def test_pools_and_why_a_request_waits(kv, browser):
     pool = kv.pool("console")
     pool.create({"gpu": 8})
     with pool.acquire({"gpu": 6}, tenant="ann"):
@@ -248,7 +246,7 @@ def test_pools_and_why_a_request_waits(kv: raftkv.Client, browser: Browser) -> N
     pool.delete()
 
 
-def test_the_machines_of_a_pool(kv: raftkv.Client, browser: Browser) -> None:
+def test_the_machines_of_a_pool(kv, browser):
     pool = kv.pool("console-machines")
     pool.create(machines={"m1": {"mem": 8}, "m2": {"mem": 4}})
     with pool.acquire({"mem": 6}, request_id="console-a"):
@@ -266,7 +264,7 @@ def test_the_machines_of_a_pool(kv: raftkv.Client, browser: Browser) -> None:
     pool.delete()
 
 
-def test_which_rank_is_missing(kv: raftkv.Client, browser: Browser) -> None:
+def test_which_rank_is_missing(kv, browser):
     from raftkv.torch.meeting import meet
 
     ranks = [
@@ -292,14 +290,14 @@ def test_which_rank_is_missing(kv: raftkv.Client, browser: Browser) -> None:
     assert (row["nodes"], row["ranks_missing"], row["others_missing"]) == (1, [], 2)
 
 
-def test_a_torchft_job_that_has_no_replicas_yet(browser: Browser) -> None:
+def test_a_torchft_job_that_has_no_replicas_yet(browser):
     with Lighthouse(browser.endpoint, "console-torchft", min_replicas=2):
         (row,) = [row for row in browser.items("runs") if row["run"] == "console-torchft"]
         assert (row["kind"], row["state"], row["nodes"], row["others_missing"]) == ("torchft", "waiting", 0, 2)
         assert row["since"] <= browser.get(f"runs/{row['id']}")["rounds"][0]["began"]
 
 
-def test_keys_in_folders_page_by_page(kv: raftkv.Client, browser: Browser) -> None:
+def test_keys_in_folders_page_by_page(kv, browser):
     names = {f"folders/{folder}/{number}" for folder in ("a", "b", "c") for number in range(7)} | {"folders/x"}
     for name in names:
         kv.put(name, name)
@@ -315,7 +313,7 @@ def test_keys_in_folders_page_by_page(kv: raftkv.Client, browser: Browser) -> No
     assert browser.get(prefix)["total"] == len(names) + 1
 
 
-def test_the_history_of_a_key(kv: raftkv.Client, browser: Browser) -> None:
+def test_the_history_of_a_key(kv, browser):
     lease = kv.lease_grant(60)
     kv.put("console/k", "1")
     kv.delete("console/k")
@@ -336,7 +334,7 @@ def test_the_history_of_a_key(kv: raftkv.Client, browser: Browser) -> None:
     assert browser.ask(f"/api/v1/keys/{to_id('console/never')}")[0] == 404
 
 
-def test_keys_that_only_look_like_those_of_recipes(kv: raftkv.Client, browser: Browser) -> None:
+def test_keys_that_only_look_like_those_of_recipes(kv, browser):
     """Programs may name their keys as they like. No page breaks because of them."""
     lease = kv.lease_grant(60).id
     for name in ("n", "j/1", "q/x", "q/1/2/3", "r/1", "i/x", "x/y/2", f"h/{lease:x}-00000000", f"q/{lease:x}-00000000"):
@@ -355,7 +353,7 @@ def test_keys_that_only_look_like_those_of_recipes(kv: raftkv.Client, browser: B
     kv.lease_revoke(lease)
 
 
-def test_a_page_that_shows_keys_is_no_watcher(kv: raftkv.Client, browser: Browser) -> None:
+def test_a_page_that_shows_keys_is_no_watcher(kv, browser):
     kv.put("console/watched", "x")
     path = f"keys/{to_id('console/watched')}"
     connection = http.client.HTTPConnection(browser.endpoint, timeout=20)
@@ -370,7 +368,7 @@ def test_a_page_that_shows_keys_is_no_watcher(kv: raftkv.Client, browser: Browse
 
 
 @pytest.mark.parametrize("query", ["prefix=" + to_id("console/live/"), "of=jobs"])
-def test_changes_arrive_live(kv: raftkv.Client, browser: Browser, query: str) -> None:
+def test_changes_arrive_live(kv, browser, query):
     jobs = kv.jobs("console/live")
     jobs.submit("one")
     browser.until_listed("queues", "console/live")
@@ -396,7 +394,7 @@ def test_changes_arrive_live(kv: raftkv.Client, browser: Browser, query: str) ->
     assert line == b"event: change\n"
 
 
-def test_members_that_fail_are_shown_from_the_last_one(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_members_that_fail_are_shown_from_the_last_one(healthy, kv):
     kv.put("console/lasting", "1")
     last, *others = healthy.nodes
     browser = Browser(last)
@@ -432,7 +430,7 @@ def test_members_that_fail_are_shown_from_the_last_one(healthy: Cluster, kv: raf
     others[0].resume()
 
 
-def test_times_survive_the_restart_of_a_member(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_times_survive_the_restart_of_a_member(healthy, kv):
     with kv.lock("console/old", owner="ci") as _:
         node = healthy.followers()[0]
         browser = Browser(node)
@@ -447,7 +445,7 @@ def test_times_survive_the_restart_of_a_member(healthy: Cluster, kv: raftkv.Clie
         assert abs(wait_until(known, "another member to have told the time") - since) < 5
 
 
-def test_pages_and_requests_that_are_refused(healthy: Cluster, browser: Browser) -> None:
+def test_pages_and_requests_that_are_refused(healthy, browser):
     status, answer = browser.ask("/", Accept="text/html,*/*")
     assert status == (200 if (STATIC_PATH / "index.html").exists() else 404)
     assert "default-src 'self'" in browser.headers["Content-Security-Policy"]
@@ -489,14 +487,14 @@ def test_pages_and_requests_that_are_refused(healthy: Cluster, browser: Browser)
     assert browser.ask(job, {"action": "cancel"})[0] == 404
 
 
-def test_only_members_are_told_the_figures_of_a_member(healthy: Cluster) -> None:
+def test_only_members_are_told_the_figures_of_a_member(healthy):
     question = [REPORT, "figures"]
     with healthy.leader().connect() as connection:
         for command in (question, [protocol.FORWARD, None, False, 0, question]):
             assert getattr(connection.outcome(command), "code", "") in ("unsupported", "invalid_request")
 
 
-def test_a_user_sees_and_changes_only_what_is_permitted(guarded: Cluster) -> None:
+def test_a_user_sees_and_changes_only_what_is_permitted(guarded):
     with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1], timeout=20) as root:
         root.jobs("a/train").submit("hers")
         root.jobs("b/train").submit("not hers")
@@ -533,7 +531,7 @@ def test_a_user_sees_and_changes_only_what_is_permitted(guarded: Cluster) -> Non
         assert browser.ask("/api/v1/keys")[0] == 401
 
 
-def test_events_of_a_user(guarded: Cluster) -> None:
+def test_events_of_a_user(guarded):
     """Changes that the user may not read are left out, and the number of streams is limited."""
     browser = Browser(guarded.nodes[0])
     browser.get("session")
@@ -574,7 +572,7 @@ def test_events_of_a_user(guarded: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_a_hundred_thousand_keys_locks_and_jobs(make_cluster: StartCluster) -> None:
+def test_a_hundred_thousand_keys_locks_and_jobs(make_cluster):
     """What an answer costs the member. CPU time is measured, because it is the same on a busy machine."""
     count = 100_000
     cluster = make_cluster(size=1).start()

@@ -4,7 +4,6 @@ import shutil
 
 import pytest
 
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
@@ -17,7 +16,7 @@ def errors_of(node: Node) -> str:
     return "" if status is None else " ".join(status["errors"])
 
 
-def test_a_copied_data_directory_is_started_beside_the_original(cluster: Cluster) -> None:
+def test_a_copied_data_directory_is_started_beside_the_original(cluster):
     """Both would vote as the same member. The second one ends, and the cluster goes on."""
     original = cluster.followers()[0]
     assert original.terminate() == 0
@@ -35,7 +34,7 @@ def test_a_copied_data_directory_is_started_beside_the_original(cluster: Cluster
     cluster.wait_applied_equal()
 
 
-def test_a_backup_is_restored_onto_one_member_of_a_running_cluster(cluster: Cluster) -> None:
+def test_a_backup_is_restored_onto_one_member_of_a_running_cluster(cluster):
     """It is a second cluster with old data at a known address: not healthy, and named on both sides."""
     victim = cluster.followers()[0]
     backup = str(cluster.directory / "backup.rkv")

@@ -5,7 +5,6 @@ import contextlib
 import json
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,6 @@ from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.ledger import check_everywhere
 from .harness.workload import LibraryWorkload, gap_s
 from .in_process import run_in_process
@@ -85,7 +83,7 @@ def leftovers(node: Node) -> list[str]:
 
 
 @pytest.fixture
-def shrunk(make_cluster: StartCluster) -> Cluster:
+def shrunk(make_cluster):
     """Three members whose files are far larger than what they hold."""
     cluster = make_cluster(environment=ENVIRONMENT).start()
     fill(cluster.endpoints)
@@ -99,7 +97,7 @@ def defrag(*words):
     return json.loads(done.stdout)
 
 
-def test_free_pages_are_reused_and_the_command_line_gives_them_back(shrunk: Cluster) -> None:
+def test_free_pages_are_reused_and_the_command_line_gives_them_back(shrunk):
     before = sizes(shrunk)
     assert min(before) > 20 * MIB
     for _ in range(2):
@@ -117,14 +115,14 @@ def test_free_pages_are_reused_and_the_command_line_gives_them_back(shrunk: Clus
 
 
 @pytest.fixture
-def watched(shrunk: Cluster) -> Iterator[list[Watcher]]:
+def watched(shrunk):
     made = [Watcher(node.client_endpoint) for node in shrunk.nodes]
     yield made
     for watcher in made:
         watcher.close()
 
 
-def test_every_member_is_defragmented_under_load(shrunk: Cluster, watched: list[Watcher]) -> None:
+def test_every_member_is_defragmented_under_load(shrunk, watched):
     """The files shrink, nothing is lost, nobody is elected, reads, writes and watches go on."""
     begin = put(shrunk.endpoints, "begin")
     before, terms = sizes(shrunk), {status["term"] for status in shrunk.statuses().values()}
@@ -170,7 +168,7 @@ def defragment_in_a_thread(node: Node) -> threading.Thread:
     return thread
 
 
-def test_killed_in_the_middle_it_is_the_old_file_or_the_new_one(make_cluster: StartCluster) -> None:
+def test_killed_in_the_middle_it_is_the_old_file_or_the_new_one(make_cluster):
     """kill -9 while the copy is written, while it catches up, and around the moment at which it gets the name; log bounds are tiny.
 
     SIGTERM in the middle: exit 0 in time, nothing left behind.
@@ -204,7 +202,7 @@ def test_killed_in_the_middle_it_is_the_old_file_or_the_new_one(make_cluster: St
     assert len(digests(cluster)) == 1
 
 
-def test_without_room_for_a_copy_it_is_refused_with_figures(make_cluster: StartCluster) -> None:
+def test_without_room_for_a_copy_it_is_refused_with_figures(make_cluster):
     limits = {"RAFTKV_LIMITS_WAL_SEGMENT_BYTES": str(2 * MIB), "RAFTKV_LIMITS_OVERLAY_BYTES_MAX": str(256 * MIB)}
     cluster = make_cluster(size=1, environment={**ENVIRONMENT, **limits})
     try:

@@ -5,7 +5,7 @@ import re
 import signal
 import socket
 from pathlib import Path
-from typing import Callable, Iterator
+from typing import Callable
 
 import pytest
 
@@ -76,7 +76,7 @@ def is_raftkv(pid: int) -> bool:
 
 
 @pytest.fixture
-def start_dev(tmp_path: Path) -> Iterator[StartDev]:
+def start_dev(tmp_path):
     """Starts `raftkv dev` with these options; it is ended with the test."""
     started: list[Dev] = []
 
@@ -95,7 +95,7 @@ def start_dev(tmp_path: Path) -> Iterator[StartDev]:
 
 
 @pytest.fixture
-def first_port() -> Iterator[int]:
+def first_port():
     """A port with five free ones above it, as the fixed layout needs them."""
     reservations = PortReservations()
     yield reservations.take_consecutive(6)
@@ -130,7 +130,7 @@ def test_one_member(start_dev):
     assert dev.end(signal.SIGTERM) == 0
 
 
-def test_taken_port_is_named(start_dev: StartDev, first_port: int, tmp_path: Path) -> None:
+def test_taken_port_is_named(start_dev, first_port, tmp_path):
     """One line, exit code 1, no directory of members."""
     with socket.create_server(("127.0.0.1", first_port + 2)):
         done = run_raftkv("dev", "--port", str(first_port), "--data-dir", str(tmp_path / "data"))

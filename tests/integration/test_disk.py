@@ -3,7 +3,6 @@
 import os
 import random
 import time
-from pathlib import Path
 
 import pytest
 
@@ -17,7 +16,6 @@ from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk, SyncFau
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.bulk import put_all
 from .harness.ledger import UNKNOWN, check_everywhere
 from .harness.workload import LibraryWorkload
@@ -65,7 +63,7 @@ def put_until_refused(node: Node) -> RaftKVError:
     raise AssertionError("a full disk took 64 MB")
 
 
-def test_single_member_with_a_full_disk(make_cluster: StartCluster) -> None:
+def test_single_member_with_a_full_disk(make_cluster):
     """Writes are refused by name, reads go on, and writes come back with the space."""
     cluster = make_cluster(size=1, environment=SMALL_SEGMENTS)
     node = cluster.nodes[0]
@@ -102,7 +100,7 @@ def test_single_member_with_a_full_disk(make_cluster: StartCluster) -> None:
         pytest.param("btrfs", 160 * MIB, marks=pytest.mark.long),
     ],
 )
-def test_restarts_on_a_full_disk(make_cluster: StartCluster, file_system: str, size_bytes: int) -> None:
+def test_restarts_on_a_full_disk(make_cluster, file_system, size_bytes):
     """After SIGTERM and after kill -9: the member serves reads, and takes writes once there is room."""
     cluster = make_cluster(size=1, environment=SMALL_SEGMENTS)
     node = cluster.nodes[0]
@@ -133,7 +131,7 @@ def test_restarts_on_a_full_disk(make_cluster: StartCluster, file_system: str, s
     assert node.terminate() == 0
 
 
-def test_leader_with_a_full_disk_hands_over(make_cluster: StartCluster) -> None:
+def test_leader_with_a_full_disk_hands_over(make_cluster):
     """The other two have room: leadership goes to one of them, and nothing is lost."""
     cluster = make_cluster(environment=SMALL_SEGMENTS)
     disks = {node.name: put_on_small_disk(cluster, node) for node in cluster.nodes}
@@ -160,7 +158,7 @@ def test_leader_with_a_full_disk_hands_over(make_cluster: StartCluster) -> None:
     check_everywhere(cluster, ledger)
 
 
-def test_follower_with_a_full_disk_and_back(make_cluster: StartCluster) -> None:
+def test_follower_with_a_full_disk_and_back(make_cluster):
     """The majority goes on; the follower is equal again once it has room."""
     cluster = make_cluster(environment=SMALL_SEGMENTS)
     disks = {node.name: put_on_small_disk(cluster, node) for node in cluster.nodes}
@@ -181,12 +179,12 @@ def test_follower_with_a_full_disk_and_back(make_cluster: StartCluster) -> None:
 
 
 @pytest.fixture
-def cluster(healthy: Cluster) -> Cluster:
+def cluster(healthy):
     """One for the whole file: whoever has lost its disk has it back afterwards."""
     return healthy
 
 
-def test_failing_sync_ends_the_member_with_a_clear_line(cluster: Cluster) -> None:
+def test_failing_sync_ends_the_member_with_a_clear_line(cluster):
     """After a failed fdatasync the page cache may lie: no retry, the process ends, the others go on. First a follower's, then the leader's."""
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(100)
@@ -205,7 +203,7 @@ def test_failing_sync_ends_the_member_with_a_clear_line(cluster: Cluster) -> Non
     check_everywhere(cluster, ledger)
 
 
-def test_slow_sync_of_the_leader_causes_no_election(cluster: Cluster) -> None:
+def test_slow_sync_of_the_leader_causes_no_election(cluster):
     """Heartbeats do not wait for the disk: 600 ms per sync is slow, and no dead leader."""
     leader = cluster.leader()
     term = cluster.statuses()[leader.name]["term"]
@@ -220,7 +218,7 @@ def test_slow_sync_of_the_leader_causes_no_election(cluster: Cluster) -> None:
     check_everywhere(cluster, ledger)
 
 
-def test_slow_sync_of_a_follower_slows_nobody_down(cluster: Cluster) -> None:
+def test_slow_sync_of_a_follower_slows_nobody_down(cluster):
     """The quorum is the leader and the other follower."""
     leader = cluster.leader()
     follower = cluster.others(leader)[0]
@@ -242,7 +240,7 @@ def commit_until_full(keyspace: LmdbKeyspace, source: random.Random) -> None:
         keyspace.commit([TableChange(HEAD, items)])
 
 
-def test_a_store_that_fills_its_disk_says_so_however_the_write_was_cut(tmp_path: Path) -> None:
+def test_a_store_that_fills_its_disk_says_so_however_the_write_was_cut(tmp_path):
     """LMDB calls a write of which a part fitted an I/O error; taken for one, it ended the member nine times out of ten."""
     try:
         disk = SmallDisk(tmp_path / "disk", 8 * 1024 * 1024)

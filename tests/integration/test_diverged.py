@@ -18,7 +18,6 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.offices import move_leader
 from .harness.workload import LibraryWorkload
 
@@ -75,7 +74,7 @@ def metric(node: Node, name: str) -> float:
     return float(found[1]) if found else -1.0
 
 
-def test_a_follower_that_has_diverged_stops_and_the_others_serve_on(cluster: Cluster) -> None:
+def test_a_follower_that_has_diverged_stops_and_the_others_serve_on(cluster):
     """Without self-repair. A new member in its place is whole."""
     leader = cluster.leader()
     with raftkv.Client(cluster.endpoints) as kv:
@@ -119,7 +118,7 @@ def test_a_follower_that_has_diverged_stops_and_the_others_serve_on(cluster: Clu
     )
 
 
-def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster: StartCluster) -> None:
+def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster):
     """With one other member nobody can say who is right: both go on, and say so. With two it is known."""
     cluster = make_cluster().start()
     with raftkv.Client(cluster.endpoints) as kv:
@@ -147,7 +146,7 @@ def test_a_leader_that_has_diverged_gets_the_store_of_a_quorum(make_cluster: Sta
         assert kv.get("key") == b"right"
 
 
-def test_other_content_with_right_checksums_is_found_without_a_write(cluster: Cluster) -> None:
+def test_other_content_with_right_checksums_is_found_without_a_write(cluster):
     """The running digest is of what apply did. So the members compare what they have, too."""
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("counter", "7")

@@ -2,8 +2,6 @@
 
 import asyncio
 import threading
-from pathlib import Path
-from typing import Iterator
 
 import pytest
 
@@ -25,22 +23,22 @@ THREADS, TASKS = 6, 12
 
 
 @pytest.fixture
-def cluster() -> Iterator[OverEtcd]:
+def cluster():
     with OverEtcd(3) as cluster:
         cluster.start()
         yield cluster
 
 
 @pytest.mark.parametrize("name", [name for name in TURNS if name != "pool"])
-async def test_recipe(cluster: OverEtcd, name: str, tmp_path: Path) -> None:
+async def test_recipe(cluster, name, tmp_path):
     await run_workloads([name], [LeaderStopped(cluster), LeaderKilled(cluster)], tmp_path, clients=20)
 
 
-async def test_patient_clients_notice_nothing(cluster: OverEtcd) -> None:
+async def test_patient_clients_notice_nothing(cluster):
     await run_patiently([LeaderStopped(cluster), LeaderKilled(cluster)])
 
 
-def test_threads_count_and_append_and_every_call_is_done_once(cluster: OverEtcd) -> None:
+def test_threads_count_and_append_and_every_call_is_done_once(cluster):
     over = threading.Event()
     numbers: list[int] = []
     letters: list[int] = [0] * THREADS
@@ -73,7 +71,7 @@ def test_threads_count_and_append_and_every_call_is_done_once(cluster: OverEtcd)
         client.close()
 
 
-async def test_watches_hear_everything_once_and_in_order(cluster: OverEtcd) -> None:
+async def test_watches_hear_everything_once_and_in_order(cluster):
     heard: dict[str, list[tuple[int, bytes]]] = {"async": [], "blocking": []}
     written = 0
     over = asyncio.Event()

@@ -5,7 +5,7 @@ which leaders die against three. `make test` runs those that are QUICK.
 """
 
 from types import FunctionType, ModuleType
-from typing import Any, Iterator
+from typing import Any
 
 import pytest
 
@@ -33,20 +33,20 @@ store = test_recipes_rendezvous.store
 
 
 @pytest.fixture(scope="module")
-def one_etcd() -> Iterator[OverEtcd]:
+def one_etcd():
     with OverEtcd(1) as cluster:
         cluster.start()
         yield cluster
 
 
 @pytest.fixture
-def healthy(one_etcd: OverEtcd) -> OverEtcd:
+def healthy(one_etcd):
     """For the tests that break nothing; each uses keys of its own."""
     return one_etcd
 
 
 @pytest.fixture
-def cluster() -> Iterator[OverEtcd]:
+def cluster():
     with OverEtcd(3) as cluster:
         cluster.start()
         yield cluster

@@ -29,18 +29,18 @@ def run_trials(make_cluster: StartCluster, seed: int, flips: int, ways: tuple[st
     print(f"seed {seed}: {trials.outcomes}, ready again after at most {max(trials.seconds):.1f} s", flush=True)
 
 
-def test_a_few_flipped_bits(make_cluster: StartCluster) -> None:
+def test_a_few_flipped_bits(make_cluster):
     run_trials(make_cluster, 1, 5)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + FLIPS // FLIPS_PER_CLUSTER))
-def test_hundreds_of_flipped_bits(make_cluster: StartCluster, seed: int) -> None:
+def test_hundreds_of_flipped_bits(make_cluster, seed):
     """FLIPS=1000 FLIPS_SEED=100 for more and others."""
     run_trials(make_cluster, seed, FLIPS_PER_CLUSTER)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + FLIPS // (2 * FLIPS_PER_CLUSTER)))
-def test_a_flipped_bit_on_every_member_at_a_time(make_cluster: StartCluster, seed: int) -> None:
+def test_a_flipped_bit_on_every_member_at_a_time(make_cluster, seed):
     run_trials(make_cluster, seed, 2 * FLIPS_PER_CLUSTER, ("everywhere",))

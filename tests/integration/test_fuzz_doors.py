@@ -16,7 +16,6 @@ from raftkv.etcdpb import election_pb2 as election
 from raftkv.etcdpb import lock_pb2 as lock
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire import commands, protocol
-from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
 h2_connection = pytest.importorskip("h2.connection", reason="h2 is not installed: pip install 'raftkv[dev]'")
@@ -146,7 +145,7 @@ def tell(endpoint: str, data: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("conversation", [native, grpc, gateway])
-def test_damaged_conversations(victim: Node, draw: random.Random, conversation: Conversation):
+def test_damaged_conversations(victim, draw, conversation):
     whole = conversation(draw)
     tell(victim.client_endpoint, whole)
     for number in range(CONVERSATIONS):
@@ -156,7 +155,7 @@ def test_damaged_conversations(victim: Node, draw: random.Random, conversation: 
 
 
 @pytest.mark.parametrize("conversation", [native, grpc, gateway])
-def test_whole_conversations_are_understood(victim: Node, draw: random.Random, conversation: Conversation):
+def test_whole_conversations_are_understood(victim, draw, conversation):
     """The test of the test: undamaged, they do what they say."""
     with victim.connect() as connection:
         connection.put(b"fuzz/told", b"0")

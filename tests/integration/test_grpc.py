@@ -4,16 +4,14 @@ import os
 import queue
 import socket
 from contextlib import suppress
-from typing import Any, Iterator
+from typing import Any
 
 import grpc
 import pytest
 
 from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.relay import grpc_target
 
 pytestmark = pytest.mark.integration
@@ -77,7 +75,7 @@ def cluster(healthy):
 
 
 @pytest.fixture
-def channels(cluster: Cluster) -> Iterator[list[Channel]]:
+def channels(cluster):
     """One per member."""
     made = [Channel(node.client_endpoint) for node in cluster.nodes]
     yield made
@@ -91,7 +89,7 @@ def refused(call: Any) -> tuple[grpc.StatusCode, str]:
     return error.value.code(), error.value.details()
 
 
-def test_every_member_serves_reads_and_writes(channels: list[Channel]) -> None:
+def test_every_member_serves_reads_and_writes(channels):
     revisions = [channel.put(b"each%d" % i, b"v%d" % i).header.revision for i, channel in enumerate(channels)]
     assert revisions == [revisions[0] + i for i in range(3)]
     for channel in channels:
@@ -101,9 +99,7 @@ def test_every_member_serves_reads_and_writes(channels: list[Channel]) -> None:
     assert len({channel.get(b"k0").header.cluster_id for channel in channels}) == 1
 
 
-def test_transactions_that_only_read_are_answered_by_every_member_without_the_log(
-    cluster: Cluster, channels: list[Channel]
-) -> None:
+def test_transactions_that_only_read_are_answered_by_every_member_without_the_log(cluster, channels):
     channels[0].put(b"read", b"v")
     look = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"read"))
     request = rpc.TxnRequest(
@@ -118,7 +114,7 @@ def test_transactions_that_only_read_are_answered_by_every_member_without_the_lo
     assert cluster.statuses()[cluster.leader().name]["applied_index"] - before < 100, "each would have been an entry"
 
 
-def test_large_messages_both_ways_and_their_bound(channels: list[Channel]) -> None:
+def test_large_messages_both_ways_and_their_bound(channels):
     channel = channels[0]
     values = [os.urandom(1_000_000) for _ in range(12)]
     for i, value in enumerate(values):
@@ -130,7 +126,7 @@ def test_large_messages_both_ways_and_their_bound(channels: list[Channel]) -> No
     assert channel.put(b"after").header.revision > 0
 
 
-def test_what_is_refused_and_how(channels: list[Channel]) -> None:
+def test_what_is_refused_and_how(channels):
     channel = channels[0]
     assert refused(lambda: channel.put(b"")) == (
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -147,7 +143,7 @@ def test_what_is_refused_and_how(channels: list[Channel]) -> None:
     assert code == grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_compressed_requests_are_taken_as_etcd_takes_them(channels: list[Channel]) -> None:
+def test_compressed_requests_are_taken_as_etcd_takes_them(channels):
     value = b"v" * 1_000_000
     channels[0].put(b"k", value, compression=grpc.Compression.Gzip)
     assert channels[1].get(b"k").kvs[0].value == value
@@ -156,7 +152,7 @@ def test_compressed_requests_are_taken_as_etcd_takes_them(channels: list[Channel
     assert text.startswith("grpc: received message larger than max (30000")
 
 
-def test_watches_hear_of_writes_at_other_members(channels: list[Channel]) -> None:
+def test_watches_hear_of_writes_at_other_members(channels):
     stream = Stream(channels[0])
     stream.create(b"w", range_end=b"x")
     for i in range(50):
@@ -168,7 +164,7 @@ def test_watches_hear_of_writes_at_other_members(channels: list[Channel]) -> Non
     stream.close()
 
 
-def test_a_canceled_call_and_a_deadline_leave_the_connection_as_it_was(channels: list[Channel]) -> None:
+def test_a_canceled_call_and_a_deadline_leave_the_connection_as_it_was(channels):
     channel = channels[0]
     channel.put(b"k")
     streams = [Stream(channel) for _ in range(20)]
@@ -184,9 +180,7 @@ def test_a_canceled_call_and_a_deadline_leave_the_connection_as_it_was(channels:
     assert channel.get(b"k").count == 1
 
 
-def test_a_paused_majority_ends_in_the_clients_deadline_and_then_it_goes_on(
-    cluster: Cluster, channels: list[Channel]
-) -> None:
+def test_a_paused_majority_ends_in_the_clients_deadline_and_then_it_goes_on(cluster, channels):
     leader = cluster.leader()
     channel = channels[cluster.nodes.index(leader)]
     others = [node for node in cluster.nodes if node is not leader]
@@ -216,9 +210,7 @@ def write_once(channels: list[Channel]) -> bool:
     return False
 
 
-def test_a_killed_leader_loses_no_acknowledged_write_of_followers_clients(
-    cluster: Cluster, channels: list[Channel]
-) -> None:
+def test_a_killed_leader_loses_no_acknowledged_write_of_followers_clients(cluster, channels):
     leader = cluster.leader()
     survivors = [channel for channel, node in zip(channels, cluster.nodes, strict=True) if node is not leader]
     acknowledged: list[bytes] = []
@@ -240,9 +232,7 @@ def test_a_killed_leader_loses_no_acknowledged_write_of_followers_clients(
         assert set(acknowledged) <= {item.key for item in channel.get(b"key-", b"key.").kvs}
 
 
-def test_a_member_that_shuts_down_ends_its_streams_and_sends_clients_away(
-    cluster: Cluster, channels: list[Channel]
-) -> None:
+def test_a_member_that_shuts_down_ends_its_streams_and_sends_clients_away(cluster, channels):
     follower = next(node for node in cluster.nodes if node is not cluster.leader())
     channel = channels[cluster.nodes.index(follower)]
     stream = Stream(channel)
@@ -267,7 +257,7 @@ def attack(endpoint: str, data: bytes) -> bytes:
     return answer
 
 
-def test_floods_hurt_only_whoever_sends_them(make_cluster: StartCluster) -> None:
+def test_floods_hurt_only_whoever_sends_them(make_cluster):
     cluster = make_cluster(size=1).start()
     node = cluster.nodes[0]
     channel = Channel(node.client_endpoint)

@@ -18,8 +18,6 @@ from raftkv.limits import MIB
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
-
 pytestmark = pytest.mark.integration
 
 FIELDS = {
@@ -133,7 +131,7 @@ def ends_with(data: bytes, code: int) -> bool:
     return False
 
 
-def test_rapid_resets(victim: Node) -> None:
+def test_rapid_resets(victim):
     flood = b"".join(put(2 * i + 1) + frames.rst_stream(2 * i + 1, frames.CANCEL) for i in range(10_000))
     with neighbour(victim) as work, attackers(victim, 2) as all_of_them:
         for attacker in all_of_them:
@@ -144,7 +142,7 @@ def test_rapid_resets(victim: Node) -> None:
         )
 
 
-def test_windows_of_nothing_that_open_by_a_byte(victim: Node) -> None:
+def test_windows_of_nothing_that_open_by_a_byte(victim):
     waiting = b"".join(put(2 * i + 1) for i in range(3_000))
     games = (
         frames.window_update(0, 1) * 20_000,
@@ -159,7 +157,7 @@ def test_windows_of_nothing_that_open_by_a_byte(victim: Node) -> None:
             work()
 
 
-def test_answers_that_nobody_makes_room_for(victim: Node) -> None:
+def test_answers_that_nobody_makes_room_for(victim):
     """Large answers for a window of nothing: made as far as may wait for one connection, and no further."""
     with neighbour(victim) as work, attackers(victim, 2) as all_of_them:
         all_of_them[0].send(GREETING + put(1, b"x" * 1_000_000))
@@ -170,7 +168,7 @@ def test_answers_that_nobody_makes_room_for(victim: Node) -> None:
         work()
 
 
-def test_calls_that_are_begun_and_no_more(make_cluster: StartCluster) -> None:
+def test_calls_that_are_begun_and_no_more(make_cluster):
     environment = {"RAFTKV_LIMITS_HTTP2_STREAMS_TOTAL_MAX": "20000"}
     node = make_cluster(size=1, environment=environment).start().nodes[0]
     begun = b"".join(head(2 * i + 1) for i in range(10_000))
@@ -182,7 +180,7 @@ def test_calls_that_are_begun_and_no_more(make_cluster: StartCluster) -> None:
         assert node.daemon.resident_bytes() < before_bytes + 96 * MIB
 
 
-def test_messages_that_never_become_whole(make_cluster: StartCluster) -> None:
+def test_messages_that_never_become_whole(make_cluster):
     environment = {"RAFTKV_LIMITS_HTTP2_PARTIAL_BYTES_TOTAL_MAX": "16MiB"}
     node = make_cluster(size=1, environment=environment).start().nodes[0]
     large = b"\0" + (2_000_000).to_bytes(4, "big") + b"x" * 900_000
@@ -195,7 +193,7 @@ def test_messages_that_never_become_whole(make_cluster: StartCluster) -> None:
         assert node.daemon.resident_bytes() < before_bytes + 96 * MIB, "216 MB were sent"
 
 
-def test_a_bomb_in_each_request(victim: Node) -> None:
+def test_a_bomb_in_each_request(victim):
     """Two kilobytes that unpack to two megabytes, many times over."""
     import gzip
 

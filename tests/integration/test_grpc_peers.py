@@ -10,10 +10,8 @@ import pytest
 
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.http2 import frames
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .test_grpc import Channel, Stream, refused
 from .test_grpc_abuse import GREETING, attackers, ends_with
 
@@ -38,7 +36,7 @@ def calls_of(channel: Any) -> tuple[Any, Any]:
     )
 
 
-async def test_many_calls_of_an_asyncio_client(cluster: Cluster) -> None:
+async def test_many_calls_of_an_asyncio_client(cluster):
     async with grpc.aio.insecure_channel(cluster.leader().client_endpoint) as channel:
         put, get = calls_of(channel)
 
@@ -70,7 +68,7 @@ async def test_many_calls_of_an_asyncio_client(cluster: Cluster) -> None:
         watch.cancel()
 
 
-def test_messages_of_a_megabyte_and_a_half_both_ways(cluster: Cluster) -> None:
+def test_messages_of_a_megabyte_and_a_half_both_ways(cluster):
     channel = Channel(cluster.leader().client_endpoint)
     values = [bytes([n]) * 700_000 for n in (1, 2)]
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"m%d" % n, value=value)) for n, value in enumerate(values)]
@@ -80,7 +78,7 @@ def test_messages_of_a_megabyte_and_a_half_both_ways(cluster: Cluster) -> None:
     channel.channel.close()
 
 
-def test_a_range_as_a_stream(cluster: Cluster) -> None:
+def test_a_range_as_a_stream(cluster):
     """Go's `GetStream` and `etcdctl get --stream`, with more than fits into the client's 4 MiB for one message."""
     channel = Channel(cluster.leader().client_endpoint)
     for number in range(6):
@@ -96,7 +94,7 @@ def test_a_range_as_a_stream(cluster: Cluster) -> None:
     channel.channel.close()
 
 
-def test_streams_and_calls_that_want_a_leader(cluster: Cluster) -> None:
+def test_streams_and_calls_that_want_a_leader(cluster):
     leader = cluster.leader()
     channel = Channel(leader.client_endpoint)
     stream = Stream(channel, metadata=[("hasleader", "true")])
@@ -118,7 +116,7 @@ def test_streams_and_calls_that_want_a_leader(cluster: Cluster) -> None:
         channel.channel.close()
 
 
-def test_the_first_answers_of_a_new_cluster_have_its_id(make_cluster: StartCluster) -> None:
+def test_the_first_answers_of_a_new_cluster_have_its_id(make_cluster):
     """Patroni, for one, compares the ids of all answers."""
     cluster = make_cluster(size=1)
     ids: list[int] = []
@@ -141,7 +139,7 @@ def test_the_first_answers_of_a_new_cluster_have_its_id(make_cluster: StartClust
 
 
 @pytest.mark.long
-def test_a_client_that_does_not_answer_a_ping_is_let_go_and_one_that_does_stays(make_cluster: StartCluster) -> None:
+def test_a_client_that_does_not_answer_a_ping_is_let_go_and_one_that_does_stays(make_cluster):
     environment = {"RAFTKV_GRPC_KEEPALIVE_INTERVAL_MS": "300", "RAFTKV_GRPC_KEEPALIVE_TIMEOUT_MS": "1500"}
     node = make_cluster(size=1, environment=environment).start().nodes[0]
     channel = Channel(node.client_endpoint)
@@ -158,7 +156,7 @@ def test_a_client_that_does_not_answer_a_ping_is_let_go_and_one_that_does_stays(
     channel.channel.close()
 
 
-def test_pings_in_silence_and_a_limit_that_is_set(make_cluster: StartCluster) -> None:
+def test_pings_in_silence_and_a_limit_that_is_set(make_cluster):
     node = make_cluster(size=1, environment={"RAFTKV_GRPC_KEEPALIVE_MS_MIN": "1"}).start().nodes[0]
     often = make_cluster(size=1).start().nodes[0]
     ping = frames.frame(frames.PING, 0, 0, b"12345678")
@@ -184,7 +182,7 @@ def test_pings_in_silence_and_a_limit_that_is_set(make_cluster: StartCluster) ->
     assert b"too_many_pings" in answer
 
 
-def test_a_member_that_leaves_says_so_twice(cluster: Cluster) -> None:
+def test_a_member_that_leaves_says_so_twice(cluster):
     follower = next(node for node in cluster.nodes if node is not cluster.leader())
     with attackers(follower, 1) as (client,):
         client.send(GREETING)

@@ -3,7 +3,6 @@
 import queue
 import threading
 import time
-from collections.abc import Iterator
 from typing import Any
 
 import grpc
@@ -11,7 +10,6 @@ import pytest
 
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.netns import Network
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -112,7 +110,7 @@ class Writing:
 
 
 @pytest.fixture
-def closing() -> Iterator[list[Any]]:
+def closing():
     """What is closed at the end, whatever happens."""
     opened: list[Any] = []
     yield opened
@@ -139,7 +137,7 @@ def wait_written(writers: list[Writing], count: int) -> None:
     wait_until(lambda: written() >= before + count, "writes", deadline_s=30, seen=written)
 
 
-def test_streams_outlive_the_leader(cluster: Cluster, closing: list[Any]) -> None:
+def test_streams_outlive_the_leader(cluster, closing):
     grant(cluster)
     leader = cluster.leader()
     staying = cluster.others(leader)
@@ -175,7 +173,7 @@ def test_streams_outlive_the_leader(cluster: Cluster, closing: list[Any]) -> Non
 
 
 @pytest.mark.long
-def test_a_leader_that_is_told_to_stop_costs_clients_of_others_nothing(cluster: Cluster, closing: list[Any]) -> None:
+def test_a_leader_that_is_told_to_stop_costs_clients_of_others_nothing(cluster, closing):
     leader = cluster.leader()
     writers = [Writing(node, number) for number, node in enumerate(cluster.others(leader) * 2)]
     closing += writers
@@ -188,9 +186,7 @@ def test_a_leader_that_is_told_to_stop_costs_clients_of_others_nothing(cluster: 
 
 
 @pytest.mark.long
-def test_a_member_that_is_cut_off_sends_its_streams_away(
-    separated: Cluster, network: Network, closing: list[Any]
-) -> None:
+def test_a_member_that_is_cut_off_sends_its_streams_away(separated, network, closing):
     grant(separated)
     leader = separated.leader()
     alone = separated.others(leader)[0]
@@ -215,7 +211,7 @@ def test_a_member_that_is_cut_off_sends_its_streams_away(
 
 
 @pytest.mark.long
-def test_a_client_that_takes_nothing_is_told_from_history(cluster: Cluster, closing: list[Any]) -> None:
+def test_a_client_that_takes_nothing_is_told_from_history(cluster, closing):
     """It is sent what fits into its window and some buffers, and later everything, in order; meanwhile others do not wait for it."""
     node = cluster.leader()
     channel = Channel(node.client_endpoint)

@@ -10,7 +10,6 @@ from raftkv.wire import commands
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.ledger import REFUSED, UNKNOWN, check_everywhere
 from .harness.workload import LibraryWorkload
 
@@ -27,7 +26,7 @@ def complaints(node: Node) -> list[str]:
     return [line for line in node.daemon.log_text().splitlines() if COMPLAINT.search(line)]
 
 
-def test_single_member(make_cluster: StartCluster) -> None:
+def test_single_member(make_cluster):
     """Ready at once, durable over kill -9."""
     cluster = make_cluster(size=1).start()
     with LibraryWorkload(cluster.endpoints, writers=3, pause_s=PAUSE_S) as workload:
@@ -41,7 +40,7 @@ def test_single_member(make_cluster: StartCluster) -> None:
     check_everywhere(cluster, ledger)
 
 
-def test_five_members_survive_two(make_cluster: StartCluster) -> None:
+def test_five_members_survive_two(make_cluster):
     """The leader and another one are killed at once."""
     cluster = make_cluster(size=5).start()
     with LibraryWorkload(cluster.endpoints, writers=4, pause_s=PAUSE_S) as workload:
@@ -59,7 +58,7 @@ def test_five_members_survive_two(make_cluster: StartCluster) -> None:
     check_everywhere(cluster, ledger)
 
 
-def test_two_of_three_are_enough_to_begin(make_cluster: StartCluster) -> None:
+def test_two_of_three_are_enough_to_begin(make_cluster):
     """The third one comes late, to a cluster that already has data."""
     cluster = make_cluster()
     first, second, late = cluster.nodes
@@ -75,7 +74,7 @@ def test_two_of_three_are_enough_to_begin(make_cluster: StartCluster) -> None:
     cluster.wait_applied_equal()
 
 
-def test_one_of_three_is_not_enough(make_cluster: StartCluster) -> None:
+def test_one_of_three_is_not_enough(make_cluster):
     """It lives, is not ready, says no_quorum, and does not elect itself."""
     cluster = make_cluster()
     node = cluster.nodes[0]

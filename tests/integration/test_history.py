@@ -11,7 +11,6 @@ from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.bulk import put_all
 
 pytestmark = pytest.mark.integration
@@ -62,7 +61,7 @@ def write(cluster: Cluster, count: int, value: bytes) -> int:
     return put_all(cluster.leader(), ((b"k%d" % (number % 10), b"%d " % number + value) for number in range(count)))
 
 
-def test_by_number_also_under_the_next_leader_and_the_room_comes_back(make_cluster: StartCluster) -> None:
+def test_by_number_also_under_the_next_leader_and_the_room_comes_back(make_cluster):
     cluster = make_cluster(environment={"RAFTKV_LIMITS_HISTORY_REVISIONS_MAX": str(KEPT)}).start()
     value = b"v" * 8_000
     for _ in range(2):
@@ -88,7 +87,7 @@ def test_by_number_also_under_the_next_leader_and_the_room_comes_back(make_clust
     assert max(grown.values()) < 15 * MIB, f"29 MB again did not find the free pages: {grown}"
 
 
-def test_by_age(make_cluster: StartCluster) -> None:
+def test_by_age(make_cluster):
     cluster = make_cluster(environment={"RAFTKV_LIMITS_HISTORY_MS_MAX": "2000"}).start()
     revision = write(cluster, 20, b"v")
     wait_compacted(cluster, revision)

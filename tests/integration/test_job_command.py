@@ -5,7 +5,6 @@ import json
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.cluster import Cluster
 
 from .in_process import raftkv_
 
@@ -13,7 +12,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def job(healthy: Cluster, request: pytest.FixtureRequest):
+def job(healthy, request):
     """Runs `raftkv job`, with a queue for each test."""
     queue = request.node.name
 
@@ -77,7 +76,7 @@ def test_the_wait_for_a_job_whose_needed_job_was_removed(job):
 
 
 @pytest.mark.parametrize(("result", "shown"), [(42, "42\n"), (None, ""), ({"loss": 0.5}, '{"loss": 0.5}\n')])
-def test_results_of_earlier_versions_need_not_be_text(healthy: Cluster, job, result, shown):
+def test_results_of_earlier_versions_need_not_be_text(healthy, job, result, shown):
     job("submit", "x", "--id", "a")
     with raftkv.Client(healthy.endpoints) as kv:
         kv.jobs(job.queue).claim(5).complete("x")

@@ -3,7 +3,6 @@
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .test_auth import ANN, guarded, shared_guarded
@@ -32,7 +31,7 @@ def done(kv, name):
     return wanted.items() <= states.items()
 
 
-def test_it_needs_no_idle_worker(healthy: Cluster) -> None:
+def test_it_needs_no_idle_worker(healthy):
     with raftkv.Client(healthy.endpoints, timeout=20) as kv:
         leave_work(kv, "untended").close()
         wait_until(lambda: done(kv, "untended"), "the leader to see to it", deadline_s=LATE_S)
@@ -40,14 +39,14 @@ def test_it_needs_no_idle_worker(healthy: Cluster) -> None:
         assert changes[1:] == ["-"]
 
 
-def test_it_needs_no_login(guarded: Cluster) -> None:
+def test_it_needs_no_login(guarded):
     with raftkv.Client(guarded.endpoints, timeout=20, user=ANN[0], password=ANN[1]) as kv:
         leave_work(kv, "a/untended").close()
         wait_until(lambda: done(kv, "a/untended"), "the leader to see to it", deadline_s=LATE_S)
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_the_next_leader_goes_on(healthy: Cluster, fault: str) -> None:
+def test_the_next_leader_goes_on(healthy, fault):
     with raftkv.Client(healthy.endpoints, timeout=20) as kv:
         leave_work(kv, fault).close()
         getattr(healthy.leader(), fault)()

@@ -4,12 +4,10 @@ import time
 
 import pytest
 
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.proxy import LossyProxy
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.ledger import ACKNOWLEDGED, REFUSED, UNKNOWN, check_everywhere
 from .harness.workload import LibraryWorkload, RawWorkload, gap_s
 
@@ -20,12 +18,12 @@ FAILOVER_MAX_S = 2.0
 
 
 @pytest.fixture
-def cluster(healthy: Cluster) -> Cluster:
+def cluster(healthy):
     """One for the whole file: whoever is killed comes back."""
     return healthy
 
 
-def test_leader_killed_again_and_again_loses_and_doubles_nothing(cluster: Cluster) -> None:
+def test_leader_killed_again_and_again_loses_and_doubles_nothing(cluster):
     """Three times: SIGKILL the leader under load, go on without it, bring it back."""
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(200)
@@ -45,7 +43,7 @@ def test_leader_killed_again_and_again_loses_and_doubles_nothing(cluster: Cluste
     check_everywhere(cluster, ledger)
 
 
-def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster: Cluster) -> None:
+def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster):
     """Without sessions and retries: acknowledged is there, refused is not, unknown is there once or never."""
     with RawWorkload([node.client_endpoint for node in cluster.nodes]) as workload:
         workload.wait_acknowledged(200)
@@ -59,7 +57,7 @@ def test_raw_writers_are_told_the_truth_when_the_leader_dies(cluster: Cluster) -
     check_everywhere(cluster, ledger)
 
 
-def test_all_members_killed_at_once_come_back_with_everything(cluster: Cluster) -> None:
+def test_all_members_killed_at_once_come_back_with_everything(cluster):
     """Power loss of the whole cluster, twice, under load."""
     with LibraryWorkload(cluster.endpoints) as workload:
         for _ in range(2):
@@ -73,7 +71,7 @@ def test_all_members_killed_at_once_come_back_with_everything(cluster: Cluster) 
     check_everywhere(cluster, ledger)
 
 
-def test_followers_killed_in_turn_disturb_nobody(cluster: Cluster) -> None:
+def test_followers_killed_in_turn_disturb_nobody(cluster):
     """A follower's death costs no election and no pause worth the name."""
     leader = cluster.leader()
     term = cluster.statuses()[leader.name]["term"]
@@ -92,7 +90,7 @@ def test_followers_killed_in_turn_disturb_nobody(cluster: Cluster) -> None:
     check_everywhere(cluster, ledger)
 
 
-def test_lost_replies_are_retried_and_applied_once(make_cluster: StartCluster) -> None:
+def test_lost_replies_are_retried_and_applied_once(make_cluster):
     """Requests arrive, answers do not, the connection dies: the retry must get the first answer."""
     cluster = make_cluster()
     ports = PortReservations()
@@ -127,7 +125,7 @@ def test_lost_replies_are_retried_and_applied_once(make_cluster: StartCluster) -
     check_everywhere(cluster, ledger)
 
 
-def test_restart_of_one_member_at_a_time_under_load(cluster: Cluster) -> None:
+def test_restart_of_one_member_at_a_time_under_load(cluster):
     """A rolling restart by SIGTERM: every member once, nothing lost, every exit code 0."""
     with LibraryWorkload(cluster.endpoints) as workload:
         for node in cluster.nodes:

@@ -12,7 +12,6 @@ from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SyncFault
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.ledger import UNKNOWN, check_everywhere
 from .harness.workload import LibraryWorkload
 
@@ -25,7 +24,7 @@ def wait_leader(cluster: Cluster, node: Node, deadline_s: float = 30.0) -> None:
     )
 
 
-def test_the_preferred_member_gets_the_office_back(make_cluster: StartCluster) -> None:
+def test_the_preferred_member_gets_the_office_back(make_cluster):
     """Killed, followed by another, back and caught up: leadership is transferred to it, and nothing is lost."""
     cluster = make_cluster()
     preferred = cluster["n2"]
@@ -48,7 +47,7 @@ def test_the_preferred_member_gets_the_office_back(make_cluster: StartCluster) -
     check_everywhere(cluster, ledger)
 
 
-def test_a_leader_with_a_stalled_disk_hands_over_and_says_so(make_cluster: StartCluster) -> None:
+def test_a_leader_with_a_stalled_disk_hands_over_and_says_so(make_cluster):
     """An fsync that takes four seconds where half of one is allowed: in the log, in the status, in /metrics, and away."""
     cluster = make_cluster(environment={"RAFTKV_FSYNC_STALL_MS_MAX": "500"}).start()
     leader = cluster.leader()
@@ -90,9 +89,7 @@ def refusal_to(leader: Node, name: str) -> str:
     return outcome.message
 
 
-def test_transfers_that_cannot_succeed_are_refused_with_numbers(
-    make_cluster: StartCluster, closed_address: str
-) -> None:
+def test_transfers_that_cannot_succeed_are_refused_with_numbers(make_cluster, closed_address):
     """To nobody, to a learner, to one whose disk lags, to one that is down: at once, and nothing has changed."""
     cluster = make_cluster(environment={"RAFTKV_LIMITS_TRANSFER_LAG_ENTRIES_MAX": "5"}).start()
     leader = cluster.leader()
@@ -124,7 +121,7 @@ def test_transfers_that_cannot_succeed_are_refused_with_numbers(
     assert (status["role"], status["term"]) == ("leader", term)
 
 
-def test_a_leader_whose_store_was_replaced_sees_new_priorities(make_cluster: StartCluster) -> None:
+def test_a_leader_whose_store_was_replaced_sees_new_priorities(make_cluster):
     cluster = make_cluster().start()
     leader = cluster.leader()
     preferred = cluster.others(leader)[0]

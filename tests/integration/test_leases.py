@@ -113,7 +113,7 @@ def wait_in_office(cluster: Cluster, watcher: Watcher, seconds: float) -> float:
     return since_s - began_s
 
 
-def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(cluster: Cluster) -> None:
+def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(cluster):
     with raftkv.Client(cluster.endpoints) as kv:
         term = leading_term(cluster)
         lease_id, promised_s = grant_with_key(kv)
@@ -126,7 +126,7 @@ def test_a_lease_ends_with_its_keys_after_its_time_and_not_before(cluster: Clust
     cluster.wait_applied_equal()
 
 
-def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(cluster: Cluster) -> None:
+def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(cluster):
     with raftkv.Client(cluster.endpoints, timeout=10) as kv:
         lease_id, promised_s = grant_with_key(kv)
         with Watcher(cluster.endpoints, KEY) as watcher:
@@ -151,7 +151,7 @@ def test_no_promise_is_broken_by_leaders_that_die_and_none_is_kept_for_ever(clus
             check_end(cluster, watcher, promised_s, term)
 
 
-def test_a_lease_that_nobody_keeps_dies_although_leaders_do(cluster: Cluster) -> None:
+def test_a_lease_that_nobody_keeps_dies_although_leaders_do(cluster):
     """Each leader stays for more than half of its time; without checkpoints it would begin anew with each."""
     with raftkv.Client(cluster.endpoints, timeout=10) as kv:
         _, promised_s = grant_with_key(kv, 6.0)
@@ -169,7 +169,7 @@ def test_a_lease_that_nobody_keeps_dies_although_leaders_do(cluster: Cluster) ->
             assert promised_s <= watcher.gone_by_s < latest_s
 
 
-async def test_a_kept_lease_lives_through_dying_leaders(cluster: Cluster) -> None:
+async def test_a_kept_lease_lives_through_dying_leaders(cluster):
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(TTL_S) as lease:
         await kv.put(KEY, "", lease=lease.id)
         lowest_s = TTL_S
@@ -188,7 +188,7 @@ async def test_a_kept_lease_lives_through_dying_leaders(cluster: Cluster) -> Non
         assert client.get(KEY) is None, "the block has ended"
 
 
-async def test_a_kept_lease_lives_through_ten_hand_overs(cluster: Cluster) -> None:
+async def test_a_kept_lease_lives_through_ten_hand_overs(cluster):
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(TTL_S) as lease:
         await kv.put(KEY, "", lease=lease.id)
         lowest_s = TTL_S
@@ -205,7 +205,7 @@ async def test_a_kept_lease_lives_through_ten_hand_overs(cluster: Cluster) -> No
         assert await kv.get(KEY) == b""
 
 
-async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(cluster: Cluster) -> None:
+async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(cluster):
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(TTL_S) as lease:
         await kv.put(KEY, "", lease=lease.id)
         sleeper = cluster.leader()
@@ -219,7 +219,7 @@ async def test_a_leader_that_wakes_up_ends_no_lease_that_its_successor_keeps(clu
         assert not lease.lost.is_set()
 
 
-def test_nothing_ends_while_there_is_no_majority(cluster: Cluster) -> None:
+def test_nothing_ends_while_there_is_no_majority(cluster):
     with raftkv.Client(cluster.endpoints, timeout=10) as kv:
         lease_id, _ = grant_with_key(kv)
         cluster.wait_applied_equal()
@@ -270,7 +270,7 @@ async def test_load_does_not_starve_keep_alives(cluster):
         assert median(keep_alives_s) < median(puts_s), "they wait behind the writes"
 
 
-def test_thousands_of_leases_end_together(cluster: Cluster) -> None:
+def test_thousands_of_leases_end_together(cluster):
     ended = 0
 
     async def grant_all() -> None:
@@ -298,7 +298,7 @@ def test_thousands_of_leases_end_together(cluster: Cluster) -> None:
     assert len(digests) == 1
 
 
-def test_watchers_hear_the_end_of_leases_as_deletes_and_waiters_are_answered(cluster: Cluster) -> None:
+def test_watchers_hear_the_end_of_leases_as_deletes_and_waiters_are_answered(cluster):
     """Also across the death of the leader that granted them; each lease ends at one revision, its keys in order."""
     with raftkv.Client(cluster.endpoints, timeout=10) as kv, kv.watch(prefix="end/", only="delete") as watch:
         leases = []
@@ -318,7 +318,7 @@ def test_watchers_hear_the_end_of_leases_as_deletes_and_waiters_are_answered(clu
     assert sorted(heard.values()) == sorted(expected)
 
 
-def test_the_command_line(cluster: Cluster) -> None:
+def test_the_command_line(cluster):
     def run(*words: str) -> str:
         ran = run_raftkv(*words, "--endpoints", cluster.endpoints)
         assert ran.returncode == 0, ran.stderr

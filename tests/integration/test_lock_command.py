@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-import raftkv
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.process import RAFTKV, Process, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -36,7 +34,7 @@ def lock_command(cluster, *words, **options):
     return run_raftkv("lock", *words, environment={"RAFTKV_ENDPOINTS": cluster.endpoints}, **options)
 
 
-def test_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_the_command_line(healthy, kv):
     leases = {*kv.leases()}
     ran = lock_command(healthy, "cli", "--", "sh", "-c", 'echo "$RAFTKV_LOCK_NAME $RAFTKV_LOCK_TOKEN -x"; exit 7')
     assert ran.returncode == 7, ran.stderr
@@ -59,7 +57,7 @@ def test_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:
     assert lock_command(healthy, "cli", "--queue", "--", "true").returncode == 2
 
 
-def test_a_command_writes_under_its_token(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_a_command_writes_under_its_token(healthy, kv):
     program = " ".join(RAFTKV)
     guard = '--guard "$RAFTKV_LOCK_KEY:$RAFTKV_LOCK_TOKEN"'
     said = lock_command(
@@ -106,7 +104,7 @@ def threads_that_take(process: Process, number: int) -> list[int]:
     return sorted(found)
 
 
-def test_a_signal_that_another_thread_receives_ends_the_command(kv: raftkv.Client, start, tmp_path: Path) -> None:
+def test_a_signal_that_another_thread_receives_ends_the_command(kv, start, tmp_path):
     """As one does that comes right before the main thread begins to wait."""
     process = start(*LOCK, "thread", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; exec sleep 100")
     number_in(tmp_path / "pid")
@@ -116,7 +114,7 @@ def test_a_signal_that_another_thread_receives_ends_the_command(kv: raftkv.Clien
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_while_it_waits_leaves_no_place(kv: raftkv.Client, start, number: int) -> None:
+def test_a_signal_while_it_waits_leaves_no_place(kv, start, number):
     with kv.lock("busy") as lock:
         process = start(*LOCK, "busy", "--", "true")
         wait_until(lambda: len(lock.queue()) == 2, "it to queue up")
@@ -170,9 +168,7 @@ def test_a_loss_ends_the_command_and_children_that_do_not_listen(kv, start, tmp_
     ids=["lock", "semaphore", "elect"],
 )
 @pytest.mark.parametrize("command_code", [0, 7])
-def test_a_command_that_ends_before_its_loss_is_told_has_not_succeeded(
-    healthy: Cluster, verb: tuple[str, ...], key: str, command_code: int
-) -> None:
+def test_a_command_that_ends_before_its_loss_is_told_has_not_succeeded(healthy, verb, key, command_code):
     """Somebody takes the lock away just before the command ends."""
     take = f'{" ".join(RAFTKV)} del "${key}"; exit {command_code}'
     done = run_raftkv(*verb, "--", "sh", "-c", take, environment={"RAFTKV_ENDPOINTS": healthy.endpoints})
@@ -180,7 +176,7 @@ def test_a_command_that_ends_before_its_loss_is_told_has_not_succeeded(
     assert b"lock_lost" in done.stderr
 
 
-def test_names_in_the_cluster_are_listed_and_offered(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_names_in_the_cluster_are_listed_and_offered(healthy, kv):
     def offered(*words: str) -> list[str]:
         words = ("completion", "words", "--", "--endpoints", healthy.endpoints, *words)
         return run_raftkv(*words).stdout.decode().split()
@@ -196,6 +192,6 @@ def test_names_in_the_cluster_are_listed_and_offered(healthy: Cluster, kv: raftk
     assert offered("semaphore", "listed") == []
 
 
-def test_nothing_is_offered_when_no_member_answers(closed_address: str) -> None:
+def test_nothing_is_offered_when_no_member_answers(closed_address):
     done = run_raftkv("completion", "words", "--", "--endpoints", closed_address, "lock", "")
     assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")

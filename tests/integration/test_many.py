@@ -165,7 +165,7 @@ async def keys(kv: raftkv.AsyncClient) -> None:
     assert await kv.count("keys/") == 0
 
 
-def test_all_recipes_with_replies_of_4_kib(make_cluster: Any) -> None:
+def test_all_recipes_with_replies_of_4_kib(make_cluster):
     cluster = make_cluster(size=1, environment={"RAFTKV_LIMITS_RANGE_REPLY_BYTES_MAX": "4096"}).start()
 
     async def main() -> None:

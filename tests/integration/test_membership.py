@@ -13,7 +13,6 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.ledger import check_everywhere
 from .harness.workload import LibraryWorkload
 
@@ -53,7 +52,7 @@ def join(cluster: Cluster, name: str) -> Node:
     return node
 
 
-def test_a_member_joins_gets_a_vote_and_holds_everything(cluster: Cluster) -> None:
+def test_a_member_joins_gets_a_vote_and_holds_everything(cluster):
     """`raftkv serve --join` and nothing else."""
     with LibraryWorkload(cluster.endpoints, pause_s=PAUSE_S) as workload:
         workload.wait_acknowledged(200)
@@ -65,7 +64,7 @@ def test_a_member_joins_gets_a_vote_and_holds_everything(cluster: Cluster) -> No
     check_everywhere(cluster, ledger)
 
 
-def test_a_member_that_needs_a_snapshot_joins_and_a_restart_finds_it_a_member(make_cluster: StartCluster) -> None:
+def test_a_member_that_needs_a_snapshot_joins_and_a_restart_finds_it_a_member(make_cluster):
     cluster = make_cluster(environment=SMALL_LOG).start()
     with raftkv.Client(cluster.endpoints) as kv:
         for number in range(400):
@@ -82,7 +81,7 @@ def test_a_member_that_needs_a_snapshot_joins_and_a_restart_finds_it_a_member(ma
     cluster.wait_applied_equal()
 
 
-def test_all_three_are_replaced_in_one_change_under_load(cluster: Cluster) -> None:
+def test_all_three_are_replaced_in_one_change_under_load(cluster):
     old = list(cluster.nodes)
     with LibraryWorkload(cluster.endpoints, pause_s=PAUSE_S) as workload:
         workload.wait_acknowledged(100)
@@ -106,7 +105,7 @@ def test_all_three_are_replaced_in_one_change_under_load(cluster: Cluster) -> No
         assert "was removed from the cluster" in node.daemon.log_text()
 
 
-def test_a_leader_that_is_removed_hands_over_first(cluster: Cluster) -> None:
+def test_a_leader_that_is_removed_hands_over_first(cluster):
     leader = cluster.leader()
     term = cluster.statuses()[leader.name]["term"]
     with raftkv.Client(cluster.endpoints) as kv:
@@ -119,7 +118,7 @@ def test_a_leader_that_is_removed_hands_over_first(cluster: Cluster) -> None:
     assert len(voters_of(cluster)) == 2
 
 
-def test_a_member_that_was_removed_while_it_was_down_learns_it_when_it_comes_back(cluster: Cluster) -> None:
+def test_a_member_that_was_removed_while_it_was_down_learns_it_when_it_comes_back(cluster):
     """It is told when it names its cluster, and in its first moments it has the name in memory only."""
     gone = cluster.followers()[0]
     with raftkv.Client(gone.client_endpoint) as kv:
@@ -131,7 +130,7 @@ def test_a_member_that_was_removed_while_it_was_down_learns_it_when_it_comes_bac
     wait_stopped(gone)
 
 
-def test_refusals_change_nothing(cluster: Cluster, closed_address: str) -> None:
+def test_refusals_change_nothing(cluster, closed_address):
     leader = cluster.leader()
     followers = cluster.followers()
     cluster.wait_applied_equal()  # any member answers what the members are
@@ -187,7 +186,7 @@ def test_a_member_moves_to_another_address_by_restarting_there(healthy, closed_a
     cluster.wait_applied_equal()
 
 
-def test_one_that_was_away_while_all_others_were_replaced_finds_the_new_ones(cluster: Cluster) -> None:
+def test_one_that_was_away_while_all_others_were_replaced_finds_the_new_ones(cluster):
     """It knows none of them: they come to it, and are let in because they belong to the same cluster."""
     away = cluster.followers()[0]
     away.kill()
@@ -247,9 +246,7 @@ def test_changes_that_are_asked_for_at_once_are_done_one_after_the_other(healthy
         wait_members(clients[0], "n1", "n2", "n3")
 
 
-def test_one_that_nobody_answers_waits_and_ends_when_it_is_told_to(
-    make_cluster: StartCluster, closed_address: str
-) -> None:
+def test_one_that_nobody_answers_waits_and_ends_when_it_is_told_to(make_cluster, closed_address):
     cluster = make_cluster()
     node = cluster.add_node("n4", join=closed_address)
     node.start()

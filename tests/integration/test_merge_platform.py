@@ -3,11 +3,9 @@
 import random
 import time
 import tomllib
-from pathlib import Path
 
 import pytest
 
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.merge_platform import EXAMPLE, MergePlatform, choose
@@ -18,9 +16,7 @@ HANGS, FAILS, ENDS_LATE = 9, 11, 34
 """Models whose first merge goes wrong in this way."""
 
 
-def test_each_model_is_merged_once_though_a_scheduler_a_machine_and_a_member_fail(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_each_model_is_merged_once_though_a_scheduler_a_machine_and_a_member_fail(cluster, tmp_path):
     machines = {f"m{number}": 256 for number in range(3)}
     models = {f"model-{number:02}": 96 for number in (1, 2, 3, HANGS, FAILS, ENDS_LATE)}
     times = {"every_s": 10**9, "too_long_s": 4, "start_s": 5, "look_s": 0.2, "failover_s": 2}
@@ -43,7 +39,7 @@ HOURS = 26
 
 
 @pytest.mark.long
-def test_26_hours_with_failures_all_the_time(cluster: Cluster, tmp_path: Path) -> None:
+def test_26_hours_with_failures_all_the_time(cluster, tmp_path):
     """The 40 models and 18 machines of the example, with hours of 20 seconds."""
     example = tomllib.loads((EXAMPLE / "platform.toml").read_text())
     every_s = example["every_s"] * HOUR_S / 3600

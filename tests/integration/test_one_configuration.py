@@ -15,7 +15,6 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.bulk import put_all
 from .harness.ledger import check_everywhere
 from .harness.workload import LibraryWorkload
@@ -83,7 +82,7 @@ def wait_voters(cluster: Cluster, *names: str) -> None:
         )
 
 
-def test_a_lost_disk_is_repaired_with_one_command_and_the_cluster_grows(make_cluster: StartCluster) -> None:
+def test_a_lost_disk_is_repaired_with_one_command_and_the_cluster_grows(make_cluster):
     cluster = with_settings_of("kubernetes", make_cluster(), "new")
     first, lost, late, new = cluster.nodes
     first.start()
@@ -109,7 +108,7 @@ def test_a_lost_disk_is_repaired_with_one_command_and_the_cluster_grows(make_clu
     lost.wait_ready()
 
 
-def test_an_emptied_member_that_finds_nobody_to_ask(make_cluster: StartCluster) -> None:
+def test_an_emptied_member_that_finds_nobody_to_ask(make_cluster):
     """After a power failure it starts first, and takes itself for a founder: the others do not accept its vote."""
     cluster = with_settings_of("compose", make_cluster()).start()
     with raftkv.Client(cluster.endpoints) as kv:
@@ -133,7 +132,7 @@ def test_an_emptied_member_that_finds_nobody_to_ask(make_cluster: StartCluster) 
     cluster.wait_applied_equal()
 
 
-def test_a_removed_member_ends_cleanly_at_each_start_until_it_is_added_again(make_cluster: StartCluster) -> None:
+def test_a_removed_member_ends_cleanly_at_each_start_until_it_is_added_again(make_cluster):
     """Exit code 0: nothing has failed, so systemd does not start it again. Its volume may be used again."""
     cluster = with_settings_of("compose", make_cluster()).start()
     removed = cluster.followers()[0]
@@ -149,7 +148,7 @@ def test_a_removed_member_ends_cleanly_at_each_start_until_it_is_added_again(mak
     cluster.wait_applied_equal()
 
 
-def test_a_backup_is_restored(make_cluster: StartCluster) -> None:
+def test_a_backup_is_restored(make_cluster):
     """Onto one member; the others lose their data and join it."""
     cluster = with_settings_of("compose", make_cluster()).start()
     first, *others = cluster.nodes
@@ -176,7 +175,7 @@ def test_a_backup_is_restored(make_cluster: StartCluster) -> None:
 
 
 @pytest.mark.parametrize("values", [100, pytest.param(20_000, marks=pytest.mark.long)])
-def test_from_one_member_to_three_to_five_and_back(make_cluster: StartCluster, values: int) -> None:
+def test_from_one_member_to_three_to_five_and_back(make_cluster, values):
     """Under writes. Each new member has the configuration that the documentation asks for, and joins by itself."""
     cluster = make_cluster(size=1, environment=SMALL_LOG)  # so that new members need snapshots
     names = ["n1", "n2", "n3", "n4", "n5"]

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.process import raftkv_environment
 
 pytestmark = pytest.mark.integration
@@ -45,7 +44,7 @@ asyncio.run(main())
 
 
 @pytest.fixture(params=["win32", "darwin"])
-def run(healthy: Cluster, request: pytest.FixtureRequest):
+def run(healthy, request):
     """Runs a program as on that system. Returns its exit code, output and errors."""
 
     def run(*words):

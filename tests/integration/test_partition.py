@@ -94,7 +94,7 @@ def wait_no_quorum(connection: NativeConnection) -> None:
     wait_until(refused, "the member to say no_quorum", deadline_s=10)
 
 
-def test_leader_without_majority_stops_serving_and_says_so_at_once(network: Network, separated: Cluster) -> None:
+def test_leader_without_majority_stops_serving_and_says_so_at_once(network, separated):
     """It notices by itself; then every new request is refused in one round trip and has not happened."""
     leader = separated.leader()
     with leader.connect(timeout_s=10) as connection:
@@ -127,7 +127,7 @@ def test_leader_without_majority_stops_serving_and_says_so_at_once(network: Netw
         assert connection.get(b"kept", serializable=True) == b"1", "stale reads that ask for it are still served"
 
 
-def test_isolated_leader_serves_no_stale_read(network: Network, separated: Cluster) -> None:
+def test_isolated_leader_serves_no_stale_read(network, separated):
     """Reads all the time on the wrong side: none is served once the majority has acknowledged a newer value."""
     leader = separated.leader()
     others = separated.others(leader)
@@ -141,7 +141,7 @@ def test_isolated_leader_serves_no_stale_read(network: Network, separated: Clust
             assert isinstance(outcome, RaftKVError), f"stale read {outcome!r}"
 
 
-def test_client_of_an_isolated_leader_goes_on_at_the_majority(network: Network, separated: Cluster) -> None:
+def test_client_of_an_isolated_leader_goes_on_at_the_majority(network, separated):
     """The clients reach everybody; only the leader has lost its peers."""
     with LibraryWorkload(separated.endpoints, pause_s=PAUSE_S) as workload:
         workload.wait_acknowledged(100)
@@ -156,7 +156,7 @@ def test_client_of_an_isolated_leader_goes_on_at_the_majority(network: Network, 
     check_everywhere(separated, ledger)
 
 
-def test_leader_cut_off_from_clients_too(network: Network, separated: Cluster) -> None:
+def test_leader_cut_off_from_clients_too(network, separated):
     """Packets to it vanish: the client must leave a connection that only hangs."""
     with LibraryWorkload(separated.endpoints, pause_s=PAUSE_S) as workload:
         workload.wait_acknowledged(100)
@@ -169,7 +169,7 @@ def test_leader_cut_off_from_clients_too(network: Network, separated: Cluster) -
     check_everywhere(separated, ledger)
 
 
-def test_new_client_is_at_the_majority_in_the_next_round_trip(network: Network, separated: Cluster) -> None:
+def test_new_client_is_at_the_majority_in_the_next_round_trip(network, separated):
     """An isolated member first in the list of endpoints costs a round trip, not a timeout."""
     leader = separated.leader()
     others = separated.others(leader)
@@ -189,7 +189,7 @@ def test_new_client_is_at_the_majority_in_the_next_round_trip(network: Network, 
     assert min(asyncio.run(put()) for _ in range(3)) < 1.0
 
 
-def test_clients_that_cannot_reach_the_leader_are_forwarded(network: Network, separated: Cluster) -> None:
+def test_clients_that_cannot_reach_the_leader_are_forwarded(network, separated):
     """The members see each other; the clients see only the followers."""
     leader = separated.leader()
     network.isolate(CLIENTS, [leader.name])
@@ -265,7 +265,7 @@ def test_flapping_link_of_a_follower(network, separated):
     check_everywhere(separated, ledger)
 
 
-def test_nobody_serves_when_all_cables_are_cut_and_all_do_when_mended(network: Network, separated: Cluster) -> None:
+def test_nobody_serves_when_all_cables_are_cut_and_all_do_when_mended(network, separated):
     """Three lonely members refuse; one heal later there is a leader and nothing is lost."""
     with separated.leader().connect() as connection:
         connection.put(b"kept", b"1")

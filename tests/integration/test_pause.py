@@ -24,7 +24,7 @@ READ = [commands.GET, 0, KEY]
 
 
 @pytest.fixture
-def cluster(healthy: Cluster) -> Cluster:
+def cluster(healthy):
     """One for the whole file: whoever was paused wakes up."""
     return healthy
 
@@ -56,7 +56,7 @@ def write_without(cluster: Cluster, paused: Node) -> bytes:
     return value
 
 
-def test_paused_leader_does_not_speak_for_its_old_term(cluster: Cluster) -> None:
+def test_paused_leader_does_not_speak_for_its_old_term(cluster):
     """No stale read, sent while it is stopped or the moment it wakes; and what it acknowledges later is in the new history."""
     leader = cluster.leader()
     pinned, writing = leader.connect(timeout_s=10), leader.connect(timeout_s=10)
@@ -94,7 +94,7 @@ def test_paused_leader_does_not_speak_for_its_old_term(cluster: Cluster) -> None
         assert all(connection.get(key) is None for key in refused)
 
 
-def test_paused_follower_serves_no_stale_read(cluster: Cluster) -> None:
+def test_paused_follower_serves_no_stale_read(cluster):
     """The same through a follower, which asks the leader for an index."""
     leader = cluster.leader()
     follower = cluster.others(leader)[0]
@@ -112,7 +112,7 @@ def test_paused_follower_serves_no_stale_read(cluster: Cluster) -> None:
     pinned.close()
 
 
-def test_client_leaves_a_paused_leader(cluster: Cluster) -> None:
+def test_client_leaves_a_paused_leader(cluster):
     """A hanging member is left after one attempt's deadline; sessions make the retries exact."""
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(100)

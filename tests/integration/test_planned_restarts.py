@@ -8,7 +8,6 @@ import itertools
 import os
 import signal
 import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -30,24 +29,24 @@ SUCCESSES = 8  # of each activity, before a member stops, after it has stopped, 
 
 
 @pytest.fixture(scope="module")
-def five() -> Iterator[Cluster]:
+def five():
     """Two of five members may be down at once."""
     with Cluster(ClusterOptions(size=5)) as cluster:
         yield cluster.start()
 
 
 @pytest.fixture
-def cluster(five: Cluster, request: pytest.FixtureRequest) -> Cluster:
+def cluster(five, request):
     request.node.stash[clusters_key] = [five]
     return five.start()
 
 
-def test_each_member_in_turn(cluster: Cluster) -> None:
+def test_each_member_in_turn(cluster):
     for node in cluster.nodes:
         restart(cluster, node)
 
 
-def test_a_follower_and_then_the_leader(cluster: Cluster) -> None:
+def test_a_follower_and_then_the_leader(cluster):
     restart(cluster, cluster.followers()[0], cluster.leader())
 
 
@@ -89,7 +88,7 @@ def longest_pause_s(times: list[float], waits: MachineWaits) -> float:
     return max(later - earlier - waits.between(earlier, later) for earlier, later in itertools.pairwise(times))
 
 
-def test_an_idle_leader_transfers_to_a_member_that_stays(cluster: Cluster) -> None:
+def test_an_idle_leader_transfers_to_a_member_that_stays(cluster):
     """All followers have the same log, and the one that has just stopped counts as active."""
     leader = cluster.leader()
     ids = {name: status["id"] for name, status in cluster.statuses().items()}

@@ -38,7 +38,7 @@ def started(name: str, cluster: Cluster, folder: Path) -> Iterator[Process]:
         process.kill()
 
 
-def test_the_worker(healthy: Cluster, tmp_path: Path) -> None:
+def test_the_worker(healthy, tmp_path):
     with raftkv.Client(healthy.endpoints) as kv, kv.jobs("merges") as jobs:
         first, last = jobs.submit("model-7"), jobs.submit("model-9")
         with started("worker.py", healthy, tmp_path) as worker:
@@ -50,7 +50,7 @@ def test_the_worker(healthy: Cluster, tmp_path: Path) -> None:
         assert not jobs.workers()
 
 
-def test_the_asyncio_program(healthy: Cluster, tmp_path: Path) -> None:
+def test_the_asyncio_program(healthy, tmp_path):
     with raftkv.Client(healthy.endpoints) as kv, started("scheduler.py", healthy, tmp_path) as scheduler:
         wait_until(lambda: "planned" in scheduler.log_text(), "the program to lead")
         leader = kv.election("scheduler").leader()
@@ -59,7 +59,7 @@ def test_the_asyncio_program(healthy: Cluster, tmp_path: Path) -> None:
         assert kv.get("plan") == b"v1"
 
 
-def test_the_test(tmp_path: Path) -> None:
+def test_the_test(tmp_path):
     write("conftest.py", tmp_path)
     write("test_merge.py", tmp_path)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "test_merge.py"]

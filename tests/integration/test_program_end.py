@@ -6,7 +6,6 @@ import sys
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.cluster import Cluster
 
 pytestmark = pytest.mark.integration
 
@@ -52,7 +51,7 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_what_it_held_is_free(healthy: Cluster, program: str) -> None:
+def test_what_it_held_is_free(healthy, program):
     text, code, output = PROGRAMS[program]
     done = subprocess.run(
         [sys.executable, "-c", text], env={"RAFTKV_ENDPOINTS": healthy.endpoints}, capture_output=True, text=True

@@ -6,8 +6,6 @@ import raftkv
 from raftkv.errors import NoSpace
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
-
 pytestmark = pytest.mark.integration
 
 MIB = 1024 * 1024
@@ -20,7 +18,7 @@ def fill(kv: raftkv.Client, value: bytes) -> None:
         kv.put(f"k{number % 50}", value)
 
 
-def test_the_quota_refuses_and_deleting_and_compacting_make_room(make_cluster: StartCluster) -> None:
+def test_the_quota_refuses_and_deleting_and_compacting_make_room(make_cluster):
     cluster = make_cluster(environment=QUOTA).start()
     value = b"v" * 64 * 1024
     with raftkv.Client(cluster.endpoints, timeout=10) as kv:

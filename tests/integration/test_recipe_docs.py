@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv_jepsen.machines.cluster import Cluster
 
 pytestmark = pytest.mark.integration
 
@@ -29,13 +28,13 @@ def snippets() -> list[Any]:
     return found
 
 
-def test_every_recipe_has_a_snippet() -> None:
+def test_every_recipe_has_a_snippet():
     recipes = {name for name in vars(raftkv.Client) if not name.startswith("_")}
     assert [name for name in sorted(recipes) if f"kv.{name}(" not in "".join(str(s.values) for s in snippets())] == []
 
 
 @pytest.mark.parametrize("code", snippets())
-async def test_snippet(healthy: Cluster, code: str, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_snippet(healthy, code, capsys):
     compiled: CodeType = compile(
         code.replace(ENDPOINTS, healthy.endpoints), str(PAGE), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
     )

@@ -2,7 +2,7 @@
 
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -165,14 +165,14 @@ def story_of(row: Row) -> str:
     return " ".join(re.findall(r"`([a-z_]+)`", row.recipe.partition(",")[0]))
 
 
-def test_every_recipe_has_a_row() -> None:
+def test_every_recipe_has_a_row():
     assert sorted(story_of(row) for row in rows()) == sorted(STORIES)
     recipes = {name for name in vars(raftkv.Client) if not name.startswith("_")}
     assert recipes == {name.partition(" ")[0] for name in STORIES}
 
 
 @pytest.fixture(scope="module")
-def guarded() -> Iterator[Cluster]:
+def guarded():
     with Cluster(ClusterOptions(environment=ENVIRONMENT, size=1)) as cluster:
         found(cluster.start())
         with raftkv.Client(cluster.endpoints, user=ROOT[0], password=ROOT[1]) as root:
@@ -188,7 +188,7 @@ def allow(root: Client, user: str, kind: Any, rights: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("row", rows(), ids=story_of)
-def test_the_listed_rights_are_enough_and_needed(guarded: Cluster, row: Row) -> None:
+def test_the_listed_rights_are_enough_and_needed(guarded, row):
     story, name = STORIES[story_of(row)], story_of(row).replace(" ", "-")
     with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as root:
         for left_out in ("", "read", "write"):

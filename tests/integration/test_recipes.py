@@ -4,9 +4,7 @@ import threading
 
 import pytest
 
-import raftkv
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotANumber, NotHeld
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -20,7 +18,7 @@ TTL_S = 3.0
 # Election.
 
 
-def test_an_election_from_campaign_to_succession(kv: raftkv.Client) -> None:
+def test_an_election_from_campaign_to_succession(kv):
     first, second = kv.election("office"), kv.election("office")
     assert first.leader() is None
     heard: list[tuple[bytes, int]] = []
@@ -62,7 +60,7 @@ def test_an_election_from_campaign_to_succession(kv: raftkv.Client) -> None:
     assert kv.leases() == []
 
 
-def test_a_slow_observer_sees_each_leader_and_value(kv: raftkv.Client) -> None:
+def test_a_slow_observer_sees_each_leader_and_value(kv):
     """Also those whose time was over before it looked again, and when nobody led in between."""
     observed = kv.election("slow").observe()
     seen, expected = [], []
@@ -81,7 +79,7 @@ def test_a_slow_observer_sees_each_leader_and_value(kv: raftkv.Client) -> None:
     assert seen == expected
 
 
-def test_an_observer_goes_on_when_the_history_is_compacted(kv: raftkv.Client) -> None:
+def test_an_observer_goes_on_when_the_history_is_compacted(kv):
     observed, election = kv.election("compacted").observe(), kv.election("compacted")
     election.campaign("a")
     assert next(observed).value == b"a"
@@ -92,7 +90,7 @@ def test_an_observer_goes_on_when_the_history_is_compacted(kv: raftkv.Client) ->
     election.resign()
 
 
-def test_elect_on_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_elect_on_the_command_line(healthy, kv):
     code, out, _ = raftkv_(healthy, "elect", "cli", "me", "--", "sh", "-c", 'echo "$RAFTKV_ELECTION_TOKEN"; exit 5')
     assert (code, int(out) > 1) == (5, True)
     assert raftkv_(healthy, "elect", "cli", "--leader")[0] == 3
@@ -107,7 +105,7 @@ def test_elect_on_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:
 # Barriers.
 
 
-def test_a_gate(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_a_gate(healthy, kv):
     gate = kv.barrier("gate")
     gate.wait(0)
     assert gate.close()
@@ -136,7 +134,7 @@ def test_a_gate(healthy: Cluster, kv: raftkv.Client) -> None:
     assert not gate.is_closed(), "it opens when its closer ends"
 
 
-def test_a_meeting_point_is_not_held_up_by_the_dead(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_a_meeting_point_is_not_held_up_by_the_dead(healthy, kv):
     with pytest.raises(NotAcquired):
         kv.double_barrier("late", 2).enter(0.3)
     assert kv.get_prefix("late/") == [], "who gives up leaves nothing behind"
@@ -159,7 +157,7 @@ def test_a_meeting_point_is_not_held_up_by_the_dead(healthy: Cluster, kv: raftkv
 # Queue.
 
 
-def test_a_queue_in_order_and_by_priority(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_a_queue_in_order_and_by_priority(healthy, kv):
     with kv.queue("q") as queue:
         for value, priority in ((b"a", 0), (b"b", 0), (b"first", 7), (b"last", -1)):
             queue.put(value, priority=priority)
@@ -189,7 +187,7 @@ def test_a_queue_in_order_and_by_priority(healthy: Cluster, kv: raftkv.Client) -
     assert not queue.remove(b"0/0")
 
 
-def test_whoever_waits_is_woken_by_puts_and_by_lost_claims(kv: raftkv.Client) -> None:
+def test_whoever_waits_is_woken_by_puts_and_by_lost_claims(kv):
     got: list[bytes] = []
 
     def work() -> None:
@@ -248,7 +246,7 @@ def test_a_queue_on_the_command_line(healthy, kv):
 # Counter and group.
 
 
-def test_a_counter_on_the_command_line(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_a_counter_on_the_command_line(healthy, kv):
     assert raftkv_(healthy, "counter", "c")[1] == "0\n"
     assert raftkv_(healthy, "counter", "c", "5")[1] == "5\n"
     assert raftkv_(healthy, "counter", "c", "-7")[1] == "-2\n"
@@ -260,7 +258,7 @@ def test_a_counter_on_the_command_line(healthy: Cluster, kv: raftkv.Client) -> N
         kv.counter("c").value()
 
 
-def test_a_group_of_the_living(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_a_group_of_the_living(healthy, kv):
     seen: list[list[tuple[bytes, bytes]]] = []
 
     def look() -> None:

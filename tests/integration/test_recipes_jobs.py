@@ -28,7 +28,7 @@ def idle(kv: raftkv.Client, name: str) -> int:
     return kv.count(f"{name}/idle/") + kv.count(f"{name}/lookout")
 
 
-def test_a_job_from_submit_to_success(kv: raftkv.Client) -> None:
+def test_a_job_from_submit_to_success(kv):
     heard: list[tuple[str, str]] = []
     with kv.jobs("way", worker="w1") as jobs:
         submitted = jobs.submit("do it", job_id="a", labels={"team": "x"}, hold=True)
@@ -75,7 +75,7 @@ def test_a_job_from_submit_to_success(kv: raftkv.Client) -> None:
     assert kv.leases() == []
 
 
-def test_order_failure_retry_and_the_end_of_attempts(kv: raftkv.Client) -> None:
+def test_order_failure_retry_and_the_end_of_attempts(kv):
     with kv.jobs("fail") as jobs:
         jobs.submit("low", job_id="low")
         jobs.submit("high", job_id="high", priority=3, attempts=2)
@@ -97,7 +97,7 @@ def test_order_failure_retry_and_the_end_of_attempts(kv: raftkv.Client) -> None:
             jobs.complete("low", low.token, "somebody else's")
 
 
-def test_a_cancelled_job_is_in_nobodys_hands(kv: raftkv.Client) -> None:
+def test_a_cancelled_job_is_in_nobodys_hands(kv):
     with kv.jobs("cancel") as jobs:
         jobs.submit("x", job_id="a")
         claim = jobs.claim(0)
@@ -109,7 +109,7 @@ def test_a_cancelled_job_is_in_nobodys_hands(kv: raftkv.Client) -> None:
             jobs.claim(0)
 
 
-def test_a_dead_workers_job_goes_on_elsewhere_and_its_late_word_does_not_count(healthy, kv) -> None:
+def test_a_dead_workers_job_goes_on_elsewhere_and_its_late_word_does_not_count(healthy, kv):
     with kv.jobs("dead", worker="first") as jobs, kv.jobs("dead", worker="second") as others:
         jobs.submit("x", job_id="a", attempts=2)
         stale = jobs.claim(0)
@@ -147,7 +147,7 @@ def test_a_run_limit_needs_no_worker_to_notice(kv):
         assert waiting.result().id == "b"
 
 
-def test_a_gang_begins_whole_or_not_at_all(kv: raftkv.Client) -> None:
+def test_a_gang_begins_whole_or_not_at_all(kv):
     with kv.jobs("gang") as jobs:
         jobs.submit("x", job_id="a", workers=3)
         with pytest.raises(NotAcquired):
@@ -181,7 +181,7 @@ def test_a_gang_begins_whole_or_not_at_all(kv: raftkv.Client) -> None:
         assert [line["state"] for line in job.history[-2:]] == ["running", "succeeded"], "when all have completed it"
 
 
-def test_two_gangs_do_not_starve_each_other(kv: raftkv.Client) -> None:
+def test_two_gangs_do_not_starve_each_other(kv):
     """Four workers, two jobs for three each, the second one more urgent and later: both get done."""
     done: list[str] = []
 

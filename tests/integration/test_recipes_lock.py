@@ -8,7 +8,6 @@ import pytest
 
 import raftkv
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -16,7 +15,7 @@ pytestmark = pytest.mark.integration
 TTL_S = 3.0
 
 
-def test_first_come_first_served_with_growing_tokens(healthy: Cluster, kv: raftkv.Client) -> None:
+def test_first_come_first_served_with_growing_tokens(healthy, kv):
     """Also among threads of one client, more than it has connections; a timeout gives the place up."""
     order: list[int] = []
     tokens: list[int] = []
@@ -51,7 +50,7 @@ def test_first_come_first_served_with_growing_tokens(healthy: Cluster, kv: raftk
     assert not any(kv.lease_ttl(lease, keys=True).keys for lease in kv.leases())
 
 
-def test_a_stale_holder_is_refused_and_told(kv: raftkv.Client) -> None:
+def test_a_stale_holder_is_refused_and_told(kv):
     lock = kv.lock("guarded")
     lock.acquire()
     mine, token = lock.guard(), lock.token
@@ -74,7 +73,7 @@ def test_a_stale_holder_is_refused_and_told(kv: raftkv.Client) -> None:
     assert kv.get("guarded/value") == b"second"
 
 
-def test_a_token_of_another_lock_is_no_token(kv: raftkv.Client) -> None:
+def test_a_token_of_another_lock_is_no_token(kv):
     with kv.lock("one") as one, kv.lock("two") as two:
         for key, token in ((one.key, two.token), (two.key, one.token), (b"one/", one.token)):
             with pytest.raises(FencingTokenStale):
@@ -87,7 +86,7 @@ def test_a_token_of_another_lock_is_no_token(kv: raftkv.Client) -> None:
     assert kv.get("mixed") == b"both"
 
 
-def test_leaving_the_block_of_a_lost_lock_says_so(kv: raftkv.Client) -> None:
+def test_leaving_the_block_of_a_lost_lock_says_so(kv):
     def lose(then: type[Exception] | None = None) -> None:
         with kv.lock("left", ttl=TTL_S) as lock:
             kv.lease_revoke(lock.queue()[0].lease)
@@ -101,7 +100,7 @@ def test_leaving_the_block_of_a_lost_lock_says_so(kv: raftkv.Client) -> None:
         lose(then=ZeroDivisionError)
 
 
-def test_readers_share_and_writers_do_not(kv: raftkv.Client) -> None:
+def test_readers_share_and_writers_do_not(kv):
     with kv.lock("rw", shared=True), kv.lock("rw", shared=True) as second:
         with pytest.raises(NotAcquired):
             kv.lock("rw").acquire(0)
@@ -128,7 +127,7 @@ def test_readers_share_and_writers_do_not(kv: raftkv.Client) -> None:
     assert entered == ["writer", "reader"], "a reader does not overtake a writer"
 
 
-def test_reentrance_and_misuse(kv: raftkv.Client) -> None:
+def test_reentrance_and_misuse(kv):
     lock = kv.lock("again", reentrant=True)
     with lock, lock:
         assert lock.held
@@ -144,7 +143,7 @@ def test_reentrance_and_misuse(kv: raftkv.Client) -> None:
     assert not any(kv.lease_ttl(lease, keys=True).keys for lease in kv.leases())
 
 
-def test_a_lease_of_the_user_carries_several_locks(kv: raftkv.Client) -> None:
+def test_a_lease_of_the_user_carries_several_locks(kv):
     with kv.lease(5) as lease:
         one, two = kv.lock("mine", lease=lease), kv.lock("mine", lease=lease)
         one.acquire()
@@ -156,7 +155,7 @@ def test_a_lease_of_the_user_carries_several_locks(kv: raftkv.Client) -> None:
     assert two.lost.is_set()
 
 
-async def test_asyncio_and_cancellation(healthy: Cluster) -> None:
+async def test_asyncio_and_cancellation(healthy):
     """Who is cancelled in the queue leaves no place behind."""
     async with raftkv.connect(healthy.endpoints) as kv, kv.lock("async") as lock:
         with pytest.raises(NotAcquired):
@@ -171,7 +170,7 @@ async def test_asyncio_and_cancellation(healthy: Cluster) -> None:
         assert len(await kv.leases()) == 1
 
 
-def test_a_semaphore_by_weight_and_priority(kv: raftkv.Client) -> None:
+def test_a_semaphore_by_weight_and_priority(kv):
     with kv.semaphore("sem", 5, weight=3) as place:
         with kv.semaphore("sem", 5, weight=2):
             with pytest.raises(NotAcquired):
@@ -197,7 +196,7 @@ def test_a_semaphore_by_weight_and_priority(kv: raftkv.Client) -> None:
         kv.semaphore("sem", 6).acquire(0)
 
 
-def test_a_resize_lets_in_who_waits(kv: raftkv.Client) -> None:
+def test_a_resize_lets_in_who_waits(kv):
     with kv.semaphore("grow", 1) as place:
         in_too = threading.Event()
 
@@ -213,7 +212,7 @@ def test_a_resize_lets_in_who_waits(kv: raftkv.Client) -> None:
         thread.join()
 
 
-async def test_hundreds_of_rivals_all_get_their_turn(healthy: Cluster) -> None:
+async def test_hundreds_of_rivals_all_get_their_turn(healthy):
     """Three hundred in one queue, on four connections: each is in once, in the order of its token."""
     tokens: list[int] = []
     opened = [raftkv.connect(healthy.endpoints, timeout=20) for _ in range(4)]
@@ -233,7 +232,7 @@ async def test_hundreds_of_rivals_all_get_their_turn(healthy: Cluster) -> None:
         assert await kv.leases() == []
 
 
-def test_threads_share_one_object(kv: raftkv.Client) -> None:
+def test_threads_share_one_object(kv):
     """Each gets a share of its own, and gives it back."""
     lock, gpus, counts = kv.lock("shared"), kv.semaphore("shared gpus", 2), []
 

@@ -11,7 +11,6 @@ from raftkv.errors import (
     LockLost,
     NotAcquired,
 )
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -20,7 +19,7 @@ from .in_process import raftkv_
 pytestmark = pytest.mark.integration
 
 
-def test_a_pool_from_create_to_delete(kv: raftkv.Client) -> None:
+def test_a_pool_from_create_to_delete(kv):
     pool, licences = kv.pool("gpus"), kv.pool("licences")
     pool.create({"gpu": 4, "mem": 100}, classes={"urgent": 50}, age_weight=10, max_run=3600)
     licences.create({"solver": 1})
@@ -40,7 +39,7 @@ def test_a_pool_from_create_to_delete(kv: raftkv.Client) -> None:
     licences.delete()
 
 
-def test_a_run_that_is_too_long_is_told_and_then_cut_off(kv: raftkv.Client) -> None:
+def test_a_run_that_is_too_long_is_told_and_then_cut_off(kv):
     pool = kv.pool("limits")
     pool.create({"gpu": 1}, max_run=1.0, grace=60, max_wait=0.7)
     started_s = time.monotonic()
@@ -69,7 +68,7 @@ def test_a_run_that_is_too_long_is_told_and_then_cut_off(kv: raftkv.Client) -> N
 
 
 @pytest.mark.long
-def test_pools_survive_the_restart_of_everybody(cluster: Cluster) -> None:
+def test_pools_survive_the_restart_of_everybody(cluster):
     with raftkv.Client(cluster.endpoints, timeout=20) as kv:
         pool = kv.pool("kept")
         pool.create({"gpu": 2}, grace=1)
@@ -126,7 +125,7 @@ def test_the_command_line(healthy, kv, start):
     assert raftkv_(healthy, "pool", "delete", "cli")[0] == 0
 
 
-def test_machines_on_the_command_line(healthy: Cluster) -> None:
+def test_machines_on_the_command_line(healthy):
     def pool(*words: str) -> str:
         code, out, err = raftkv_(healthy, "pool", *words)
         assert code == 0, err

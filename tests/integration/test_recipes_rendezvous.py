@@ -2,14 +2,13 @@
 
 import asyncio
 import threading
-from typing import Any, Callable, Iterator
+from typing import Any, Callable
 
 import pytest
 
 import raftkv
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, NotANumber, QueueEmpty
 from raftkv.recipes.rendezvous_blocking import Store
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.faults import kill_and_pause_leaders
@@ -21,12 +20,12 @@ TIMEOUT_S = 60
 
 
 @pytest.fixture
-def store(kv: raftkv.Client, request: pytest.FixtureRequest) -> Iterator[Store]:
+def store(kv, request):
     with kv.rendezvous(request.node.name, timeout=TIMEOUT_S) as made:
         yield made
 
 
-def test_values(store: Store) -> None:
+def test_values(store):
     with pytest.raises(DeadlineExceeded):
         store.get("a", timeout=0.2)
     store.set("a", "1")
@@ -56,7 +55,7 @@ def test_values(store: Store) -> None:
 
 
 @pytest.mark.parametrize("last", ["", "with a \0 byte"])
-def test_many_values_come_in_the_order_of_their_keys_once_all_exist(store: Store, last: str) -> None:
+def test_many_values_come_in_the_order_of_their_keys_once_all_exist(store, last):
     keys = [*map(str, range(40, 0, -1)), "7", last]
     store = store.prefixed("group")
     store.multi_set(keys[:-1], keys[:-1])
@@ -66,7 +65,7 @@ def test_many_values_come_in_the_order_of_their_keys_once_all_exist(store: Store
     assert store.multi_get(keys) == [key.encode() for key in keys]
 
 
-def test_numbers_are_decimal_text(store: Store) -> None:
+def test_numbers_are_decimal_text(store):
     assert [store.add("n", 5), store.add("n", -2), store.add("n", 0)] == [5, 3, 3]
     assert store.get("n") == b"3"
     store.set("n", "40")
@@ -87,9 +86,7 @@ def test_numbers_are_decimal_text(store: Store) -> None:
         ("", "", "new", b"new", b"new"),
     ],
 )
-def test_compare_set(
-    kv: raftkv.Client, before: str | None, expected: str, desired: str, answer: bytes, after: bytes | None
-) -> None:
+def test_compare_set(kv, before, expected, desired, answer, after):
     with kv.rendezvous(f"cas {before} {expected}") as store:
         if before is not None:
             store.set("k", before)
@@ -97,7 +94,7 @@ def test_compare_set(
         assert (store.get("k") if store.check(["k"]) else None) == after
 
 
-def test_who_waits_is_woken_by_every_kind_of_write(store: Store) -> None:
+def test_who_waits_is_woken_by_every_kind_of_write(store):
     writes = {
         "set": lambda: store.set("set", "x"),
         "add": lambda: store.add("add", 1),
@@ -126,7 +123,7 @@ def test_who_waits_is_woken_by_every_kind_of_write(store: Store) -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["in order", "the last one first"])
-def test_who_waits_for_many_needs_them_all_queues_included(store: Store, order: int) -> None:
+def test_who_waits_for_many_needs_them_all_queues_included(store, order):
     names = [f"n{number:03d}" for number in range(70)]
     queues = set(names[::9])
     woken = threading.Event()
@@ -139,7 +136,7 @@ def test_who_waits_for_many_needs_them_all_queues_included(store: Store, order: 
     assert woken.is_set()
 
 
-def test_queues(store: Store) -> None:
+def test_queues(store):
     assert store.queue_len("q") == 0
     with pytest.raises(QueueEmpty):
         store.queue_pop("q", block=False)
@@ -162,7 +159,7 @@ def test_queues(store: Store) -> None:
     assert sorted(popped) == [b"0", b"1", b"2", b"3"]
 
 
-def test_barriers_are_for_one_use(store: Store) -> None:
+def test_barriers_are_for_one_use(store):
     passed: list[int] = []
 
     def come(number: int) -> None:
@@ -183,7 +180,7 @@ def test_barriers_are_for_one_use(store: Store) -> None:
     assert store.num_keys() == 0
 
 
-def test_prefixes_and_clones(store: Store) -> None:
+def test_prefixes_and_clones(store):
     inner = store.prefixed("B").prefixed("A")
     inner.set("k", "x")
     assert store.get("B/A/k") == b"x"
@@ -199,9 +196,7 @@ def test_prefixes_and_clones(store: Store) -> None:
             twin.set_timeout(bad)
 
 
-def test_a_round_sees_nothing_of_another_and_ends_with_its_last_participant(
-    kv: raftkv.Client, healthy: Cluster
-) -> None:
+def test_a_round_sees_nothing_of_another_and_ends_with_its_last_participant(kv, healthy):
     with raftkv.Client(healthy.endpoints) as other:
         first, same, second = (
             kv.rendezvous("run", 1, ttl=3),
@@ -233,7 +228,7 @@ def test_a_round_sees_nothing_of_another_and_ends_with_its_last_participant(
             kv.rendezvous(*bad)
 
 
-def test_who_was_in_a_life_that_is_over_changes_nothing_in_the_next(kv: raftkv.Client, healthy: Cluster) -> None:
+def test_who_was_in_a_life_that_is_over_changes_nothing_in_the_next(kv, healthy):
     """Found by an hour of faults: the next life has the same name and a lease of the same id, and the old participant went on in it with its old rank."""
     writes: list[Callable[[Store], Any]] = [
         lambda store: store.add("ranks", 1),
@@ -264,7 +259,7 @@ def test_who_was_in_a_life_that_is_over_changes_nothing_in_the_next(kv: raftkv.C
                     assert len({pair.lease for pair in held}) == 1
 
 
-def test_waits_end_with_the_life_that_they_are_in(kv: raftkv.Client, healthy: Cluster) -> None:
+def test_waits_end_with_the_life_that_they_are_in(kv, healthy):
     with raftkv.Client(healthy.endpoints) as other, other.rendezvous("waits", 1, ttl=2) as store:
         store.set("k", "1")
         lease = kv.get_prefix("rdzv/waits/1/")[0].lease
@@ -279,7 +274,7 @@ def test_waits_end_with_the_life_that_they_are_in(kv: raftkv.Client, healthy: Cl
 
 
 @pytest.mark.long
-def test_a_round_goes_on_after_an_outage_that_was_longer_than_its_ttl(cluster: Cluster) -> None:
+def test_a_round_goes_on_after_an_outage_that_was_longer_than_its_ttl(cluster):
     """Nothing expires without a leader, and a new one gives each lease its full time."""
     with raftkv.Client(cluster.endpoints, timeout=60) as kv, kv.rendezvous("outage", ttl=6) as store:
         store.set("before", "1")
@@ -295,7 +290,7 @@ def test_a_round_goes_on_after_an_outage_that_was_longer_than_its_ttl(cluster: C
 
 
 @pytest.mark.long
-async def test_three_hundred_ranks_meet_while_leaders_die(cluster: Cluster) -> None:
+async def test_three_hundred_ranks_meet_while_leaders_die(cluster):
     """Each sets its address, waits for all others, and passes three barriers; nobody's number is given twice."""
     ranks = 300
     numbers: list[int] = []

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 from pathlib import Path
 from subprocess import CompletedProcess
-from typing import Iterator
 
 import pytest
 
@@ -17,7 +16,6 @@ from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.bulk import put_all
 from .in_process import run_in_process
 
@@ -48,7 +46,7 @@ def check_recovered(kv: raftkv.Client) -> None:
     assert kv.range(prefix="k", count_only=True).count == 299
 
 
-def test_a_survivor_becomes_a_cluster_that_others_join(make_cluster: StartCluster) -> None:
+def test_a_survivor_becomes_a_cluster_that_others_join(make_cluster):
     """Its log reaches back only a little: most of what it has is in the store."""
     cluster = make_cluster(environment=SMALL_LOG).start()
     survivor = lose_two(cluster)
@@ -86,7 +84,7 @@ DAMAGES = {
 }
 
 
-def test_the_only_member_goes_on_without_its_damaged_log(make_cluster: StartCluster) -> None:
+def test_the_only_member_goes_on_without_its_damaged_log(make_cluster):
     cluster = make_cluster(size=1, environment=SMALL_LOG).start()
     node = cluster.nodes[0]
     with raftkv.Client(cluster.endpoints) as kv:
@@ -108,7 +106,7 @@ def test_the_only_member_goes_on_without_its_damaged_log(make_cluster: StartClus
         kv.put("after", "it")
 
 
-def test_it_asks_first_and_leaves_the_old_cluster_behind(cluster: Cluster) -> None:
+def test_it_asks_first_and_leaves_the_old_cluster_behind(cluster):
     """Without the right answer nothing is changed; with it, neither members nor clients of the old cluster mistake the new one for it."""
     survivor = lose_two(cluster)
     refused = recover(survivor.data_directory, typed="yes\n")
@@ -140,7 +138,7 @@ def test_it_asks_first_and_leaves_the_old_cluster_behind(cluster: Cluster) -> No
     assert status["leader"] == survivor.name
 
 
-def test_a_cluster_that_lives_is_left_alone(cluster: Cluster) -> None:
+def test_a_cluster_that_lives_is_left_alone(cluster):
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("x", "y")
     running = recover(cluster.nodes[0].data_directory, "--yes")
@@ -156,7 +154,7 @@ def test_a_cluster_that_lives_is_left_alone(cluster: Cluster) -> None:
     cluster.wait_applied_equal()
 
 
-def test_what_is_no_data_directory_is_refused_in_one_line(tmp_path: Path) -> None:
+def test_what_is_no_data_directory_is_refused_in_one_line(tmp_path):
     done = recover(tmp_path / "n9", "--yes")
     assert done.returncode == 2
     assert "there is no data directory" in done.stderr
@@ -164,7 +162,7 @@ def test_what_is_no_data_directory_is_refused_in_one_line(tmp_path: Path) -> Non
 
 
 @pytest.fixture
-def volume(tmp_path: Path) -> Iterator[Path]:
+def volume(tmp_path):
     """A fresh ext4 volume, mounted below a read-only file system, as in a container."""
     made: list[SmallDisk] = []
     try:
@@ -188,7 +186,7 @@ def owners(path: Path) -> set[int]:
     return {entry.lstat().st_uid for entry in path.rglob("*") if entry.name != "lost+found"}
 
 
-def test_backup_and_survivor_on_a_mounted_volume(make_cluster: StartCluster, volume: Path) -> None:
+def test_backup_and_survivor_on_a_mounted_volume(make_cluster, volume):
     """The directory cannot be renamed and nothing can be made beside it. What root repairs stays the member's own."""
     cluster = make_cluster(size=1, environment=SMALL_LOG)
     node = cluster.nodes[0]

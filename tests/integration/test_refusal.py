@@ -5,12 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .conftest import StartCluster
 
 pytestmark = pytest.mark.integration
 
@@ -57,7 +55,7 @@ def flip_bit(path: Path, offset: int) -> None:
 
 
 @pytest.fixture
-def single(make_cluster: StartCluster) -> Cluster:
+def single(make_cluster):
     """One member, ready, with a little data."""
     cluster = make_cluster(size=1).start()
     with cluster.nodes[0].connect() as connection:
@@ -65,7 +63,7 @@ def single(make_cluster: StartCluster) -> Cluster:
     return cluster
 
 
-def test_second_daemon_on_the_same_directory(single: Cluster, make_cluster: StartCluster) -> None:
+def test_second_daemon_on_the_same_directory(single, make_cluster):
     """The first one goes on."""
     node = single.nodes[0]
     spare = make_cluster(size=1).nodes[0]
@@ -80,7 +78,7 @@ def test_second_daemon_on_the_same_directory(single: Cluster, make_cluster: Star
         assert connection.get(b"key") == b"value"
 
 
-def test_directory_of_a_cluster_with_another_name(single: Cluster) -> None:
+def test_directory_of_a_cluster_with_another_name(single):
     """Both names are in the line."""
     node = single.nodes[0]
     assert node.terminate() == 0
@@ -93,7 +91,7 @@ def test_directory_of_a_cluster_with_another_name(single: Cluster) -> None:
     assert node.cluster_name in line, line
 
 
-def test_directory_of_another_member(cluster: Cluster) -> None:
+def test_directory_of_another_member(cluster):
     """n2 started on n1's directory names both."""
     first, second = cluster.nodes[:2]
     assert second.terminate() == 0
@@ -107,7 +105,7 @@ def test_directory_of_another_member(cluster: Cluster) -> None:
     assert "n2" in line, line
 
 
-def test_directory_of_another_cluster_with_the_same_name(cluster: Cluster) -> None:
+def test_directory_of_another_cluster_with_the_same_name(cluster):
     """A volume of last week's cluster: names and addresses agree, the random cluster ids do not. It must not vote here."""
     with cluster.leader().connect() as connection:
         connection.put(b"last-week", b"x")
@@ -127,7 +125,7 @@ def test_directory_of_another_cluster_with_the_same_name(cluster: Cluster) -> No
         assert connection.get(b"last-week") is None
 
 
-def test_wiped_directory_of_an_existing_member(cluster: Cluster) -> None:
+def test_wiped_directory_of_an_existing_member(cluster):
     """A voter that forgot what it acknowledged could elect a leader that lacks it: its peers refuse the new incarnation."""
     leader = cluster.leader()
     victim = cluster.others(leader)[0]
@@ -143,7 +141,7 @@ def test_wiped_directory_of_an_existing_member(cluster: Cluster) -> None:
         assert connection.get(b"key") == b"value"
 
 
-def test_wiped_majority(cluster: Cluster) -> None:
+def test_wiped_majority(cluster):
     """Together they could elect a leader without any data. The member that has the data keeps it, and goes on."""
     survivor = cluster.leader()
     with survivor.connect() as connection:
@@ -159,7 +157,7 @@ def test_wiped_majority(cluster: Cluster) -> None:
     wait_until(lambda: "no_quorum" in (survivor.status() or {}).get("errors", []), "the survivor to miss them")
 
 
-def test_corruption_in_the_middle_of_the_log(make_cluster: StartCluster) -> None:
+def test_corruption_in_the_middle_of_the_log(make_cluster):
     """Damage with good records behind it, and no other member: file, offset and advice, and the file is left as it is."""
     cluster = make_cluster(size=1, environment={"RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "60000"}).start()
     node = cluster.nodes[0]
@@ -179,7 +177,7 @@ def test_corruption_in_the_middle_of_the_log(make_cluster: StartCluster) -> None
     last_words(node.start())  # a second start does not forget what the first one found
 
 
-def test_torn_tail_of_the_log_is_cut_and_served(make_cluster: StartCluster) -> None:
+def test_torn_tail_of_the_log_is_cut_and_served(make_cluster):
     """The last record half written is what a power loss leaves: it was never acknowledged, and it is no corruption."""
     cluster = make_cluster(size=1, environment={"RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "60000"}).start()
     node = cluster.nodes[0]
@@ -200,7 +198,7 @@ def test_torn_tail_of_the_log_is_cut_and_served(make_cluster: StartCluster) -> N
         connection.put(b"after", b"2")
 
 
-def test_corruption_of_one_member_is_no_matter_for_the_others(make_cluster: StartCluster) -> None:
+def test_corruption_of_one_member_is_no_matter_for_the_others(make_cluster):
     """The cluster serves while the damaged member stays down."""
     cluster = make_cluster(environment={**SMALL_LOG, "RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "60000"}).start()
     leader = cluster.leader()
@@ -220,7 +218,7 @@ def test_corruption_of_one_member_is_no_matter_for_the_others(make_cluster: Star
         assert connection.get(b"key/10") == b"needle-10-" * 20
 
 
-def test_unwritable_data_directory(make_cluster: StartCluster) -> None:
+def test_unwritable_data_directory(make_cluster):
     """A file where the directory should be."""
     node = make_cluster(size=1).nodes[0]
     node.data_directory.write_text("not a directory")
@@ -228,7 +226,7 @@ def test_unwritable_data_directory(make_cluster: StartCluster) -> None:
     assert str(node.data_directory) in line
 
 
-def test_port_in_use(single: Cluster, make_cluster: StartCluster) -> None:
+def test_port_in_use(single, make_cluster):
     """The port is in the line."""
     spare = make_cluster(size=1).nodes[0]
     process = start_as(spare, listen=single.nodes[0].client_endpoint)
@@ -249,7 +247,7 @@ def test_port_in_use(single: Cluster, make_cluster: StartCluster) -> None:
         ({"name": ""}, "name"),
     ],
 )
-def test_bad_setting(make_cluster: StartCluster, overrides: dict[str, str], word: str) -> None:
+def test_bad_setting(make_cluster, overrides, word):
     """One line that names the setting, exit code 1 or 2, nothing created."""
     node = make_cluster(size=1).nodes[0]
     own = {"peer": node.peer_endpoint, "port": node.client_endpoint.rpartition(":")[2]}
@@ -264,7 +262,7 @@ def test_bad_setting(make_cluster: StartCluster, overrides: dict[str, str], word
     assert not node.data_directory.exists()
 
 
-def test_bad_setting_in_the_environment(make_cluster: StartCluster) -> None:
+def test_bad_setting_in_the_environment(make_cluster):
     """A limit that is no number names its variable."""
     node = make_cluster(size=1, environment={"RAFTKV_LIMITS_KEY_BYTES_MAX": "many"}).nodes[0]
     process = node.start()

@@ -18,7 +18,6 @@ from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.process import run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.bulk import put_all
 
 pytestmark = pytest.mark.integration
@@ -27,7 +26,7 @@ OPEN_FILES = 320
 GREETING = PREFACE + msgpack.packb([1, 0, [HELLO, hello_options(cluster_name=None, session=None, client="idle")]])
 
 
-def test_more_clients_than_open_files(make_cluster: StartCluster) -> None:
+def test_more_clients_than_open_files(make_cluster):
     """The log begins new segments meanwhile: without a descriptor for them every member would have to stop."""
     cluster = make_cluster(environment=SMALL_LOG)
     for node in cluster.nodes:
@@ -65,7 +64,7 @@ USER = 100_000 + os.getpid()  # threads are counted for each user, and another r
 
 
 @pytest.fixture
-def limited_user(make_cluster: StartCluster) -> tuple[str, ...]:
+def limited_user(make_cluster):
     """The launcher of a user whose number of threads is limited: root's is not."""
     if os.geteuid() != 0 or shutil.which("setpriv") is None:
         pytest.skip("only root can start processes of another user")
@@ -74,7 +73,7 @@ def limited_user(make_cluster: StartCluster) -> tuple[str, ...]:
     return ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", *options, "prlimit", "--nproc=50")
 
 
-def test_no_thread_can_be_started(make_cluster: StartCluster, limited_user: tuple[str, ...]) -> None:
+def test_no_thread_can_be_started(make_cluster, limited_user):
     """LMDB needs one for each copy of the store. Everything else has its threads from the start."""
     cluster = make_cluster(environment=SMALL_LOG)
     os.chown(cluster.directory, USER, USER)
@@ -108,16 +107,14 @@ def test_no_thread_can_be_started(make_cluster: StartCluster, limited_user: tupl
     ("limit", "problem"),
     [("--as=400000000", "address space: 381 MiB"), ("--data=100000000", "private memory: 95 MiB")],
 )
-def test_a_limit_below_what_a_member_needs_is_refused_at_the_start(
-    make_cluster: StartCluster, limit: str, problem: str
-) -> None:
+def test_a_limit_below_what_a_member_needs_is_refused_at_the_start(make_cluster, limit, problem):
     (node,) = make_cluster(size=1).nodes
     node.launcher = ("prlimit", limit)
     assert node.start().wait_exit(20) == 1
     assert node.daemon.log_text().splitlines()[-1].startswith(f"raftkv serve: {problem}")
 
 
-def test_too_few_threads_are_refused_at_the_start(make_cluster: StartCluster, limited_user: tuple[str, ...]) -> None:
+def test_too_few_threads_are_refused_at_the_start(make_cluster, limited_user):
     cluster = make_cluster(size=1)
     os.chown(cluster.directory, USER, USER)
     (node,) = cluster.nodes
@@ -134,7 +131,7 @@ sys.stdin.read()
 """
 
 
-def test_a_snapshot_is_installed_while_another_process_reads_the_store(make_cluster: StartCluster) -> None:
+def test_a_snapshot_is_installed_while_another_process_reads_the_store(make_cluster):
     """A backup tool, for example. The member goes on, and also starts again, while the old store is still open there."""
     cluster = make_cluster(environment=SMALL_LOG).start()
     leader = cluster.leader()

@@ -13,7 +13,6 @@ from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.damage import place_in_store
 
-from .conftest import StartCluster
 from .test_refusal import damage, find_in_log, flip_bit, last_words
 
 pytestmark = pytest.mark.integration
@@ -24,7 +23,7 @@ FLAGS_AT = 10  # in the header of a page
 
 
 @pytest.fixture
-def cluster(make_cluster: StartCluster) -> Cluster:
+def cluster(make_cluster):
     """The logs do not go back to the beginning."""
     return make_cluster(environment=SMALL_LOG).start()
 
@@ -43,7 +42,7 @@ def fill(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("how", ["stopped", "killed"])
-def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster: Cluster, how: str) -> None:
+def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster, how):
     """Term, vote and log are whole: it stays a voter, and the others need not do anything."""
     fill(cluster)
     leader = cluster.leader()
@@ -67,7 +66,7 @@ def test_a_member_with_a_damaged_store_gets_a_snapshot(cluster: Cluster, how: st
     assert "damaged" not in victim.daemon.log_text()
 
 
-def test_without_self_repair_a_damaged_member_stops(cluster: Cluster) -> None:
+def test_without_self_repair_a_damaged_member_stops(cluster):
     """For those who want to look first: nothing has changed, and the line says what to do."""
     fill(cluster)
     victim = cluster.followers()[0]
@@ -84,7 +83,7 @@ def test_without_self_repair_a_damaged_member_stops(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_store_is_damaged_while_the_member_runs(cluster: Cluster, role: str) -> None:
+def test_a_store_is_damaged_while_the_member_runs(cluster, role):
     """The first read that meets the damage ends the member's part, and no client gets a wrong answer."""
     fill(cluster)
     cluster.wait_applied_equal()
@@ -106,7 +105,7 @@ def test_a_store_is_damaged_while_the_member_runs(cluster: Cluster, role: str) -
     assert victim.own_dump() == cluster.others(victim)[0].own_dump()
 
 
-def test_a_flipped_bit_in_the_log_is_flipped_back(cluster: Cluster) -> None:
+def test_a_flipped_bit_in_the_log_is_flipped_back(cluster):
     """In the middle, and in the last record: without help from the others."""
     with cluster.leader().connect() as connection:
         for number in range(20):
@@ -123,7 +122,7 @@ def test_a_flipped_bit_in_the_log_is_flipped_back(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("needle", [b"needle-10-", b"needle-19-"], ids=["the middle", "the last record"])
-def test_a_damaged_log_is_filled_up_by_the_others(make_cluster: StartCluster, needle: bytes) -> None:
+def test_a_damaged_log_is_filled_up_by_the_others(make_cluster, needle):
     """What the member had acknowledged is in the part that is gone. The others have it, and then it votes again."""
     cluster = make_cluster(environment={"RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "60000"}).start()
     leader = cluster.leader()
@@ -145,7 +144,7 @@ def test_a_damaged_log_is_filled_up_by_the_others(make_cluster: StartCluster, ne
         assert connection.get(b"needle/19") == b"needle-19-" * 20
 
 
-def test_an_acknowledged_write_in_a_damaged_last_record(make_cluster: StartCluster) -> None:
+def test_an_acknowledged_write_in_a_damaged_last_record(make_cluster):
     """The only other member that runs lacks the write: they must not go on without it."""
     cluster = make_cluster(environment={"RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "60000"}).start()
     leader = cluster.leader()
@@ -174,7 +173,7 @@ def test_an_acknowledged_write_in_a_damaged_last_record(make_cluster: StartClust
     cluster.wait_applied_equal()
 
 
-def test_every_member_is_damaged_in_another_place(cluster: Cluster) -> None:
+def test_every_member_is_damaged_in_another_place(cluster):
     """Two have whole logs and no store, one has a whole store and not all of its log: together they have everything."""
     fill(cluster)
     with cluster.leader().connect() as connection:
@@ -193,7 +192,7 @@ def test_every_member_is_damaged_in_another_place(cluster: Cluster) -> None:
         assert connection.get(b"key/99") == b"value-299-" * 50
 
 
-def test_a_bit_flips_in_each_store(cluster: Cluster) -> None:
+def test_a_bit_flips_in_each_store(cluster):
     """No member has a whole one. The bits are flipped back."""
     fill(cluster)
     draw = random.Random(1)
@@ -206,7 +205,7 @@ def test_a_bit_flips_in_each_store(cluster: Cluster) -> None:
         assert connection.get(b"key/99") == b"value-299-" * 50
 
 
-def test_the_only_member_of_a_cluster(make_cluster: StartCluster) -> None:
+def test_the_only_member_of_a_cluster(make_cluster):
     """One bit of its store is flipped back. More damage ends it, and it says what is left to do."""
     cluster = make_cluster(size=1, environment=SMALL_LOG).start()
     (node,) = cluster.nodes

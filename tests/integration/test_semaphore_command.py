@@ -20,7 +20,7 @@ def semaphore(healthy: Cluster, *words: str, code: int = 0) -> Any:
     return done
 
 
-def test_room_is_given_by_weight_and_comes_back(healthy: Cluster) -> None:
+def test_room_is_given_by_weight_and_comes_back(healthy):
     words = ("--capacity", "3", "--weight", "2")
     said = semaphore(
         healthy, "gpu", *words, "--", "sh", "-c", "echo $RAFTKV_SEMAPHORE_NAME; echo $RAFTKV_SEMAPHORE_TOKEN"

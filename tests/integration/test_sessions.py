@@ -12,12 +12,10 @@ import raftkv
 from raftkv.errors import RaftKVError, SessionExpired, SessionWindow
 from raftkv.limits import DEFAULT_LIMITS
 from raftkv.wire import commands, protocol
-from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
+from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.native import NativeConnection
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
-
-from .conftest import StartCluster
 
 pytestmark = pytest.mark.integration
 
@@ -48,7 +46,7 @@ def open_session(node: Node, session: bytes, *, ack_below: int = 1, register: bo
     return connection
 
 
-def test_resent_on_the_same_connection_and_on_another(cluster: Cluster) -> None:
+def test_resent_on_the_same_connection_and_on_another(cluster):
     """Three copies, one effect, one answer."""
     leader, session = cluster.leader(), os.urandom(16)
     with open_session(leader, session, register=True) as connection:
@@ -60,7 +58,7 @@ def test_resent_on_the_same_connection_and_on_another(cluster: Cluster) -> None:
     assert answers == [answers[0]] * 3
 
 
-def test_copies_in_one_burst(cluster: Cluster) -> None:
+def test_copies_in_one_burst(cluster):
     """Duplicates inside one entry."""
     with open_session(cluster.leader(), os.urandom(16), register=True) as connection:
         ids = connection.send(*[increment(1)] * 50, *[increment(2)] * 50)
@@ -69,7 +67,7 @@ def test_copies_in_one_burst(cluster: Cluster) -> None:
         assert connection.get(COUNTER) == b"2"
 
 
-def test_resent_to_the_next_leader(cluster: Cluster) -> None:
+def test_resent_to_the_next_leader(cluster):
     """The answer that the first leader gave, from the second, which has it from the log."""
     leader, session = cluster.leader(), os.urandom(16)
     with open_session(leader, session, register=True) as connection:
@@ -80,7 +78,7 @@ def test_resent_to_the_next_leader(cluster: Cluster) -> None:
         assert connection.get(COUNTER) == b"10"
 
 
-def test_resent_to_a_leader_that_came_by_snapshot(make_cluster: StartCluster) -> None:
+def test_resent_to_a_leader_that_came_by_snapshot(make_cluster):
     """Sessions and their answers are part of the snapshot."""
     cluster = make_cluster(environment=SMALL_LOG).start()
     leader, session = cluster.leader(), os.urandom(16)
@@ -103,7 +101,7 @@ def test_resent_to_a_leader_that_came_by_snapshot(make_cluster: StartCluster) ->
         assert connection.get(COUNTER) == b"1"
 
 
-def test_unknown_session_is_never_applied(cluster: Cluster) -> None:
+def test_unknown_session_is_never_applied(cluster):
     """Without `register` a session that nobody knows may have expired: unknown outcome, no effect now."""
     with open_session(cluster.leader(), os.urandom(16)) as connection:
         with pytest.raises(SessionExpired) as refused:
@@ -112,7 +110,7 @@ def test_unknown_session_is_never_applied(cluster: Cluster) -> None:
         assert connection.get(COUNTER) is None
 
 
-def test_sequence_below_the_window_is_refused(cluster: Cluster) -> None:
+def test_sequence_below_the_window_is_refused(cluster):
     """Acknowledged answers are forgotten; a copy of such a request must not be applied again."""
     leader, session = cluster.leader(), os.urandom(16)
     with open_session(leader, session, register=True) as connection:
@@ -126,7 +124,7 @@ def test_sequence_below_the_window_is_refused(cluster: Cluster) -> None:
         assert connection.get(COUNTER) == b"2"
 
 
-def test_what_was_given_up_and_comes_late_is_refused(cluster: Cluster) -> None:
+def test_what_was_given_up_and_comes_late_is_refused(cluster):
     """Its client went on over another connection, with its next write; the one that it gave up has stayed in the first one's way."""
     leader, session = cluster.leader(), os.urandom(16)
     with (
@@ -140,7 +138,7 @@ def test_what_was_given_up_and_comes_late_is_refused(cluster: Cluster) -> None:
         assert second.get(COUNTER) == b"1"
 
 
-def test_refusals_are_remembered_too(cluster: Cluster) -> None:
+def test_refusals_are_remembered_too(cluster):
     """A retry of a command that failed gets the same failure, even if it would succeed by now."""
     command = [commands.INCREMENT, 1, b"text", 1]
     with cluster.leader().connect() as connection:

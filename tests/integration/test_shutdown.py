@@ -10,12 +10,10 @@ import pytest
 
 from raftkv.errors import RaftKVError
 from raftkv.wire import commands, protocol
-from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.native import ConnectionEnded
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.ledger import UNKNOWN, check_everywhere
 from .harness.offices import is_too_slow
 from .harness.workload import LibraryWorkload, gap_s
@@ -29,12 +27,12 @@ LOG_LEVEL_LINE = re.compile(r"log level\W+(?:is |now |set to )*(\w+)", re.IGNORE
 
 
 @pytest.fixture
-def cluster(healthy: Cluster) -> Cluster:
+def cluster(healthy):
     """One for the whole file: whoever ends comes back."""
     return healthy
 
 
-def test_sigterm_of_the_leader_hands_leadership_over(cluster: Cluster) -> None:
+def test_sigterm_of_the_leader_hands_leadership_over(cluster):
     """Exit code 0 within the grace period, no election timeout for the clients, nothing lost."""
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(200)
@@ -53,7 +51,7 @@ def test_sigterm_of_the_leader_hands_leadership_over(cluster: Cluster) -> None:
     check_everywhere(cluster, ledger)
 
 
-def test_sigterm_of_a_follower_costs_nothing(cluster: Cluster) -> None:
+def test_sigterm_of_a_follower_costs_nothing(cluster):
     """Exit code 0 and no gap."""
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(100)
@@ -66,7 +64,7 @@ def test_sigterm_of_a_follower_costs_nothing(cluster: Cluster) -> None:
     check_everywhere(cluster, ledger)
 
 
-def test_all_members_end_cleanly_and_come_back(cluster: Cluster) -> None:
+def test_all_members_end_cleanly_and_come_back(cluster):
     """The last one has nobody to hand over to, and still ends within the grace period with exit code 0. Ctrl-C does the same as SIGTERM."""
     with cluster.leader().connect() as connection:
         connection.put(b"kept", b"1")
@@ -78,7 +76,7 @@ def test_all_members_end_cleanly_and_come_back(cluster: Cluster) -> None:
         assert connection.get(b"kept") == b"1"
 
 
-def test_second_sigterm_ends_at_once(cluster: Cluster) -> None:
+def test_second_sigterm_ends_at_once(cluster):
     """With both followers paused the first one waits for a successor that cannot come."""
     leader = cluster.leader()
     with leader.connect() as connection:
@@ -92,7 +90,7 @@ def test_second_sigterm_ends_at_once(cluster: Cluster) -> None:
         assert "second signal SIGTERM: exiting at once" in leader.daemon.log_text()
 
 
-def test_leadership_moves_around_under_load(cluster: Cluster) -> None:
+def test_leadership_moves_around_under_load(cluster):
     """Asked for, six times in a row: each transfer is one election, without a pause worth the name."""
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(100)
@@ -119,7 +117,7 @@ def asked_to_hand_over(leader: Node, target: Node) -> float | None:
     return asked_at_s
 
 
-def test_sigterm_right_after_the_start(make_cluster: StartCluster) -> None:
+def test_sigterm_right_after_the_start(make_cluster):
     """A member that has found nobody yet ends as cleanly."""
     cluster = make_cluster()
     node = cluster.nodes[0]
@@ -128,7 +126,7 @@ def test_sigterm_right_after_the_start(make_cluster: StartCluster) -> None:
     assert node.terminate(EXIT_MAX_S) == 0
 
 
-def test_requests_in_flight_are_answered_before_the_end(cluster: Cluster) -> None:
+def test_requests_in_flight_are_answered_before_the_end(cluster):
     """What was taken before SIGTERM is finished or refused, never dropped silently while others are served."""
     leader = cluster.leader()
     with leader.connect() as connection:
@@ -147,7 +145,7 @@ def test_requests_in_flight_are_answered_before_the_end(cluster: Cluster) -> Non
         assert all(connection.get(b"flight/%d" % number) == b"x" for number in acknowledged)
 
 
-def test_sigusr2_changes_the_log_level(cluster: Cluster) -> None:
+def test_sigusr2_changes_the_log_level(cluster):
     """It says the new level, and goes on serving."""
     node = cluster.nodes[0]
     assert len({asked_log_level(node) for _ in range(3)}) >= 2
@@ -168,7 +166,7 @@ def asked_log_level(node: Node) -> str:
 
 
 @pytest.mark.parametrize("launcher", [("env", "--block-signal=TERM"), ("unshare", "--pid", "--fork", "--kill-child")])
-def test_sigterm_before_the_member_runs(make_cluster: StartCluster, launcher: tuple[str, ...]) -> None:
+def test_sigterm_before_the_member_runs(make_cluster, launcher):
     """The image starts it like this, because the kernel drops signals to process 1 that have no handler yet."""
     if launcher[0] == "unshare" and os.geteuid() != 0:
         pytest.skip("a process namespace needs root")

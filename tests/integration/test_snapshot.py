@@ -2,7 +2,6 @@
 
 import re
 import time
-from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
 
@@ -16,7 +15,6 @@ from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.proxy import LossyProxy
 from raftkv_jepsen.machines.waiting import wait_until
 
-from .conftest import StartCluster
 from .harness.bulk import put_all
 from .harness.ledger import Ledger, check_everywhere
 from .harness.offices import move_leader
@@ -107,7 +105,7 @@ def figure(node: Node, name: str) -> int:
 
 
 @pytest.fixture
-def late(make_cluster: StartCluster) -> Iterator[Late]:
+def late(make_cluster):
     """n3 was away while the log was compacted, and is back behind a proxy."""
     with closing(PortReservations()) as ports:
         real, port = f"127.0.0.1:{ports.take()}", ports.take()
@@ -136,7 +134,7 @@ def late(make_cluster: StartCluster) -> Iterator[Late]:
         late.cut()
 
 
-def test_a_transfer_outlives_broken_connections(late: Late) -> None:
+def test_a_transfer_outlives_broken_connections(late):
     """Reset in the middle, then away for longer than an election timeout: the bytes that had arrived are not sent again."""
     late.wait_sent(0.3)
     assert late.proxy is not None
@@ -152,7 +150,7 @@ def test_a_transfer_outlives_broken_connections(late: Late) -> None:
     check_everywhere(late.cluster, Ledger())
 
 
-def test_a_transfer_keeps_to_its_budget_and_outlives_the_receiver(late: Late) -> None:
+def test_a_transfer_keeps_to_its_budget_and_outlives_the_receiver(late):
     """So many bytes in a second. Then kill -9 in the middle: the next process goes on with what the first has received."""
     late.wait_sent(0.1)
     started_s, sent_bytes = time.monotonic(), late.sent_bytes()
@@ -168,7 +166,7 @@ def test_a_transfer_keeps_to_its_budget_and_outlives_the_receiver(late: Late) ->
     check_everywhere(late.cluster, Ledger())
 
 
-def test_two_followers_are_served_at_once(make_cluster: StartCluster) -> None:
+def test_two_followers_are_served_at_once(make_cluster):
     """One copy of the store serves both, neither waits for the other, and the writers of the remaining three do not notice."""
     cluster = make_cluster(size=5, environment=SLOW_SNAPSHOTS).start()
     leader = cluster.leader()
@@ -198,7 +196,7 @@ def test_two_followers_are_served_at_once(make_cluster: StartCluster) -> None:
     check_everywhere(cluster, ledger)
 
 
-def test_a_follower_within_the_bound_is_served_from_the_log(make_cluster: StartCluster) -> None:
+def test_a_follower_within_the_bound_is_served_from_the_log(make_cluster):
     """The log is kept for who is behind, up to `log_retained_*` and (see above) not beyond it: no snapshot is made for little."""
     retained = {**SMALL_LOG, "RAFTKV_LIMITS_LOG_RETAINED_BYTES_MAX": str(16 * MIB)}
     retained["RAFTKV_LIMITS_LOG_RETAINED_ENTRIES_MAX"] = "10000"
@@ -215,12 +213,12 @@ def test_a_follower_within_the_bound_is_served_from_the_log(make_cluster: StartC
 
 
 @pytest.fixture
-def small(make_cluster: StartCluster) -> Cluster:
+def small(make_cluster):
     """Three members whose log reaches back only a few entries."""
     return make_cluster(environment=SMALL_LOG).start()
 
 
-def test_follower_returns_by_snapshot_while_the_leader_serves(small: Cluster) -> None:
+def test_follower_returns_by_snapshot_while_the_leader_serves(small):
     """Brought up to date and equal, without a pause for the writers; then all members come back from snapshot plus log."""
     leader = small.leader()
     follower = small.others(leader)[0]
@@ -249,7 +247,7 @@ def test_follower_returns_by_snapshot_while_the_leader_serves(small: Cluster) ->
     assert {b"%s/%d" % (prefix, number) for prefix in (b"bulk", b"more") for number in range(BULK_KEYS)} <= found
 
 
-def test_both_sides_killed_in_the_middle_of_a_snapshot(make_cluster: StartCluster) -> None:
+def test_both_sides_killed_in_the_middle_of_a_snapshot(make_cluster):
     """Half a snapshot whose sender is gone is no state: the next leader sends its own, and all end equal."""
     cluster = make_cluster(environment=SLOW_SNAPSHOTS).start()
     leader = cluster.leader()
@@ -268,7 +266,7 @@ def test_both_sides_killed_in_the_middle_of_a_snapshot(make_cluster: StartCluste
     check_everywhere(cluster, Ledger())
 
 
-def test_disk_of_the_log_stays_bounded(small: Cluster) -> None:
+def test_disk_of_the_log_stays_bounded(small):
     """The WAL of every leader shrinks while it leads; several, because what drives compaction has a phase in each office."""
     with raftkv.Client(small.endpoints) as kv:
         for turn in range(4):

@@ -73,7 +73,7 @@ def host_of(name: str) -> str:
 
 
 @pytest.fixture
-def shop(tmp_path: Path) -> Shop:
+def shop(tmp_path):
     return Shop(tmp_path)
 
 
@@ -108,7 +108,7 @@ class Town:
 
 
 @pytest.fixture
-def town(make_cluster: StartCluster, shop: Shop) -> Town:
+def town(make_cluster, shop):
     """Serving, for a test that leaves it changed."""
     return start(make_cluster, shop)
 
@@ -333,7 +333,7 @@ def shown_by(town: Town, node: Node) -> Any:
         return tls.getpeercert()
 
 
-def test_a_member_with_the_certificate_of_another_is_not_heard(make_cluster: StartCluster, shop: Shop) -> None:
+def test_a_member_with_the_certificate_of_another_is_not_heard(make_cluster, shop):
     town = start(make_cluster, shop)
     victim = next(node for node in town.cluster.nodes if node is not town.leader())
     other = next(node for node in town.cluster.nodes if node is not victim)
@@ -362,7 +362,7 @@ def test_a_member_with_the_certificate_of_another_is_not_heard(make_cluster: Sta
     assert row["leader"] in ("", None), "nobody told it, or it has ended because a majority refuses it"
 
 
-def test_a_cluster_that_lives_is_not_recovered_however_it_speaks(town: Town) -> None:
+def test_a_cluster_that_lives_is_not_recovered_however_it_speaks(town):
     stopped = next(node for node in town.cluster.nodes if node is not town.leader())
     assert stopped.terminate() == 0
     words = ("recover", "--yes", "--data-dir", str(stopped.data_directory))
@@ -376,7 +376,7 @@ def test_a_cluster_that_lives_is_not_recovered_however_it_speaks(town: Town) -> 
     assert code == 0, error
 
 
-def test_the_name_in_a_certificate_is_the_user_at_every_door(town: Town) -> None:
+def test_the_name_in_a_certificate_is_the_user_at_every_door(town):
     shop = town.shop
     nobody = raftkv.Tls(shop.ca_file, *shop.issue("eve", "client", common_name="eve"))
     ann = raftkv.Tls(shop.ca_file, *shop.issue("ann", "client", common_name="ann"))
@@ -455,7 +455,7 @@ def test_handshakes_that_never_end_stop_nobody(shared_town):
             line.close()
 
 
-def test_a_member_joins_over_tls(town: Town) -> None:
+def test_a_member_joins_over_tls(town):
     asked = town.cluster.nodes[0]
     joining = town.cluster.add_node("n4", join=asked.client_endpoint, environment=town.shop.settings("n4"))
     joining.environment["RAFTKV_ADVERTISE_PEER"] = joining.peer_endpoint = (

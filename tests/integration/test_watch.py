@@ -7,14 +7,13 @@ import threading
 import time
 from pathlib import Path
 from statistics import median
-from typing import Any, Iterator
+from typing import Any
 
 import pytest
 
 import raftkv
 from raftkv.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
-from raftkv_jepsen.machines.netns import Network
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -76,7 +75,7 @@ class Watcher:
 
 
 @pytest.fixture
-def watchers() -> Iterator[list[Watcher]]:
+def watchers():
     made: list[Watcher] = []
     yield made
     for watcher in made:
@@ -119,9 +118,7 @@ def change_leader(cluster: Cluster, how: str) -> None:
     leader.wait_ready()
 
 
-def test_changes_of_the_leader_under_a_watch_leave_no_gap_and_no_duplicate(
-    cluster: Cluster, watchers: list[Watcher]
-) -> None:
+def test_changes_of_the_leader_under_a_watch_leave_no_gap_and_no_duplicate(cluster, watchers):
     begin = put(cluster.endpoints, "begin")
     watchers += [Watcher(cluster.endpoints), Watcher(cluster.followers()[0].client_endpoint)]
     with LibraryWorkload(cluster.endpoints, pause_s=0.01) as workload:
@@ -138,7 +135,7 @@ def test_changes_of_the_leader_under_a_watch_leave_no_gap_and_no_duplicate(
         assert watcher.heard == expected
 
 
-def test_a_member_that_shuts_down_sends_its_watches_on(cluster: Cluster, watchers: list[Watcher]) -> None:
+def test_a_member_that_shuts_down_sends_its_watches_on(cluster, watchers):
     leader = cluster.leader()
     watchers.append(Watcher(cluster.endpoints))
     leader.terminate()
@@ -148,9 +145,7 @@ def test_a_member_that_shuts_down_sends_its_watches_on(cluster: Cluster, watcher
 
 
 @pytest.mark.netns
-def test_a_watch_on_a_member_that_is_cut_off_moves_on(
-    network: Network, separated: Cluster, watchers: list[Watcher]
-) -> None:
+def test_a_watch_on_a_member_that_is_cut_off_moves_on(network, separated, watchers):
     """The client reaches it all the time: it is the member that has to say that it knows nothing any more."""
     follower = separated.followers()[0]
     others = separated.others(follower)
@@ -164,7 +159,7 @@ def test_a_watch_on_a_member_that_is_cut_off_moves_on(
     network.heal()
 
 
-def test_a_watch_on_a_member_that_stands_still_moves_on(cluster: Cluster, watchers: list[Watcher]) -> None:
+def test_a_watch_on_a_member_that_stands_still_moves_on(cluster, watchers):
     """Not a byte comes any more, also no reset: only the missing signs of life tell."""
     leader = cluster.leader()
     watchers.append(Watcher(cluster.endpoints))
@@ -229,7 +224,7 @@ def anonymous_bytes(pid):
     return int(line.split()[1]) * 1024
 
 
-def test_a_thousand_watches_and_a_thousand_waits(healthy: Cluster) -> None:
+def test_a_thousand_watches_and_a_thousand_waits(healthy):
     """On a hundred connections: each hears twenty changes in order; all waits are answered by one write."""
 
     async def main() -> None:
@@ -278,7 +273,7 @@ def test_what_was_compacted_meanwhile_is_said_also_by_a_member_that_was_away(clu
             assert next(watch).value == b"4"
 
 
-def test_the_command_line_goes_on_across_a_leader_change_and_ends_with_ctrl_c(cluster: Cluster, tmp_path: Path) -> None:
+def test_the_command_line_goes_on_across_a_leader_change_and_ends_with_ctrl_c(cluster, tmp_path):
     output = tmp_path / "watch.out"
     first = put(cluster.endpoints, "job/1", "a")
     watching = Process(

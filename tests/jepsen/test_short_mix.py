@@ -1,7 +1,5 @@
 """A short mix of faults on real processes, and a planted bug that the same harness must find."""
 
-from pathlib import Path
-
 import pytest
 
 from raftkv_jepsen.checkers.verdict import VALID
@@ -45,7 +43,7 @@ def test_a_mix_of_faults_breaks_no_promise(tmp_path, machines, nemesis, time_s):
     assert "<svg" in write_report(result, tmp_path).with_name(NAME).read_text()
 
 
-def test_the_same_harness_finds_stale_reads(tmp_path: Path) -> None:
+def test_the_same_harness_finds_stale_reads(tmp_path):
     for turn in range(TRIES):
         options = Options(
             time_s=STALE.time_s,

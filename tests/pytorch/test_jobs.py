@@ -72,7 +72,7 @@ def test_an_unmodified_script_meets_through_the_proxy(shared_cluster, ports, sta
 
 
 @pytest.fixture
-def entry_point() -> None:
+def entry_point():
     """torchrun finds the backend by the entry point of the installed package."""
     from importlib.metadata import entry_points
 

@@ -76,7 +76,7 @@ def stores(shared_cluster, ports, start, request):
     return Stores(shared_cluster, request.node.name, ports, start)
 
 
-def test_every_method_and_its_errors(stores: Stores) -> None:
+def test_every_method_and_its_errors(stores):
     same = stores.same
     assert same("get a missing key", in_vain(lambda s: s.get("never"))) == "DistStoreError"
     assert same("wait in vain", lambda s: s.wait(["never"], SHORT)) == "DistStoreError"
@@ -107,7 +107,7 @@ def test_every_method_and_its_errors(stores: Stores) -> None:
     same("list", lambda s: sorted(key for key in s.list_keys() if not key.startswith("init")))
 
 
-def test_queues(stores: Stores) -> None:
+def test_queues(stores):
     same = stores.same
     assert same("length of none", lambda s: s.queue_len("q")) == 0
     assert same("pop of none", lambda s: s.queue_pop("q", False)) == "QueueEmptyError"
@@ -171,7 +171,7 @@ def test_workers_of_a_data_loader_use_the_store(shared_cluster, start, method):
     )
 
 
-def test_prefixes_and_clones(stores: Stores) -> None:
+def test_prefixes_and_clones(stores):
     import torch.distributed as dist
 
     same = stores.same
@@ -191,7 +191,7 @@ def test_prefixes_and_clones(stores: Stores) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
-def test_random_calls(stores: Stores, seed: int) -> None:
+def test_random_calls(stores, seed):
     draw = random.Random(seed)
     keys = ["a", "b", "c"]
     values = ["", "1", "7", "x"]

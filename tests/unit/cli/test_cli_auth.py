@@ -10,9 +10,6 @@ from raftkv.errors import AuthFailed
 from raftkv_cli import secrets
 from raftkv_cli.probe import ProbeReply
 
-from .cluster import Cluster
-from .conftest import RunCli
-
 OK, FAILED, USAGE = 0, 1, 2
 
 
@@ -31,23 +28,14 @@ OK, FAILED, USAGE = 0, 1, 2
         ([], {"RAFTKV_USER": "", "RAFTKV_PASSWORD": "left over"}, (None, "")),
     ],
 )
-def test_the_login_comes_from_options_and_variables(
-    cli: RunCli,
-    cluster: Cluster,
-    monkeypatch: pytest.MonkeyPatch,
-    words: list[str],
-    variables: dict[str, str],
-    login: tuple[Any, str],
-) -> None:
+def test_the_login_comes_from_options_and_variables(cli, cluster, monkeypatch, words, variables, login):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert cli(*words, "put", "k", "v").code == OK
     assert cluster.options("user", "password") == [login]
 
 
-def test_a_password_is_asked_for_on_the_terminal(
-    cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Any
-) -> None:
+def test_a_password_is_asked_for_on_the_terminal(cli, cluster, monkeypatch, tmp_path):
     monkeypatch.setattr(secrets, "TERMINAL", str(tmp_path / "none"))
     result = cli("--user", "ann", "put", "k", "v")
     assert result.code == USAGE
@@ -59,7 +47,7 @@ def test_a_password_is_asked_for_on_the_terminal(
     assert cluster.options("user", "password") == [("ann", "answer to Password of ann: ")]
 
 
-def test_the_list_of_all_locks_asks_for_the_password(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_list_of_all_locks_asks_for_the_password(cli, monkeypatch):
     """It needs no client, only a route of the console."""
     logins: list[bytes] = []
 
@@ -74,12 +62,12 @@ def test_the_list_of_all_locks_asks_for_the_password(cli: RunCli, monkeypatch: p
 
 
 @pytest.mark.parametrize("words", [["--password", "x"], ["--user", ":x"], ["--user", ""]])
-def test_a_user_has_a_name(cli: RunCli, cluster: Cluster, words: list[str]) -> None:
+def test_a_user_has_a_name(cli, cluster, words):
     assert cli(*words, "get", "k").code == USAGE
     assert cluster.options("user", "password") == []
 
 
-def test_a_refused_login_is_one_line(cli: RunCli, cluster: Cluster) -> None:
+def test_a_refused_login_is_one_line(cli, cluster):
     cluster.error = AuthFailed()
     code, output, line = cli("--user", "ann:x", "put", "k", "v")
     assert (code, output) == (FAILED, b"")
@@ -106,9 +94,7 @@ def test_a_refused_login_is_one_line(cli: RunCli, cluster: Cluster) -> None:
         (["auth", "disable"], b"", ("auth_disable", {})),
     ],
 )
-def test_changes_of_users_and_roles(
-    cli: RunCli, cluster: Cluster, words: list[str], stdin: bytes, asked: tuple[str, dict[str, Any]]
-) -> None:
+def test_changes_of_users_and_roles(cli, cluster, words, stdin, asked):
     cluster.instead[asked[0]] = lambda *_: None
     assert cli(*words, stdin=stdin) == (OK, b"OK\n", "")
     assert cluster.asked == [asked]
@@ -126,7 +112,7 @@ def test_changes_of_users_and_roles(
         (["", "--from-key", "--all"], {"key": b"\0", "range_end": b"\0", "prefix": None}),
     ],
 )
-def test_permissions(cli: RunCli, cluster: Cluster, words: list[str], bounds: dict[str, Any]) -> None:
+def test_permissions(cli, cluster, words, bounds):
     cluster.kv.role_add("r")
     assert cli("role", "grant-permission", "r", "readwrite", *words).code == OK
     assert cli("role", "revoke-permission", "r", *words).code == OK
@@ -136,7 +122,7 @@ def test_permissions(cli: RunCli, cluster: Cluster, words: list[str], bounds: di
     ]
 
 
-def test_output_of_users_roles_and_status(cli: RunCli, cluster: Cluster) -> None:
+def test_output_of_users_roles_and_status(cli, cluster):
     for user in ("ann", "zoe"):
         cluster.kv.user_add(user, None)
     for role in ("jobs", "r"):
@@ -217,7 +203,7 @@ def test_bad_usage_sends_no_request(bad_usage, words):
         ("secret".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
     ],
 )
-def test_a_password_file_that_is_ambiguous(cli: RunCli, cluster: Cluster, stdin: bytes, cause: str) -> None:
+def test_a_password_file_that_is_ambiguous(cli, cluster, stdin, cause):
     for action in ("add", "passwd"):
         code, _, stderr = cli("user", action, "ann", stdin=stdin)
         assert code in (FAILED, USAGE)
@@ -226,11 +212,11 @@ def test_a_password_file_that_is_ambiguous(cli: RunCli, cluster: Cluster, stdin:
     assert cluster.asked == []
 
 
-def test_a_stray_argument_is_not_repeated_as_it_can_be_a_password(cli: RunCli, cluster: Cluster) -> None:
+def test_a_stray_argument_is_not_repeated_as_it_can_be_a_password(cli, cluster):
     assert "secret" not in cli("user", "add", "ann", "secret").stderr
 
 
-def test_a_new_password_is_typed_twice(cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_password_is_typed_twice(cli, cluster, monkeypatch):
     answers = iter(["one", "one", "one", "two"])
     monkeypatch.setattr("getpass.getpass", lambda prompt: next(answers))
 
@@ -244,7 +230,7 @@ def test_a_new_password_is_typed_twice(cli: RunCli, cluster: Cluster, monkeypatc
         secrets.new_password("ann")
 
 
-def test_a_password_that_is_not_text_is_one_line(cli: RunCli, cluster: Cluster) -> None:
+def test_a_password_that_is_not_text_is_one_line(cli, cluster):
     cluster.instead["user_add"] = lambda name, password: password.encode()
     code, _, line = cli("user", "add", "ann:\udcc3")
     assert (code, line.count("\n")) == (USAGE, 1)

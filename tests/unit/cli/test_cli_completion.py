@@ -3,11 +3,8 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-
-from .conftest import RunCli
 
 
 @pytest.mark.parametrize(
@@ -28,16 +25,16 @@ from .conftest import RunCli
         (["nonsense", "x"], ""),
     ],
 )
-def test_completions(cli: RunCli, typed: list[str], offered: str) -> None:
+def test_completions(cli, typed, offered):
     assert cli("completion", "words", "--", *typed).stdout.decode().split() == offered.split()
 
 
-def test_every_verb_is_offered(cli: RunCli) -> None:
+def test_every_verb_is_offered(cli):
     words = cli("completion", "words", "--", "").stdout.decode().split()
     assert {"put", "get", "completion"} <= {*words}
 
 
-def test_bash_uses_the_script(project: Path, tmp_path: Path) -> None:
+def test_bash_uses_the_script(project, tmp_path):
     script = tmp_path / "raftkv"
     script.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m raftkv "$@"\n')
     script.chmod(0o755)
@@ -51,5 +48,5 @@ def test_bash_uses_the_script(project: Path, tmp_path: Path) -> None:
     assert done.stdout == "submit\n"
 
 
-def test_an_unknown_shell(cli: RunCli) -> None:
+def test_an_unknown_shell(cli):
     assert "not one of bash, zsh, fish" in cli("completion", "tcsh").stderr

@@ -2,19 +2,17 @@
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
 from raftkv_cli.commands import dev
 from raftkv_cli.local_cluster import Member
 
-from .conftest import RunCli
 from .test_cli_local_cluster import StandIns
 
 
 @pytest.fixture(autouse=True)
-def stand_ins(monkeypatch: pytest.MonkeyPatch) -> None:
+def stand_ins(monkeypatch):
     monkeypatch.setattr(dev, "LocalCluster", StandIns)
 
 
@@ -31,9 +29,7 @@ def send_on_ready(monkeypatch: pytest.MonkeyPatch, number: signal.Signals) -> No
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_members_are_announced_and_end_with_the_signal(
-    cli: RunCli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, number: signal.Signals
-) -> None:
+def test_members_are_announced_and_end_with_the_signal(cli, monkeypatch, tmp_path, number):
     send_on_ready(monkeypatch, number)
     code, stdout, stderr = cli("dev", "--port", "0", "--data-dir", str(tmp_path / "d"))
     lines = stdout.decode().splitlines()
@@ -51,14 +47,14 @@ def test_members_are_announced_and_end_with_the_signal(
     assert [line.split()[2:] for line in again.stdout.decode().splitlines()] == [line.split()[2:] for line in lines]
 
 
-def test_a_temporary_directory_is_deleted(cli: RunCli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_temporary_directory_is_deleted(cli, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     send_on_ready(monkeypatch, signal.SIGINT)
     assert cli("dev", "--port", "0", "--nodes", "1").code == 0
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_killed_member_is_reported_and_the_others_continue(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_killed_member_is_reported_and_the_others_continue(cli, monkeypatch):
     pids: list[int] = []
     announce, report_exit = dev.announce, dev.report_exit
 
@@ -84,7 +80,7 @@ def test_a_killed_member_is_reported_and_the_others_continue(cli: RunCli, monkey
     assert "  stand-in listens\n" in stderr
 
 
-def test_a_member_that_has_ended_is_started_again_on_request(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_has_ended_is_started_again_on_request(cli, monkeypatch):
     print_line, report_exit = dev.print_line, dev.report_exit
     lines: list[str] = []
 
@@ -109,7 +105,7 @@ def test_a_member_that_has_ended_is_started_again_on_request(cli: RunCli, monkey
     assert lines[4] != lines[1], "another process"
 
 
-def test_a_cluster_that_cannot_start_says_why(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_that_cannot_start_says_why(cli, monkeypatch):
     monkeypatch.setattr(StandIns, "script", "raise SystemExit('no such luck')")
     code, stdout, stderr = cli("dev", "--port", "0", "--nodes", "1")
     assert code == 1
@@ -119,7 +115,7 @@ def test_a_cluster_that_cannot_start_says_why(cli: RunCli, monkeypatch: pytest.M
     assert stderr.endswith("raftkv dev: the cluster did not start: a member ended\n")
 
 
-def test_it_ends_when_no_member_is_running(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_ends_when_no_member_is_running(cli, monkeypatch):
     print_line = dev.print_line
 
     def say_and_kill(line: str) -> None:

@@ -14,8 +14,6 @@ from raftkv.errors import AuthFailed, UserEmpty
 from raftkv.repairs import user_name
 from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_verb
 
-from .conftest import RunCli
-
 
 def row(number: int, role: str = "follower", **fields: Any) -> dict[str, Any]:
     defaults = {"commit_index": 100, "applied_index": 100, "version": "0.2.0", "cluster_id": "a1", "errors": []}
@@ -31,7 +29,7 @@ MEMBERS = [member(1), member(2), member(3)]
 SILENT = {"role": "unreachable", "errors": ["refused"]}
 
 
-def test_a_healthy_cluster_has_no_findings() -> None:
+def test_a_healthy_cluster_has_no_findings():
     assert diagnose(HEALTHY, MEMBERS) == []
 
 
@@ -80,7 +78,7 @@ def test_a_healthy_cluster_has_no_findings() -> None:
         ([row(1, "leader")], [member(1)], "one voter", "--join"),
     ],
 )
-def test_each_finding_names_its_repair(rows: list[Any], members: list[Member], text: str, repair: str) -> None:
+def test_each_finding_names_its_repair(rows, members, text, repair):
     found = diagnose(rows, members)
     assert any(text in finding.text and repair in finding.repair for finding in found), found
 
@@ -103,7 +101,7 @@ def test_each_finding_names_its_repair(rows: list[Any], members: list[Member], t
         ("name or service not known", "correct the name"),
     ],
 )
-def test_a_client_that_is_refused_is_not_told_to_remove_the_member(reason: str, repair: str) -> None:
+def test_a_client_that_is_refused_is_not_told_to_remove_the_member(reason, repair):
     refused = {"role": "unreachable", "errors": [reason]}
     (found,) = diagnose([row(number, **refused) for number in (1,)], [])
     assert repair in found.repair
@@ -111,33 +109,33 @@ def test_a_client_that_is_refused_is_not_told_to_remove_the_member(reason: str, 
     assert "start it" not in found.repair
 
 
-def test_without_a_quorum_no_member_can_be_removed() -> None:
+def test_without_a_quorum_no_member_can_be_removed():
     found = diagnose([row(1, **SILENT), row(2, **SILENT), row(3, "candidate")], MEMBERS)
     assert "raftkv recover" in found[0].repair
     assert [finding.repair for finding in found[1:]] == [diagnosis.START_AGAIN] * 2
 
 
-def test_a_member_that_joins_is_not_reported_as_missing() -> None:
+def test_a_member_that_joins_is_not_reported_as_missing():
     """It answers, and its address is recorded once it has caught up."""
     joining = member(2, address="", voter=False, learner=True)
     (found,) = diagnose([row(1, "leader"), row(2, "learner")], [member(1), joining])
     assert found.text == "has no vote"
 
 
-def test_a_leader_that_this_client_cannot_ask_is_a_leader() -> None:
+def test_a_leader_that_this_client_cannot_ask_is_a_leader():
     """The others name it, and accept the CA, so its certificate is wrong and not --cacert."""
     foreign = {"role": "unreachable", "errors": ["no TLS: unable to get local issuer certificate"]}
     (found,) = diagnose([row(1, leader="n3"), row(2, leader="n3"), row(3, **foreign)], MEMBERS)
     assert "replace its certificate files" in found.repair
 
 
-def test_an_address_without_a_member() -> None:
+def test_an_address_without_a_member():
     nobody = {"id": 0, "name": "", "endpoint": "n9:2379", **SILENT}
     (found,) = diagnose([*HEALTHY, row(9) | nobody], MEMBERS)
     assert "no member of the cluster has this address" in found.repair
 
 
-def test_a_data_directory_that_has_no_member(cli: RunCli, tmp_path: Path) -> None:
+def test_a_data_directory_that_has_no_member(cli, tmp_path):
     code, stdout, _ = cli("doctor", "--data-dir", str(tmp_path))
     assert code == 0
     assert b"has no member's data" in stdout
@@ -146,7 +144,7 @@ def test_a_data_directory_that_has_no_member(cli: RunCli, tmp_path: Path) -> Non
     assert b"no such directory" in stdout
 
 
-def test_a_log_without_its_member(cli: RunCli, tmp_path: Path) -> None:
+def test_a_log_without_its_member(cli, tmp_path):
     (tmp_path / "wal").mkdir()
     (tmp_path / "wal" / f"{1:016x}-{1:016x}.wal").touch()
     code, stdout, _ = cli("doctor", "--data-dir", str(tmp_path))
@@ -155,7 +153,7 @@ def test_a_log_without_its_member(cli: RunCli, tmp_path: Path) -> None:
     assert b"raftkv member remove" in stdout
 
 
-def test_files_of_another_user(cli: RunCli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_of_another_user(cli, tmp_path, monkeypatch):
     """Root, who runs `raftkv doctor`, can read them, but not the member."""
     (tmp_path / "store").mkdir()
     (tmp_path / "store" / "store.lmdb").touch()
@@ -176,7 +174,7 @@ COMMANDS = sorted(set(re.findall(r"`(raftkv [^`]*)`", re.sub(r'"\n *f?"', "", Pa
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_the_command_line_accepts_the_commands_of_all_repairs(command: str) -> None:
+def test_the_command_line_accepts_the_commands_of_all_repairs(command):
     """The console offers them to be copied."""
     words = re.sub(r"\{.*?\}", "n1", command).replace("REVISION", "7").split()[1:]
     if "--data-dir" not in words:
@@ -184,5 +182,5 @@ def test_the_command_line_accepts_the_commands_of_all_repairs(command: str) -> N
     assert make_plan(with_verb(parse_args(words, (*GLOBAL_OPTIONS, HELP), stop_at_argument=True))).verb
 
 
-def test_there_are_such_commands() -> None:
+def test_there_are_such_commands():
     assert "raftkv recover --data-dir DIR" in COMMANDS

@@ -11,8 +11,6 @@ import pytest
 from raftkv_cli.spec import Verb
 from raftkv_cli.verbs import VERBS, load_verb
 
-from .conftest import RunCli
-
 LOADED = {name: load_verb(name) for name in VERBS}
 VALUED = [
     (name, option.name)
@@ -28,17 +26,17 @@ def required_arguments(verb: Verb) -> list[str]:
 
 
 @pytest.mark.parametrize("name", sorted(VERBS))
-def test_an_option_that_does_not_exist(bad_usage, name: str) -> None:
+def test_an_option_that_does_not_exist(bad_usage, name):
     assert "--no-such" in bad_usage(name, *required_arguments(LOADED[name]), "--no-such")
 
 
 @pytest.mark.parametrize("name", sorted(VERBS))
-def test_an_argument_too_many(bad_usage, name: str) -> None:
+def test_an_argument_too_many(bad_usage, name):
     bad_usage(name, *["x"] * 40)
 
 
 @pytest.mark.parametrize("name", [name for name in sorted(VERBS) if required_arguments(LOADED[name])])
-def test_an_argument_too_few(bad_usage, name: str) -> None:
+def test_an_argument_too_few(bad_usage, name):
     assert "missing" in bad_usage(name)
 
 
@@ -47,7 +45,7 @@ FINE = {("put", "--lease", "-1e999"), ("dev", "--cluster-name", "nan")}  # a hex
 
 
 @pytest.mark.parametrize("name", sorted({name for name, _ in VALUED}))
-def test_an_option_without_its_value_or_with_one_that_is_none(bad_usage, name: str) -> None:
+def test_an_option_without_its_value_or_with_one_that_is_none(bad_usage, name):
     for option in (option for verb, option in VALUED if verb == name):
         assert option in bad_usage(name, *required_arguments(LOADED[name]), option)
         for value in NONSENSE:
@@ -56,7 +54,7 @@ def test_an_option_without_its_value_or_with_one_that_is_none(bad_usage, name: s
 
 
 @pytest.mark.parametrize("name", sorted(VERBS))
-def test_help_is_narrow_and_has_every_option(cli: RunCli, name: str) -> None:
+def test_help_is_narrow_and_has_every_option(cli, name):
     text = cli(name, "--help").stdout.decode()
     verb = LOADED[name]
     assert all(option.name in text for option in verb.options)
@@ -75,7 +73,7 @@ def run_for_real(project: Path, *words: bytes, **pipes: object) -> "subprocess.C
     "name",
     ["get", "lock", *(pytest.param(name, marks=pytest.mark.long) for name in ("semaphore", "pool", "job", "lease"))],
 )
-def test_bytes_that_are_no_text(project: Path, name: str) -> None:
+def test_bytes_that_are_no_text(project, name):
     done = run_for_real(project, name.encode(), b"--no-such-\xff\xfe", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
     assert (done.returncode, done.stdout) == (2, b"")
     assert len(done.stderr.splitlines()) == 1, done.stderr
@@ -85,7 +83,7 @@ ACTIONS = [(verb, action) for verb in VERBS for action in LOADED[verb].actions]
 
 
 @pytest.mark.parametrize(("verb", "action"), ACTIONS, ids=map(" ".join, ACTIONS))
-def test_an_action_has_its_own_help(cli: RunCli, verb: str, action: str) -> None:
+def test_an_action_has_its_own_help(cli, verb, action):
     """Only with its own arguments and options, each of which the page of the verb has, too."""
     actions = LOADED[verb].actions
     text = cli(verb, action, "--help").stdout.decode()

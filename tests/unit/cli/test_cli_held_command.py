@@ -7,8 +7,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from pathlib import Path
-from typing import Callable, Mapping, Sequence
+from typing import Mapping, Sequence
 
 import pytest
 
@@ -17,16 +16,11 @@ from raftkv_cli.call import Call
 from raftkv_cli.main import signals_as_exceptions
 from raftkv_cli.settings import Settings
 
-from .cluster import Cluster
-from .conftest import RunCli
-
 HOLD = held_command.hold_until_signal.__code__
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_between_the_lock_and_the_command_reaches_the_command(
-    monkeypatch: pytest.MonkeyPatch, number: signal.Signals
-) -> None:
+def test_a_signal_between_the_lock_and_the_command_reaches_the_command(monkeypatch, number):
     """Otherwise it would end only this process, and the command would continue without the lock."""
     real = held_command.start
     started: list[subprocess.Popen[bytes]] = []
@@ -63,9 +57,7 @@ def signal_during_the_wait(monkeypatch: pytest.MonkeyPatch, number: signal.Signa
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("send", [signal_on_first_output, signal_during_the_wait])
-def test_a_signal_after_the_first_output_is_a_normal_end(
-    monkeypatch: pytest.MonkeyPatch, send: Callable[[pytest.MonkeyPatch, signal.Signals], None], number: signal.Signals
-) -> None:
+def test_a_signal_after_the_first_output_is_a_normal_end(monkeypatch, send, number):
     """A script that reads the token and then sends a signal gets exit code 0, and the process ends."""
     send(monkeypatch, number)
     with signals_as_exceptions():
@@ -74,7 +66,7 @@ def test_a_signal_after_the_first_output_is_a_normal_end(
         )
 
 
-def test_a_command_that_ignores_sigterm_is_killed_on_the_slowest_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_that_ignores_sigterm_is_killed_on_the_slowest_machine(monkeypatch):
     """Each look at the clock is ten seconds after the last one."""
     words = ["sh", "-c", "trap '' TERM; echo ready; while :; do sleep 1; done"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, process_group=0) as child:
@@ -90,9 +82,7 @@ def test_a_command_that_ignores_sigterm_is_killed_on_the_slowest_machine(monkeyp
 
 
 @pytest.mark.parametrize("words", [("job", "claim"), ("queue", "claim", "q")])
-def test_nothing_is_claimed_without_a_place_for_temporary_files(
-    cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
-) -> None:
+def test_nothing_is_claimed_without_a_place_for_temporary_files(cli, cluster, monkeypatch, words):
     """In a read-only container, a worker would use up the attempts of all jobs."""
 
     def find_none() -> str:
@@ -114,9 +104,7 @@ def test_nothing_is_claimed_without_a_place_for_temporary_files(
         ("#!/no/such/python3 -u\n", 127, "there is no '/no/such/python3'"),
     ],
 )
-def test_scripts_run_as_in_a_shell(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str], content: str, code: int, text: str
-) -> None:
+def test_scripts_run_as_in_a_shell(tmp_path, capfd, content, code, text):
     script = tmp_path / "script"
     script.write_bytes(content.encode())
     script.chmod(0o755)

@@ -16,8 +16,6 @@ from raftkv_cli.connect import open_client
 from raftkv_cli.main import main
 from raftkv_cli.settings import Settings
 
-from .cluster import Cluster
-
 LINES = {
     "lock": ["lock", "name"],
     "semaphore": ["semaphore", "name", "--capacity", "1"],
@@ -72,9 +70,7 @@ def run_verb(name: str, held: Held, monkeypatch: pytest.MonkeyPatch) -> int:
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 @pytest.mark.parametrize("name", VERBS)
-def test_a_signal_right_after_acquiring_releases(
-    name: str, number: signal.Signals, code: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_signal_right_after_acquiring_releases(name, number, code, monkeypatch):
     """The signal arrives at the first line that the verb runs after acquiring."""
     held = Held()
     here = importlib.import_module(f"raftkv_cli.commands.{name}").__file__, holding.__file__
@@ -96,16 +92,14 @@ def test_a_signal_right_after_acquiring_releases(
 
 
 @pytest.mark.parametrize("name", VERBS)
-def test_what_was_not_acquired_is_not_released(
-    name: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_what_was_not_acquired_is_not_released(name, monkeypatch, capfd):
     held = Held(NotAcquired("it was not free"))
     assert run_verb(name, held, monkeypatch) == 4
     assert "not_acquired" in capfd.readouterr().err
     assert held.did == []
 
 
-def test_an_interrupt_revokes_the_leases_of_the_client(cluster: Cluster) -> None:
+def test_an_interrupt_revokes_the_leases_of_the_client(cluster):
     """The signal can arrive after the cluster has granted a lock and before the recipe has recorded it."""
     timeouts: list[float] = []
     cluster.instead["_revoke_kept"] = timeouts.append
@@ -115,7 +109,7 @@ def test_an_interrupt_revokes_the_leases_of_the_client(cluster: Cluster) -> None
     assert timeouts == [2.0]
 
 
-def test_leases_are_not_revoked_otherwise(cluster: Cluster) -> None:
+def test_leases_are_not_revoked_otherwise(cluster):
     with open_client(Settings()):
         pass
     with pytest.raises(NotAcquired), open_client(Settings()):

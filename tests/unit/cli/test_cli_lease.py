@@ -9,15 +9,12 @@ from raftkv_cli.commands import lease as verb
 from raftkv_cli.output import lease_name
 from raftkv_cli.spec import parse_lease
 
-from .cluster import Cluster
-from .conftest import RunCli
-
 OK, FAILED, USAGE, NOT_FOUND, NOT_DONE, INTERRUPTED = 0, 1, 2, 3, 4, 130
 ID = "000000000000007b"
 
 
 @pytest.fixture
-def cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def cluster(cluster, monkeypatch):
     """A lease that is granted has the id ID, two keys, and 1.5 s less."""
     monkeypatch.setattr("raftkv.testing.STEP_S", 0.0)
 
@@ -32,7 +29,7 @@ def cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return cluster
 
 
-def test_a_lease_from_grant_to_revoke(cli: RunCli, cluster: Cluster) -> None:
+def test_a_lease_from_grant_to_revoke(cli, cluster):
     assert cli("lease", "grant", "60") == (OK, f"{ID}\n".encode(), "")
     assert cli("lease", "list").stdout == f"{ID}\n".encode()
     assert cli("lease", "ttl", ID).stdout == b"58.5\n"
@@ -42,7 +39,7 @@ def test_a_lease_from_grant_to_revoke(cli: RunCli, cluster: Cluster) -> None:
     assert cli("lease", "list") == (OK, b"", "")
 
 
-def test_json(cli: RunCli, cluster: Cluster) -> None:
+def test_json(cli, cluster):
     named = {"id": ID, "lease": 123}
     assert cli("lease", "grant", "60", "-o", "json").document == {**named, "ttl": 60.0}
     assert cli("lease", "list", "-o", "json").document == [named]
@@ -52,7 +49,7 @@ def test_json(cli: RunCli, cluster: Cluster) -> None:
     assert cli("lease", "revoke", ID, "-o", "json").document == {**named, "deleted": 2}
 
 
-def test_tables(cli: RunCli, cluster: Cluster) -> None:
+def test_tables(cli, cluster):
     assert cli("lease", "grant", "60", "-o", "table").stdout.split() == [b"ID", b"TTL", ID.encode(), b"60"]
     assert cli("lease", "ttl", ID, "--keys", "-o", "table").stdout.splitlines()[1].split()[:3] == [
         ID.encode(),
@@ -64,7 +61,7 @@ def test_tables(cli: RunCli, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("action", ["revoke", "ttl", "keep-alive"])
-def test_a_lease_that_does_not_exist(cli: RunCli, cluster: Cluster, action: str) -> None:
+def test_a_lease_that_does_not_exist(cli, cluster, action):
     result = cli("lease", action, "ff")
     assert result.code == NOT_FOUND
     assert result.stderr.startswith("raftkv lease: lease_not_found: ")
@@ -94,21 +91,19 @@ def test_bad_input_is_one_line_and_sends_no_request(bad_usage, words, text):
     assert text in bad_usage("lease", *words)
 
 
-def test_put_with_a_lease(cli: RunCli, cluster: Cluster) -> None:
+def test_put_with_a_lease(cli, cluster):
     cli("lease", "grant", "9")
     assert cli("put", "k", "v", "--lease", ID).code == OK
     assert cluster.kv.get_kv("k").lease == 0x7B
     assert cli("put", "k", "v", "--lease", "zz").code == USAGE
 
 
-def test_ids_are_read_as_they_are_shown() -> None:
+def test_ids_are_read_as_they_are_shown():
     for lease_id in (1, 2**63 - 1, -1, -(2**63)):
         assert parse_lease(lease_name(lease_id)) == lease_id
 
 
-def test_keep_alive_continues_until_the_lease_has_ended(
-    cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_keep_alive_continues_until_the_lease_has_ended(cli, cluster, monkeypatch):
     cli("lease", "grant", "9")
     pauses: list[float] = []
 
@@ -123,9 +118,7 @@ def test_keep_alive_continues_until_the_lease_has_ended(
     assert pauses == [3.0, 3.0, 3.0]
 
 
-def test_keep_alive_survives_a_short_outage_and_ends_on_ctrl_c(
-    cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_keep_alive_survives_a_short_outage_and_ends_on_ctrl_c(cli, cluster, monkeypatch):
     calls: list[int] = []
 
     def renew(lease_id: int) -> float:
@@ -142,8 +135,6 @@ def test_keep_alive_survives_a_short_outage_and_ends_on_ctrl_c(
     assert len(calls) == 4
 
 
-def test_keep_alive_fails_when_the_lease_may_have_expired(
-    cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_keep_alive_fails_when_the_lease_may_have_expired(cli, cluster, monkeypatch):
     cluster.error = NoQuorum()
     assert cli("lease", "keep-alive", ID).code == NOT_DONE

@@ -57,7 +57,7 @@ def call(**options: object) -> Call:
     return Call({}, {f"--{name.replace('_', '-')}": value for name, value in options.items()}, "value", Settings())
 
 
-def test_a_saved_layout_is_loaded(tmp_path: Path) -> None:
+def test_a_saved_layout_is_loaded(tmp_path):
     layout = Layout(tmp_path / "d", "dev", consecutive_ports(2379, 3))
     assert [place.client for place in layout.places] == ["127.0.0.1:2379", "127.0.0.1:2381", "127.0.0.1:2383"]
     assert [place.peer for place in layout.places] == ["127.0.0.1:2380", "127.0.0.1:2382", "127.0.0.1:2384"]
@@ -66,7 +66,7 @@ def test_a_saved_layout_is_loaded(tmp_path: Path) -> None:
     assert load_layout(layout.directory) == layout
 
 
-def test_options_that_contradict_the_existing_cluster_are_refused(tmp_path: Path) -> None:
+def test_options_that_contradict_the_existing_cluster_are_refused(tmp_path):
     made = choose_layout(call(nodes=5, port=3000, cluster_name="x"), tmp_path)
     made.save()
     assert choose_layout(call(), tmp_path) == made
@@ -82,25 +82,25 @@ def test_options_that_contradict_the_existing_cluster_are_refused(tmp_path: Path
 
 
 @pytest.mark.parametrize("content", ["", "[]", "{}", '{"cluster_name": "x", "ports": [1]}'])
-def test_a_damaged_layout_is_one_line(tmp_path: Path, content: str) -> None:
+def test_a_damaged_layout_is_one_line(tmp_path, content):
     (tmp_path / "cluster.json").write_text(content)
     with pytest.raises(Failed, match=r"cluster\.json is damaged"):
         load_layout(tmp_path)
 
 
-def test_a_directory_with_other_content_is_refused(tmp_path: Path) -> None:
+def test_a_directory_with_other_content_is_refused(tmp_path):
     (tmp_path / "thesis.tex").touch()
     with pytest.raises(Failed, match="not a directory of raftkv dev"):
         load_layout(tmp_path)
 
 
-def test_free_ports_differ() -> None:
+def test_free_ports_differ():
     ports = [port for pair in free_ports(5) for port in pair]
     assert len(set(ports)) == 10
     assert min(ports) >= 61_000, "a program that asks for any port gets a lower one"
 
 
-def test_a_taken_port_is_named_before_anything_starts(tmp_path: Path) -> None:
+def test_a_taken_port_is_named_before_anything_starts(tmp_path):
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         port = taken.getsockname()[1]
         layout = Layout(tmp_path / "d", "dev", (*free_ports(1), (port, free_ports(1)[0][0])))
@@ -109,7 +109,7 @@ def test_a_taken_port_is_named_before_anything_starts(tmp_path: Path) -> None:
         assert not layout.directory.exists()
 
 
-def test_members_start_crash_and_stop(tmp_path: Path) -> None:
+def test_members_start_crash_and_stop(tmp_path):
     layout = Layout(tmp_path / "d", "dev", free_ports(3))
     with StandIns(layout) as cluster:
         cluster.start()
@@ -133,7 +133,7 @@ def test_members_start_crash_and_stop(tmp_path: Path) -> None:
     assert not any(member.running for member in cluster.members.values())
 
 
-def test_a_member_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
+def test_a_member_that_ignores_sigterm_is_killed(tmp_path):
     class Stubborn(StandIns):
         script = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + STAND_IN
 
@@ -146,7 +146,7 @@ def test_a_member_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
         assert process.returncode == -signal.SIGKILL
 
 
-def test_not_ready_when_a_member_has_ended(tmp_path: Path) -> None:
+def test_not_ready_when_a_member_has_ended(tmp_path):
     class Dying(StandIns):
         script = "raise SystemExit('no such luck')"
 
@@ -168,7 +168,7 @@ sys.stdin.readline()
 """
 
 
-def test_a_child_ends_when_its_parent_is_killed() -> None:
+def test_a_child_ends_when_its_parent_is_killed():
     environment = {**os.environ, **parent_death.environment()}
     del environment[parent_death.VARIABLE]
     parent = subprocess.Popen(
@@ -191,14 +191,14 @@ def has_ended(pid: int) -> bool:
         return True
 
 
-def test_a_child_whose_parent_has_already_ended_ends_at_once() -> None:
+def test_a_child_whose_parent_has_already_ended_ends_at_once():
     environment = {**os.environ, **parent_death.environment(), parent_death.VARIABLE: "1"}
     done = subprocess.run([sys.executable, "-c", CHILD], env=environment, capture_output=True, timeout=DEADLINE_SECONDS)
     assert done.returncode == -signal.SIGTERM
     assert done.stdout == b""
 
 
-def test_signals_only_wake_the_inbox() -> None:
+def test_signals_only_wake_the_inbox():
     before = signal.getsignal(signal.SIGUSR1)
     with SignalInbox([signal.SIGUSR1]) as inbox:
         assert inbox.wait(0) == set()
@@ -208,7 +208,7 @@ def test_signals_only_wake_the_inbox() -> None:
     assert signal.getsignal(signal.SIGUSR1) == before
 
 
-def test_members_do_not_run_the_raftkv_of_the_working_directory(tmp_path: Path) -> None:
+def test_members_do_not_run_the_raftkv_of_the_working_directory(tmp_path):
     """As when `raftkv dev` is started in a checkout of another version."""
     (tmp_path / "raftkv_cli").mkdir()
     (tmp_path / "raftkv_cli" / "__main__.py").write_text("raise SystemExit('another version')")

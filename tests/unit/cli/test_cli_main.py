@@ -6,7 +6,6 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Callable
 
 import pytest
 
@@ -15,9 +14,6 @@ from raftkv_cli.call import Call
 from raftkv_cli.main import print_refusal, signals_as_exceptions
 from raftkv_cli.settings import Settings
 from raftkv_cli.verbs import VERBS
-
-from .cluster import Cluster
-from .conftest import RunCli
 
 BAD_USAGE = [
     ([], "a verb is missing"),
@@ -95,7 +91,7 @@ BAD_USAGE = [
 
 
 @pytest.mark.parametrize("words", [["--join-usr", "root:secret"], ["--join-usr=root:secret"]])
-def test_a_misspelled_option_is_named_without_its_value(cli: RunCli, words: list[str]) -> None:
+def test_a_misspelled_option_is_named_without_its_value(cli, words):
     code, _, stderr = cli("serve", *words)
     assert code == 2
     assert "--join-usr" in stderr
@@ -107,7 +103,7 @@ def test_bad_usage_is_one_line_and_sends_no_request(bad_usage, words, complaint)
     assert complaint in bad_usage(*words)
 
 
-def test_a_bad_variable_is_named(cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bad_variable_is_named(cli, cluster, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", "here and there")
     code, _, stderr = cli("get", "k")
     assert code == 2
@@ -139,9 +135,7 @@ ENDINGS = [
     ENDINGS,
     ids=[f"{error.code}-{error.may_have_happened}" for error, _, _ in ENDINGS],
 )
-def test_errors_become_exit_codes(
-    cli: RunCli, cluster: Cluster, error: errors.RaftKVError, code_of_write: int, code_of_read: int
-) -> None:
+def test_errors_become_exit_codes(cli, cluster, error, code_of_write, code_of_read):
     cluster.error = error
     for words, expected in [
         (["put", "k", "v"], code_of_write),
@@ -158,7 +152,7 @@ def test_errors_become_exit_codes(
         assert ("may have happened" in stderr) == (expected == 5 or error.code == "outcome_unknown")
 
 
-def test_only_a_wait_that_is_over_has_the_exit_code_of_the_user() -> None:
+def test_only_a_wait_that_is_over_has_the_exit_code_of_the_user():
     call = Call({}, {"--conflict-exit-code": 75}, "value", Settings())
     error = errors.NotAcquired()
     assert print_refusal("lock", error, True, call) == 75
@@ -166,12 +160,12 @@ def test_only_a_wait_that_is_over_has_the_exit_code_of_the_user() -> None:
     assert print_refusal("lock", errors.Unreachable(), True, call) == 4
 
 
-def test_control_characters_in_a_message_are_escaped(cli: RunCli, cluster: Cluster) -> None:
+def test_control_characters_in_a_message_are_escaped(cli, cluster):
     cluster.error = errors.InvalidRequest("two\nlines and \x1b[31mred")
     assert cli("get", "k").stderr == "raftkv get: invalid_request: two lines and \\x1b[31mred\n"
 
 
-def test_an_internal_error_is_one_line(cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_is_one_line(cli, cluster, monkeypatch):
     cluster.instead["status"] = lambda: None  # what a bug looks like
     code, _, stderr = cli("status")
     assert code == 1
@@ -182,7 +176,7 @@ def test_an_internal_error_is_one_line(cli: RunCli, cluster: Cluster, monkeypatc
         cli("status")
 
 
-def test_interrupt_is_quiet(cli: RunCli, cluster: Cluster) -> None:
+def test_interrupt_is_quiet(cli, cluster):
     cluster.error = KeyboardInterrupt()  # raised where an error is
     assert cli("put", "k", "v") == (130, b"", "")
 
@@ -197,7 +191,7 @@ def test_interrupt_is_quiet(cli: RunCli, cluster: Cluster) -> None:
         (b'\n\nput k "unclosed\n', "line 3"),
     ],
 )
-def test_a_bad_transaction_names_its_line(cli: RunCli, cluster: Cluster, script: bytes, complaint: str) -> None:
+def test_a_bad_transaction_names_its_line(cli, cluster, script, complaint):
     code, stdout, stderr = cli("txn", stdin=script)
     assert (code, stdout) == (1, b"")
     assert stderr.startswith("raftkv txn: standard input: ")
@@ -205,21 +199,21 @@ def test_a_bad_transaction_names_its_line(cli: RunCli, cluster: Cluster, script:
     assert cluster.asked == []
 
 
-def test_a_missing_file_is_named(cli: RunCli, cluster: Cluster) -> None:
+def test_a_missing_file_is_named(cli, cluster):
     code, _, stderr = cli("txn", "/no/such/file")
     assert code == 1
     assert stderr == "raftkv txn: /no/such/file: No such file or directory\n"
 
 
 @pytest.mark.parametrize("words", [["--help"], ["-h"], ["help"]])
-def test_help(cli: RunCli, words: list[str]) -> None:
+def test_help(cli, words):
     code, stdout, stderr = cli(*words)
     assert (code, stderr) == (0, "")
     assert all(f"  {verb} " in stdout.decode() for verb in VERBS)
 
 
 @pytest.mark.parametrize("verb", sorted(VERBS))
-def test_help_of_a_verb(cli: RunCli, verb: str) -> None:
+def test_help_of_a_verb(cli, verb):
     texts = {cli(*words).stdout for words in ([verb, "--help"], ["--help", verb], ["help", verb], [verb, "-h"])}
     assert len(texts) == 1
     (text,) = texts
@@ -230,7 +224,7 @@ def environment(project: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join((str(project), str(project / "cli")))}
 
 
-def test_a_closed_pipe_is_no_error(project: Path) -> None:
+def test_a_closed_pipe_is_no_error(project):
     """`raftkv --help | true`: the pipe is closed before anything is written."""
     read_end, write_end = os.pipe()
     os.close(read_end)
@@ -242,13 +236,13 @@ def test_a_closed_pipe_is_no_error(project: Path) -> None:
 
 @pytest.mark.parametrize(("words", "code"), [("--help", 0), ("get", 2)])
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
-def test_closed_outputs_change_nothing(project: Path, words: str, code: int, closed: str) -> None:
+def test_closed_outputs_change_nothing(project, words, code, closed):
     """As some cron jobs and supervisors start programs."""
     command = ["sh", "-c", f'exec "$@" {closed}', "sh", sys.executable, "-m", "raftkv_cli", words]
     assert subprocess.run(command, env=environment(project), timeout=30, check=False).returncode == code
 
 
-def test_a_full_disk_is_one_line(project: Path) -> None:
+def test_a_full_disk_is_one_line(project):
     command = [sys.executable, "-m", "raftkv_cli", "--help"]
     with open("/dev/full", "wb") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, env=environment(project), timeout=30)
@@ -257,7 +251,7 @@ def test_a_full_disk_is_one_line(project: Path) -> None:
 
 
 @pytest.mark.parametrize(("verb", "exit_code"), [("serve", 0), ("watch", 143), ("--help", 143)])
-def test_sigterm_while_process_1_of_a_container_starts(project: Path, verb: str, exit_code: int) -> None:
+def test_sigterm_while_process_1_of_a_container_starts(project, verb, exit_code):
     """The image blocks the signal until the program has a handler. A member that ends when asked to has not failed."""
 
     def signal_that_waits() -> None:
@@ -270,7 +264,7 @@ def test_sigterm_while_process_1_of_a_container_starts(project: Path, verb: str,
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_that_arrives_in_a_destructor_is_not_lost(number: signal.Signals) -> None:
+def test_a_signal_that_arrives_in_a_destructor_is_not_lost(number):
     class Ending:
         def __del__(self) -> None:
             signal.raise_signal(number)
@@ -284,13 +278,7 @@ def test_a_signal_that_arrives_in_a_destructor_is_not_lost(number: signal.Signal
 
 
 @pytest.mark.parametrize("verb", ["dev", "serve"])
-def test_missing_packages_of_a_member_are_named(
-    cli: RunCli,
-    monkeypatch: pytest.MonkeyPatch,
-    new_closed_address: Callable[[], str],
-    tmp_path: Path,
-    verb: str,
-) -> None:
+def test_missing_packages_of_a_member_are_named(cli, monkeypatch, new_closed_address, tmp_path, verb):
     """In one line, before any process starts."""
     monkeypatch.setitem(sys.modules, "uvloop", None)
     monkeypatch.setitem(sys.modules, "lmdb", None)
@@ -301,14 +289,14 @@ def test_missing_packages_of_a_member_are_named(
     assert err == f"raftkv {verb}: missing_extra: raftkv {verb} needs uvloop, lmdb: pip install 'raftkv[server]'\n"
 
 
-def test_without_a_cluster_the_way_to_one_is_named(cli: RunCli, cluster: Cluster) -> None:
+def test_without_a_cluster_the_way_to_one_is_named(cli, cluster):
     """Only for the default endpoint: a user who named another one has a cluster."""
     cluster.error = errors.Unreachable("no answer")
     assert "`raftkv dev`" in cli("get", "k").stderr
     assert "`raftkv dev`" not in cli("get", "k", "--endpoints", "a:1").stderr
 
 
-def test_a_cluster_that_starts_is_worth_a_second_try(cli: RunCli, cluster: Cluster) -> None:
+def test_a_cluster_that_starts_is_worth_a_second_try(cli, cluster):
     cluster.error = errors.NoQuorum()
     assert "try again or set a longer --timeout" in cli("put", "k", "v").stderr
     cluster.error = errors.NoQuorum(may_have_happened=True)

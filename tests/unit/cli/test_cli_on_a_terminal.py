@@ -41,13 +41,13 @@ def on_terminal(project: Path, *words: str, **variables: str) -> tuple[int, list
 @pytest.mark.parametrize(
     "words", [["get", "--help"], ["lock", "--help"], ["job", "submit", "--help"], ["serve", "--help"], ["--help"]]
 )
-def test_help_fits_the_terminal(project: Path, words: list[str]) -> None:
+def test_help_fits_the_terminal(project, words):
     code, lines = on_terminal(project, *words)
     assert code == 0
     assert max(len(re.sub(r"\x1b\[\d+m", "", line)) for line in lines) <= COLUMNS
 
 
-def test_each_page_of_help_fits_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_page_of_help_fits_80_columns(monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     for verb in (load_verb(name) for name in VERBS):
         if not verb.parses_itself:
@@ -55,18 +55,18 @@ def test_each_page_of_help_fits_80_columns(monkeypatch: pytest.MonkeyPatch) -> N
             assert [line for page in pages for line in page.splitlines() if len(line) > 80] == []
 
 
-def test_raftkv_alone_shows_the_overview(project: Path) -> None:
+def test_raftkv_alone_shows_the_overview(project):
     code, lines = on_terminal(project)
     assert (code, lines[0]) == (2, "usage: raftkv [OPTIONS] VERB [ARGUMENTS] [OPTIONS]")
 
 
-def test_a_cluster_that_does_not_answer_is_named_while_it_is_tried(project: Path, closed_address: str) -> None:
+def test_a_cluster_that_does_not_answer_is_named_while_it_is_tried(project, closed_address):
     code, lines = on_terminal(project, "--endpoints", closed_address, "--timeout", "3", "get", "key")
     assert (code, len(lines)) == (4, 2)
     assert lines[0] == f"raftkv: {closed_address}: no answer yet, trying for 3 s (--timeout)"
 
 
-def test_colours_are_for_terminals(project: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_colours_are_for_terminals(project, capfd):
     words = ("version", "-o", "table")
     assert on_terminal(project, *words)[1][0] == "\x1b[1mRAFTKV\x1b[0m  \x1b[1mPYTHON\x1b[0m"
     assert on_terminal(project, *words, NO_COLOR="1")[1][0] == "RAFTKV  PYTHON"

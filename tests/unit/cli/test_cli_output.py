@@ -22,7 +22,7 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("text", HOSTILE)
-def test_text_stays_on_its_line(capfdbinary: pytest.CaptureFixture[bytes], text: str) -> None:
+def test_text_stays_on_its_line(capfdbinary, text):
     output.write_line(f"note: {text}")
     output.write_table(("id", "payload"), [("7", text), ("8", "fine")])
     output.write_json({"payload": text})
@@ -37,18 +37,18 @@ def test_text_stays_on_its_line(capfdbinary: pytest.CaptureFixture[bytes], text:
     assert message[:-1].isprintable()
 
 
-def test_printable_text_is_unchanged(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+def test_printable_text_is_unchanged(capfdbinary):
     output.write_line(r"C:\new\x1b – größer 猫")
     output.write_json({"a": "größer 猫"})
     assert capfdbinary.readouterr().out.decode() == 'C:\\new\\x1b – größer 猫\n{"a": "größer 猫"}\n'
 
 
-def test_columns_are_aligned_after_escaping(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+def test_columns_are_aligned_after_escaping(capfdbinary):
     output.write_table(("a", "b"), [("x\ty", "1"), ("z", "2")])
     assert capfdbinary.readouterr().out == b"A     B\nx\\ty  1\nz     2\n"
 
 
-def test_a_report_is_written_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_report_is_written_in_one_piece(monkeypatch):
     """Otherwise `| grep -q` closes the pipe between two lines."""
     written: list[bytes] = []
 
@@ -67,9 +67,7 @@ def test_a_report_is_written_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> No
     assert written == [b"first\nA\n1\n2\n", b"A\n1\n2\n"]
 
 
-def test_a_narrow_terminal_shows_fewer_columns(
-    capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_narrow_terminal_shows_fewer_columns(capfdbinary, monkeypatch):
     monkeypatch.setenv("NO_COLOR", "1")
     printed = []
     for width in (0, 20, 8, 2):
@@ -79,9 +77,7 @@ def test_a_narrow_terminal_shows_fewer_columns(
     assert printed == ["n1    7   leader", "n1    7   leader", "n1", "n1"]
 
 
-def test_wide_letters_keep_columns_aligned_and_cells_are_cut_on_a_terminal_only(
-    capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_wide_letters_keep_columns_aligned_and_cells_are_cut_on_a_terminal_only(capfdbinary, monkeypatch):
     rows = [("猫" * 50, "1"), ("a🚀", "2"), ("e\u0301" * 3, "3")]
     output.write_table(("key", "id"), rows)
     assert "猫" * 50 + "  1\n" in capfdbinary.readouterr().out.decode()
@@ -91,7 +87,7 @@ def test_wide_letters_keep_columns_aligned_and_cells_are_cut_on_a_terminal_only(
     assert lines == ["猫" * 6 + "...   1", "a🚀" + " " * 15 + "2", "e\u0301" * 3 + " " * 15 + "3"]
 
 
-def test_a_write_that_a_signal_cuts_short_is_continued(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_that_a_signal_cuts_short_is_continued(monkeypatch):
     """With PYTHONUNBUFFERED, standard output has no buffer that does it."""
 
     class Pipe(io.RawIOBase):

@@ -37,7 +37,7 @@ OPTIONS = (
         (["--cluster-name", "--prefix"], {"--cluster-name": "--prefix"}, []),
     ],
 )
-def test_accepted_spellings(words: list[str], values: dict[str, object], arguments: list[str]) -> None:
+def test_accepted_spellings(words, values, arguments):
     parsed = parse_args(words, OPTIONS)
     assert parsed.options == values
     assert parsed.arguments == arguments
@@ -61,19 +61,19 @@ def test_accepted_spellings(words: list[str], values: dict[str, object], argumen
         (["--timeout", "inf"], "is not a number of seconds above 0"),
     ],
 )
-def test_mistakes_name_the_word(words: list[str], complaint: str) -> None:
+def test_mistakes_name_the_word(words, complaint):
     with pytest.raises(UsageError) as raised:
         parse_args(words, OPTIONS)
     assert complaint in str(raised.value)
 
 
-def test_words_after_the_verb_are_not_parsed() -> None:
+def test_words_after_the_verb_are_not_parsed():
     parsed = parse_args(["-o", "json", "get", "--prefix", "k"], GLOBAL_OPTIONS, stop_at_argument=True)
     assert parsed.arguments == ["get"]
     assert parsed.rest == ["--prefix", "k"]
 
 
-def test_arguments_are_bound_by_name() -> None:
+def test_arguments_are_bound_by_name():
     arguments = (Argument("KEY", ""), Argument("VALUE", "", required=False))
     assert bind_arguments(["k", "v"], arguments) == {"KEY": "k", "VALUE": "v"}
     assert bind_arguments(["k"], arguments) == {"KEY": "k"}
@@ -84,7 +84,7 @@ def test_arguments_are_bound_by_name() -> None:
 
 
 @pytest.mark.parametrize("name", VERBS)
-def test_every_verb_of_the_table_loads_and_has_unique_options(name: str) -> None:
+def test_every_verb_of_the_table_loads_and_has_unique_options(name):
     verb = load_verb(name)
     names = [option.name for option in verb_options(verb)]
     assert isinstance(verb, Verb)
@@ -102,7 +102,7 @@ def test_every_verb_of_the_table_loads_and_has_unique_options(name: str) -> None
         ("localhost,b:1,[::1]", ("localhost:2379", "b:1", "[::1]:2379")),
     ],
 )
-def test_endpoints(text: str, endpoints: tuple[str, ...]) -> None:
+def test_endpoints(text, endpoints):
     assert checked_endpoints(text, "--endpoints") == endpoints
 
 
@@ -126,12 +126,12 @@ def test_endpoints(text: str, endpoints: tuple[str, ...]) -> None:
         ",".join(f"a:{n}" for n in range(1, 70)),
     ],
 )
-def test_bad_endpoints_are_named(text: str) -> None:
+def test_bad_endpoints_are_named(text):
     with pytest.raises(ValueError, match="RAFTKV_ENDPOINTS"):
         checked_endpoints(text, "RAFTKV_ENDPOINTS")
 
 
-def test_options_win_over_the_environment_and_empty_variables_are_unset() -> None:
+def test_options_win_over_the_environment_and_empty_variables_are_unset():
     environment = {"RAFTKV_ENDPOINTS": "e:1", "RAFTKV_CLUSTER_NAME": "prod"}
     settings = resolve_settings({}, environment)
     assert (settings.endpoints, settings.cluster_name, settings.timeout_seconds) == (("e:1",), "prod", 5.0)

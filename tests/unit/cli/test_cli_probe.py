@@ -3,15 +3,12 @@
 import socket
 import threading
 import time
-from typing import Iterator
 
 import pytest
 
 import raftkv
-from raftkv.errors import ClusterMismatch, PermissionDenied, RaftKVError
+from raftkv.errors import ClusterMismatch, PermissionDenied
 from raftkv_cli.probe import probe
-
-from .conftest import RunCli
 
 TIMEOUT_SECONDS = 10.0
 
@@ -48,14 +45,14 @@ class Server:
 
 
 @pytest.fixture
-def servers() -> Iterator[list[Server]]:
+def servers():
     made: list[Server] = []
     yield made
     for server in made:
         server.close()
 
 
-def test_the_request_and_the_reply(servers: list[Server]) -> None:
+def test_the_request_and_the_reply(servers):
     servers.append(
         Server(b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\n\r\nno\nleader\n", slowly=True)
     )
@@ -68,20 +65,20 @@ def test_the_request_and_the_reply(servers: list[Server]) -> None:
 @pytest.mark.parametrize(
     "answer", [b"", b"RKV1 is not http", b"HTTP/1.1", b"HTTP/1.1 yes\r\n\r\n", b"HTTP/1.1 xyz OK\r\n\r\n"]
 )
-def test_a_response_that_is_not_http_is_reported(servers: list[Server], answer: bytes) -> None:
+def test_a_response_that_is_not_http_is_reported(servers, answer):
     servers.append(Server(answer))
     reply = probe(servers[0].endpoint, "/readyz", TIMEOUT_SECONDS)
     assert (reply.status, reply.ok) == (0, False)
     assert "is not HTTP" in reply.text
 
 
-def test_a_silent_server_times_out() -> None:
+def test_a_silent_server_times_out():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         reply = probe(f"127.0.0.1:{silent.getsockname()[1]}", "/readyz", 0.05)
     assert (reply.status, reply.text) == (0, "no answer within 0.05 s")
 
 
-def test_endpoints_are_probed_at_the_same_time(cli: RunCli) -> None:
+def test_endpoints_are_probed_at_the_same_time(cli):
     """Ten silent endpoints with a timeout of half a second each: one after another they would take five seconds."""
     hanging = [socket.create_server(("127.0.0.1", 0)) for _ in range(10)]
     endpoints = ",".join(f"127.0.0.1:{server.getsockname()[1]}" for server in hanging)
@@ -94,7 +91,7 @@ def test_endpoints_are_probed_at_the_same_time(cli: RunCli) -> None:
         server.close()
 
 
-def test_health(cli: RunCli, servers: list[Server]) -> None:
+def test_health(cli, servers):
     servers += [
         Server(b"HTTP/1.1 200 OK\r\n\r\nok"),
         Server(b"HTTP/1.1 503 Service Unavailable\r\n\r\nno leader"),
@@ -126,14 +123,7 @@ def test_health(cli: RunCli, servers: list[Server]) -> None:
         (PermissionDenied(), 0, None),  # a probe has no login
     ],
 )
-def test_health_checks_the_name_of_the_cluster(
-    cli: RunCli,
-    servers: list[Server],
-    monkeypatch: pytest.MonkeyPatch,
-    error: RaftKVError | None,
-    code: int,
-    reason: str | None,
-) -> None:
+def test_health_checks_the_name_of_the_cluster(cli, servers, monkeypatch, error, code, reason):
     """The server answers only HTTP, so the ping is one that has this result."""
 
     def ping(client: raftkv.Client) -> None:

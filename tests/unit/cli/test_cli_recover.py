@@ -11,8 +11,6 @@ from raftkv.errors import Unreachable, UserEmpty
 from raftkv_cli.commands import recover
 from raftkv_cli.spec import Failed
 
-from .conftest import RunCli
-
 FOLLOWER = {"role": "follower", "name": "n3", "endpoint": "b:1", "errors": []}
 SLOW_LEADER = {"role": "unreachable", "name": "n2", "endpoint": "a:1", "errors": ["no answer in time"]}
 CANDIDATE = {"role": "candidate", "name": "n2", "endpoint": "a:1", "errors": []}
@@ -51,29 +49,27 @@ def check(monkeypatch: pytest.MonkeyPatch, rows: list[dict[str, Any]], answer: E
 
 
 @pytest.mark.parametrize("second", [SLOW_LEADER, CANDIDATE], ids=["a leader that does not answer", "an election"])
-def test_refused_if_a_quorum_confirms_a_read(monkeypatch: pytest.MonkeyPatch, second: dict[str, Any]) -> None:
+def test_refused_if_a_quorum_confirms_a_read(monkeypatch, second):
     with pytest.raises(Failed, match="a majority of the cluster is still running"):
         check(monkeypatch, [FOLLOWER, second], None)
 
 
-def test_refused_if_a_leader_with_errors_exists(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_if_a_leader_with_errors_exists(monkeypatch):
     with pytest.raises(Failed, match="n2 at a:1 is its leader"):
         check(monkeypatch, [FOLLOWER, FULL_LEADER], Unreachable("no answer in time"))
 
 
-def test_refused_if_the_cluster_asks_for_a_login(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_if_the_cluster_asks_for_a_login(monkeypatch):
     with pytest.raises(Failed, match="--user"):
         check(monkeypatch, [SLOW_LEADER], UserEmpty())
 
 
-def test_allowed_if_the_quorum_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_allowed_if_the_quorum_is_lost(monkeypatch):
     check(monkeypatch, [FOLLOWER, SLOW_LEADER], Unreachable("no member could be reached"))
 
 
 @pytest.mark.parametrize("words", [(), ("--without-users",), ("--without-log",)])
-def test_users_and_log_are_kept_unless_told_otherwise(
-    cli: RunCli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
-) -> None:
+def test_users_and_log_are_kept_unless_told_otherwise(cli, tmp_path, monkeypatch, words):
     asked: list[tuple[bool, bool]] = []
 
     def rebuild(path: Path, limits: object, *, keep_users: bool, keep_log: bool) -> Any:

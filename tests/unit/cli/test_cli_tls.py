@@ -4,9 +4,6 @@ import pytest
 
 from raftkv.client.tls import Tls
 
-from .cluster import Cluster
-from .conftest import RunCli
-
 
 @pytest.mark.parametrize(
     ("words", "variables", "tls"),
@@ -24,14 +21,7 @@ from .conftest import RunCli
         ([], {"INSECURE_SKIP_TLS_VERIFY": "true"}, Tls(verify=False)),
     ],
 )
-def test_options_and_variables_give_the_tls_settings(
-    cli: RunCli,
-    cluster: Cluster,
-    monkeypatch: pytest.MonkeyPatch,
-    words: list[str],
-    variables: dict[str, str],
-    tls: Tls | None,
-) -> None:
+def test_options_and_variables_give_the_tls_settings(cli, cluster, monkeypatch, words, variables, tls):
     for name, value in variables.items():
         monkeypatch.setenv(f"RAFTKV_{name}", value)
     assert cli(*words, "put", "k", "v").code == 0

@@ -21,7 +21,7 @@ get job/state
 """
 
 
-def test_a_full_script() -> None:
+def test_a_full_script():
     script = parse_script(FULL.lstrip())
     assert script.comparisons == (
         Comparison("mod", b"job/1", "=", 7),
@@ -39,14 +39,14 @@ def test_a_full_script() -> None:
     assert script.failure == (Operation("get", b"job/state"),)
 
 
-def test_parts_may_be_empty() -> None:
+def test_parts_may_be_empty():
     put, compare = (Operation("put", b"k", b"v"),), (Comparison("version", b"k", "=", 0),)
     assert parse_script("version(k) = 0\n").comparisons == compare
     assert parse_script("\nput k v\n\n\n") == ((), put, ())
     assert parse_script("version(k) = 0\n\n# nothing\n\nput k v\n") == (compare, (), put)
 
 
-def test_words_are_quoted_as_in_a_shell() -> None:
+def test_words_are_quoted_as_in_a_shell():
     script = parse_script(
         r"""
 del job/"my run"
@@ -69,7 +69,7 @@ put "k" ""
     assert compared == Comparison("value", b"a b", "!=", b"cd e")
 
 
-def test_escapes() -> None:
+def test_escapes():
     script = parse_script("\n" + r'put "a\x00\xff\"\\" "\n\t\r\0"')
     assert script.success == (Operation("put", b'a\x00\xff"\\', b"\n\t\r\0"),)
 
@@ -116,7 +116,7 @@ def test_escapes() -> None:
         ("mod(k) = 1\n\nget a\n\nget b\n\nput k v", "line 7, column 1: a fourth part"),
     ],
 )
-def test_what_is_wrong_or_ambiguous_is_refused_with_its_place(text: str, complaint: str) -> None:
+def test_what_is_wrong_or_ambiguous_is_refused_with_its_place(text, complaint):
     with pytest.raises(ScriptError) as raised:
         parse_script(text)
     assert complaint in str(raised.value)

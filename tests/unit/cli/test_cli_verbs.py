@@ -12,13 +12,12 @@ from raftkv.errors import NoSpace, PermissionDenied
 from raftkv.recipes.pool import PoolRequest
 
 from .cluster import Cluster
-from .conftest import RunCli
 
 OK, FAILED, USAGE, NOT_FOUND, NOT_DONE = 0, 1, 2, 3, 4
 TARGET = ("endpoints", "cluster_name", "timeout")
 
 
-def test_put_get_del(cli: RunCli, cluster: Cluster) -> None:
+def test_put_get_del(cli, cluster):
     assert cli("put", "k", "v") == (OK, b"OK\n", "")
     assert cli("get", "k") == (OK, b"v\n", "")
     assert cli("del", "k") == (OK, b"1\n", "")
@@ -26,14 +25,14 @@ def test_put_get_del(cli: RunCli, cluster: Cluster) -> None:
     assert cli("del", "k") == (NOT_FOUND, b"0\n", "")
 
 
-def test_put_reads_standard_input_as_it_is(cli: RunCli, cluster: Cluster) -> None:
+def test_put_reads_standard_input_as_it_is(cli, cluster):
     data = bytes(range(256)) + b"\n\n"
     assert cli("put", "k", "-", stdin=data).code == OK
     assert cluster.kv.get(b"k") == data
     assert cli("get", "k").stdout == data + b"\n"
 
 
-def test_bytes_of_the_shell_are_kept(cli: RunCli, cluster: Cluster) -> None:
+def test_bytes_of_the_shell_are_kept(cli, cluster):
     assert cli("put", os.fsdecode(b"k\xff"), os.fsdecode(b"v\xfe")).code == OK
     assert cluster.kv.get(b"k\xff") == b"v\xfe"
     document = cli("get", os.fsdecode(b"k\xff"), "-o", "json").document
@@ -42,7 +41,7 @@ def test_bytes_of_the_shell_are_kept(cli: RunCli, cluster: Cluster) -> None:
     assert "value" not in document
 
 
-def test_json_of_put_get_del(cli: RunCli, cluster: Cluster) -> None:
+def test_json_of_put_get_del(cli, cluster):
     assert cli("put", "größe", "1", "-o", "json").document == {"revision": 2}
     cli("put", "größe", "2")
     assert cli("get", "größe", "-o", "json").document == {
@@ -57,7 +56,7 @@ def test_json_of_put_get_del(cli: RunCli, cluster: Cluster) -> None:
     assert cli("get", "größe", "-o", "json") == (NOT_FOUND, b"", "")
 
 
-def test_tables(cli: RunCli, cluster: Cluster) -> None:
+def test_tables(cli, cluster):
     assert cli("put", "k", "v\x1b[31m", "-o", "table").stdout == b"RESULT  REVISION\nOK      2\n"
     lines = cli("get", "k", "-o", "table").stdout.decode().splitlines()
     assert lines[0].split() == ["KEY", "VALUE", "CREATE", "MOD", "VERSION", "LEASE"]
@@ -66,13 +65,13 @@ def test_tables(cli: RunCli, cluster: Cluster) -> None:
 
 
 @pytest.fixture
-def three(cli: RunCli, cluster: Cluster) -> Cluster:
+def three(cli, cluster):
     for name in ("a/2", "a/1", "b"):
         cluster.kv.put(name.encode(), name.upper().encode())
     return cluster
 
 
-def test_ranges(cli: RunCli, three: Cluster) -> None:
+def test_ranges(cli, three):
     assert cli("get", "a/", "--prefix") == (OK, b"a/1\nA/1\na/2\nA/2\n", "")
     assert cli("get", "a/2", "--range-end", "c").stdout == b"a/2\nA/2\nb\nB\n"
     assert cli("get", "", "--prefix", "--keys-only").stdout == b"a/1\na/2\nb\n"
@@ -87,14 +86,14 @@ def test_ranges(cli: RunCli, three: Cluster) -> None:
     assert "value" not in cli("get", "b", "--keys-only", "-o", "json").document
 
 
-def test_options_of_get_reach_the_client(cli: RunCli, three: Cluster) -> None:
+def test_options_of_get_reach_the_client(cli, three):
     cli("get", "a", "--prefix", "--limit", "2", "--rev", "3", "--sort", "mod", "--order", "descend", "--stale")
     assert three.was_asked("range", limit=2, revision=3, sort_by="mod", descending=True, stale=True)
     cli("get", "b", "--stale")
     assert three.was_asked("get_kv", key=b"b", stale=True)
 
 
-def test_del_of_ranges(cli: RunCli, three: Cluster) -> None:
+def test_del_of_ranges(cli, three):
     assert cli("del", "a/", "--prefix") == (OK, b"2\n", "")
     assert cli("del", "a", "--range-end", "c") == (OK, b"1\n", "")
     three.kv.put(b"x", b"y")
@@ -127,12 +126,12 @@ def test_del_of_ranges(cli: RunCli, three: Cluster) -> None:
         (["--endpoints", "localhost", "kv", "delete", "a/", "--prefix"], b"2\n"),
     ],
 )
-def test_habits_of_other_tools(cli: RunCli, three: Cluster, words: list[str], printed: bytes) -> None:
+def test_habits_of_other_tools(cli, three, words, printed):
     assert cli(*words) == (OK, printed, "")
 
 
 @pytest.mark.parametrize("key", ["b\r", "\ufeffb"])
-def test_a_key_out_of_a_file_of_windows_is_named(cli: RunCli, three: Cluster, key: str) -> None:
+def test_a_key_out_of_a_file_of_windows_is_named(cli, three, key):
     assert "invisible characters" in cli("get", key).stderr
     assert cli("get", "\x01\r").stderr == ""  # binary keys are allowed
 
@@ -140,13 +139,13 @@ def test_a_key_out_of_a_file_of_windows_is_named(cli: RunCli, three: Cluster, ke
 TAKE = b'version("lock") = 0\n\nput lock me\n'
 
 
-def test_txn(cli: RunCli, cluster: Cluster) -> None:
+def test_txn(cli, cluster):
     assert cli("txn", stdin=TAKE) == (OK, b"SUCCESS\nOK\n", "")
     assert cli("txn", stdin=TAKE) == (FAILED, b"FAILURE\n", "")
     assert cli("txn", "-", stdin=TAKE + b"\nget lock\ndel l --prefix\n") == (OK, b"FAILURE\nlock\nme\n1\n", "")
 
 
-def test_txn_shows_ranges_whole_or_says_that_they_are_not(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_txn_shows_ranges_whole_or_says_that_they_are_not(cli, monkeypatch):
     cluster = Cluster(range_reply_bytes_max=300)
     monkeypatch.setattr("raftkv.Client", cluster.open)
     for number in range(5):
@@ -164,7 +163,7 @@ def test_txn_shows_ranges_whole_or_says_that_they_are_not(cli: RunCli, monkeypat
     assert (len(answer["kvs"]), answer["count"], answer["more"]) == (2, 5, True)
 
 
-def test_txn_json_table_and_file(cli: RunCli, cluster: Cluster, tmp_path: Any) -> None:
+def test_txn_json_table_and_file(cli, cluster, tmp_path):
     script = tmp_path / "take.txn"
     script.write_bytes(TAKE + b"\nget lock\n")
     assert cli("txn", str(script), "-o", "json").document == {
@@ -180,7 +179,7 @@ def test_txn_json_table_and_file(cli: RunCli, cluster: Cluster, tmp_path: Any) -
     assert [line.split() for line in table[1:]] == [["all", "txn", "FAILURE"], ["1", "get", "1", "of", "1", "keys"]]
 
 
-def test_txn_typed_in_prompts_for_three_parts(cli: RunCli, cluster: Cluster) -> None:
+def test_txn_typed_in_prompts_for_three_parts(cli, cluster):
     result = cli("txn", "--interactive", stdin=TAKE)
     assert result.code == OK
     assert [line.split()[0] for line in result.stderr.splitlines()] == ["compares:", "success", "failure"]
@@ -191,7 +190,7 @@ def member(name: str, role: str, **more: Any) -> dict[str, Any]:
     return {"name": name, "id": 1, "endpoint": f"{name}:2379", "role": role, "errors": [], **more}
 
 
-def test_status_points_people_to_the_doctor(cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_points_people_to_the_doctor(cli, cluster, monkeypatch):
     cluster.instead["status"] = lambda: [{"endpoint": "n2:2379", "role": "unreachable", "errors": ["refused"]}]
     assert cli("status").stderr == ""
     monkeypatch.setattr("raftkv_cli.commands.status.is_terminal", lambda: True)
@@ -199,7 +198,7 @@ def test_status_points_people_to_the_doctor(cli: RunCli, cluster: Cluster, monke
     assert cli("status", "-o", "json").stderr == ""
 
 
-def test_status(cli: RunCli, cluster: Cluster) -> None:
+def test_status(cli, cluster):
     leader = member(
         "n1", "leader", term=3, leader="n1", commit_index=9, applied_index=9, revision=7, db_size_bytes=4096
     )
@@ -221,7 +220,7 @@ def test_status(cli: RunCli, cluster: Cluster) -> None:
     assert cli("status").code == NOT_DONE
 
 
-def test_move_leader(cli: RunCli, cluster: Cluster) -> None:
+def test_move_leader(cli, cluster):
     cluster.instead["move_leader"] = lambda name: {"id": 2, "name": name or "n2", "address": "127.0.0.1:2381"}
     assert cli("move-leader", "n3") == (OK, b"n3\n", "")
     assert cluster.asked[-1] == ("move_leader", {"name": "n3"})
@@ -235,7 +234,7 @@ def test_move_leader(cli: RunCli, cluster: Cluster) -> None:
     }
 
 
-def test_defrag(cli: RunCli, cluster: Cluster) -> None:
+def test_defrag(cli, cluster):
     """The named members, or all of them. If one fails, the others are still defragmented."""
     full: set[str] = set()
 
@@ -266,7 +265,7 @@ def test_defrag(cli: RunCli, cluster: Cluster) -> None:
     assert cli("defrag", "--endpoints", "a:1", "-o", "value") == (FAILED, b"", "raftkv defrag: no_space: a:1 is full\n")
 
 
-def test_version(cli: RunCli) -> None:
+def test_version(cli):
     plain = cli("version")
     assert plain.code == OK
     assert plain.stdout.startswith(b"raftkv ")
@@ -274,9 +273,7 @@ def test_version(cli: RunCli) -> None:
     assert set(cli("version", "-o", "json").document) == {"raftkv", "python"}
 
 
-def test_global_options_on_both_sides_and_from_the_environment(
-    cli: RunCli, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_global_options_on_both_sides_and_from_the_environment(cli, cluster, monkeypatch):
     options = ("--endpoints", "a:1,b:2", "--cluster-name=prod", "--timeout", "1.5")
     cli(*options, "put", "k", "v")
     cli("put", *options, "k", "v")
@@ -291,7 +288,7 @@ def test_global_options_on_both_sides_and_from_the_environment(
     assert cluster.options(*TARGET)[-1] == ("o:1", "dev", 5.0)
 
 
-def test_compact(cli: RunCli, cluster: Cluster) -> None:
+def test_compact(cli, cluster):
     cli("put", "k", "v")
     assert cli("compact", "2") == (OK, b"2\n", "")
     assert cluster.asked[-1] == ("compact", {"revision": 2})
@@ -302,7 +299,7 @@ def test_compact(cli: RunCli, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("action", ["explain", "why"])
-def test_pool_explain_and_its_old_name(cli: RunCli, monkeypatch: pytest.MonkeyPatch, action: str) -> None:
+def test_pool_explain_and_its_old_name(cli, monkeypatch, action):
     request = PoolRequest("r", "waiting", 0, "", {"gpus": {"gpu": 2}}, 3.0, 5.0, 1, "behind the first", {"head": "q"})
     client = SimpleNamespace(pool=lambda name: SimpleNamespace(explain=lambda request_id: request))
     monkeypatch.setattr("raftkv_cli.call.open_client", lambda settings: nullcontext(client))
@@ -310,7 +307,7 @@ def test_pool_explain_and_its_old_name(cli: RunCli, monkeypatch: pytest.MonkeyPa
     assert cli("pool", action, "r") == (OK, lines, "")
 
 
-def test_a_pool_that_may_not_be_read_can_be_used(cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pool_that_may_not_be_read_can_be_used(cli, monkeypatch):
     """To look for its limits can take more permissions than to use it."""
 
     def info() -> None:

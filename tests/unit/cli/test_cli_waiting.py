@@ -44,27 +44,27 @@ def acquire(acquire: Acquire, client: Client | None = None, **options: Any) -> s
 
 
 @pytest.fixture(autouse=True)
-def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_pauses(monkeypatch):
     monkeypatch.setattr(waiting, "sleep", lambda seconds: None)
 
 
-def test_it_goes_on_after_an_outage_and_says_so_once(capfd: pytest.CaptureFixture[str]) -> None:
+def test_it_goes_on_after_an_outage_and_says_so_once(capfd):
     assert acquire(Acquire(NoQuorum("no quorum"), Unreachable("no member"))) == "acquired"
     assert capfd.readouterr().err == "raftkv lock: no_quorum: no quorum; still waiting\n"
 
 
 @pytest.mark.parametrize("error", [NotAcquired("it was not free"), PermissionDenied()])
-def test_a_refusal_ends_it(error: RaftKVError) -> None:
+def test_a_refusal_ends_it(error):
     with pytest.raises(type(error)):
         acquire(Acquire(error))
 
 
-def test_an_outage_from_the_beginning_ends_it() -> None:
+def test_an_outage_from_the_beginning_ends_it():
     with pytest.raises(Unreachable):
         acquire(Acquire(), Client(Unreachable("no member")))
 
 
-def test_an_outage_ends_it_when_the_time_to_wait_is_over() -> None:
+def test_an_outage_ends_it_when_the_time_to_wait_is_over():
     with pytest.raises(NoQuorum):
         acquire(Acquire(*[NoQuorum("no quorum")] * 10**6), **{"--wait": 0.01})
 
@@ -73,9 +73,7 @@ def test_an_outage_ends_it_when_the_time_to_wait_is_over() -> None:
     ("options", "text"),
     [({"--verbose": True}, "held by n7\n"), ({"--timeout": 60.0}, "held by n7; --timeout limits one")],
 )
-def test_it_says_whom_it_waits_for(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], options: dict[str, Any], text: str
-) -> None:
+def test_it_says_whom_it_waits_for(monkeypatch, capfd, options, text):
     monkeypatch.setattr(waiting, "SILENT_SECONDS", 0.0)
     err = ""
 
@@ -103,6 +101,6 @@ ANSWER = '{"holders": [{"token": %d, "since": 100.5}], "queue": [{"since": null}
         (ProbeReply(0, "connection refused", 0.1), [None, None]),
     ],
 )
-def test_the_times_of_a_queue(reply: ProbeReply, times: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_times_of_a_queue(reply, times, monkeypatch):
     monkeypatch.setattr(console, "probe", lambda *_: reply)
     assert console.queue_times(Settings(), b"m", QUEUE) == times

@@ -10,14 +10,11 @@ import pytest
 from raftkv.client.results import KeyValue
 from raftkv.client.watch_state import Event, WatchBatch
 
-from .cluster import Cluster
-from .conftest import RunCli
-
 OK, INTERRUPTED = 0, 130
 
 
 @pytest.fixture
-def busy(cluster: Cluster) -> Cluster:
+def busy(cluster):
     old, new = KeyValue(b"a", 2, 2, 1, 0, b"1"), KeyValue(b"a", 2, 3, 2, 0, b"2")
     gone = Event("delete", KeyValue(b"\xff", 0, 4, 0, 0, b""), None)
     batches = [
@@ -34,11 +31,11 @@ def busy(cluster: Cluster) -> Cluster:
     return cluster
 
 
-def test_lines(cli: RunCli, busy: Cluster) -> None:
+def test_lines(cli, busy):
     assert cli("watch", "a") == (INTERRUPTED, b"PUT\na\n2\nDELETE\n\xff\nPROGRESS\n9\n", "")
 
 
-def test_json_lines(cli: RunCli, busy: Cluster) -> None:
+def test_json_lines(cli, busy):
     lines = [json.loads(line) for line in cli("watch", "a", "-o", "json").stdout.splitlines()]
     put = {"type": "put", "key": "a", "value": "2", "create_revision": 2, "mod_revision": 3, "version": 2, "lease": 0}
     prev = {"key": "a", "value": "1", "create_revision": 2, "mod_revision": 2, "version": 1, "lease": 0}
@@ -49,17 +46,17 @@ def test_json_lines(cli: RunCli, busy: Cluster) -> None:
     ]
 
 
-def test_table(cli: RunCli, busy: Cluster) -> None:
+def test_table(cli, busy):
     lines = cli("watch", "a", "-o", "table").stdout.decode().splitlines()
     assert [line.split() for line in lines] == [["3", "put", "a", "2"], ["4", "delete", "\\xff"], ["9", "progress"]]
 
 
-def test_limit_ends_it(cli: RunCli, busy: Cluster) -> None:
+def test_limit_ends_it(cli, busy):
     assert cli("watch", "a", "--limit", "1") == (OK, b"PUT\na\n2\n", "")
     assert cli("watch", "a", "--limit", "2").stdout.endswith(b"DELETE\n\xff\n")
 
 
-def test_what_is_asked_for(cli: RunCli, busy: Cluster) -> None:
+def test_what_is_asked_for(cli, busy):
     cli("watch", "a", "--range-end", "c", "--rev", "7", "--only", "delete", "--limit", "1")
     assert busy.was_asked("watch", key=b"a", range_end=b"c", prefix=None, start_revision=7, only="delete")
     cli("watch", "", "--prefix", "--limit", "1")

@@ -13,7 +13,6 @@ from raftkv.wire.commands import PUT
 from raftkv.wire.protocol import ACK
 
 from .conftest import eventually
-from .fakeserver import FakeCluster
 
 
 @pytest.fixture
@@ -29,7 +28,7 @@ async def connected(cluster):
         yield connect
 
 
-async def test_requests_of_one_loop_turn_are_sent_in_one_write(cluster: FakeCluster) -> None:
+async def test_requests_of_one_loop_turn_are_sent_in_one_write(cluster):
     async with raftkv.connect(cluster.endpoints) as kv:
         await kv.put("k", "v")
         await asyncio.gather(*(kv.put(f"k{number}", "v") for number in range(100)))
@@ -38,14 +37,14 @@ async def test_requests_of_one_loop_turn_are_sent_in_one_write(cluster: FakeClus
     assert [command for read in reads for command in read if command[0] == ACK] == [[ACK, 1, True], [ACK, 2, False]]
 
 
-async def test_all_calls_share_one_connection(cluster: FakeCluster) -> None:
+async def test_all_calls_share_one_connection(cluster):
     async with raftkv.connect(cluster.endpoints, timeout=60.0, attempt_timeout=20.0) as kv:
         await asyncio.gather(*(kv.put(f"k{number}", "v") for number in range(500)))
         await asyncio.gather(*(kv.get(f"k{number}") for number in range(500)))
         assert cluster.members[0].connections_seen == 1
 
 
-async def test_answers_may_arrive_in_any_order(connected, cluster: FakeCluster, first) -> None:
+async def test_answers_may_arrive_in_any_order(connected, cluster, first):
     kv = await connected()
     first.mode = "slow"
     reads = [asyncio.create_task(kv.get("k")) for _ in range(10)]
@@ -55,7 +54,7 @@ async def test_answers_may_arrive_in_any_order(connected, cluster: FakeCluster, 
     assert await asyncio.gather(*reads) == [b"v"] * 10
 
 
-async def test_a_cancelled_call_does_not_affect_others_and_its_sequence_is_finished(connected, first) -> None:
+async def test_a_cancelled_call_does_not_affect_others_and_its_sequence_is_finished(connected, first):
     kv = await connected()
     first.mode = "slow"
     cancelled = asyncio.create_task(kv.put("k", "cancelled"))
@@ -72,7 +71,7 @@ async def test_a_cancelled_call_does_not_affect_others_and_its_sequence_is_finis
     assert first.notices[-1] == [ACK, 4, False], "its sequence was acknowledged with the others"
 
 
-async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster: FakeCluster) -> None:
+async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster):
     async with raftkv.connect(cluster.endpoints) as kv:
         early = asyncio.create_task(kv.put("k", "early"))
         await asyncio.sleep(0)
@@ -85,9 +84,7 @@ async def test_a_call_cancelled_before_it_was_sent_leaves_no_gap(cluster: FakeCl
         assert cluster.members[0].notices[-1][1] == 3
 
 
-async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(
-    connected, cluster: FakeCluster, first
-) -> None:
+async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(connected, cluster, first):
     kv = await connected()
     first.script.append("hang")
     write = asyncio.create_task(kv.put("k", "x"))
@@ -99,7 +96,7 @@ async def test_a_cancelled_write_whose_connection_breaks_is_not_repeated(
     assert [command[3] for command in cluster.store.applied] == [b"v", b"y"]
 
 
-async def test_more_writes_than_the_window_wait_for_room(connected, first) -> None:
+async def test_more_writes_than_the_window_wait_for_room(connected, first):
     kv = await connected(timeout=20.0)
     first.mode = "slow"
     writes = [asyncio.create_task(kv.increment("n")) for _ in range(3 * WINDOW)]
@@ -112,9 +109,7 @@ async def test_more_writes_than_the_window_wait_for_room(connected, first) -> No
     assert sorted(await asyncio.gather(*writes)) == list(range(1, 3 * WINDOW + 1))
 
 
-async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(
-    connected, cluster: FakeCluster, first
-) -> None:
+async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(connected, cluster, first):
     kv = await connected(timeout=20.0, attempt_timeout=6.0)
     first.mode = "slow"
     writes = [asyncio.create_task(kv.increment("n")) for _ in range(WINDOW)]
@@ -130,7 +125,7 @@ async def test_a_write_that_waits_for_the_window_until_its_deadline_is_not_done(
     assert b"late" not in cluster.store.items
 
 
-async def test_deadlines_of_single_calls(connected, cluster: FakeCluster) -> None:
+async def test_deadlines_of_single_calls(connected, cluster):
     kv = await connected(timeout=30.0)
     started_at = monotonic()
     cluster.set_mode("hang")
@@ -139,7 +134,7 @@ async def test_deadlines_of_single_calls(connected, cluster: FakeCluster) -> Non
     assert 0.09 < monotonic() - started_at < 2.0
 
 
-async def test_a_member_that_hangs_between_answers_is_left(connected, cluster: FakeCluster, first) -> None:
+async def test_a_member_that_hangs_between_answers_is_left(connected, cluster, first):
     kv = await connected(timeout=20.0, attempt_timeout=0.4)
     first.script.extend(["serve"] * 50)
     first.mode = "hang"  # the first fifty answers come after all hundred requests were sent
@@ -152,7 +147,7 @@ async def test_a_member_that_hangs_between_answers_is_left(connected, cluster: F
     assert monotonic() - started_at < 5.0, "answers to others are no sign of life for ever"
 
 
-async def test_an_expired_connection_closes_after_its_last_answer(connected, first) -> None:
+async def test_an_expired_connection_closes_after_its_last_answer(connected, first):
     kv = await connected(connection_lifetime=0.2)
     first.script.append("slow")
     held = asyncio.create_task(kv.get("k"))
@@ -166,7 +161,7 @@ async def test_an_expired_connection_closes_after_its_last_answer(connected, fir
     await eventually(lambda: len(first.connections) == 1)
 
 
-async def test_a_half_open_connection_is_detected_before_it_is_used(connected, first) -> None:
+async def test_a_half_open_connection_is_detected_before_it_is_used(connected, first):
     kv = await connected(session=False, idle_check_after=0.05, attempt_timeout=1.0)
     first.answers_pings = False  # what it is sent disappears, as behind a middlebox that forgot the connection
     await asyncio.sleep(0.06)
@@ -175,14 +170,14 @@ async def test_a_half_open_connection_is_detected_before_it_is_used(connected, f
     assert first.connections_seen == 2
 
 
-async def test_an_idle_connection_that_answers_is_kept(connected, cluster: FakeCluster) -> None:
+async def test_an_idle_connection_that_answers_is_kept(connected, cluster):
     kv = await connected(idle_check_after=0.05)
     await asyncio.sleep(0.06)
     assert await kv.get("k") == b"v"
     assert (cluster.members[0].pings, cluster.members[0].connections_seen) == (1, 1)
 
 
-async def test_closing_ends_calls_in_flight(cluster: FakeCluster) -> None:
+async def test_closing_ends_calls_in_flight(cluster):
     kv = raftkv.connect(cluster.endpoints)
     await kv.put("k", "v")
     cluster.members[0].mode = "hang"
@@ -202,7 +197,7 @@ async def test_closing_ends_calls_in_flight(cluster: FakeCluster) -> None:
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_closing_while_connecting(cluster: FakeCluster) -> None:
+async def test_closing_while_connecting(cluster):
     for member in cluster.members:
         member.refuses_greetings = True
     kv = raftkv.connect(cluster.endpoints)
@@ -215,14 +210,14 @@ async def test_closing_while_connecting(cluster: FakeCluster) -> None:
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_a_client_that_was_never_used_closes(cluster: FakeCluster) -> None:
+async def test_a_client_that_was_never_used_closes(cluster):
     async with raftkv.connect(cluster.endpoints) as kv:
         assert kv.endpoints == tuple(member.address for member in cluster.members)
     with pytest.raises(ClientClosed):
         await kv.get("k")
 
 
-async def test_a_member_that_does_not_read_delays_only_its_own_calls(connected, cluster: FakeCluster, first) -> None:
+async def test_a_member_that_does_not_read_delays_only_its_own_calls(connected, cluster, first):
     kv = await connected(timeout=10.0)
     cluster.call(lambda: [c.transport.pause_reading() for c in first.connections])
     value = b"x" * 60_000

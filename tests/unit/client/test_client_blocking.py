@@ -15,10 +15,9 @@ from raftkv_jepsen.machines.waiting import wait_until
 from tests.forked import in_child, start
 
 from .conftest import eventually
-from .fakeserver import FakeCluster
 
 
-def test_threads_share_a_small_pool(cluster: FakeCluster) -> None:
+def test_threads_share_a_small_pool(cluster):
     with raftkv.Client(cluster.endpoints, connections_max=3, timeout=20.0, attempt_timeout=20.0) as kv:
         with ThreadPoolExecutor(16) as threads:
             results = list(threads.map(lambda _: kv.increment("n"), range(200)))
@@ -27,7 +26,7 @@ def test_threads_share_a_small_pool(cluster: FakeCluster) -> None:
     assert len(cluster.store.sessions) == 1
 
 
-def test_a_connection_is_kept_between_calls(cluster: FakeCluster) -> None:
+def test_a_connection_is_kept_between_calls(cluster):
     with raftkv.Client(cluster.endpoints) as kv:
         for number in range(20):
             kv.put("k", str(number))
@@ -35,7 +34,7 @@ def test_a_connection_is_kept_between_calls(cluster: FakeCluster) -> None:
         assert cluster.members[0].connections_seen == 1
 
 
-def test_a_value_warns_of_a_comparison_with_text_in_dev_mode(cluster: FakeCluster, monkeypatch) -> None:
+def test_a_value_warns_of_a_comparison_with_text_in_dev_mode(cluster, monkeypatch):
     monkeypatch.setattr("raftkv.client.verbs_blocking.DEV_MODE", True)
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("state", "ready")
@@ -47,7 +46,7 @@ def test_a_value_warns_of_a_comparison_with_text_in_dev_mode(cluster: FakeCluste
             assert "ready" != state  # noqa: SIM300
 
 
-async def test_closing_ends_the_calls_of_other_threads(cluster: FakeCluster) -> None:
+async def test_closing_ends_the_calls_of_other_threads(cluster):
     kv = raftkv.Client(cluster.endpoints)
     kv.put("k", "v")
     cluster.members[0].mode = "slow"
@@ -64,7 +63,7 @@ async def test_closing_ends_the_calls_of_other_threads(cluster: FakeCluster) -> 
     kv.close()
 
 
-def test_nothing_starts_on_a_closed_client(cluster: FakeCluster) -> None:
+def test_nothing_starts_on_a_closed_client(cluster):
     """Waits, watches and leases have connections of their own, which nothing would close."""
     kv = raftkv.Client(cluster.endpoints)
     kv.put("k", "v")
@@ -77,7 +76,7 @@ def test_nothing_starts_on_a_closed_client(cluster: FakeCluster) -> None:
     assert kv._renewer is None
 
 
-def test_started_calls_run_side_by_side_and_can_be_cancelled(cluster: FakeCluster) -> None:
+def test_started_calls_run_side_by_side_and_can_be_cancelled(cluster):
     kv = raftkv.Client(cluster.endpoints, connections_max=1)
     waits = [kv.start(lambda kv: asyncio.sleep(60)) for _ in range(2)]
     puts = [kv.start(lambda kv, n=n: kv.put(f"k{n}", "v")) for n in range(100)]  # type: ignore[misc]
@@ -92,13 +91,13 @@ def test_started_calls_run_side_by_side_and_can_be_cancelled(cluster: FakeCluste
     assert closed.wait(20) and waits[1].cancelled()
 
 
-async def test_started_tasks(cluster: FakeCluster) -> None:
+async def test_started_tasks(cluster):
     async with raftkv.connect(cluster.endpoints) as kv:
         puts = [kv.start(lambda kv, n=n: kv.put(f"k{n}", "v")) for n in range(100)]  # type: ignore[misc]
         assert len({(await put).revision for put in puts}) == 100
 
 
-def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster: FakeCluster) -> None:
+def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster):
     """Whose owner is a thread that is not in the child."""
     held, over = threading.Event(), threading.Event()
     with raftkv.Client(cluster.endpoints) as kv:
@@ -119,7 +118,7 @@ def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster: FakeClus
 
 
 @pytest.mark.parametrize("room", [0, 7])
-def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster: FakeCluster, monkeypatch, room: int) -> None:
+def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster, monkeypatch, room):
     real = socket.socket.send
 
     def send(sock: socket.socket, data: bytes) -> int:
@@ -136,7 +135,7 @@ def test_a_request_for_which_the_socket_has_no_room_is_sent_whole(cluster: FakeC
     assert cluster.members[0].connections_seen == 1
 
 
-def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster: FakeCluster, first) -> None:
+def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster, first):
     with raftkv.Client(cluster.endpoints, attempt_timeout=20.0, timeout=60.0) as kv, ThreadPoolExecutor(1) as thread:
         kv.put("k", "1")
         first.script.append("slow")
@@ -170,7 +169,7 @@ def test_writes_wait_for_a_full_window(cluster):
             assert first.result().revision < second.result().revision
 
 
-def test_an_interrupted_call_finishes_its_sequence(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_call_finishes_its_sequence(cluster, monkeypatch):
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("k", "v")
         interrupts = [KeyboardInterrupt()]
@@ -191,7 +190,7 @@ def test_an_interrupted_call_finishes_its_sequence(cluster: FakeCluster, monkeyp
         assert kv.get("k") == b"x", "answers of the interrupted call are not taken for others"
 
 
-def test_a_forked_child_has_a_session_of_its_own(cluster: FakeCluster) -> None:
+def test_a_forked_child_has_a_session_of_its_own(cluster):
     with raftkv.Client(cluster.endpoints, timeout=10.0) as kv:
         assert kv.increment("n") == 1
         assert in_child(lambda: (kv.increment("n"), kv.get("n"))) == (2, b"2")
@@ -214,6 +213,6 @@ def test_a_child_that_closes_the_client_ends_no_call_of_its_parent(cluster, firs
         assert first.connections_seen == connections, "no connection was lost"
 
 
-def test_connections_max_is_at_least_one() -> None:
+def test_connections_max_is_at_least_one():
     with pytest.raises(ConfigError, match="connections_max"):
         raftkv.Client(connections_max=0)

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from typing import Any, Iterator
+from typing import Any
 
 import pytest
 
@@ -13,7 +13,7 @@ from raftkv.client.session import Session
 from raftkv.errors import ClientClosed, DeadlineExceeded, Unreachable
 from raftkv.wire.commands import GET
 
-from .fakeserver import FakeCluster, FakeMember
+from .fakeserver import FakeMember
 
 OPTIONS = Options(None, 5.0, 1.0, True, 600.0, 30.0, "test")
 
@@ -31,7 +31,7 @@ class Clock:
 
 
 @pytest.fixture
-def pool() -> Iterator[Pool]:
+def pool():
     pool = Pool(OPTIONS, new_wire, connections_max=2)
     yield pool
     pool.close()
@@ -58,7 +58,7 @@ def borrow(pool: Pool, member: FakeMember, session: Session | None = None, secon
     return Loan(pool, member, session, seconds)
 
 
-def test_a_returned_connection_is_used_again(pool: Pool, first: FakeMember) -> None:
+def test_a_returned_connection_is_used_again(pool, first):
     with borrow(pool, first) as one:
         assert one.is_new
     with borrow(pool, first) as other:
@@ -76,7 +76,7 @@ def test_a_connection_on_which_an_answer_is_due_is_not_used_again(pool, first):
         assert loan.is_new
 
 
-def test_a_connection_serves_the_session_that_it_was_greeted_with(pool: Pool, first: FakeMember) -> None:
+def test_a_connection_serves_the_session_that_it_was_greeted_with(pool, first):
     one, other = Session(b"1" * 16), Session(b"2" * 16)
     with borrow(pool, first, one):
         pass
@@ -84,7 +84,7 @@ def test_a_connection_serves_the_session_that_it_was_greeted_with(pool: Pool, fi
         assert loan.is_new
 
 
-def test_a_closed_connection_is_detected_before_reuse(pool: Pool, first: FakeMember) -> None:
+def test_a_closed_connection_is_detected_before_reuse(pool, first):
     with borrow(pool, first) as loan:
         connection = loan.connection
     first.hang_up()
@@ -95,7 +95,7 @@ def test_a_closed_connection_is_detected_before_reuse(pool: Pool, first: FakeMem
         assert loan.is_new
 
 
-def test_an_idle_connection_is_pinged_before_reuse(cluster: FakeCluster, first: FakeMember) -> None:
+def test_an_idle_connection_is_pinged_before_reuse(cluster, first):
     clock = Clock()
     pool = Pool(OPTIONS, new_wire, clock=clock)
     with borrow(pool, first) as loan:
@@ -114,7 +114,7 @@ def test_an_idle_connection_is_pinged_before_reuse(cluster: FakeCluster, first: 
     pool.close()
 
 
-def test_an_old_connection_is_replaced(first: FakeMember) -> None:
+def test_an_old_connection_is_replaced(first):
     clock = Clock()
     pool = Pool(OPTIONS, new_wire, clock=clock)
     with borrow(pool, first) as loan:
@@ -129,7 +129,7 @@ def test_an_old_connection_is_replaced(first: FakeMember) -> None:
     pool.close()
 
 
-def test_borrowing_waits_for_a_returned_connection(pool: Pool, first: FakeMember) -> None:
+def test_borrowing_waits_for_a_returned_connection(pool, first):
     one, other = borrow(pool, first), borrow(pool, first)
     got: list[Loan] = []
 
@@ -145,7 +145,7 @@ def test_borrowing_waits_for_a_returned_connection(pool: Pool, first: FakeMember
     other.__exit__()
 
 
-def test_an_exhausted_pool_names_the_borrower(pool: Pool, first: FakeMember) -> None:
+def test_an_exhausted_pool_names_the_borrower(pool, first):
     one, other = borrow(pool, first), borrow(pool, first)
     with pytest.raises(DeadlineExceeded, match="all 2 connections") as raised:
         borrow(pool, first, seconds=0.05)
@@ -179,7 +179,7 @@ def test_a_waiting_thread_gets_what_was_not_given_back(pool, first):
         other.__exit__()
 
 
-def test_closing_wakes_borrowers(first: FakeMember) -> None:
+def test_closing_wakes_borrowers(first):
     pool = Pool(OPTIONS, new_wire)
     loan = borrow(pool, first)
     pool.close()
@@ -189,9 +189,7 @@ def test_closing_wakes_borrowers(first: FakeMember) -> None:
         borrow(pool, first)
 
 
-def test_a_connection_opened_while_the_pool_closes_is_closed(
-    first: FakeMember, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_connection_opened_while_the_pool_closes_is_closed(first, monkeypatch):
     pool, made, real = Pool(OPTIONS, new_wire), [], BlockingConnection.open
 
     def open_(*arguments: Any, **options: Any) -> BlockingConnection:
@@ -205,7 +203,7 @@ def test_a_connection_opened_while_the_pool_closes_is_closed(
     assert made[0].is_open() is False
 
 
-def test_a_failed_connect_frees_its_place(pool: Pool, first: FakeMember) -> None:
+def test_a_failed_connect_frees_its_place(pool, first):
     first.stop()
     for _ in range(5):
         with pytest.raises(Unreachable, match="connection refused"):

@@ -18,11 +18,11 @@ PUT_A: Command = [PUT, 1, b"a\n", b"v", 0, 0]
         ([LEASES, 0], "user 'ann' has no permission for this request"),
     ],
 )
-def test_it_names_user_and_key(command: Command, text: str) -> None:
+def test_it_names_user_and_key(command, text):
     assert with_subject(PermissionDenied(), command, "ann").message == text
 
 
-def test_other_errors_stay_as_they_are() -> None:
+def test_other_errors_stay_as_they_are():
     for error in (KeyNotFound(), PermissionDenied("this operation requires the role root")):
         before = error.message
         assert with_subject(error, PUT_A, "ann").message == before

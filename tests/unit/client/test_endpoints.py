@@ -1,7 +1,5 @@
 """Endpoints as users write them, and the client's view of the members."""
 
-from typing import Callable
-
 import pytest
 
 import raftkv
@@ -32,12 +30,12 @@ def handshake(member_id: int, *, cluster_id: int = 7, leader: Peer | None = None
         ("http://a:1", ("a:1",)),
     ],
 )
-def test_endpoints_as_written(text: str | list[str], addresses: tuple[str, ...]) -> None:
+def test_endpoints_as_written(text, addresses):
     assert parse_endpoints(text) == addresses
 
 
 @pytest.mark.parametrize("text", ["", " , ", "a:", ":1", "a:x", "a:0", "a:70000", "ftp://a:1", "::1", "a b:1"])
-def test_invalid_endpoints_are_named(text: str) -> None:
+def test_invalid_endpoints_are_named(text):
     with pytest.raises(ConfigError) as raised:
         parse_endpoints(text)
     assert repr(text.strip()) in raised.value.message or "no endpoint" in raised.value.message
@@ -45,36 +43,36 @@ def test_invalid_endpoints_are_named(text: str) -> None:
 
 @pytest.mark.parametrize("wrong", [None, 2379, [2379], b"a:1", "a:1;b:1", "a:1 b:1"])
 @pytest.mark.parametrize("make", [raftkv.Client, raftkv.connect])
-def test_what_is_no_list_of_endpoints_is_named(make: Callable[..., object], wrong: object) -> None:
+def test_what_is_no_list_of_endpoints_is_named(make, wrong):
     with pytest.raises(ConfigError, match=r"endpoints must be a text|separated by commas"):
         make(wrong)
 
 
 @pytest.mark.parametrize("before", ["", "https://", "raftkv://"])
-def test_a_login_in_an_endpoint_is_refused_without_showing_it(before: str) -> None:
+def test_a_login_in_an_endpoint_is_refused_without_showing_it(before):
     with pytest.raises(ConfigError, match="h:1") as raised:
         parse_endpoints(f"{before}ann:secret@h:1")
     assert "secret" not in raised.value.message
 
 
-def test_addresses_are_split() -> None:
+def test_addresses_are_split():
     assert split_address("a:1") == ("a", 1)
     assert split_address("[fe80::1]:2379") == ("fe80::1", 2379)
 
 
 @pytest.mark.parametrize("name", ["timeout", "attempt_timeout", "connection_lifetime", "idle_check_after"])
 @pytest.mark.parametrize("value", [0, -1.0, float("nan")])
-def test_invalid_options_are_named(name: str, value: float) -> None:
+def test_invalid_options_are_named(name, value):
     with pytest.raises(ConfigError, match=name):
         raftkv.Client(A, **{name: value})
 
 
-def test_lifetimes_are_randomised() -> None:
+def test_lifetimes_are_randomised():
     options = Options(lifetime_s=600.0)
     assert [options.draw_lifetime_s(drawn) for drawn in (0.0, 0.5, 1.0)] == pytest.approx([540.0, 600.0, 660.0])
 
 
-def test_malformed_members_are_ignored() -> None:
+def test_malformed_members_are_ignored():
     assert peer_or_none({"id": 1, "name": "n1", "address": A}) == PEERS[0]
     for odd in (
         None,
@@ -87,7 +85,7 @@ def test_malformed_members_are_ignored() -> None:
         assert peer_or_none(odd) is None
 
 
-def test_a_failed_address_is_tried_last_for_longer_each_time() -> None:
+def test_a_failed_address_is_tried_last_for_longer_each_time():
     cluster_view = ClusterView([A, B])
     assert cluster_view.candidates(0.0) == [A, B]
     cluster_view.on_unreachable(A, 0.0)
@@ -105,42 +103,42 @@ def test_a_failed_address_is_tried_last_for_longer_each_time() -> None:
     assert cluster_view.candidates(1001.1)[:2] == [A, B], "one good greeting and all is forgiven"
 
 
-def test_many_calls_of_one_lost_connection_count_once() -> None:
+def test_many_calls_of_one_lost_connection_count_once():
     cluster_view = ClusterView([A, B])
     for _ in range(100):
         cluster_view.on_unreachable(A, 0.0)
     assert not cluster_view.is_unreachable(A, 1.1)
 
 
-def test_a_member_that_refuses_is_not_unreachable() -> None:
+def test_a_member_that_refuses_is_not_unreachable():
     cluster_view = ClusterView([A, B])
     cluster_view.on_refusal(A, 0.0)
     assert cluster_view.candidates(0.5) == [B, A]
     assert not cluster_view.is_unreachable(A, 0.5), "it can be asked to forward, or lead again"
 
 
-def test_when_all_addresses_have_failed_the_earliest_failure_comes_first() -> None:
+def test_when_all_addresses_have_failed_the_earliest_failure_comes_first():
     cluster_view = ClusterView([A, B, C])
     for address, at in ((A, 3.0), (B, 1.0), (C, 2.0)):
         cluster_view.on_refusal(address, at)
     assert cluster_view.candidates(1.9) == [B, C, A]
 
 
-def test_advertised_addresses_come_after_the_endpoints() -> None:
+def test_advertised_addresses_come_after_the_endpoints():
     cluster_view = ClusterView([B])
     cluster_view.on_handshake(B, handshake(2, leader=PEERS[0]))
     assert cluster_view.candidates(0.0) == [B, A, C]
     assert cluster_view.leader_id == 1
 
 
-def test_an_endpoint_replaces_the_advertised_address_of_its_member() -> None:
+def test_an_endpoint_replaces_the_advertised_address_of_its_member():
     cluster_view = ClusterView(["localhost:7"])
     cluster_view.on_handshake("localhost:7", handshake(2))
     assert cluster_view.addresses_of(2) == ["localhost:7", B]
     assert cluster_view.candidates(0.0) == ["localhost:7", A, C], "the same member is not tried twice"
 
 
-def test_a_leader_that_fails_is_forgotten() -> None:
+def test_a_leader_that_fails_is_forgotten():
     for report in (ClusterView.on_unreachable, ClusterView.on_refusal):
         cluster_view = ClusterView([A, B])
         cluster_view.on_handshake(A, handshake(1, leader=PEERS[0]))
@@ -150,7 +148,7 @@ def test_a_leader_that_fails_is_forgotten() -> None:
         assert cluster_view.leader_id == 0
 
 
-def test_a_client_accepts_one_cluster() -> None:
+def test_a_client_accepts_one_cluster():
     cluster_view = ClusterView([A, B])
     cluster_view.on_handshake(A, handshake(1, cluster_id=0))  # not founded yet
     cluster_view.on_handshake(A, handshake(1, cluster_id=7))

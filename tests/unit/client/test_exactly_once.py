@@ -12,11 +12,10 @@ from raftkv.errors import DeadlineExceeded, OutcomeUnknown
 from raftkv.wire.commands import GET
 
 from .conftest import eventually
-from .fakeserver import FakeCluster
 
 
 @pytest.mark.parametrize("loss", ["drop", "lose", "half"])
-async def test_a_write_whose_answer_is_lost_is_repeated(kv: Any, cluster: FakeCluster, loss: str) -> None:
+async def test_a_write_whose_answer_is_lost_is_repeated(kv, cluster, loss):
     await kv.increment("n")
     cluster.members[0].script.append(loss)
     assert await kv.increment("n") == 2
@@ -24,14 +23,14 @@ async def test_a_write_whose_answer_is_lost_is_repeated(kv: Any, cluster: FakeCl
     assert len(cluster.store.applied) == 2
 
 
-async def test_the_first_write_of_a_session_is_repeated_too(kv: Any, cluster: FakeCluster) -> None:
+async def test_the_first_write_of_a_session_is_repeated_too(kv, cluster):
     cluster.members[0].script.append("lose")
     assert await kv.increment("n") == 1
     assert await kv.get("n") == b"1"
 
 
 @pytest.mark.parametrize("loss", ["drop", "lose", "half"])
-async def test_without_a_session_the_outcome_is_unknown(cluster: FakeCluster, open_client: Any, loss: str) -> None:
+async def test_without_a_session_the_outcome_is_unknown(cluster, open_client, loss):
     kv = open_client(cluster.endpoints, session=False)
     cluster.members[0].script.append(loss)
     with pytest.raises(OutcomeUnknown) as raised:
@@ -43,14 +42,14 @@ async def test_without_a_session_the_outcome_is_unknown(cluster: FakeCluster, op
     assert await kv.increment("m") == 1, "the client goes on"
 
 
-async def test_a_read_is_repeated_in_both_modes(cluster: FakeCluster, open_client: Any) -> None:
+async def test_a_read_is_repeated_in_both_modes(cluster, open_client):
     for session in (True, False):
         kv = open_client(cluster.endpoints, session=session)
         cluster.members[0].script.append("drop")
         assert await kv.get("nothing") is None
 
 
-async def test_a_deadline_in_the_middle_of_a_write_is_uncertain(cluster: FakeCluster, open_client: Any) -> None:
+async def test_a_deadline_in_the_middle_of_a_write_is_uncertain(cluster, open_client):
     for member in cluster.members:
         member.script.extend(["hang"] * 20)
     for session in (True, False):
@@ -63,7 +62,7 @@ async def test_a_deadline_in_the_middle_of_a_write_is_uncertain(cluster: FakeClu
         assert raised.value.may_have_happened is False
 
 
-async def test_many_writes_over_a_connection_that_keeps_breaking(cluster: FakeCluster) -> None:
+async def test_many_writes_over_a_connection_that_keeps_breaking(cluster):
     behaviours = ["serve", "serve", "lose", "serve", "serve", "serve", "half", "serve", "drop"] * 30
     async with raftkv.connect(cluster.endpoints, timeout=20.0) as kv:
         cluster.members[0].script.extend(behaviours)
@@ -72,7 +71,7 @@ async def test_many_writes_over_a_connection_that_keeps_breaking(cluster: FakeCl
     assert cluster.store.items[b"n"][5] == b"200"
 
 
-async def test_threads_share_a_session_over_connections_that_break(cluster: FakeCluster) -> None:
+async def test_threads_share_a_session_over_connections_that_break(cluster):
     behaviours = ["serve", "serve", "lose", "serve", "serve", "half", "serve", "drop"] * 20
     with raftkv.Client(cluster.endpoints, timeout=20.0) as kv:
         cluster.members[0].script.extend(behaviours)
@@ -82,7 +81,7 @@ async def test_threads_share_a_session_over_connections_that_break(cluster: Fake
     assert len(cluster.store.sessions) == 1
 
 
-async def test_a_leader_that_fails_with_writes_in_flight(cluster: FakeCluster) -> None:
+async def test_a_leader_that_fails_with_writes_in_flight(cluster):
     async with raftkv.connect(cluster.endpoints, timeout=10.0) as kv:
         await kv.increment("n")
         cluster.members[0].script.extend(["serve"] * 20 + ["lose"])
@@ -93,7 +92,7 @@ async def test_a_leader_that_fails_with_writes_in_flight(cluster: FakeCluster) -
         assert sorted(await asyncio.gather(*writes)) == list(range(2, 102))
 
 
-async def test_answers_are_acknowledged_and_forgotten(kv: Any, cluster: FakeCluster) -> None:
+async def test_answers_are_acknowledged_and_forgotten(kv, cluster):
     for number in range(20):
         await kv.put("k", str(number))
     (session,) = cluster.store.sessions.values()
@@ -101,20 +100,20 @@ async def test_answers_are_acknowledged_and_forgotten(kv: Any, cluster: FakeClus
     assert list(session.answers) == [20]
 
 
-async def test_the_session_registers_until_its_first_answer_and_never_again(kv: Any, cluster: FakeCluster) -> None:
+async def test_the_session_registers_until_its_first_answer_and_never_again(kv, cluster):
     await kv.put("k", "1")
     await kv.put("k", "2")
     await kv.put("k", "3")
     assert [register for _, _, register in cluster.members[0].notices] == [True, False, False]
 
 
-async def test_reads_do_not_register_a_session(kv: Any, cluster: FakeCluster) -> None:
+async def test_reads_do_not_register_a_session(kv, cluster):
     await kv.get("k")
     assert [command[0] for command in cluster.members[0].requests] == [GET]
     assert cluster.store.sessions == {}
 
 
-async def test_an_idle_session_is_replaced(cluster: FakeCluster, open_client: Any) -> None:
+async def test_an_idle_session_is_replaced(cluster, open_client):
     for member in cluster.members:
         member.greeting_changes["limits"] = {"request_bytes_max": 96 * 1024, "session_ttl_ms": 100}
     kv = open_client(cluster.endpoints)
@@ -125,9 +124,7 @@ async def test_an_idle_session_is_replaced(cluster: FakeCluster, open_client: An
     assert [command[3] for command in cluster.store.applied] == [b"1", b"2"]
 
 
-def test_a_process_stalled_past_the_deadline_marks_no_member_unreachable(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_process_stalled_past_the_deadline_marks_no_member_unreachable(cluster, monkeypatch):
     """The member works: the client's process was stalled."""
     leader, real = cluster.members[0], BlockingConnection.receive
     with raftkv.Client(cluster.endpoints) as kv:

@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -50,20 +49,20 @@ print(*sorted(sys.modules))
     return set(ran.stdout.split())
 
 
-def test_the_package_alone_imports_almost_nothing() -> None:
+def test_the_package_alone_imports_almost_nothing():
     modules = loaded_by("import raftkv")
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
     assert not [name for name in modules if name.startswith("raftkv.")]
     assert "msgpack" not in modules
 
 
-def test_the_blocking_client_imports_neither_asyncio_nor_the_server() -> None:
+def test_the_blocking_client_imports_neither_asyncio_nor_the_server():
     modules = loaded_by("import raftkv; raftkv.Client('127.0.0.1:1').close()")
     assert "raftkv.client.client_blocking" in modules
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
 
 
-def test_connecting_imports_nothing_heavy(closed_address: str) -> None:
+def test_connecting_imports_nothing_heavy(closed_address):
     address = closed_address.replace("127.0.0.1", "localhost")  # a name, which has to be resolved
     modules = loaded_by(
         f"""
@@ -79,7 +78,7 @@ with raftkv.Client({address!r}, timeout=0.05) as kv:
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
 
 
-def test_the_asyncio_client_needs_no_extra() -> None:
+def test_the_asyncio_client_needs_no_extra():
     modules = loaded_by("import raftkv; raftkv.connect")
     assert modules.isdisjoint({"aiohttp", "lmdb", "uvloop", "rich", "raftkv.raft"})
 
@@ -87,14 +86,14 @@ def test_the_asyncio_client_needs_no_extra() -> None:
 @pytest.mark.parametrize(
     "verb", [("proxy", "--run-id", "x"), ("lighthouse", "--job", "x", "--min-replicas", "1")], ids=lambda verb: verb[0]
 )
-def test_commands_for_pytorch_do_not_import_torch(tmp_path: Path, closed_address: str, verb: tuple[str, ...]) -> None:
+def test_commands_for_pytorch_do_not_import_torch(tmp_path, closed_address, verb):
     (tmp_path / "torch.py").write_text("raise SystemExit('torch was imported')")
     words = [f"torch-{verb[0]}", *verb[1:], "--endpoints", closed_address, "--timeout", "0.1"]
     modules = loaded_by(f"sys.path.insert(0, {str(tmp_path)!r}); from raftkv_cli.main import main; main({words!r})")
     assert f"raftkv.torch.{verb[0]}" in modules
 
 
-def test_the_package_has_each_name_that_a_program_uses() -> None:
+def test_the_package_has_each_name_that_a_program_uses():
     """Also every error, and the classes of what the client returns, for type hints and `except`."""
     for name in (*raftkv.__all__, *dir(raftkv)):
         getattr(raftkv, name)
@@ -108,7 +107,7 @@ def test_the_package_has_each_name_that_a_program_uses() -> None:
         raftkv.Mapping  # noqa: B018
 
 
-def test_the_common_verbs_import_nothing_heavy(closed_address: str) -> None:
+def test_the_common_verbs_import_nothing_heavy(closed_address):
     modules = loaded_by(
         f"""
 import raftkv_cli.commands.delete, raftkv_cli.commands.txn
@@ -120,5 +119,5 @@ for words in (["get", "k"], ["put", "k", "v"]):
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
 
 
-def test_the_table_of_verbs_imports_no_verb() -> None:
+def test_the_table_of_verbs_imports_no_verb():
     assert not [name for name in loaded_by("import raftkv_cli.main") if name.startswith("raftkv_cli.commands.")]

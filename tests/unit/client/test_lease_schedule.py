@@ -17,14 +17,14 @@ class Owner:
         self.told.append("lost" if self.renewal.lost else "doubt" if self.renewal.at_risk else "fine")
 
 
-def test_a_renewal_is_planned_from_the_end_with_jitter() -> None:
+def test_a_renewal_is_planned_from_the_end_with_jitter():
     plan = RenewalSchedule()
     times = [Owner(plan, draw=draw, lease=number).renewal.renew_at for number, draw in enumerate((0.0, 0.5, 0.999))]
     assert all(2.8 <= renew_at <= 3.8 for renew_at in times)
     assert len(set(times)) == 3
 
 
-def test_a_lease_is_valid_from_before_the_request_that_renewed_it() -> None:
+def test_a_lease_is_valid_from_before_the_request_that_renewed_it():
     plan = RenewalSchedule()
     owner = Owner(plan)
     (due,) = plan.start_due(3.5)
@@ -33,7 +33,7 @@ def test_a_lease_is_valid_from_before_the_request_that_renewed_it() -> None:
     assert not owner.told
 
 
-def test_a_renewal_in_flight_is_not_sent_again() -> None:
+def test_a_renewal_in_flight_is_not_sent_again():
     plan = RenewalSchedule()
     Owner(plan)
     assert len(plan.start_due(4.0)) == 1
@@ -41,7 +41,7 @@ def test_a_renewal_in_flight_is_not_sent_again() -> None:
     assert plan.next_at() == 5.0, "the doubt comes all the same"
 
 
-def test_a_lease_is_at_risk_half_way_and_lost_at_the_end() -> None:
+def test_a_lease_is_at_risk_half_way_and_lost_at_the_end():
     plan = RenewalSchedule()
     owner = Owner(plan)
     plan.update(4.99)
@@ -54,7 +54,7 @@ def test_a_lease_is_at_risk_half_way_and_lost_at_the_end() -> None:
     assert len(plan) == 0
 
 
-def test_a_renewal_ends_the_risk() -> None:
+def test_a_renewal_ends_the_risk():
     plan = RenewalSchedule()
     owner = Owner(plan)
     (due,) = plan.start_due(4.0)
@@ -63,7 +63,7 @@ def test_a_renewal_ends_the_risk() -> None:
     assert owner.told == ["doubt", "fine"]
 
 
-def test_an_answer_after_the_end_is_too_late() -> None:
+def test_an_answer_after_the_end_is_too_late():
     plan = RenewalSchedule()
     owner = Owner(plan)
     (due,) = plan.start_due(9.0)
@@ -72,7 +72,7 @@ def test_an_answer_after_the_end_is_too_late() -> None:
     assert owner.renewal.valid_until == 10.0
 
 
-def test_an_unknown_lease_is_lost_at_once() -> None:
+def test_an_unknown_lease_is_lost_at_once():
     plan = RenewalSchedule()
     owner = Owner(plan)
     (due,) = plan.start_due(4.0)
@@ -81,7 +81,7 @@ def test_an_unknown_lease_is_lost_at_once() -> None:
     assert len(plan) == 0
 
 
-def test_a_failed_renewal_is_repeated_more_often_towards_the_end() -> None:
+def test_a_failed_renewal_is_repeated_more_often_towards_the_end():
     plan = RenewalSchedule()
     owner = Owner(plan)
     pauses = []
@@ -93,7 +93,7 @@ def test_a_failed_renewal_is_repeated_more_often_towards_the_end() -> None:
     assert 0.6 >= pauses[0] > pauses[-1] >= 0.05
 
 
-def test_a_request_ends_before_a_lease_changes_its_state() -> None:
+def test_a_request_ends_before_a_lease_changes_its_state():
     plan = RenewalSchedule()
     due = [Owner(plan, lease=1).renewal, Owner(plan, ttl_s=30.0, lease=2).renewal]
     assert plan.request_timeout_s(due, 4.0, 5.0) == 1.0
@@ -101,7 +101,7 @@ def test_a_request_ends_before_a_lease_changes_its_state() -> None:
     assert plan.request_timeout_s(due[1:], 4.0, 5.0) == 5.0
 
 
-def test_a_request_renews_the_most_urgent_leases_up_to_a_limit() -> None:
+def test_a_request_renews_the_most_urgent_leases_up_to_a_limit():
     plan = RenewalSchedule()
     for number in range(LEASES_PER_REQUEST + 10):
         Owner(plan, lease=number, sent_at=number / 1e6, draw=number % 7 / 7)
@@ -110,7 +110,7 @@ def test_a_request_renews_the_most_urgent_leases_up_to_a_limit() -> None:
     assert {renewal.lease_id for renewal in second} == set(range(LEASES_PER_REQUEST, LEASES_PER_REQUEST + 10))
 
 
-def test_a_request_includes_leases_that_are_due_soon() -> None:
+def test_a_request_includes_leases_that_are_due_soon():
     plan = RenewalSchedule()
     early, late = Owner(plan, draw=0.9, lease=1), Owner(plan, draw=0.5, lease=2)
     assert plan.start_due(early.renewal.renew_at - 0.001) == []
@@ -118,7 +118,7 @@ def test_a_request_includes_leases_that_are_due_soon() -> None:
     assert late.renewal.in_flight
 
 
-def test_leases_that_are_no_longer_renewed_are_lost() -> None:
+def test_leases_that_are_no_longer_renewed_are_lost():
     plan = RenewalSchedule()
     owners = [Owner(plan, lease=number) for number in range(3)]
     plan.lose_all()

@@ -5,7 +5,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
-from typing import Any, Callable
+from typing import Any
 
 import pytest
 
@@ -36,7 +36,7 @@ from .fakeserver import FakeCluster
 # The verbs.
 
 
-async def test_grant_keep_alive_ttl_list_and_revoke(kv: Any, cluster: FakeCluster) -> None:
+async def test_grant_keep_alive_ttl_list_and_revoke(kv, cluster):
     assert await kv.lease_grant(10, lease_id=7) == GrantedLease(7, 10.0)
     drawn = await kv.lease_grant(2.5)
     assert (drawn.id > 0, drawn.ttl) == (True, 2.5)
@@ -49,7 +49,7 @@ async def test_grant_keep_alive_ttl_list_and_revoke(kv: Any, cluster: FakeCluste
     assert await kv.get("k") is None
 
 
-async def test_an_unknown_lease_is_an_error(kv: Any) -> None:
+async def test_an_unknown_lease_is_an_error(kv):
     for ask in (kv.lease_ttl, kv.lease_keep_alive_once, kv.lease_revoke):
         with pytest.raises(LeaseNotFound):
             await ask(7)
@@ -58,7 +58,7 @@ async def test_an_unknown_lease_is_an_error(kv: Any) -> None:
         await kv.lease_grant(10, lease_id=7)
 
 
-async def test_invalid_arguments_are_refused_before_anything_is_sent(kv: Any, cluster: FakeCluster) -> None:
+async def test_invalid_arguments_are_refused_before_anything_is_sent(kv, cluster):
     for ttl in (0, -1.0, float("nan")):
         with pytest.raises(InvalidRequest):
             await kv.lease_grant(ttl)
@@ -71,16 +71,14 @@ async def test_invalid_arguments_are_refused_before_anything_is_sent(kv: Any, cl
     assert not cluster.members[0].requests
 
 
-async def test_a_leader_only_request_follows_the_leader(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_leader_only_request_follows_the_leader(kv, cluster):
     await kv.lease_grant(10, lease_id=7)
     cluster.call(lambda: setattr(cluster, "leader", cluster.members[1]))
     assert await kv.lease_keep_alive_once(7) == 10.0
     assert [KEEP_ALIVE, [7]] in cluster.members[1].requests
 
 
-async def test_a_leader_only_request_is_forwarded_to_an_unreachable_leader(
-    cluster: FakeCluster, open_client: Callable[..., Any]
-) -> None:
+async def test_a_leader_only_request_is_forwarded_to_an_unreachable_leader(cluster, open_client):
     cluster.call(lambda: cluster.store.answer([LEASE_GRANT, 0, 7, 10_000]))
     cluster.members[0].stop()
     kv = open_client(",".join(member.address for member in cluster.members[1:]), timeout=3.0)
@@ -91,7 +89,7 @@ async def test_a_leader_only_request_is_forwarded_to_an_unreachable_leader(
 # Guarded writes.
 
 
-async def test_a_guard_that_holds_and_one_that_is_stale(cluster: FakeCluster) -> None:
+async def test_a_guard_that_holds_and_one_that_is_stale(cluster):
     async with raftkv.connect(cluster.endpoints) as kv:
         lock = await kv.put("lock", "mine")
         mine = kv.guarded("lock", lock.revision)
@@ -110,7 +108,7 @@ async def test_a_guard_that_holds_and_one_that_is_stale(cluster: FakeCluster) ->
         assert await kv.get("k") == b"31"
 
 
-def test_several_guards_and_a_repeated_guarded_write(cluster: FakeCluster) -> None:
+def test_several_guards_and_a_repeated_guarded_write(cluster):
     with raftkv.Client(cluster.endpoints) as kv:
         first, second = kv.put("a", "").revision, kv.put("b", "").revision
         both = kv.guarded("a", first).guarded("b", second)
@@ -127,13 +125,13 @@ def test_several_guards_and_a_repeated_guarded_write(cluster: FakeCluster) -> No
 
 
 @pytest.fixture
-def often(monkeypatch: pytest.MonkeyPatch) -> None:
+def often(monkeypatch):
     """Leases of half a minute are renewed after 0.3 s: a test that stands still for a moment does not lose them."""
     monkeypatch.setattr(lease_schedule, "RENEW_BEFORE_END_MIN", 0.99)
     monkeypatch.setattr(lease_schedule, "RENEW_BEFORE_END_MAX", 0.99)
 
 
-async def test_a_kept_lease_is_renewed_until_its_block_ends(cluster: FakeCluster, first, often: None) -> None:
+async def test_a_kept_lease_is_renewed_until_its_block_ends(cluster, first, often):
     async with raftkv.connect(cluster.endpoints) as kv:
         async with kv.lease(30.0) as lease:
             await kv.put("k", "v", lease=lease.id)
@@ -153,7 +151,7 @@ def renewals(cluster: FakeCluster) -> int:
     return sum(KEEP_ALIVE in (command[0], command[-1][0] if command[0] == FORWARD else 0) for command in commands)
 
 
-def test_a_kept_lease_of_threads(cluster: FakeCluster, often: None) -> None:
+def test_a_kept_lease_of_threads(cluster, often):
     with raftkv.Client(cluster.endpoints) as kv:
         with kv.lease(30.0) as lease, kv.lease(30.0) as other:
             ends_at = [monotonic() + kept.valid_for for kept in (lease, other)]
@@ -168,7 +166,7 @@ def test_a_kept_lease_of_threads(cluster: FakeCluster, often: None) -> None:
     assert "raftkv-leases" not in names, "the thread ended with the client"
 
 
-async def test_leases_share_requests(cluster: FakeCluster, first, often: None) -> None:
+async def test_leases_share_requests(cluster, first, often):
     async with raftkv.connect(cluster.endpoints) as kv:
         kept = [kv.lease(30.0) for _ in range(20)]
         for lease in kept:
@@ -178,7 +176,7 @@ async def test_leases_share_requests(cluster: FakeCluster, first, often: None) -
         assert not any(lease.lost.is_set() for lease in kept)
 
 
-async def test_a_lease_that_the_cluster_has_dropped_is_lost_at_once(cluster: FakeCluster, often: None) -> None:
+async def test_a_lease_that_the_cluster_has_dropped_is_lost_at_once(cluster, often):
     """With the next renewal, long before its end."""
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(30.0) as lease:
         cluster.call(lambda: cluster.store.end_leases())
@@ -189,7 +187,7 @@ async def test_a_lease_that_the_cluster_has_dropped_is_lost_at_once(cluster: Fak
         assert owned.lost.wait(15)
 
 
-async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster: FakeCluster) -> None:
+async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster):
     """Measured with timers of the event loop, which fire in order even after a stall."""
     async with raftkv.connect(cluster.endpoints, timeout=0.4) as kv, kv.lease(4.0) as lease:
         loop = asyncio.get_running_loop()
@@ -208,16 +206,14 @@ async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster:
 
 
 @pytest.fixture
-def suspend(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+def suspend(monkeypatch):
     """Lets the clocks go on that count suspended time, as when the machine wakes up."""
     slept_s, read = [0.0], time.clock_gettime
     monkeypatch.setattr(time, "clock_gettime", lambda clock: read(clock) + slept_s[0])
     return lambda seconds: slept_s.__setitem__(0, slept_s[0] + seconds)
 
 
-async def test_after_a_suspended_time_a_lease_is_lost_at_the_first_look(
-    cluster: FakeCluster, suspend: Callable[[float], None]
-) -> None:
+async def test_after_a_suspended_time_a_lease_is_lost_at_the_first_look(cluster, suspend):
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(10) as lease, kv.lease(60) as longer:
         suspend(12)
         assert (lease.lost.is_set(), lease.valid_for) == (True, 0)
@@ -230,9 +226,7 @@ async def test_after_a_suspended_time_a_lease_is_lost_at_the_first_look(
         assert await asyncio.wait_for(waiting, timeout=15), "before the next renewal would be due"
 
 
-def test_after_a_suspended_time_a_lease_of_the_blocking_client_is_lost_at_the_first_look(
-    cluster: FakeCluster, suspend: Callable[[float], None]
-) -> None:
+def test_after_a_suspended_time_a_lease_of_the_blocking_client_is_lost_at_the_first_look(cluster, suspend):
     with raftkv.Client(cluster.endpoints) as kv, kv.lease(10) as lease, kv.lease(60) as longer:
         suspend(12)
         assert (lease.lost.is_set(), lease.valid_for) == (True, 0)
@@ -244,7 +238,7 @@ def test_after_a_suspended_time_a_lease_of_the_blocking_client_is_lost_at_the_fi
             assert waiting.result(), "before the next renewal would be due"
 
 
-def test_without_answers_a_lease_of_the_blocking_client_is_lost(cluster: FakeCluster) -> None:
+def test_without_answers_a_lease_of_the_blocking_client_is_lost(cluster):
     with raftkv.Client(cluster.endpoints, timeout=0.4) as kv, kv.lease(4.0) as lease:
         cluster.set_mode("hang")
         assert lease.at_risk.wait(15)
@@ -254,7 +248,7 @@ def test_without_answers_a_lease_of_the_blocking_client_is_lost(cluster: FakeClu
         cluster.set_mode("serve")
 
 
-async def test_a_lease_is_safe_again_when_the_cluster_answers(cluster: FakeCluster) -> None:
+async def test_a_lease_is_safe_again_when_the_cluster_answers(cluster):
     async with raftkv.connect(cluster.endpoints) as kv, kv.lease(2.0) as lease:
         cluster.set_mode(NotLeader)
         await asyncio.wait_for(lease.at_risk.wait(), timeout=2)
@@ -263,7 +257,7 @@ async def test_a_lease_is_safe_again_when_the_cluster_answers(cluster: FakeClust
         assert lease.valid_for > 1.0
 
 
-async def test_closing_the_client_reports_its_leases_as_lost(cluster: FakeCluster) -> None:
+async def test_closing_the_client_reports_its_leases_as_lost(cluster):
     kv = raftkv.connect(cluster.endpoints)
     lease = kv.lease(10)
     await lease.__aenter__()
@@ -277,9 +271,7 @@ async def test_closing_the_client_reports_its_leases_as_lost(cluster: FakeCluste
         client.lease(10).__enter__()
 
 
-async def test_a_dropped_lease_is_revoked_in_the_background(
-    cluster: FakeCluster, open_client: Callable[..., Any]
-) -> None:
+async def test_a_dropped_lease_is_revoked_in_the_background(cluster, open_client):
     kv = open_client(cluster.endpoints)
     dropped, kept = await entered(kv), await entered(kv)
     dropped._drop()
@@ -289,7 +281,7 @@ async def test_a_dropped_lease_is_revoked_in_the_background(
     assert cluster.store.leases == []
 
 
-async def test_a_grant_that_had_to_be_repeated_counts_from_the_first_attempt(cluster: FakeCluster) -> None:
+async def test_a_grant_that_had_to_be_repeated_counts_from_the_first_attempt(cluster):
     cluster.members[0].script.append("hang")
     async with raftkv.connect(cluster.endpoints, timeout=3, attempt_timeout=0.2) as kv, kv.lease(10) as lease:
         assert lease.valid_for <= 9.8
@@ -299,7 +291,7 @@ async def test_a_grant_that_had_to_be_repeated_counts_from_the_first_attempt(clu
 # Grants without an answer.
 
 
-async def test_a_grant_whose_answer_is_lost_is_withdrawn(cluster: FakeCluster, open_client: Callable[..., Any]) -> None:
+async def test_a_grant_whose_answer_is_lost_is_withdrawn(cluster, open_client):
     kv = open_client(cluster.endpoints, session=False)
     cluster.members[0].script.append("lose")
     with pytest.raises(OutcomeUnknown):
@@ -308,9 +300,7 @@ async def test_a_grant_whose_answer_is_lost_is_withdrawn(cluster: FakeCluster, o
     assert cluster.store.leases == []
 
 
-async def test_a_grant_without_any_answer_ends_with_its_timeout(
-    cluster: FakeCluster, open_client: Callable[..., Any]
-) -> None:
+async def test_a_grant_without_any_answer_ends_with_its_timeout(cluster, open_client):
     """A withdrawal would have no answer either."""
     kv = open_client(cluster.endpoints, timeout=1.0, attempt_timeout=0.3)
     await kv.get("k")  # it is connected
@@ -323,9 +313,7 @@ async def test_a_grant_without_any_answer_ends_with_its_timeout(
     assert monotonic() < began + 1.9
 
 
-async def test_a_grant_that_was_not_done_is_not_withdrawn(
-    cluster: FakeCluster, open_client: Callable[..., Any]
-) -> None:
+async def test_a_grant_that_was_not_done_is_not_withdrawn(cluster, open_client):
     kv = open_client(cluster.endpoints)
     cluster.members[0].script.append(LeaseTtlTooLarge)
     with pytest.raises(LeaseTtlTooLarge):
@@ -340,7 +328,7 @@ async def entered(kv: Any) -> Any:
     return await kv.lease(10).__aenter__()
 
 
-def test_a_grant_interrupted_by_ctrl_c_is_withdrawn(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_grant_interrupted_by_ctrl_c_is_withdrawn(cluster, monkeypatch):
     with raftkv.Client(cluster.endpoints) as kv:
         grant = kv.lease_grant
 
@@ -354,7 +342,7 @@ def test_a_grant_interrupted_by_ctrl_c_is_withdrawn(cluster: FakeCluster, monkey
     assert cluster.store.leases == []
 
 
-async def test_a_grant_that_is_cancelled_is_withdrawn(cluster: FakeCluster, first) -> None:
+async def test_a_grant_that_is_cancelled_is_withdrawn(cluster, first):
     async with raftkv.connect(cluster.endpoints) as kv:
         first.script.append("slow")
         task = asyncio.create_task(kv.lease(10).__aenter__())
@@ -368,9 +356,7 @@ async def test_a_grant_that_is_cancelled_is_withdrawn(cluster: FakeCluster, firs
     assert cluster.store.leases == []
 
 
-def test_a_grant_that_is_done_after_it_was_withdrawn_is_refused(
-    cluster: FakeCluster, first, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_grant_that_is_done_after_it_was_withdrawn_is_refused(cluster, first, monkeypatch):
     """On another connection the withdrawal may overtake it: the session has gone on, and takes nothing older any more."""
     receive = BlockingConnection.receive
 
@@ -391,7 +377,7 @@ def test_a_grant_that_is_done_after_it_was_withdrawn_is_refused(
     assert cluster.store.leases == []
 
 
-async def test_a_grant_found_done_by_its_retry_is_kept(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_grant_found_done_by_its_retry_is_kept(cluster, monkeypatch):
     """As on etcd, where a second attempt is refused because the lease exists."""
     with raftkv.Client(cluster.endpoints) as client:
         grant = client.lease_grant
@@ -417,14 +403,14 @@ async def test_a_grant_found_done_by_its_retry_is_kept(cluster: FakeCluster, mon
     assert cluster.store.leases == []
 
 
-def test_drawn_ids_are_never_those_of_sessions_on_etcd() -> None:
+def test_drawn_ids_are_never_those_of_sessions_on_etcd():
     drawn = {draw_lease_id() for _ in range(1000)}
     assert len(drawn) == 1000
     assert all(0 < lease_id <= 2**62 for lease_id in drawn)
     assert not is_session(2**62)
 
 
-def test_an_interrupted_program_revokes_its_own_leases_but_not_shared_ones(cluster: FakeCluster) -> None:
+def test_an_interrupted_program_revokes_its_own_leases_but_not_shared_ones(cluster):
     with raftkv.Client(cluster.endpoints) as kv:
         kv._revoke_kept(1.0)
         assert not cluster.members[0].requests, "nothing is kept"
@@ -446,7 +432,7 @@ def test_a_forked_child_keeps_leases_of_its_own(cluster, often):
         assert in_child(is_renewed)
 
 
-def test_threads_that_open_their_first_leases_together_share_one_renewer(cluster: FakeCluster) -> None:
+def test_threads_that_open_their_first_leases_together_share_one_renewer(cluster):
     """Another one would go on after the client is closed."""
     for _ in range(20):
         with raftkv.Client(cluster.endpoints) as kv:
@@ -465,7 +451,7 @@ def test_threads_that_open_their_first_leases_together_share_one_renewer(cluster
         assert all(lease.lost.is_set() for lease in leases)
 
 
-async def test_a_lease_is_given_as_such_or_by_its_id(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_lease_is_given_as_such_or_by_its_id(kv, cluster):
     granted = await kv.lease_grant(10, lease_id=7)
     writes = [
         lambda lease: kv.put("a", "v", lease=lease),
@@ -484,14 +470,12 @@ async def test_a_lease_is_given_as_such_or_by_its_id(kv: Any, cluster: FakeClust
             await write("x")
 
 
-async def test_a_lease_that_is_not_granted_yet(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_lease_that_is_not_granted_yet(kv, cluster):
     with pytest.raises(InvalidRequest, match=r"not granted yet: .* `(async )?with kv.lease\(ttl\) as lease:`"):
         await kv.put("k", "v", lease=(kv.client if isinstance(kv, Threaded) else kv).lease(10))
 
 
-async def test_closing_a_client_releases_what_it_holds(
-    cluster: FakeCluster, open_client: Callable[..., Any], kv: Any
-) -> None:
+async def test_closing_a_client_releases_what_it_holds(cluster, open_client, kv):
     """Not what other clients keep alive, too."""
     client = open_client(cluster.endpoints)
     make = client.client.lease if isinstance(client, Threaded) else client.lease
@@ -506,7 +490,7 @@ async def test_closing_a_client_releases_what_it_holds(
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
-async def test_closing_revokes_the_idle_lease_of_locks(cluster: FakeCluster, is_blocking: bool) -> None:
+async def test_closing_revokes_the_idle_lease_of_locks(cluster, is_blocking):
     kv: Any = Threaded(raftkv.Client(cluster.endpoints)) if is_blocking else raftkv.connect(cluster.endpoints)
     for name in ("first", "second"):
         if is_blocking:

@@ -30,7 +30,7 @@ OpenClient = Callable[..., Any]
 
 
 @pytest.fixture
-def guarded(cluster: FakeCluster) -> FakeCluster:
+def guarded(cluster):
     cluster.passwords = {"ann": "secret"}
     return cluster
 
@@ -39,7 +39,7 @@ def logins(cluster: FakeCluster) -> int:
     return sum(command[0] == AUTHENTICATE for member in cluster.members for command in member.log)
 
 
-async def test_a_connection_logs_in_once(guarded: FakeCluster, open_client: OpenClient) -> None:
+async def test_a_connection_logs_in_once(guarded, open_client):
     kv = open_client(guarded.endpoints, **ANN)
     for number in range(5):
         await kv.put("k", str(number))
@@ -47,7 +47,7 @@ async def test_a_connection_logs_in_once(guarded: FakeCluster, open_client: Open
     assert logins(guarded) == guarded.members[0].connections_seen == 1
 
 
-async def test_a_client_without_a_user_gets_an_error(guarded: FakeCluster, open_client: OpenClient) -> None:
+async def test_a_client_without_a_user_gets_an_error(guarded, open_client):
     kv = open_client(guarded.endpoints)
     for call in (kv.get("k"), kv.put("k", "v")):
         with pytest.raises(UserEmpty) as raised:
@@ -55,7 +55,7 @@ async def test_a_client_without_a_user_gets_an_error(guarded: FakeCluster, open_
         assert raised.value.may_have_happened is False
 
 
-async def test_a_wrong_password_ends_the_call_at_once(guarded: FakeCluster, open_client: OpenClient) -> None:
+async def test_a_wrong_password_ends_the_call_at_once(guarded, open_client):
     kv = open_client(guarded.endpoints, user="ann", password="wrong", timeout=60.0)
     for call in (kv.put("k", "v"), kv.get("k")):
         with pytest.raises(AuthFailed) as raised:
@@ -67,13 +67,13 @@ async def test_a_wrong_password_ends_the_call_at_once(guarded: FakeCluster, open
     assert guarded.store.revision == 1
 
 
-async def test_a_user_is_accepted_without_authentication(cluster: FakeCluster, open_client: OpenClient) -> None:
+async def test_a_user_is_accepted_without_authentication(cluster, open_client):
     kv = open_client(cluster.endpoints, **ANN)
     await kv.put("k", "v")
     assert await kv.get("k") == b"v"
 
 
-async def test_an_invalid_login_is_repeated(guarded: FakeCluster, open_client: OpenClient) -> None:
+async def test_an_invalid_login_is_repeated(guarded, open_client):
     kv = open_client(guarded.endpoints, **ANN)
     await kv.increment("n")
     guarded.auth_revision += 1
@@ -83,7 +83,7 @@ async def test_an_invalid_login_is_repeated(guarded: FakeCluster, open_client: O
     assert logins(guarded) == 3
 
 
-async def test_authentication_enabled_while_a_client_runs(cluster: FakeCluster, open_client: OpenClient) -> None:
+async def test_authentication_enabled_while_a_client_runs(cluster, open_client):
     kv = open_client(cluster.endpoints, **ANN)
     await kv.increment("n")
     cluster.passwords = {"ann": "secret"}
@@ -96,7 +96,7 @@ async def test_authentication_enabled_while_a_client_runs(cluster: FakeCluster, 
     assert await kv.increment("n") == 3
 
 
-async def test_many_calls_at_once_log_in_once(guarded: FakeCluster) -> None:
+async def test_many_calls_at_once_log_in_once(guarded):
     async with raftkv.connect(guarded.endpoints, **ANN) as kv:
         await kv.put("k", "v")
         guarded.auth_revision += 1
@@ -105,7 +105,7 @@ async def test_many_calls_at_once_log_in_once(guarded: FakeCluster) -> None:
     assert logins(guarded) == 2
 
 
-async def test_idle_connections_with_old_logins_are_closed_together(guarded: FakeCluster) -> None:
+async def test_idle_connections_with_old_logins_are_closed_together(guarded):
     with raftkv.Client(guarded.endpoints, connections_max=8, **ANN) as kv:
         await asyncio.gather(*(asyncio.to_thread(kv.increment, "n") for _ in range(32)))
         guarded.auth_revision += 1
@@ -113,9 +113,7 @@ async def test_idle_connections_with_old_logins_are_closed_together(guarded: Fak
         assert kv.get("n") == b"33"
 
 
-async def test_a_login_may_take_longer_than_a_greeting(
-    guarded: FakeCluster, open_client: OpenClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_login_may_take_longer_than_a_greeting(guarded, open_client, monkeypatch):
     """Verifying passwords takes long. A member that does not send a greeting is still left early."""
     guarded.members[0].holds_logins = True
     kv = open_client(guarded.endpoints, timeout=30.0, attempt_timeout=0.2, **ANN)
@@ -133,9 +131,7 @@ async def test_a_login_may_take_longer_than_a_greeting(
     assert logins(guarded) == 1
 
 
-async def test_a_member_that_does_not_answer_the_login_is_left(
-    guarded: FakeCluster, open_client: OpenClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_member_that_does_not_answer_the_login_is_left(guarded, open_client, monkeypatch):
     for module in ("raftkv.client.connection", "raftkv.client.connection_blocking"):
         monkeypatch.setattr(f"{module}.LOGIN_TIMEOUT_S", 0.2)
     guarded.members[0].holds_logins = True
@@ -144,14 +140,14 @@ async def test_a_member_that_does_not_answer_the_login_is_left(
     assert guarded.members[1].requests + guarded.members[2].requests
 
 
-async def test_the_password_is_not_sent_to_another_cluster(guarded: FakeCluster, open_client: OpenClient) -> None:
+async def test_the_password_is_not_sent_to_another_cluster(guarded, open_client):
     kv = open_client(guarded.endpoints, cluster_name="other", timeout=2.0, **ANN)
     with pytest.raises(ClusterMismatch):
         await kv.get("k")
     assert all(command[0] == HELLO for member in guarded.members for command in member.log)
 
 
-async def test_watches_log_in_again_and_continue(guarded: FakeCluster, open_client: OpenClient) -> None:
+async def test_watches_log_in_again_and_continue(guarded, open_client):
     kv = open_client(guarded.endpoints, **ANN)
     async with kv.watch("k") as watch:
         await watch.started()
@@ -174,12 +170,12 @@ async def test_a_watch_without_a_login_ends(guarded, open_client, login, error):
 
 
 @pytest.mark.parametrize("options", [{"user": ""}, {"password": "x"}])
-def test_an_empty_user_name_is_refused(options: dict[str, Any]) -> None:
+def test_an_empty_user_name_is_refused(options):
     with pytest.raises(ConfigError):
         raftkv.Client("a:1", **options)
 
 
-def test_the_order_is_greeting_login_calls() -> None:
+def test_the_order_is_greeting_login_calls():
     wire = ClientProtocol(cluster_name=None, session=None, client_name="t", login=("ann", "secret"))
     assert b"secret" not in wire.greeting(1.0)
     hello = {"protocol": 1, "member_id": 1, "cluster_name": "prod"}
@@ -193,7 +189,7 @@ def test_the_order_is_greeting_login_calls() -> None:
 
 
 @pytest.mark.parametrize("answer", [[5, [0, 7]], [2, [1, "auth_failed", False, "no", {}]], [2, [9]]])
-def test_a_refused_or_malformed_login_answer_ends_the_connection(answer: list[Any]) -> None:
+def test_a_refused_or_malformed_login_answer_ends_the_connection(answer):
     wire = ClientProtocol(cluster_name=None, session=None, client_name="t", login=("ann", "secret"))
     wire.receive(wire.pack([1, [0, {"protocol": 1, "member_id": 1}]]))
     assert wire.receive(wire.pack(answer) + wire.pack([3, [0, 1]])) == []
@@ -202,7 +198,7 @@ def test_a_refused_or_malformed_login_answer_ends_the_connection(answer: list[An
     assert not isinstance(wire.broken, Unreachable)
 
 
-async def test_the_verbs_of_users_and_roles(cluster: FakeCluster, open_client: OpenClient) -> None:
+async def test_the_verbs_of_users_and_roles(cluster, open_client):
     kv = open_client(cluster.endpoints)
     sent: list[list[Any]] = []
     cluster.store.write = lambda command, *_: (sent.append(command), [0, 1])[1]

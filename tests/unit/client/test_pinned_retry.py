@@ -28,7 +28,7 @@ def address_of(decision: Decision) -> str:
     return decision.address
 
 
-def test_a_pinned_call_asks_one_member_only() -> None:
+def test_a_pinned_call_asks_one_member_only():
     call = direct()
     assert address_of(call.start(100.0)) == B
     assert address_of(call.on_lost(100.1, Unreachable("lost"))) == B, "an old connection may have been dead"
@@ -37,14 +37,14 @@ def test_a_pinned_call_asks_one_member_only() -> None:
     assert decision.error.message == "connection refused"
 
 
-def test_a_pinned_call_may_use_its_attempt_to_connect() -> None:
+def test_a_pinned_call_may_use_its_attempt_to_connect():
     """Other calls keep half of it for another member. Here, a member with a slow greeting would be reported as unreachable."""
     send = direct().start(100.0)
     assert type(send) is Send
     assert send.connect_deadline == send.attempt_deadline == 101.0
 
 
-def test_a_long_pinned_call_tolerates_several_silent_attempts() -> None:
+def test_a_long_pinned_call_tolerates_several_silent_attempts():
     """Longer than a machine stands still now and then, and much shorter than the time that such a call has."""
     call = direct(LONG_READ)
     call.start(100.0)
@@ -63,7 +63,7 @@ def test_a_long_pinned_call_tolerates_several_silent_attempts() -> None:
 
 
 @pytest.mark.parametrize("is_alive", [True, False])
-def test_other_pinned_calls_tolerate_one_silent_attempt(is_alive: bool) -> None:
+def test_other_pinned_calls_tolerate_one_silent_attempt(is_alive):
     call = direct()
     call.start(100.0)
     assert (type(call.on_silence(101.0, is_alive=is_alive)) is ExtendAttempt) == is_alive

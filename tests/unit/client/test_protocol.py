@@ -1,7 +1,5 @@
 """The protocol of one connection without a socket: greeting, notices, answers split anywhere, and bytes that are none."""
 
-from typing import Any
-
 import msgpack
 import pytest
 
@@ -36,7 +34,7 @@ def greeted(session: Session | None = None) -> ClientProtocol:
     return wire
 
 
-def test_the_greeting() -> None:
+def test_the_greeting():
     data = new("prod", Session(b"s" * 16)).greeting(0.5)
     assert data.startswith(PREFACE)
     request_id, timeout, (operation, options) = msgpack.unpackb(data[len(PREFACE) :])
@@ -44,7 +42,7 @@ def test_the_greeting() -> None:
     assert options == {"protocol": 1, "cluster_name": "prod", "session": b"s" * 16, "client": "test"}
 
 
-def test_the_content_of_the_greeting() -> None:
+def test_the_content_of_the_greeting():
     handshake = greeted().handshake
     assert handshake is not None
     assert (handshake.member_id, handshake.cluster_name, handshake.session_ttl_s) == (1, "prod", 5.0)
@@ -52,7 +50,7 @@ def test_the_content_of_the_greeting() -> None:
     assert [peer.address for peer in handshake.members] == ["a:1"], "what is no member is left out"
 
 
-def test_answers_split_at_every_byte() -> None:
+def test_answers_split_at_every_byte():
     frames = [[1, [OK, GREETING]], [2, [OK, 5, None]], [3, [FAILED, "no_quorum", False, "m", {}]]]
     data = b"".join(msgpack.packb(frame) for frame in frames)
     for position in range(len(data) + 1):
@@ -82,14 +80,14 @@ def test_answers_split_at_every_byte() -> None:
         msgpack.packb([5, [0, msgpack.ExtType(4, b"x")]]),
     ],
 )
-def test_answers_before_malformed_data_count(garbage: bytes) -> None:
+def test_answers_before_malformed_data_count(garbage):
     wire = greeted()
     answers = wire.receive(msgpack.packb([2, [OK, 5, None]]) + garbage + b"\xc1")
     assert answers == [[2, [OK, 5, None]]]
     assert type(wire.broken) is ProtocolError
 
 
-def test_an_answer_with_id_0_is_the_reason_for_the_close() -> None:
+def test_an_answer_with_id_0_is_the_reason_for_the_close():
     wire = greeted()
     assert wire.receive(msgpack.packb([0, failure(NoQuorum("because"))])) == []
     assert type(wire.broken) is NoQuorum
@@ -105,7 +103,7 @@ def test_an_answer_with_id_0_is_the_reason_for_the_close() -> None:
         ({"members": 5}, "greeting is malformed"),
     ],
 )
-def test_greetings_that_cannot_be_used(change: dict[str, Any], words: str) -> None:
+def test_greetings_that_cannot_be_used(change, words):
     wire = new()
     wire.receive(msgpack.packb([1, [OK, {**GREETING, **change}]]))
     assert wire.handshake is None
@@ -114,20 +112,20 @@ def test_greetings_that_cannot_be_used(change: dict[str, Any], words: str) -> No
 
 
 @pytest.mark.parametrize("answer", [[OK], [OK, 5], [OK, None], [7, {}], [FAILED]])
-def test_malformed_greetings(answer: list[Any]) -> None:
+def test_malformed_greetings(answer):
     wire = new()
     wire.receive(msgpack.packb([1, answer]))
     assert wire.handshake is None
     assert type(wire.broken) is ProtocolError
 
 
-def test_an_answer_before_the_greeting() -> None:
+def test_an_answer_before_the_greeting():
     wire = new()
     assert wire.receive(msgpack.packb([2, [OK]])) == []
     assert type(wire.broken) is ProtocolError
 
 
-def test_a_cluster_mismatch_names_both_clusters() -> None:
+def test_a_cluster_mismatch_names_both_clusters():
     wire = new(cluster_name="dev")
     wire.receive(msgpack.packb([1, failure(ClusterMismatch("this is 'prod'"))]))
     assert type(wire.broken) is ClusterMismatch
@@ -138,7 +136,7 @@ def test_a_cluster_mismatch_names_both_clusters() -> None:
     assert type(wire.broken) is ClusterMismatch, "and a member that does not check is checked"
 
 
-def test_an_acknowledgement_precedes_writes_when_it_has_changed() -> None:
+def test_an_acknowledgement_precedes_writes_when_it_has_changed():
     session = Session(b"s" * 16)
     wire = greeted(session)
     first = session.open(0.0)
@@ -150,14 +148,14 @@ def test_an_acknowledgement_precedes_writes_when_it_has_changed() -> None:
     assert greeted().notice() == b"", "no session, no notice"
 
 
-def test_forwarding_carries_the_session() -> None:
+def test_forwarding_carries_the_session():
     session = Session(b"s" * 16)
     session.open(0.0)
     assert greeted(session).forward([1, 1], session) == [FORWARD, b"s" * 16, True, 1, [1, 1]]
     assert greeted().forward([1, 0], None) == [FORWARD, None, False, 0, [1, 0]]
 
 
-def test_a_request_that_is_too_large_is_not_encoded() -> None:
+def test_a_request_that_is_too_large_is_not_encoded():
     wire = greeted()
     with pytest.raises(ValueTooLarge, match="200 bytes, the limit is 100"):
         wire.request([1, 0, b"k", b"v" * 200, 0, 0], 1.0)
@@ -171,11 +169,11 @@ def test_a_request_that_is_too_large_is_not_encoded() -> None:
     assert (request_id, msgpack.unpackb(frame)) == (2, [2, 1000, [64, 0, b"k"]])
 
 
-def test_timeouts_on_the_wire() -> None:
+def test_timeouts_on_the_wire():
     assert [timeout_ms(seconds) for seconds in (5.0, 0.0004, 0.0, -3.0)] == [5000, 1, 1, 1], "0 would mean none"
     assert timeout_ms(float("inf")) == timeout_ms(1e12) == 2**31 - 1
 
 
 @pytest.mark.parametrize("answer", [[7, "x"], [FAILED], [FAILED, 1, 2], [FAILED, [], False, "m", {}]])
-def test_malformed_errors(answer: list[Any]) -> None:
+def test_malformed_errors(answer):
     assert failure_of(answer).code == "protocol_error"

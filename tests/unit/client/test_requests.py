@@ -34,14 +34,14 @@ from raftkv.wire.commands import (
 )
 
 
-def test_keys_and_values_are_bytes_or_text() -> None:
+def test_keys_and_values_are_bytes_or_text():
     for value in ("ü", "ü".encode(), bytearray("ü".encode()), memoryview("ü".encode())):
         assert requests.as_bytes(value) == "ü".encode()
     with pytest.raises(TypeError, match="not NoneType"):
         requests.as_bytes(None)
 
 
-def test_ranges() -> None:
+def test_ranges():
     assert requests.range_("a") == [RANGE, 0, b"a", b"", 0, 0, 0, 0, 0, 0, 0, 0]
     assert requests.range_("a", "b", stale=True, keys_only=True, count_only=True)[:4] == [
         RANGE,
@@ -59,7 +59,7 @@ def test_ranges() -> None:
             requests.range_("a", **bad)
 
 
-def test_deleting_by_prefix() -> None:
+def test_deleting_by_prefix():
     assert requests.delete_prefix("a") == [DELETE_RANGE, 0, b"a", b"b", 0]
     assert requests.delete_prefix("") == [DELETE_RANGE, 0, b"\0", b"\0", 0]
     assert requests.delete("a", prev_kv=True) == [DELETE_RANGE, 0, b"a", b"", PREV_KV]
@@ -69,7 +69,7 @@ def answer(keys: list[bytes], more: bool, count: int, revision: int = 9) -> list
     return [OK, revision, [[key, 1, 1, 1, 0, b""] for key in keys], more, count]
 
 
-def test_pages_continue_after_the_last_key_at_the_first_revision() -> None:
+def test_pages_continue_after_the_last_key_at_the_first_revision():
     pager = Pager(requests.range_(prefix="k"))
     kvs = pager.feed(answer([b"k1", b"k2"], True, 5))
     assert [kv.key for kv in kvs] == [b"k1", b"k2"]
@@ -80,7 +80,7 @@ def test_pages_continue_after_the_last_key_at_the_first_revision() -> None:
     assert pager.result(kvs).count == 5, "as the first page counted, the others do not"
 
 
-def test_a_limit_counts_over_all_pages() -> None:
+def test_a_limit_counts_over_all_pages():
     pager = Pager(requests.range_(prefix="k", limit=3))
     pager.feed(answer([b"k1", b"k2"], True, 9))
     assert pager.command is not None
@@ -95,7 +95,7 @@ def test_a_limit_counts_over_all_pages() -> None:
     assert pager.command[4] == 50
 
 
-def test_ranges_in_another_order_are_not_paged() -> None:
+def test_ranges_in_another_order_are_not_paged():
     for arguments in ({"descending": True}, {"sort_by": "mod"}):
         pager = Pager(requests.range_(prefix="k", **arguments))
         kvs = pager.feed(answer([b"k1"], True, 5))
@@ -103,7 +103,7 @@ def test_ranges_in_another_order_are_not_paged() -> None:
         assert pager.result(kvs).more is True
 
 
-def test_comparisons() -> None:
+def test_comparisons():
     assert (Value("k") == "x").items == [0, 3, b"k", b"x", b""]
     assert (Value("k") != b"x").items == [3, 3, b"k", b"x", b""]
     assert (Value("k", prefix=True) > "x").items == [1, 3, b"k", b"x", b"l"]
@@ -116,12 +116,12 @@ def test_comparisons() -> None:
     assert repr(Version("k") == 0) == "<compare b'k' == 0>"
 
 
-def test_a_comparison_is_not_a_truth_value() -> None:
+def test_a_comparison_is_not_a_truth_value():
     with pytest.raises(TypeError, match="several as several arguments"):
         bool(Value("a") == "1" and Version("b") == 0)
 
 
-def test_a_transaction_as_a_command() -> None:
+def test_a_transaction_as_a_command():
     sent: list[Command] = []
     txn: Txn[None] = Txn(lambda command, timeout: sent.append(command))
     inner: Txn[None] = Txn(lambda command, timeout: None)

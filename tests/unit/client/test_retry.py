@@ -78,7 +78,7 @@ TABLE += [
 
 
 @pytest.mark.parametrize("kind", list(KINDS))
-def test_every_refusal(kind: str) -> None:
+def test_every_refusal(kind):
     for code, happened, *expected in TABLE:
         check_refusal(kind, code, happened, expected[list(KINDS).index(kind)])
 
@@ -109,7 +109,7 @@ def check_refusal(kind: str, code: str, happened: bool | None, expected: str) ->
 
 
 @pytest.mark.parametrize("kind", list(KINDS))
-def test_every_way_to_lose_an_attempt(kind: str) -> None:
+def test_every_way_to_lose_an_attempt(kind):
     for event in ("unreachable", "lost", "silent"):
         call = retry(known_cluster(), KINDS[kind])
         first = call.start(100.0)
@@ -131,7 +131,7 @@ def test_every_way_to_lose_an_attempt(kind: str) -> None:
 # The leader, and the way to it.
 
 
-def test_a_hint_is_followed_at_once_even_to_a_member_that_was_asked() -> None:
+def test_a_hint_is_followed_at_once_even_to_a_member_that_was_asked():
     cluster_view = known_cluster(leader=None)
     call = retry(cluster_view, WRITE)
     assert sent_to(call.start(100.0)) == A
@@ -141,7 +141,7 @@ def test_a_hint_is_followed_at_once_even_to_a_member_that_was_asked() -> None:
     assert sent_to(decision) == A, "the newest word counts"
 
 
-def test_two_members_that_name_each_other_as_leader_are_asked_slowly() -> None:
+def test_two_members_that_name_each_other_as_leader_are_asked_slowly():
     call = retry(known_cluster(), WRITE)
     decision: Any = call.start(100.0)
     hops = 0
@@ -154,7 +154,7 @@ def test_two_members_that_name_each_other_as_leader_are_asked_slowly() -> None:
     assert type(call.on_wait_over(decision.until)) is Send
 
 
-def test_a_write_that_connects_to_a_follower_goes_to_the_leader() -> None:
+def test_a_write_that_connects_to_a_follower_goes_to_the_leader():
     for kind, goes_to in ((WRITE, B), (WRITE_WITHOUT_SESSION, B), (CONTROL, B), (READ, A), (STALE_READ, A)):
         cluster_view = ClusterView([A, B, C])
         call = retry(cluster_view, kind)
@@ -163,7 +163,7 @@ def test_a_write_that_connects_to_a_follower_goes_to_the_leader() -> None:
         assert sent_to(call.on_connected(100.1)) == goes_to
 
 
-def test_the_leader_is_first_tried_at_the_endpoints() -> None:
+def test_the_leader_is_first_tried_at_the_endpoints():
     cluster_view = ClusterView(["localhost:2379", "localhost:2381"])
     greet(cluster_view, "localhost:2379", 1, PEERS[1])
     greet(cluster_view, "localhost:2381", 2, PEERS[1])
@@ -171,7 +171,7 @@ def test_the_leader_is_first_tried_at_the_endpoints() -> None:
     assert cluster_view.addresses_of(2) == ["localhost:2381", B]
 
 
-def test_then_at_its_advertised_address_then_unknown_endpoints_then_through_another_member() -> None:
+def test_then_at_its_advertised_address_then_unknown_endpoints_then_through_another_member():
     cluster_view = ClusterView(["x:1", "y:1"])
     greet(cluster_view, "x:1", 1, PEERS[1])
     call = retry(cluster_view, WRITE)
@@ -182,7 +182,7 @@ def test_then_at_its_advertised_address_then_unknown_endpoints_then_through_anot
     assert sent_to(call.on_unreachable(100.2, Unreachable("refused"))) == "x:1 forward"
 
 
-def test_control_requests_and_reads_are_not_forwarded() -> None:
+def test_control_requests_and_reads_are_not_forwarded():
     for kind in (READ, CONTROL):
         cluster_view = known_cluster()
         cluster_view.on_unreachable(A, 99.9)
@@ -190,7 +190,7 @@ def test_control_requests_and_reads_are_not_forwarded() -> None:
         assert sent_to(retry(cluster_view, kind).start(100.0)) in (B, C)
 
 
-def test_a_failed_forward_is_repeated_through_the_next_member() -> None:
+def test_a_failed_forward_is_repeated_through_the_next_member():
     cluster_view = known_cluster()
     cluster_view.on_unreachable(A, 99.9)
     cluster_view.on_hint(PEERS[0], PEERS)
@@ -200,19 +200,19 @@ def test_a_failed_forward_is_repeated_through_the_next_member() -> None:
     assert sent_to(call.on_lost(100.1, Unreachable("lost"))) in ("c:1 forward",)
 
 
-def test_stale_reads_are_not_redirected() -> None:
+def test_stale_reads_are_not_redirected():
     cluster_view = known_cluster(leader=PEERS[2])
     assert sent_to(retry(cluster_view, STALE_READ).start(100.0)) == A
 
 
-def test_a_read_prefers_the_leader_so_that_one_connection_serves_all() -> None:
+def test_a_read_prefers_the_leader_so_that_one_connection_serves_all():
     assert sent_to(retry(known_cluster(leader=PEERS[2]), READ).start(100.0)) == C
 
 
 # Time.
 
 
-def test_deadlines_of_attempts() -> None:
+def test_deadlines_of_attempts():
     call = retry(known_cluster(), WRITE)
     assert call.start(100.0) == Send(A, False, 100.5, 101.0)
     for kind in (WRITE_WITHOUT_SESSION, CONTROL):
@@ -222,7 +222,7 @@ def test_deadlines_of_attempts() -> None:
     assert default_attempt_timeout_s(60.0) == 1.0
 
 
-def test_a_member_that_answers_pings_gets_half_of_the_call_s_time() -> None:
+def test_a_member_that_answers_pings_gets_half_of_the_call_s_time():
     call = retry(known_cluster(), READ)
     call.start(100.0)
     assert call.on_silence(101.0, is_alive=True) == ExtendAttempt(102.0)
@@ -234,7 +234,7 @@ def test_a_member_that_answers_pings_gets_half_of_the_call_s_time() -> None:
     assert sent_to(call.on_silence(102.0, is_alive=False)) == B, "it hangs now"
 
 
-def test_rounds_of_refusals_back_off_longer_each_time() -> None:
+def test_rounds_of_refusals_back_off_longer_each_time():
     call = retry(known_cluster(), READ, drawn=0.999999, deadline=200.0)
     now, pauses = 100.0, []
     decision: Any = call.start(now)
@@ -249,7 +249,7 @@ def test_rounds_of_refusals_back_off_longer_each_time() -> None:
     assert max(pauses) == 0.5
 
 
-def test_nothing_is_sent_at_or_after_the_deadline() -> None:
+def test_nothing_is_sent_at_or_after_the_deadline():
     call = retry(known_cluster(), WRITE)
     call.start(100.0)
     decision = call.on_refused(104.99, errors.NotLeader(details={"leader": None}))
@@ -272,7 +272,7 @@ def expiry(kind: int, *events: tuple[str, Any]) -> RaftKVError:
     return call.on_expired(DEADLINE).error
 
 
-def test_the_timeout_error_names_every_member() -> None:
+def test_the_timeout_error_names_every_member():
     refused, no_quorum = Unreachable("connection refused"), errors.NoQuorum(details={"members": HINTS})
     error = expiry(WRITE, ("on_unreachable", refused), ("on_refused", no_quorum), ("on_refused", no_quorum))
     assert type(error) is errors.NoQuorum
@@ -295,7 +295,7 @@ def test_the_timeout_error_names_every_member() -> None:
     assert error.message == "no answer within 5 s: a:1 (gone), b:1 (not the leader)"
 
 
-def test_a_membership_change_that_stays_busy_has_its_own_error() -> None:
+def test_a_membership_change_that_stays_busy_has_its_own_error():
     call = retry(known_cluster(), CONTROL)
     assert sent_to(call.start(100.0)) == A
     assert type(call.on_refused(100.0, errors.MembershipBusy("another change is not finished"))) is Wait
@@ -311,7 +311,7 @@ def test_a_membership_change_that_stays_busy_has_its_own_error() -> None:
     ("code", "certain"),
     [("no_space", False), ("too_many_sessions", False), ("not_a_number", True), ("key_too_large", True)],
 )
-def test_a_refusal_after_an_uncertain_attempt_counts_only_if_apply_gave_it(code: str, certain: bool) -> None:
+def test_a_refusal_after_an_uncertain_attempt_counts_only_if_apply_gave_it(code, certain):
     call = retry(known_cluster(), WRITE)
     call.start(100.0)
     call.on_lost(100.1, Unreachable("lost"))
@@ -320,7 +320,7 @@ def test_a_refusal_after_an_uncertain_attempt_counts_only_if_apply_gave_it(code:
     assert decision.error.may_have_happened is not certain
 
 
-def test_all_endpoints_of_another_cluster_end_the_call() -> None:
+def test_all_endpoints_of_another_cluster_end_the_call():
     call = retry(ClusterView([A, B]), READ)
     wrong = errors.ClusterMismatch("the client wants cluster 'prod', this is 'dev'")
     assert sent_to(call.start(100.0)) == A
@@ -331,7 +331,7 @@ def test_all_endpoints_of_another_cluster_end_the_call() -> None:
     assert decision.error.message == "b:1: the client wants cluster 'prod', this is 'dev'"
 
 
-def test_a_cluster_mismatch_is_the_error_when_no_other_member_answers() -> None:
+def test_a_cluster_mismatch_is_the_error_when_no_other_member_answers():
     call = retry(ClusterView([A, B]), READ)
     call.start(100.0)
     call.on_unreachable(100.0, errors.ClusterMismatch("this is 'dev'"))
@@ -341,7 +341,7 @@ def test_a_cluster_mismatch_is_the_error_when_no_other_member_answers() -> None:
     assert "b:1 (connection refused)" in error.message
 
 
-def test_an_uncertain_write_ends_with_its_session() -> None:
+def test_an_uncertain_write_ends_with_its_session():
     session = Session(b"s" * 16, ttl_s=1.0)
     session.open(100.0)
     call = Retry(known_cluster(), WRITE, 100.0, DEADLINE, 1.0, lambda: 0.0, session)
@@ -353,7 +353,7 @@ def test_an_uncertain_write_ends_with_its_session() -> None:
     assert decision.error.may_have_happened is True
 
 
-def test_a_first_write_is_not_repeated_when_its_session_may_have_expired() -> None:
+def test_a_first_write_is_not_repeated_when_its_session_may_have_expired():
     session = Session(b"s" * 16, ttl_s=2.0)
     session.open(100.0)
     call = Retry(known_cluster(), WRITE, 100.0, DEADLINE, 1.0, lambda: 0.0, session)
@@ -364,14 +364,14 @@ def test_a_first_write_is_not_repeated_when_its_session_may_have_expired() -> No
     assert type(decision.error) is errors.OutcomeUnknown
 
 
-def test_malformed_hints_are_ignored() -> None:
+def test_malformed_hints_are_ignored():
     for details in ({"leader": 5, "members": "x"}, {"leader": {"id": "1"}, "members": [None, {}]}, {}):
         call = retry(known_cluster(), WRITE)
         call.start(100.0)
         assert type(call.on_refused(100.0, errors.NotLeader(details=details))) is Wait
 
 
-def test_no_attempt_starts_right_before_the_deadline() -> None:
+def test_no_attempt_starts_right_before_the_deadline():
     """A write in flight at the deadline would end as possibly done, although all answers say that it was not."""
     for left_s, waits_s in ((0.030, 0.010), (0.015, 0.015)):
         call = retry(ClusterView([A]), WRITE, drawn=0.0)
@@ -386,7 +386,7 @@ def test_no_attempt_starts_right_before_the_deadline() -> None:
 
 
 @pytest.mark.parametrize("kind", [READ, WRITE])
-def test_a_greeting_that_arrives_at_the_deadline_sends_nothing(kind: int) -> None:
+def test_a_greeting_that_arrives_at_the_deadline_sends_nothing(kind):
     call = retry(ClusterView([A]), kind)
     assert sent_to(call.start(100.0)) == A
     decision = call.on_connected(DEADLINE)
@@ -409,7 +409,7 @@ def patient_retry(address: str = LOCAL, *, awaits_start: bool = True) -> Retry:
     return call
 
 
-def test_a_call_waits_for_a_member_that_is_starting_here_and_for_the_first_leader() -> None:
+def test_a_call_waits_for_a_member_that_is_starting_here_and_for_the_first_leader():
     call = patient_retry()
     call.on_unreachable(100.5, NOT_SERVED)
     assert call.deadline == 130.0
@@ -435,12 +435,12 @@ def test_a_call_waits_for_a_member_that_is_starting_here_and_for_the_first_leade
         (patient_retry(), connect_error("connection refused")),
     ],
 )
-def test_other_calls_keep_their_deadline(call: Retry, error: RaftKVError) -> None:
+def test_other_calls_keep_their_deadline(call, error):
     call.on_unreachable(100.1, error)
     assert call.deadline == DEADLINE
 
 
-def test_a_call_with_its_own_timeout_does_not_wait_for_the_first_leader() -> None:
+def test_a_call_with_its_own_timeout_does_not_wait_for_the_first_leader():
     call = patient_retry(awaits_start=False)
     call.on_connected(100.1)
     call.on_refused(100.2, NO_FIRST_LEADER)

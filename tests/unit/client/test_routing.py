@@ -3,7 +3,6 @@
 import asyncio
 import time
 from time import monotonic
-from typing import Any, Callable
 
 import pytest
 
@@ -35,20 +34,20 @@ def operations(cluster: FakeCluster, number: int) -> list[int]:
     return [command[0] for command in cluster.members[number - 1].requests]
 
 
-async def test_a_write_goes_straight_to_the_leader_that_the_greeting_named(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_write_goes_straight_to_the_leader_that_the_greeting_named(kv, cluster):
     cluster.leader = cluster.members[2]
     await kv.put("k", "v")
     assert operations(cluster, 1) == [], "the first endpoint only greeted"
     assert operations(cluster, 3) == [PUT]
 
 
-async def test_a_read_is_answered_by_the_first_endpoint(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_read_is_answered_by_the_first_endpoint(kv, cluster):
     cluster.leader = cluster.members[2]
     await kv.get("k")
     assert operations(cluster, 1) == [GET]
 
 
-async def test_a_leader_hint_is_followed_in_the_next_round_trip(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_leader_hint_is_followed_in_the_next_round_trip(kv, cluster):
     await kv.put("k", "1")
     cluster.leader = cluster.members[1]
     await kv.put("k", "2")
@@ -58,7 +57,7 @@ async def test_a_leader_hint_is_followed_in_the_next_round_trip(kv: Any, cluster
     assert operations(cluster, 1) == [PUT, PUT], "remembered"
 
 
-async def test_calls_wait_during_an_election(kv: Any, cluster: FakeCluster) -> None:
+async def test_calls_wait_during_an_election(kv, cluster):
     await kv.put("k", "1")
     cluster.leader = None
     write = asyncio.create_task(kv.put("k", "2"))
@@ -68,7 +67,7 @@ async def test_calls_wait_during_an_election(kv: Any, cluster: FakeCluster) -> N
     assert await kv.get("k") == b"2"
 
 
-async def test_after_no_quorum_another_member_is_asked_at_once(kv: Any, cluster: FakeCluster, first) -> None:
+async def test_after_no_quorum_another_member_is_asked_at_once(kv, cluster, first):
     await kv.put("k", "1")
     first.mode = first.no_quorum()
     cluster.leader = cluster.members[2]
@@ -82,14 +81,14 @@ async def test_after_no_quorum_another_member_is_asked_at_once(kv: Any, cluster:
 
 
 @pytest.fixture
-def long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_pauses(monkeypatch):
     """The last attempt starts half a second before a call of 1.2 s ends, so a stall shorter than that does not end it."""
     for module in ("client", "client_blocking"):
         monkeypatch.setattr(f"raftkv.client.{module}.draw", lambda: 1.0)
 
 
 @pytest.mark.usefixtures("long_pauses")
-async def test_no_quorum_anywhere_names_every_member(cluster: FakeCluster, open_client: Any) -> None:
+async def test_no_quorum_anywhere_names_every_member(cluster, open_client):
     for member in cluster.members:
         member.mode = member.no_quorum()
     kv = open_client(cluster.endpoints, timeout=1.2)
@@ -102,9 +101,7 @@ async def test_no_quorum_anywhere_names_every_member(cluster: FakeCluster, open_
 
 
 @pytest.mark.usefixtures("long_pauses")
-async def test_one_no_quorum_among_unreachable_members_is_still_no_quorum(
-    cluster: FakeCluster, open_client: Any
-) -> None:
+async def test_one_no_quorum_among_unreachable_members_is_still_no_quorum(cluster, open_client):
     cluster.members[1].stop()
     cluster.members[2].stop()
     cluster.members[0].mode = cluster.members[0].no_quorum()
@@ -113,9 +110,7 @@ async def test_one_no_quorum_among_unreachable_members_is_still_no_quorum(
         await kv.put("k", "v")
 
 
-async def test_a_write_that_was_pending_when_the_quorum_was_lost_is_uncertain(
-    cluster: FakeCluster, open_client: Any
-) -> None:
+async def test_a_write_that_was_pending_when_the_quorum_was_lost_is_uncertain(cluster, open_client):
     for member in cluster.members:
         member.mode = member.no_quorum(may_have_happened=True)
     kv = open_client(cluster.endpoints, timeout=0.6)
@@ -124,7 +119,7 @@ async def test_a_write_that_was_pending_when_the_quorum_was_lost_is_uncertain(
     assert raised.value.may_have_happened is True
 
 
-async def test_a_hanging_member_is_left_after_one_attempt(cluster: FakeCluster, open_client: Any) -> None:
+async def test_a_hanging_member_is_left_after_one_attempt(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=9.0, attempt_timeout=0.4)
     await kv.put("k", "1")
     cluster.members[0].mode = "hang"
@@ -137,7 +132,7 @@ async def test_a_hanging_member_is_left_after_one_attempt(cluster: FakeCluster, 
     assert len(operations(cluster, 1)) == asked, "the next call does not try it again"
 
 
-async def test_a_member_that_answers_pings_may_answer_slowly(cluster: FakeCluster, first, open_client: Any) -> None:
+async def test_a_member_that_answers_pings_may_answer_slowly(cluster, first, open_client):
     kv = open_client(cluster.endpoints, timeout=20.0, attempt_timeout=1.2)
     await kv.put("k", "1")
     first.mode = "slow"
@@ -149,7 +144,7 @@ async def test_a_member_that_answers_pings_may_answer_slowly(cluster: FakeCluste
     assert operations(cluster, 2) == operations(cluster, 3) == [], "nobody else was asked"
 
 
-async def test_a_stalled_event_loop_does_not_mark_its_member_unreachable(cluster: FakeCluster, first) -> None:
+async def test_a_stalled_event_loop_does_not_mark_its_member_unreachable(cluster, first):
     async with raftkv.connect(cluster.endpoints, timeout=20.0, attempt_timeout=0.4) as kv:
         await kv.put("k", "1")
         first.mode = "slow"
@@ -162,7 +157,7 @@ async def test_a_stalled_event_loop_does_not_mark_its_member_unreachable(cluster
         assert operations(cluster, 2) == operations(cluster, 3) == [], "nobody else was asked"
 
 
-async def test_a_failed_leader_is_left_for_the_next_one(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_failed_leader_is_left_for_the_next_one(kv, cluster):
     await kv.put("k", "1")
     cluster.members[0].stop()
     cluster.leader = cluster.members[1]
@@ -170,7 +165,7 @@ async def test_a_failed_leader_is_left_for_the_next_one(kv: Any, cluster: FakeCl
     assert await kv.get("k") == b"2"
 
 
-async def test_a_restarted_member_is_used_again(cluster: FakeCluster, first, open_client: Any) -> None:
+async def test_a_restarted_member_is_used_again(cluster, first, open_client):
     kv = open_client(first.address, timeout=5.0)
     await kv.put("k", "1")
     cluster.stop()
@@ -179,7 +174,7 @@ async def test_a_restarted_member_is_used_again(cluster: FakeCluster, first, ope
     assert await read == b"1"
 
 
-async def test_a_call_without_a_timeout_outwaits_the_start_of_a_member(first, open_client: Any) -> None:
+async def test_a_call_without_a_timeout_outwaits_the_start_of_a_member(first, open_client):
     """Its port is open already, but nothing answers for longer than the default timeout."""
     first.refuses_greetings = True
     kv = open_client(first.address, timeout=DefaultTimeout(1.0))
@@ -191,9 +186,7 @@ async def test_a_call_without_a_timeout_outwaits_the_start_of_a_member(first, op
 
 
 @pytest.mark.usefixtures("long_pauses")
-async def test_without_members_the_error_is_unreachable_with_the_reasons(
-    cluster: FakeCluster, open_client: Any
-) -> None:
+async def test_without_members_the_error_is_unreachable_with_the_reasons(cluster, open_client):
     cluster.stop()
     kv = open_client(cluster.endpoints, timeout=1.2)
     with pytest.raises(Unreachable) as raised:
@@ -204,7 +197,7 @@ async def test_without_members_the_error_is_unreachable_with_the_reasons(
         assert raised.value.details["endpoints"][member.address] == "connection refused"
 
 
-async def test_a_member_that_accepts_but_never_greets(cluster: FakeCluster, open_client: Any) -> None:
+async def test_a_member_that_accepts_but_never_greets(cluster, open_client):
     cluster.members[0].refuses_greetings = True
     cluster.leader = cluster.members[1]
     kv = open_client(cluster.endpoints, timeout=3.0)
@@ -213,7 +206,7 @@ async def test_a_member_that_accepts_but_never_greets(cluster: FakeCluster, open
     assert monotonic() - started_at < 1.5
 
 
-async def test_a_name_that_does_not_resolve(open_client: Any) -> None:
+async def test_a_name_that_does_not_resolve(open_client):
     name = "x" * 64  # longer than a label may be, so no server of names is asked
     kv = open_client(f"{name}.invalid:2379", timeout=0.3)
     with pytest.raises(Unreachable, match=name):
@@ -221,22 +214,20 @@ async def test_a_name_that_does_not_resolve(open_client: Any) -> None:
 
 
 @pytest.mark.parametrize("error", [ShuttingDown, Overloaded, NotLeader])
-async def test_transient_refusals_are_repeated_without_a_session_too(
-    cluster: FakeCluster, open_client: Any, error: type
-) -> None:
+async def test_transient_refusals_are_repeated_without_a_session_too(cluster, open_client, error):
     cluster.members[0].script.append(error)
     kv = open_client(cluster.endpoints, timeout=3.0, session=False)
     assert (await kv.put("k", "v")).revision == 2
     assert len(cluster.store.applied) == 1
 
 
-async def test_a_write_is_repeated_after_a_lost_leadership(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_write_is_repeated_after_a_lost_leadership(kv, cluster):
     cluster.members[0].script.append(LeadershipLost)
     assert await kv.increment("n") == 1
     assert len(cluster.store.applied) == 1
 
 
-async def test_a_final_refusal_is_raised_at_once(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_final_refusal_is_raised_at_once(kv, cluster):
     cluster.members[0].script.append(LeaseNotFound("lease 5 does not exist"))
     with pytest.raises(LeaseNotFound, match="lease 5") as raised:
         await kv.put("k", "v", lease=5)
@@ -244,13 +235,13 @@ async def test_a_final_refusal_is_raised_at_once(kv: Any, cluster: FakeCluster) 
     assert operations(cluster, 1) == [PUT]
 
 
-async def test_malformed_data_ends_the_connection_and_not_the_call(kv: Any, cluster: FakeCluster) -> None:
+async def test_malformed_data_ends_the_connection_and_not_the_call(kv, cluster):
     await kv.put("k", "1")
     cluster.members[0].script.append("garbage")
     assert await kv.get("k") == b"1"
 
 
-async def test_answers_in_single_bytes(kv: Any, cluster: FakeCluster) -> None:
+async def test_answers_in_single_bytes(kv, cluster):
     cluster.members[0].splits = True
     await kv.put("k", "1")
     assert await kv.get("k") == b"1"
@@ -259,7 +250,7 @@ async def test_answers_in_single_bytes(kv: Any, cluster: FakeCluster) -> None:
 # The wrong cluster.
 
 
-async def test_a_mismatch_of_the_pinned_cluster_name_names_both(cluster: FakeCluster, open_client: Any) -> None:
+async def test_a_mismatch_of_the_pinned_cluster_name_names_both(cluster, open_client):
     for member in cluster.members:
         member.cluster_name = "dev"
     kv = open_client(cluster.endpoints, cluster_name="prod", timeout=5.0)
@@ -273,7 +264,7 @@ async def test_a_mismatch_of_the_pinned_cluster_name_names_both(cluster: FakeClu
     assert all(member.requests == [] for member in cluster.members)
 
 
-async def test_an_endpoint_of_another_cluster_is_skipped(cluster: FakeCluster, open_client: Any) -> None:
+async def test_an_endpoint_of_another_cluster_is_skipped(cluster, open_client):
     cluster.members[0].cluster_name = "dev"
     cluster.leader = cluster.members[1]
     kv = open_client(cluster.endpoints, cluster_name="prod")
@@ -282,7 +273,7 @@ async def test_an_endpoint_of_another_cluster_is_skipped(cluster: FakeCluster, o
 
 
 @pytest.mark.usefixtures("long_pauses")
-async def test_endpoints_of_two_clusters_are_not_mixed(cluster: FakeCluster, open_client: Any) -> None:
+async def test_endpoints_of_two_clusters_are_not_mixed(cluster, open_client):
     cluster.members[1].cluster_id, cluster.members[1].cluster_name = 78, "dev"
     kv = open_client(f"{cluster.members[0].address},{cluster.members[1].address}", timeout=1.2)
     await kv.put("k", "1")
@@ -296,7 +287,7 @@ async def test_endpoints_of_two_clusters_are_not_mixed(cluster: FakeCluster, ope
 # A leader that this client cannot reach.
 
 
-async def test_a_write_is_forwarded_to_an_unreachable_leader(cluster: FakeCluster, open_client: Any) -> None:
+async def test_a_write_is_forwarded_to_an_unreachable_leader(cluster, open_client):
     leader = cluster.members[2]
     leader.stop()
     cluster.leader = leader  # only the client cannot reach it
@@ -309,9 +300,7 @@ async def test_a_write_is_forwarded_to_an_unreachable_leader(cluster: FakeCluste
     assert await kv.get("k") == b"1", "reads are answered by any member"
 
 
-async def test_an_unreachable_advertised_address_is_harmless(
-    cluster: FakeCluster, open_client: Any, new_closed_address: Callable[[], str]
-) -> None:
+async def test_an_unreachable_advertised_address_is_harmless(cluster, open_client, new_closed_address):
     for member in cluster.members:
         member.advertised = new_closed_address()  # as inside of containers
     cluster.leader = cluster.members[1]
@@ -321,9 +310,7 @@ async def test_an_unreachable_advertised_address_is_harmless(
     assert operations(cluster, 3) == []
 
 
-async def test_members_without_an_endpoint_are_reached_at_their_advertised_address(
-    cluster: FakeCluster, open_client: Any
-) -> None:
+async def test_members_without_an_endpoint_are_reached_at_their_advertised_address(cluster, open_client):
     cluster.leader = cluster.members[1]
     kv = open_client(cluster.members[0].address, timeout=3.0)
     await kv.put("k", "1")
@@ -333,7 +320,7 @@ async def test_members_without_an_endpoint_are_reached_at_their_advertised_addre
 # Sizes.
 
 
-async def test_a_request_that_is_too_large_is_not_sent(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_request_that_is_too_large_is_not_sent(kv, cluster):
     with pytest.raises(ValueTooLarge, match="100000 bytes, the limit is 65536"):
         await kv.put("k", b"x" * 100_000)
     with pytest.raises(KeyTooLarge, match="the limit is 16384"):
@@ -348,9 +335,7 @@ async def test_a_request_that_is_too_large_is_not_sent(kv: Any, cluster: FakeClu
 # Sessions that are gone.
 
 
-async def test_an_unknown_session_ends_the_write_and_the_next_one_has_a_new_session(
-    kv: Any, cluster: FakeCluster
-) -> None:
+async def test_an_unknown_session_ends_the_write_and_the_next_one_has_a_new_session(kv, cluster):
     await kv.put("k", "1")
     cluster.call(cluster.store.sessions.clear)
     with pytest.raises(SessionExpired) as raised:
@@ -360,9 +345,7 @@ async def test_an_unknown_session_ends_the_write_and_the_next_one_has_a_new_sess
     assert [command[3] for command in cluster.store.applied] == [b"1", b"3"]
 
 
-async def test_an_unknown_session_on_a_retry_makes_the_outcome_unknown(
-    cluster: FakeCluster, open_client: Callable[..., Any]
-) -> None:
+async def test_an_unknown_session_on_a_retry_makes_the_outcome_unknown(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=3.0)
     await kv.put("k", "1")
 

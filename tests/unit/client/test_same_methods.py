@@ -7,7 +7,7 @@ from raftkv.client.client import AsyncClient
 from raftkv.client.client_blocking import Client
 
 
-def test_the_options_are_the_same() -> None:
+def test_the_options_are_the_same():
     asynchronous = inspect.signature(AsyncClient).parameters
     blocking = dict(inspect.signature(Client).parameters)
     del blocking["connections_max"]  # the asyncio client multiplexes

@@ -7,7 +7,7 @@ from raftkv.client.session import Session, Sessions
 from raftkv.errors import OutcomeUnknown, SessionExpired
 
 
-def test_sequences_start_at_one_and_are_acknowledged_in_order() -> None:
+def test_sequences_start_at_one_and_are_acknowledged_in_order():
     session = Session(b"s" * 16)
     assert [session.open(0.0) for _ in range(3)] == [1, 2, 3]
     session.finish(2)
@@ -18,7 +18,7 @@ def test_sequences_start_at_one_and_are_acknowledged_in_order() -> None:
     assert (session.ack_below, session.outstanding) == (4, 0)
 
 
-def test_the_window_starts_at_the_oldest_unfinished_write() -> None:
+def test_the_window_starts_at_the_oldest_unfinished_write():
     session = Session(b"s" * 16, window=4)
     assert [session.open(0.0) for _ in range(5)] == [1, 2, 3, 4, 0]
     session.finish(3)
@@ -28,7 +28,7 @@ def test_the_window_starts_at_the_oldest_unfinished_write() -> None:
 
 
 @given(st.lists(st.integers(0, 30), max_size=200))
-def test_the_acknowledgement_is_the_lowest_unfinished_sequence(choices: list[int]) -> None:
+def test_the_acknowledgement_is_the_lowest_unfinished_sequence(choices):
     session, outstanding, opened = Session(b"s" * 16, window=8), [], 0
     for choice in choices:
         if choice < 16 and outstanding:
@@ -45,7 +45,7 @@ def test_the_acknowledgement_is_the_lowest_unfinished_sequence(choices: list[int
         assert session.outstanding == len(outstanding)
 
 
-def test_an_idle_session_is_stale_only_without_unfinished_writes() -> None:
+def test_an_idle_session_is_stale_only_without_unfinished_writes():
     ids = iter([b"1" * 16, b"2" * 16, b"3" * 16])
     sessions = Sessions(lambda: next(ids), ttl_s=10.0)
     first = sessions.current
@@ -61,7 +61,7 @@ def test_an_idle_session_is_stale_only_without_unfinished_writes() -> None:
     assert sessions.current.id == b"2" * 16
 
 
-def test_a_gone_session_is_replaced_and_its_writes_are_not_repeated() -> None:
+def test_a_gone_session_is_replaced_and_its_writes_are_not_repeated():
     ids = iter([b"1" * 16, b"2" * 16, b"3" * 16])
     sessions = Sessions(lambda: next(ids))
     old = sessions.current
@@ -75,7 +75,7 @@ def test_a_gone_session_is_replaced_and_its_writes_are_not_repeated() -> None:
     assert sessions.current is new, "the late word about the old one does not touch the new one"
 
 
-def test_a_late_retry_does_not_register_a_session() -> None:
+def test_a_late_retry_does_not_register_a_session():
     session = Session(b"s" * 16, ttl_s=10.0)
     session.open(100.0)
     assert session.retry_refusal(104.9) is None

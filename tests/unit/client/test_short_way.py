@@ -9,8 +9,6 @@ import pytest
 
 import raftkv
 
-from .fakeserver import FakeCluster
-
 HERE = Path(__file__)
 CALLS = {
     "get": (lambda kv: kv.get("k"), 17, 5),
@@ -36,7 +34,7 @@ def way_of(call: Callable[[], object]) -> list[Path]:
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_request_takes_few_calls(cluster: FakeCluster, name: str) -> None:
+def test_a_request_takes_few_calls(cluster, name):
     call, calls_max, files_max = CALLS[name]
     with raftkv.Client(cluster.endpoints) as kv:
         call(kv)
@@ -46,7 +44,7 @@ def test_a_request_takes_few_calls(cluster: FakeCluster, name: str) -> None:
     assert len({*way}) <= files_max, sorted({path.name for path in way})
 
 
-def test_a_free_lock_takes_two_requests_with_its_release_and_few_files(cluster: FakeCluster, first) -> None:
+def test_a_free_lock_takes_two_requests_with_its_release_and_few_files(cluster, first):
     with raftkv.Client(cluster.endpoints) as kv:
         for name in ("first", "second"):
             with kv.lock(name, ttl=60):

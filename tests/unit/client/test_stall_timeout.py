@@ -9,8 +9,6 @@ import pytest
 import raftkv
 from raftkv.client.stall_timeout import STANDSTILL_S, STEPS, StallTolerantTimeout
 
-from .fakeserver import FakeCluster
-
 
 class GivenLoop:
     """Timers that are called when the test says so, at the time that the test says."""
@@ -34,13 +32,13 @@ class GivenLoop:
         call()
 
 
-async def test_it_raises_after_its_time() -> None:
+async def test_it_raises_after_its_time():
     with pytest.raises(TimeoutError):
         async with StallTolerantTimeout(0.05):
             await asyncio.Event().wait()
 
 
-async def test_it_does_not_hide_a_cancellation() -> None:
+async def test_it_does_not_hide_a_cancellation():
     async def wait() -> None:
         async with StallTolerantTimeout(60):
             await asyncio.Event().wait()
@@ -52,7 +50,7 @@ async def test_it_does_not_hide_a_cancellation() -> None:
         await task
 
 
-async def test_a_step_that_ends_late_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_step_that_ends_late_is_repeated(monkeypatch):
     over: list[float] = []
     monkeypatch.setattr(asyncio.Timeout, "reschedule", lambda _, when: over.append(when))
     loop: Any = GivenLoop()
@@ -71,7 +69,7 @@ async def test_a_step_that_ends_late_is_repeated(monkeypatch: pytest.MonkeyPatch
     assert len(over) == 2
 
 
-async def test_a_process_stalled_while_connecting_marks_no_member_unreachable(cluster: FakeCluster) -> None:
+async def test_a_process_stalled_while_connecting_marks_no_member_unreachable(cluster):
     """The greetings have arrived: the client's process was stalled."""
     loop = asyncio.get_running_loop()
 

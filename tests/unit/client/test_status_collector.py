@@ -4,7 +4,7 @@ from raftkv.client.endpoints import ClusterView, Peer
 from raftkv.client.status_collector import StatusCollector
 
 
-def test_the_predecessor_of_a_member_that_answers_is_not_listed() -> None:
+def test_the_predecessor_of_a_member_that_answers_is_not_listed():
     """A member that is still catching up after its disk was replaced names its predecessor, too."""
     view = ClusterView(["a:1"])
     view.on_members([Peer(7, "n3", "a:1"), Peer(8, "n2", "a:2")])

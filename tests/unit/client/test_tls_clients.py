@@ -8,7 +8,7 @@ import ssl
 import threading
 import time
 from pathlib import Path
-from typing import Any, Callable, Iterator
+from typing import Any, Callable
 
 import pytest
 import trustme
@@ -46,7 +46,7 @@ class Forge:
 
 
 @pytest.fixture
-def forge(tmp_path: Path) -> Forge:
+def forge(tmp_path):
     return Forge(tmp_path)
 
 
@@ -117,7 +117,7 @@ async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 
 
 @pytest.fixture
-def lone() -> Iterator[FakeCluster]:
+def lone():
     with FakeCluster(1) as running:
         yield running
 
@@ -141,7 +141,7 @@ async def complaint(kv: Any) -> str:
 # Both clients.
 
 
-async def test_calls_and_watches_go_through_tls(forge: Forge, lone: FakeCluster, open_client: Open) -> None:
+async def test_calls_and_watches_go_through_tls(forge, lone, open_client):
     with Front(lone.endpoints, server_context(forge, "127.0.0.1")) as front:
         # A busy machine may take long for a handshake: a second attempt would be a further connection.
         kv = open_client(f"https://{front.endpoint}", tls=Tls(forge.ca_file), timeout=60.0, attempt_timeout=60.0)
@@ -152,7 +152,7 @@ async def test_calls_and_watches_go_through_tls(forge: Forge, lone: FakeCluster,
         assert len(front.protocols) == 2, "calls, and the watch"
 
 
-async def test_the_client_certificate_is_sent(forge: Forge, lone: FakeCluster, open_client: Open) -> None:
+async def test_the_client_certificate_is_sent(forge, lone, open_client):
     cert_file, key_file = forge.issue("somewhere", common_name="ann")
     with Front(lone.endpoints, server_context(forge, "127.0.0.1", asks=True)) as front:
         kv = open_client(front.endpoint, tls=Tls(forge.ca_file, cert_file, key_file), timeout=3.0)
@@ -160,7 +160,7 @@ async def test_the_client_certificate_is_sent(forge: Forge, lone: FakeCluster, o
         assert set(front.shown) == {"ann"}
 
 
-async def test_a_missing_client_certificate_is_reported(forge: Forge, lone: FakeCluster, open_client: Open) -> None:
+async def test_a_missing_client_certificate_is_reported(forge, lone, open_client):
     with Front(lone.endpoints, server_context(forge, "127.0.0.1", asks=True)) as front:
         error = await complaint(open_client(front.endpoint, tls=Tls(forge.ca_file), timeout=60.0, attempt_timeout=60.0))
         assert "certificate" in error, error
@@ -174,9 +174,7 @@ async def test_a_missing_client_certificate_is_reported(forge: Forge, lone: Fake
         (["127.0.0.1"], {"ca_file": None}, "unable to get local issuer certificate"),
     ],
 )
-async def test_an_untrusted_member_is_refused(
-    forge: Forge, lone: FakeCluster, open_client: Open, names: list[str], options: dict[str, Any], words: str
-) -> None:
+async def test_an_untrusted_member_is_refused(forge, lone, open_client, names, options, words):
     with Front(lone.endpoints, server_context(forge, *names)) as front:
         tls = Tls(**{"ca_file": forge.ca_file, **options})
         kv = open_client(f"https://{front.endpoint}", timeout=60.0, attempt_timeout=60.0, tls=tls)
@@ -187,22 +185,20 @@ async def test_an_untrusted_member_is_refused(
 
 
 @pytest.mark.parametrize("options", [{"server_name": "n1"}, {"verify": False, "ca_file": None}])
-async def test_server_name_and_verify(
-    forge: Forge, lone: FakeCluster, open_client: Open, options: dict[str, Any]
-) -> None:
+async def test_server_name_and_verify(forge, lone, open_client, options):
     with Front(lone.endpoints, server_context(forge, "n1")) as front:
         kv = open_client(front.endpoint, timeout=3.0, tls=Tls(**{"ca_file": forge.ca_file, **options}))
         await kv.put("k", "v")
         assert len(front.shown) >= 1
 
 
-async def test_without_tls_to_a_tls_port(forge: Forge, lone: FakeCluster, open_client: Open) -> None:
+async def test_without_tls_to_a_tls_port(forge, lone, open_client):
     with Front(lone.endpoints, server_context(forge, "127.0.0.1")) as front:
         error = await complaint(open_client(front.endpoint, timeout=0.5))
         assert "https://" in error, error
 
 
-async def test_tls_to_a_port_without_tls(forge: Forge, open_client: Open) -> None:
+async def test_tls_to_a_port_without_tls(forge, open_client):
     server = await asyncio.start_server(lambda _, writer: writer.transport.abort(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     error = await complaint(
@@ -212,7 +208,7 @@ async def test_tls_to_a_port_without_tls(forge: Forge, open_client: Open) -> Non
     assert "handshake" in error or "reset" in error, error
 
 
-async def test_new_connections_use_changed_certificates(forge: Forge, lone: FakeCluster, open_client: Open) -> None:
+async def test_new_connections_use_changed_certificates(forge, lone, open_client):
     cert_file, key_file = forge.issue("somewhere", common_name="ann")
     with Front(lone.endpoints, server_context(forge, "127.0.0.1", asks=True)) as front:
         kv = open_client(
@@ -234,7 +230,7 @@ async def test_new_connections_use_changed_certificates(forge: Forge, lone: Fake
         assert front.shown[-1] == "bob", "what cannot be used takes nothing away"
 
 
-def test_an_idle_tls_connection_is_used_again_unless_it_is_closed(forge: Forge, lone: FakeCluster) -> None:
+def test_an_idle_tls_connection_is_used_again_unless_it_is_closed(forge, lone):
     with (
         Front(lone.endpoints, server_context(forge, "127.0.0.1")) as front,
         raftkv.Client(front.endpoint, tls=Tls(forge.ca_file), timeout=30.0, attempt_timeout=10.0) as kv,
@@ -247,7 +243,7 @@ def test_an_idle_tls_connection_is_used_again_unless_it_is_closed(forge: Forge, 
         assert len(front.shown) == 2
 
 
-def test_a_tls_close_counts_as_closed(forge: Forge) -> None:
+def test_a_tls_close_counts_as_closed(forge):
     """A write without a session on a connection that the member has closed would end with an unknown outcome."""
     server = server_context(forge, "127.0.0.1")
     server.num_tickets = 0  # as members do: a ticket would be something that came unasked

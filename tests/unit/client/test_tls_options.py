@@ -1,7 +1,5 @@
 """When a client speaks TLS, and what is refused before it connects."""
 
-from pathlib import Path
-
 import pytest
 import trustme
 
@@ -21,7 +19,7 @@ from raftkv.errors import ConfigError
         (Tls(), "https://a:1", True),
     ],
 )
-def test_when_tls_is_used(tls: Tls | None, endpoints: str | list[str], speaks: bool) -> None:
+def test_when_tls_is_used(tls, endpoints, speaks):
     assert (connector(tls, endpoints) is not None) is speaks
 
 
@@ -35,13 +33,13 @@ def test_when_tls_is_used(tls: Tls | None, endpoints: str | list[str], speaks: b
         (Tls(ca_file="/nowhere/ca.pem"), "a:1", "/nowhere/ca.pem cannot be read"),
     ],
 )
-def test_contradictory_options_are_refused(tls: Tls | None, endpoints: str, told: str) -> None:
+def test_contradictory_options_are_refused(tls, endpoints, told):
     for make in (raftkv.Client, raftkv.connect):
         with pytest.raises(ConfigError, match=told):
             make(endpoints, tls=tls)
 
 
-def test_an_invalid_certificate_file_is_named(tmp_path: Path) -> None:
+def test_an_invalid_certificate_file_is_named(tmp_path):
     path = tmp_path / "ca.pem"
     path.write_text("no certificate")
     made = connector(Tls(ca_file=str(path)), "a:1")
@@ -50,7 +48,7 @@ def test_an_invalid_certificate_file_is_named(tmp_path: Path) -> None:
         made.arguments("a")
 
 
-def test_a_changed_certificate_is_used_unless_it_is_invalid(tmp_path: Path) -> None:
+def test_a_changed_certificate_is_used_unless_it_is_invalid(tmp_path):
     ca = trustme.CA()
     ca_file = tmp_path / "ca.pem"
     ca.cert_pem.write_to_path(ca_file)

@@ -8,10 +8,8 @@ import uvloop
 import raftkv
 from raftkv.errors import ClientClosed, DeadlineExceeded, Unreachable
 
-from .fakeserver import FakeCluster
 
-
-def test_the_client_on_uvloop(cluster: FakeCluster) -> None:
+def test_the_client_on_uvloop(cluster):
     async def story() -> None:
         async with raftkv.connect(cluster.endpoints, timeout=5.0, idle_check_after=0.01) as kv:
             assert await asyncio.gather(*(kv.increment("n") for _ in range(300)))
@@ -40,7 +38,7 @@ def test_the_client_on_uvloop(cluster: FakeCluster) -> None:
         runner.run(story())
 
 
-def test_an_unreachable_member_on_uvloop(cluster: FakeCluster) -> None:
+def test_an_unreachable_member_on_uvloop(cluster):
     cluster.stop()
 
     async def story() -> None:

@@ -1,7 +1,6 @@
 """Every method of both clients, against a cluster in order."""
 
 import threading
-from typing import Any
 
 import pytest
 
@@ -10,10 +9,8 @@ from raftkv.client.results import DeleteResult, KeyValue, Member, PutResult, Ran
 from raftkv.errors import InvalidRequest, NoSpace, NotANumber, Unreachable
 from raftkv.wire.commands import READ_TXN
 
-from .fakeserver import FakeCluster
 
-
-async def test_put_and_get_take_text_and_bytes(kv: Any) -> None:
+async def test_put_and_get_take_text_and_bytes(kv):
     assert await kv.put("job/1", "größe") == PutResult(2, None)
     assert await kv.get(b"job/1") == "größe".encode()
     assert await kv.get("nothing") is None
@@ -25,17 +22,17 @@ async def test_put_and_get_take_text_and_bytes(kv: Any) -> None:
     assert await kv.get_kv("nothing") is None
 
 
-async def test_an_empty_value_is_not_a_missing_key(kv: Any) -> None:
+async def test_an_empty_value_is_not_a_missing_key(kv):
     await kv.put("empty", b"")
     assert await kv.get("empty", b"else") == b""
 
 
-async def test_neither_text_nor_bytes_is_a_type_error(kv: Any) -> None:
+async def test_neither_text_nor_bytes_is_a_type_error(kv):
     with pytest.raises(TypeError, match="str or bytes, not int"):
         await kv.put("k", 5)
 
 
-async def test_range_prefix_count_and_order(kv: Any) -> None:
+async def test_range_prefix_count_and_order(kv):
     for name in ("a", "b/1", "b/2", "b/3", "c"):
         await kv.put(name, name.upper())
     result = await kv.range("b/1", "b/3")
@@ -53,7 +50,7 @@ async def test_range_prefix_count_and_order(kv: Any) -> None:
     assert [item.key for item in (await kv.range("a")).kvs] == [b"a"]
 
 
-async def test_a_range_of_several_answers_is_read_at_one_revision(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_range_of_several_answers_is_read_at_one_revision(kv, cluster):
     names = [f"k{number:02}".encode() for number in range(10)]
     for name in names:
         await kv.put(name, b"")
@@ -65,7 +62,7 @@ async def test_a_range_of_several_answers_is_read_at_one_revision(kv: Any, clust
     assert {command[5] for command in cluster.members[0].requests[-3:]} == {0, 11}, "later pages name the revision"
 
 
-async def test_a_scan_does_not_see_what_happens_during_it(cluster: FakeCluster) -> None:
+async def test_a_scan_does_not_see_what_happens_during_it(cluster):
     async with raftkv.connect(cluster.endpoints) as kv:
         for number in range(7):
             await kv.put(f"k{number}", b"old")
@@ -76,14 +73,14 @@ async def test_a_scan_does_not_see_what_happens_during_it(cluster: FakeCluster) 
     assert seen == [(f"k{number}".encode(), b"old") for number in range(7)]
 
 
-async def test_scan_reads_everything_in_pages(kv: Any, cluster: FakeCluster) -> None:
+async def test_scan_reads_everything_in_pages(kv, cluster):
     for number in range(5):
         await kv.put(f"k{number}", b"")
     assert [item.key async for item in kv.scan("k", page_keys=2)] == [f"k{n}".encode() for n in range(5)]
     assert [item.key async for item in kv.scan()] == [f"k{n}".encode() for n in range(5)]
 
 
-async def test_deleting(kv: Any) -> None:
+async def test_deleting(kv):
     for name in ("a", "b/1", "b/2", "b/3"):
         await kv.put(name, name)
     assert await kv.delete("a") == 1
@@ -95,7 +92,7 @@ async def test_deleting(kv: Any) -> None:
     assert await kv.count() == 0
 
 
-async def test_conditions(kv: Any) -> None:
+async def test_conditions(kv):
     assert await kv.put_if_absent("k", "1") is True
     assert await kv.put_if_absent("k", "2") is False
     assert await kv.compare_and_set("k", "1", "3") is True
@@ -104,7 +101,7 @@ async def test_conditions(kv: Any) -> None:
     assert await kv.get("k") == b"3"
 
 
-async def test_transactions(kv: Any) -> None:
+async def test_transactions(kv):
     await kv.put("job", "queued")
     claim = (
         kv.txn()
@@ -124,7 +121,7 @@ async def test_transactions(kv: Any) -> None:
     assert second.responses[0].kvs[0].value == b"running"
 
 
-async def test_what_is_no_part_of_a_transaction_is_refused_at_once(kv: Any) -> None:
+async def test_what_is_no_part_of_a_transaction_is_refused_at_once(kv):
     put = raftkv.Put("a", "1")
     for wrong in (True, "a", [raftkv.exists("a")], put):
         with pytest.raises(TypeError, match=r"if_\(\) takes comparisons such as .*; not "):
@@ -136,14 +133,14 @@ async def test_what_is_no_part_of_a_transaction_is_refused_at_once(kv: Any) -> N
             kv.txn().else_(wrong)
 
 
-async def test_a_transaction_within_a_transaction(kv: Any) -> None:
+async def test_a_transaction_within_a_transaction(kv):
     inner = kv.txn().if_(raftkv.missing("a")).then(raftkv.Put("b", "2"))
     result = await kv.txn().then(raftkv.Put("a", "1"), inner).commit()
     assert isinstance(result.responses[1], TxnResult)
     assert await kv.get("b") == b"2"
 
 
-async def test_a_transaction_that_only_reads_is_a_read(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_transaction_that_only_reads_is_a_read(kv, cluster):
     await kv.put("a", "1")
     result = await kv.txn().if_(raftkv.exists("a")).then(raftkv.Get("a"), raftkv.Range(prefix="x")).commit()
     assert result.succeeded and result.responses[0].kvs[0].value == b"1"
@@ -153,7 +150,7 @@ async def test_a_transaction_that_only_reads_is_a_read(kv: Any, cluster: FakeClu
     assert asked[1] == 0, "linearizable, and without a session"
 
 
-async def test_numbers_and_appends(kv: Any) -> None:
+async def test_numbers_and_appends(kv):
     await kv.lease_grant(10, lease_id=7)
     assert await kv.increment("n") == 1
     assert await kv.increment("n", 41) == 42
@@ -170,7 +167,7 @@ async def test_numbers_and_appends(kv: Any) -> None:
     assert raised.value.may_have_happened is False
 
 
-async def test_the_verbs_of_the_cluster(kv: Any, cluster: FakeCluster) -> None:
+async def test_the_verbs_of_the_cluster(kv, cluster):
     assert [type(member) for member in await kv.members()] == [Member] * 3
     assert [member.name for member in await kv.members()] == ["n1", "n2", "n3"]
     assert (await kv.move_leader("n3"))["name"] == "n3"
@@ -180,9 +177,7 @@ async def test_the_verbs_of_the_cluster(kv: Any, cluster: FakeCluster) -> None:
     assert await kv.move_leader("n1") == cluster.members[0].hint, "asked where the leader is now"
 
 
-async def test_a_defragmentation_may_take_long_at_one_member(
-    kv: Any, cluster: FakeCluster, closed_address: str
-) -> None:
+async def test_a_defragmentation_may_take_long_at_one_member(kv, cluster, closed_address):
     """Long after the time of an attempt, while the member shows that it lives; asked of the one that was named, which does not lead."""
     member = cluster.members[1]
     member.script.append("slow")
@@ -198,7 +193,7 @@ async def test_a_defragmentation_may_take_long_at_one_member(
         await kv.defragment(closed_address, timeout=2)
 
 
-async def test_status_asks_every_member(kv: Any, cluster: FakeCluster) -> None:
+async def test_status_asks_every_member(kv, cluster):
     rows = await kv.status()
     assert [(row["name"], row["endpoint"], row["role"]) for row in rows] == [
         (member.name, member.address, "leader") for member in cluster.members
@@ -210,12 +205,12 @@ async def test_status_asks_every_member(kv: Any, cluster: FakeCluster) -> None:
     assert set(rows[0]) == set(rows[1])
 
 
-async def test_status_finds_members_that_the_endpoints_do_not_name(cluster: FakeCluster, open_client: Any) -> None:
+async def test_status_finds_members_that_the_endpoints_do_not_name(cluster, open_client):
     kv = open_client(cluster.members[1].address)
     assert [row["name"] for row in await kv.status()] == ["n1", "n2", "n3"]
 
 
-async def test_status_without_members_has_one_row_per_endpoint(cluster: FakeCluster, open_client: Any) -> None:
+async def test_status_without_members_has_one_row_per_endpoint(cluster, open_client):
     cluster.stop()
     kv = open_client(cluster.endpoints, timeout=0.5)
     assert [(row["endpoint"], row["role"]) for row in await kv.status()] == [
@@ -227,6 +222,6 @@ async def test_status_without_members_has_one_row_per_endpoint(cluster: FakeClus
     "arguments",
     [{}, {"key": "a", "prefix": "b"}, {"key": "a", "limit": -1}, {"key": "a", "sort_by": "weight"}],
 )
-async def test_bad_range_arguments_say_what_is_wrong(kv: Any, arguments: dict[str, Any]) -> None:
+async def test_bad_range_arguments_say_what_is_wrong(kv, arguments):
     with pytest.raises(InvalidRequest, match="range"):
         await kv.range(**arguments)

@@ -2,7 +2,7 @@
 
 import asyncio
 import gc
-from typing import Any, Callable
+from typing import Any
 
 import pytest
 
@@ -36,7 +36,7 @@ async def take(watch: Any, count: int) -> list[tuple[int, bytes]]:
     return found
 
 
-async def test_events_come_in_order_from_the_leader(kv: Any, cluster: FakeCluster) -> None:
+async def test_events_come_in_order_from_the_leader(kv, cluster):
     await kv.put("k", "v")
     async with kv.watch("k", prev_kv=True) as watch:
         member = await watched_by(cluster)
@@ -53,9 +53,7 @@ async def test_events_come_in_order_from_the_leader(kv: Any, cluster: FakeCluste
 
 
 @pytest.mark.parametrize("end", ["hang_up", "stop", "silence", "shutting_down"])
-async def test_a_watch_continues_at_its_revision_when_its_member_fails(
-    cluster: FakeCluster, open_client: Callable[..., Any], end: str
-) -> None:
+async def test_a_watch_continues_at_its_revision_when_its_member_fails(cluster, open_client, end):
     kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
     async with kv.watch(prefix="k/") as watch:
         first = await watched_by(cluster)
@@ -81,9 +79,7 @@ async def test_a_watch_continues_at_its_revision_when_its_member_fails(
         assert await reader == [(9, b"k/1"), (9, b"k/2")], "half a revision was not handed on, and none is doubled"
 
 
-async def test_a_silent_connection_is_kept_while_the_member_answers_pings(
-    cluster: FakeCluster, open_client: Callable[..., Any]
-) -> None:
+async def test_a_silent_connection_is_kept_while_the_member_answers_pings(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
     async with kv.watch("k") as watch:
         member = await watched_by(cluster)
@@ -94,7 +90,7 @@ async def test_a_silent_connection_is_kept_while_the_member_answers_pings(
         assert await reader == [(5, b"k")]
 
 
-async def test_a_compacted_revision_ends_the_watch(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_compacted_revision_ends_the_watch(kv, cluster):
     watch = kv.watch("k", start_revision=3)
     assert cluster.leader is not None
     cluster.leader.script.append(Compacted(details={"compact_revision": 40}))
@@ -110,7 +106,7 @@ async def test_a_compacted_revision_ends_the_watch(kv: Any, cluster: FakeCluster
         await eventually(lambda: not any(member.connections for member in cluster.members))
 
 
-async def test_bad_requests_are_refused_before_anything_is_sent(kv: Any, cluster: FakeCluster) -> None:
+async def test_bad_requests_are_refused_before_anything_is_sent(kv, cluster):
     for bad in (
         lambda: kv.watch(),
         lambda: kv.watch("k", prefix="k"),
@@ -128,16 +124,14 @@ async def test_bad_requests_are_refused_before_anything_is_sent(kv: Any, cluster
     assert not any(member.requests for member in cluster.members)
 
 
-async def test_a_final_refusal_ends_the_watch(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_final_refusal_ends_the_watch(kv, cluster):
     assert cluster.leader is not None
     cluster.set_mode(InvalidRequest("no"))
     with pytest.raises(InvalidRequest):
         await kv.watch("k").started()
 
 
-async def test_a_watch_that_no_member_serves_raises_the_reason(
-    cluster: FakeCluster, open_client: Callable[..., Any]
-) -> None:
+async def test_a_watch_that_no_member_serves_raises_the_reason(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=2, attempt_timeout=1.0)
     for member in cluster.members:
         member.mode = member.no_quorum()
@@ -157,7 +151,7 @@ async def test_a_watch_without_a_member_ends_in_time(cluster, open_client, name)
         assert told_so.value.code == "unreachable"
 
 
-async def test_progress_and_batches(kv: Any, cluster: FakeCluster) -> None:
+async def test_progress_and_batches(kv, cluster):
     async with kv.watch(prefix="", progress=True) as watch:
         member = await watched_by(cluster)
         member.push([0, WATCH_EVENTS, 8, False, []])
@@ -170,7 +164,7 @@ async def test_progress_and_batches(kv: Any, cluster: FakeCluster) -> None:
         assert found == [(8, []), (9, [b"a", b"b"])]
 
 
-async def test_a_cancellation_while_a_watch_starts(cluster: FakeCluster) -> None:
+async def test_a_cancellation_while_a_watch_starts(cluster):
     """Also in the loop turn in which it has started. Afterwards no watch is left at the member."""
     async with raftkv.connect(cluster.endpoints) as kv:
         watch = kv.watch("k")
@@ -185,7 +179,7 @@ async def test_a_cancellation_while_a_watch_starts(cluster: FakeCluster) -> None
         assert not watch._owner._watches
 
 
-async def test_closing_ends_the_iteration(kv: Any, cluster: FakeCluster) -> None:
+async def test_closing_ends_the_iteration(kv, cluster):
     watch = kv.watch("k")
     await watch.started()
     reader = asyncio.create_task(take(watch, 1))
@@ -196,7 +190,7 @@ async def test_closing_ends_the_iteration(kv: Any, cluster: FakeCluster) -> None
     await eventually(lambda: not any(member.watches for member in cluster.members))
 
 
-async def test_a_watch_ends_when_its_program_has_dropped_it(kv: Any, cluster: FakeCluster) -> None:
+async def test_a_watch_ends_when_its_program_has_dropped_it(kv, cluster):
     """As after `break` in `for event in kv.watch("k"):`."""
     for _ in range(3):
         watch = kv.watch("k")
@@ -209,7 +203,7 @@ async def test_a_watch_ends_when_its_program_has_dropped_it(kv: Any, cluster: Fa
         await eventually(lambda: not any(member.watches for member in cluster.members))
 
 
-async def test_a_watch_goes_on_while_a_task_waits_for_it(cluster: FakeCluster) -> None:
+async def test_a_watch_goes_on_while_a_task_waits_for_it(cluster):
     """Also if the program has no reference to the task: the loop has a weak one."""
     found: list[tuple[int, bytes]] = []
 
@@ -225,7 +219,7 @@ async def test_a_watch_goes_on_while_a_task_waits_for_it(cluster: FakeCluster) -
         await eventually(lambda: found == [(3, b"k")])
 
 
-async def test_closing_the_client_ends_it_with_an_error(cluster: FakeCluster, open_client: Callable[..., Any]) -> None:
+async def test_closing_the_client_ends_it_with_an_error(cluster, open_client):
     kv = open_client(cluster.endpoints)
     watch = kv.watch("k")
     await watch.started()
@@ -236,7 +230,7 @@ async def test_closing_the_client_ends_it_with_an_error(cluster: FakeCluster, op
         await reader
 
 
-async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster: FakeCluster) -> None:
+async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster):
     """The client closes the connection, so the next watch or call goes to the same member."""
     async with raftkv.connect(cluster.endpoints) as kv:
 
@@ -253,9 +247,7 @@ async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster: Fa
             assert not any(kv._cluster_view.is_unreachable(member.address, now) for member in cluster.members)
 
 
-async def test_many_watches_share_a_connection_and_a_slow_one_delays_none(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_many_watches_share_a_connection_and_a_slow_one_delays_none(cluster, monkeypatch):
     monkeypatch.setattr("raftkv.client.watch.QUEUE_EVENTS_MAX", 3)
     async with raftkv.connect(cluster.endpoints) as kv:
         slow, quick = kv.watch("a"), kv.watch("b")
@@ -271,7 +263,7 @@ async def test_many_watches_share_a_connection_and_a_slow_one_delays_none(
         await eventually(lambda: any(command[3] == 6 for _, _, command in member.watches))
 
 
-async def test_wait_returns_the_key(kv: Any, cluster: FakeCluster) -> None:
+async def test_wait_returns_the_key(kv, cluster):
     await kv.put("k", "v")
     found = await kv.wait("k")
     assert (found.key, found.value) == (b"k", b"v")
@@ -281,9 +273,7 @@ async def test_wait_returns_the_key(kv: Any, cluster: FakeCluster) -> None:
     assert cluster.leader.requests[-1] == [WAIT, 2, False, [b"k", b"missing"], 1]
 
 
-async def test_a_wait_stays_at_a_member_that_answers_pings(
-    cluster: FakeCluster, open_client: Callable[..., Any]
-) -> None:
+async def test_a_wait_stays_at_a_member_that_answers_pings(cluster, open_client):
     kv = open_client(cluster.endpoints, timeout=15.0, attempt_timeout=1.0)
     await kv.put("k", "v")
     assert cluster.leader is not None
@@ -299,7 +289,7 @@ async def test_a_wait_stays_at_a_member_that_answers_pings(
     assert (await kv.wait("k", timeout=15.0)).value == b"v"
 
 
-async def test_the_timeout_of_a_wait_names_its_condition(cluster: FakeCluster, open_client: Callable[..., Any]) -> None:
+async def test_the_timeout_of_a_wait_names_its_condition(cluster, open_client):
     kv = open_client(cluster.endpoints)
     cluster.set_mode("slow")
     with pytest.raises(RaftKVError, match=r"timed out waiting for b'k' \(exists\)") as wait_timeout_error:

@@ -32,7 +32,7 @@ def events(revision: int, *keys: bytes, more: bool = False, header: int = 0) -> 
     ]
 
 
-def test_a_watch_from_now_starts_at_the_revision_of_the_first_member() -> None:
+def test_a_watch_from_now_starts_at_the_revision_of_the_first_member():
     watch = state()
     assert watch.command()[3] == 0
     assert watch.receive([0, WATCH_CREATE, 9]) == []
@@ -42,7 +42,7 @@ def test_a_watch_from_now_starts_at_the_revision_of_the_first_member() -> None:
     assert watch.command()[3] == 10, "another member may be further: what came meanwhile is history there"
 
 
-def test_a_revision_is_delivered_when_it_is_complete() -> None:
+def test_a_revision_is_delivered_when_it_is_complete():
     watch = state(2)
     assert watch.receive(events(2, b"a", b"b", more=True)) == []
     assert watch.command()[3] == 2
@@ -57,7 +57,7 @@ def test_a_revision_is_delivered_when_it_is_complete() -> None:
     assert (batch.revision, watch.next_revision) == (6, 7)
 
 
-def test_progress_advances_the_revision_and_is_delivered_on_request() -> None:
+def test_progress_advances_the_revision_and_is_delivered_on_request():
     quiet, told = state(2), state(2, progress=True)
     for watch in (quiet, told):
         watch.receive([0, WATCH_CREATE, 1])
@@ -67,13 +67,13 @@ def test_progress_advances_the_revision_and_is_delivered_on_request() -> None:
     assert told.receive([0, WATCH_EVENTS, 40, False, []]) == [], "once is enough"
 
 
-def test_received_events_are_not_repeated() -> None:
+def test_received_events_are_not_repeated():
     watch = state(5)
     assert watch.receive(events(4, b"a")) == []
     assert watch.next_revision == 5
 
 
-def test_refusals() -> None:
+def test_refusals():
     with pytest.raises(WatchCompacted) as gone:
         state(3).receive(failure(Compacted(details={"compact_revision": 7})))
     assert gone.value.compact_revision == 7
@@ -88,7 +88,7 @@ def test_refusals() -> None:
         watch_command(b"k", b"", start_revision=0, prev_kv=False, only="get")
 
 
-def test_the_leader_is_chosen_first_and_rounds_are_separated_by_pauses() -> None:
+def test_the_leader_is_chosen_first_and_rounds_are_separated_by_pauses():
     cluster_view = ClusterView(["a:1", "b:1"])
     cluster_view.on_hint(Peer(7, "c", "c:1"), [Peer(7, "c", "c:1")])
     places = MemberSelector(cluster_view, lambda: 0.5)
@@ -103,7 +103,7 @@ def test_the_leader_is_chosen_first_and_rounds_are_separated_by_pauses() -> None
     assert address
 
 
-def test_the_search_ends_when_every_endpoint_belongs_to_another_cluster() -> None:
+def test_the_search_ends_when_every_endpoint_belongs_to_another_cluster():
     places = MemberSelector(ClusterView(["a:1", "b:1"]), lambda: 0.5)
     assert places.on_failed("a:1", 0.0, ClusterMismatch()) is None
     assert places.on_failed("b:1", 0.0, ClusterMismatch()) is not None

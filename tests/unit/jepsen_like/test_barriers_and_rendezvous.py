@@ -29,21 +29,21 @@ def wait(begin: int, end: int | None) -> Operation:
     return operation(WAIT, at=(begin, end))
 
 
-def test_no_wait_succeeds_at_a_closed_barrier() -> None:
+def test_no_wait_succeeds_at_a_closed_barrier():
     assert barrier(close(0, 10), wait(20, 30)) == INVALID
     assert barrier(close(0, 10), wait(5, 30)) == VALID, "it came through before"
     assert barrier(close(0, 10), opened(15, 25), wait(12, 30)) == VALID
     assert barrier(close(0, 10), opened(35, 45), wait(12, 30)) == INVALID
 
 
-def test_unknown_outcomes_of_a_barrier() -> None:
+def test_unknown_outcomes_of_a_barrier():
     assert barrier(close(0, None), wait(20, 30)) == VALID
     assert barrier(close(0, 10), opened(15, None), wait(20, 30)) == VALID
     assert barrier(close(0, 10), refused(opened(15, 18)), wait(20, 30)) == INVALID
     assert barrier(close(0, 10), refused(wait(20, 30))) == VALID, "who gave up proves nothing"
 
 
-def test_closing_and_opening_return_the_previous_state() -> None:
+def test_closing_and_opening_return_the_previous_state():
     assert barrier(close(0, 10), close(20, 30)) == INVALID
     assert barrier(close(0, 10), close(20, 30, was_open=False)) == VALID
     assert barrier(opened(0, 10)) == INVALID
@@ -63,7 +63,7 @@ def ranks(*operations: Operation) -> list[str]:
     return [verdict.word for verdict in Rendezvous.check([*begin, *operations])]
 
 
-def test_a_round_in_which_all_see_all_addresses() -> None:
+def test_a_round_in_which_all_see_all_addresses():
     told = [tell("1@a", 10, 20), tell("2@b", 10, 20)]
     heard = [gather(["1@a", "2@b"], 15, 30), gather(["1@a", "2@b"], 25, 40)]
     met = [operation(ENTER, 2, at=(40, 50)), operation(ENTER, 2, at=(45, 50), process=1)]
@@ -79,21 +79,21 @@ def test_a_round_in_which_all_see_all_addresses() -> None:
         gather(["1@a", "2@b"], 0, 5),  # read before it was set
     ],
 )
-def test_addresses_are_those_that_were_set(heard: Operation) -> None:
+def test_addresses_are_those_that_were_set(heard):
     assert ranks(tell("1@a", 10, 20), tell("2@b", 10, 20), heard)[1] == INVALID
 
 
-def test_two_participants_see_the_same_list() -> None:
+def test_two_participants_see_the_same_list():
     told = [tell("1@a", 10, 20), tell("1@c", 10, 20), tell("2@b", 10, 20)]
     assert ranks(*told, gather(["1@a", "2@b"], 25, 30), gather(["1@c", "2@b"], 25, 30))[1] == INVALID
 
 
-def test_duplicate_ranks_and_an_early_barrier_are_found() -> None:
+def test_duplicate_ranks_and_an_early_barrier_are_found():
     assert ranks(operation(INCREMENT, 1, 2, at=(5, 6)))[0] == INVALID
     assert ranks(operation(ENTER, 2, at=(40, 50)))[2] == INVALID
 
 
-def test_no_participant_continues_in_an_ended_incarnation() -> None:
+def test_no_participant_continues_in_an_ended_incarnation():
     first = [
         operation(INCREMENT, 1, 1, at=(0, 1), key="ranks/7.5"),
         operation(INCREMENT, 1, 2, at=(2, 3), key="ranks/7.5"),

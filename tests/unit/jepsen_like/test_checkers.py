@@ -38,11 +38,11 @@ STEPS = [
 
 
 @pytest.mark.parametrize(("value", "word"), [(None, INVALID), (1, INVALID), (2, VALID), (3, VALID), (4, INVALID)])
-def test_a_counter_lies_between_acknowledged_and_begun_increments(value: int | None, word: str) -> None:
+def test_a_counter_lies_between_acknowledged_and_begun_increments(value, word):
     assert check_counters([*STEPS, op("read", "c", None, value, (6, 7))]).word == word
 
 
-def test_two_increments_never_return_the_same() -> None:
+def test_two_increments_never_return_the_same():
     assert check_counters([STEPS[0], op("increment", "c", 1, 1, (2, 3))]).word == INVALID
 
 
@@ -62,13 +62,13 @@ ADDS = [op(ADD, "s", 1, 10, (0, 1)), op(ADD, "s", 2, None, (0, 1), FAIL), op(ADD
         ([1, 1], INVALID, "twice"),
     ],
 )
-def test_a_set_has_the_added_elements(held: list[int], word: str, why: str) -> None:
+def test_a_set_has_the_added_elements(held, word, why):
     verdict = check_sets([*ADDS, op("read", "s", None, held, (2, 3))])
     assert verdict.word == word
     assert word == VALID or why in verdict.findings[0]
 
 
-def test_later_reads_see_what_earlier_ones_saw() -> None:
+def test_later_reads_see_what_earlier_ones_saw():
     reads = [op("read", "s", None, [1, 3], (2, 3)), op("read", "s", None, [1], (4, 5))]
     assert check_sets([*ADDS, *reads]).word == INVALID
     overlapping = [op("read", "s", None, [1, 3], (2, 5)), op("read", "s", None, [1], (4, 6))]
@@ -112,13 +112,13 @@ def hear(*batches: list[Any], by: str = "watch/by-1") -> list[Operation]:
         ([FIRST, BOTH, [4, [["put", "watch/b", "6", "3"]]]], INVALID, "acknowledged at 5"),
     ],
 )
-def test_each_promise_of_a_watch(batches: list[list[Any]], word: str, why: str) -> None:
+def test_each_promise_of_a_watch(batches, word, why):
     verdict = check_watches([*WRITES, *hear(*batches)])
     assert verdict.word == word, verdict.findings
     assert word == VALID or any(why in fault for fault in verdict.findings), verdict.findings
 
 
-def test_a_watcher_that_starts_later_is_checked_from_there() -> None:
+def test_a_watcher_that_starts_later_is_checked_from_there():
     def late(first: int, *batches: list[Any]) -> list[Operation]:
         return [op(RECEIVE, "watch/by-1.2", first, batch, (8, 8)) for batch in batches]
 
@@ -129,7 +129,7 @@ def test_a_watcher_that_starts_later_is_checked_from_there() -> None:
     assert any("never received" in fault for fault in verdict.findings)
 
 
-def test_two_watchers_get_the_same_events_of_a_revision() -> None:
+def test_two_watchers_get_the_same_events_of_a_revision():
     other = [4, [["put", "watch/b", "6", "3"]]]
     verdict = check_watches([*WRITES, *hear(FIRST, BOTH, MAYBE), *hear(FIRST, BOTH, other, by="watch/by-2")])
     assert any("another watcher" in fault for fault in verdict.findings)
@@ -155,21 +155,21 @@ LEASE = [
         ((3.5, 3.6), True, VALID),  # later than promised is allowed, for a while
     ],
 )
-def test_a_lease_is_never_early(read_at: tuple[float, float], is_there: bool, word: str) -> None:
+def test_a_lease_is_never_early(read_at, is_there, word):
     assert check_leases([*LEASE, op("read", "l", None, is_there, read_at)]).word == word
 
 
-def test_a_lease_that_may_have_been_revoked_may_be_gone() -> None:
+def test_a_lease_that_may_have_been_revoked_may_be_gone():
     revoked = op(REVOKE, "l", None, None, (1.5, 1.6), INFO)
     assert check_leases([*LEASE, revoked, op("read", "l", None, False, (2.0, 2.1))]).word == VALID
 
 
-def test_a_renewal_that_was_not_answered_promises_nothing() -> None:
+def test_a_renewal_that_was_not_answered_promises_nothing():
     unanswered = op(RENEW, "l", 2, None, (2.0, 2.1), INFO)
     assert check_leases([*LEASE, unanswered, op("read", "l", None, False, (3.2, 3.3))]).word == VALID
 
 
-def test_leases_expire() -> None:
+def test_leases_expire():
     assert check_leases([*LEASE, op("final-read", "leases/all", None, ["l"], (60, 61))]).word == INVALID
     assert check_leases([*LEASE, op("final-read", "leases/all", None, [], (60, 61))]).word == VALID
 
@@ -178,13 +178,13 @@ def test_leases_expire() -> None:
 
 
 @pytest.mark.parametrize(("second_at", "word"), [((2, 3), VALID), ((0.9, 3), INVALID), ((0.2, 0.4), INVALID)])
-def test_no_two_owners_rely_on_a_lock_at_once(second_at: tuple[float, float], word: str) -> None:
+def test_no_two_owners_rely_on_a_lock_at_once(second_at, word):
     holds = [op(HOLD, "k", None, None, (0, 1)), op(HOLD, "k", None, None, second_at, process=1)]
     assert check_exclusion(holds).word == word
 
 
 @pytest.mark.parametrize(("revisions", "word"), [((11, 12, 20), VALID), ((11, 21, 20), INVALID)])
-def test_an_earlier_owner_writes_nothing_after_a_later_one(revisions: tuple[int, int, int], word: str) -> None:
+def test_an_earlier_owner_writes_nothing_after_a_later_one(revisions, word):
     writes = [
         op(GUARDED, "k", 5, revisions[0], (0, 1)),
         op(GUARDED, "k", 5, revisions[1], (2, 3)),
@@ -195,11 +195,11 @@ def test_an_earlier_owner_writes_nothing_after_a_later_one(revisions: tuple[int,
 
 
 @pytest.mark.parametrize(("write_at", "word"), [((1, 4), VALID), ((3, 4), INVALID)])
-def test_an_owner_writes_nothing_after_its_lease_was_revoked(write_at: tuple[float, float], word: str) -> None:
+def test_an_owner_writes_nothing_after_its_lease_was_revoked(write_at, word):
     assert check_fencing([op(STEAL, "k", 5, None, (0, 2)), op(GUARDED, "k", 5, 11, write_at)]).word == word
 
 
-def test_a_token_is_given_once() -> None:
+def test_a_token_is_given_once():
     acquired = [op(ACQUIRE, "k", None, 5, (0, 1)), op(ACQUIRE, "k", None, 5, (2, 3), process=1)]
     assert check_fencing(acquired).word == INVALID
 
@@ -208,7 +208,7 @@ def test_a_token_is_given_once() -> None:
 
 
 @pytest.mark.parametrize(("third_at", "word"), [((2, 3), VALID), ((0.5, 2), INVALID), ((1, 2), VALID)])
-def test_shares_do_not_exceed_the_capacity(third_at: tuple[float, float], word: str) -> None:
+def test_shares_do_not_exceed_the_capacity(third_at, word):
     holds = [op(HOLD, "p", 2, None, (0, 1)), op(HOLD, "p", 1, None, (0.2, 0.6), process=1)]
     assert check_capacity([*holds, op(HOLD, "p", 1, None, third_at, process=2)], 3).word == word
 
@@ -237,13 +237,13 @@ DRAINED = op("drained", "q", None, None, (60, 60))
         ([op(PUT, "q", "2", None, (1, 2)), op(CANCEL, "q", "2", None, (3, 4)), DRAINED], VALID, "it is not lost"),
     ],
 )
-def test_each_promise_of_a_queue(more: list[Operation], word: str, why: str) -> None:
+def test_each_promise_of_a_queue(more, word, why):
     verdict = check_queue([*ITEM, *more])
     assert verdict.word == word, verdict.findings
     assert word == VALID or any(why in fault for fault in verdict.findings), verdict.findings
 
 
-def test_a_double_barrier_waits_for_all_on_both_sides() -> None:
+def test_a_double_barrier_waits_for_all_on_both_sides():
     first, second = op("enter", "r", 2, None, (0, 3)), op("enter", "r", 2, None, (2, 3), process=1)
     assert check_double_barriers([first, second]).word == VALID
     late = op("enter", "r", 2, None, (4, 5), process=1)
@@ -259,11 +259,11 @@ def test_a_double_barrier_waits_for_all_on_both_sides() -> None:
 @pytest.mark.parametrize(
     ("second", "at", "word"), [(8, (2, 3), VALID), (6, (2, 3), INVALID), (7, (2, 3), INVALID), (6, (0.5, 3), VALID)]
 )
-def test_revisions_are_unique_and_follow_real_time(second: int, at: tuple[float, float], word: str) -> None:
+def test_revisions_are_unique_and_follow_real_time(second, at, word):
     assert check_revisions([op("write", "a", 1, 7, (0, 1)), op("add", "b", 2, second, at)]).word == word
 
 
-def test_differing_members_are_named() -> None:
+def test_differing_members_are_named():
     equal: dict[str, list[Any]] = {"n1": [[b"k", 1]], "n2": [[b"k", 1]]}
     assert check_agreement(equal, {"n1": (5, 77), "n2": (5, 77)}).word == VALID
     assert check_agreement(equal, {"n1": (5, 77), "n2": (5, 78)}).word == INVALID
@@ -272,7 +272,7 @@ def test_differing_members_are_named() -> None:
     assert check_agreement({}, {}).word == UNKNOWN
 
 
-def test_unexplained_log_lines_are_found() -> None:
+def test_unexplained_log_lines_are_found():
     line = "2026-01-31T12:00:00.123Z error n1 raftkv.storage: the store cannot commit: no space left"
     assert check_logs({"n1": line}, []).word == INVALID
     assert check_logs({"n1": line}, ["cannot commit"]).word == VALID

@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -30,7 +29,7 @@ class FakeDocker:
 
 
 @pytest.fixture
-def docker(monkeypatch: pytest.MonkeyPatch) -> FakeDocker:
+def docker(monkeypatch):
     fake = FakeDocker()
     monkeypatch.setattr(compose, "docker", fake)
     monkeypatch.setattr(containers, "docker", fake)
@@ -39,7 +38,7 @@ def docker(monkeypatch: pytest.MonkeyPatch) -> FakeDocker:
 
 
 @pytest.fixture
-def composed(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[str], Any]]:
+def composed(monkeypatch):
     """Compose's command lines and environments."""
     found: list[tuple[list[str], Any]] = []
 
@@ -51,7 +50,7 @@ def composed(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[str], Any]]:
     return found
 
 
-def test_two_projects_share_neither_name_nor_ports_nor_addresses(docker: FakeDocker) -> None:
+def test_two_projects_share_neither_name_nor_ports_nor_addresses(docker):
     first, second = Project("jepsen", {}), Project("jepsen", {})
     try:
         assert first.name != second.name
@@ -62,7 +61,7 @@ def test_two_projects_share_neither_name_nor_ports_nor_addresses(docker: FakeDoc
         second.close()
 
 
-def test_the_second_compose_file_disables_restarts_and_fixes_addresses(docker: FakeDocker) -> None:
+def test_the_second_compose_file_disables_restarts_and_fixes_addresses(docker):
     project = Project("jepsen", {"RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "50"})
     try:
         overlay: Any = project.overlay()
@@ -78,7 +77,7 @@ def test_the_second_compose_file_disables_restarts_and_fixes_addresses(docker: F
         project.close()
 
 
-def test_a_member_with_a_new_disk_joins(docker: FakeDocker, composed: list[tuple[list[str], Any]]) -> None:
+def test_a_member_with_a_new_disk_joins(docker, composed):
     docker.answers = {"ps --all --quiet": "some-id"}
     project = Project("jepsen", {})
     try:
@@ -94,9 +93,7 @@ def test_a_member_with_a_new_disk_joins(docker: FakeDocker, composed: list[tuple
 
 
 @pytest.mark.parametrize("named", [True, False])
-def test_this_checkout_is_built_unless_an_image_is_named(
-    docker: FakeDocker, composed: list[tuple[list[str], Any]], monkeypatch: pytest.MonkeyPatch, named: bool
-) -> None:
+def test_this_checkout_is_built_unless_an_image_is_named(docker, composed, monkeypatch, named):
     docker.answers = {"ps --all --quiet": "some-id"}
     if named:
         monkeypatch.setenv(compose.IMAGE, "mine:1")
@@ -112,7 +109,7 @@ def test_this_checkout_is_built_unless_an_image_is_named(
     assert composed[0][1]["RAFTKV_CLUSTER_NAME"] == "jepsen"
 
 
-def test_only_objects_of_ended_runs_on_this_host_are_removed(docker: FakeDocker) -> None:
+def test_only_objects_of_ended_runs_on_this_host_are_removed(docker):
     dead, alive = "4194999", str(os.getpid())  # above the kernel's largest process id
     docker.answers = {
         f"ps --all --filter label={compose.HOST_LABEL}={compose.this_host()}": f"old\t{dead}\nold\t{dead}\nmine\t{alive}",
@@ -125,7 +122,7 @@ def test_only_objects_of_ended_runs_on_this_host_are_removed(docker: FakeDocker)
     assert not any("project=mine" in asked for asked in docker.asked)
 
 
-def test_a_subnet_with_a_route_is_not_used() -> None:
+def test_a_subnet_with_a_route_is_not_used():
     assert draw_subnet(ROUTES).startswith("10.")
     everything = "eth0\t0000000A\t00000000\t0001\t0\t0\t0\t000000FF\t0\t0\t0\n"  # 10.0.0.0/8
     with pytest.raises(ComposeUnavailable, match="route"):
@@ -134,7 +131,7 @@ def test_a_subnet_with_a_route_is_not_used() -> None:
     assert draw_subnet(ROUTES + default)
 
 
-def test_faults_without_access_to_the_namespaces_are_unavailable(docker: FakeDocker, tmp_path: Path) -> None:
+def test_faults_without_access_to_the_namespaces_are_unavailable(docker, tmp_path):
     project = Project("jepsen", {})
     network = ContainerNetwork(project)
     network.unavailable = ""
@@ -150,7 +147,7 @@ def test_faults_without_access_to_the_namespaces_are_unavailable(docker: FakeDoc
         project.close()
 
 
-def test_a_cut_to_the_clients_is_made_at_the_sender(docker: FakeDocker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cut_to_the_clients_is_made_at_the_sender(docker, monkeypatch):
     written: dict[str, str] = {}
     monkeypatch.setattr(
         network_links, "run_tool", lambda *words, standard_input: written.update({words[0]: standard_input})
@@ -173,9 +170,7 @@ def test_a_cut_to_the_clients_is_made_at_the_sender(docker: FakeDocker, monkeypa
         project.close()
 
 
-def test_without_docker_there_is_one_line_and_a_usage_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_without_docker_there_is_one_line_and_a_usage_error(tmp_path, monkeypatch, capsys):
     words = ["--machines", "compose", "--time", "1", "--out", str(tmp_path / "out")]
     monkeypatch.setattr(compose.shutil, "which", lambda name: None)
     assert main(words) == 2

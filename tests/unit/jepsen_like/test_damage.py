@@ -16,7 +16,7 @@ ALLOCATED_BYTES = 64 * 1024
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Any:
+def node(tmp_path):
     """Two segments, the first of which has content, and a store of ten pages."""
     (tmp_path / "wal").mkdir()
     (tmp_path / "store").mkdir()
@@ -32,7 +32,7 @@ def arena_of(seed: int) -> NemesisContext:
 
 
 @pytest.mark.parametrize("seed", seeds(5, 20))
-def test_one_bit_of_the_used_part_flips(node: Any, seed: int) -> None:
+def test_one_bit_of_the_used_part_flips(node, seed):
     damage.flip_log(arena_of(seed), node)
     after = (node.data_directory / "wal" / "1.wal").read_bytes()
     changed = [position for position in range(len(USED)) if after[position] != USED[position]]
@@ -42,7 +42,7 @@ def test_one_bit_of_the_used_part_flips(node: Any, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(5, 20))
-def test_a_sector_of_zeros_has_data_after_it(node: Any, seed: int) -> None:
+def test_a_sector_of_zeros_has_data_after_it(node, seed):
     damage.zero_log(arena_of(seed), node)
     after = (node.data_directory / "wal" / "1.wal").read_bytes()[: len(USED)]
     start = next(position for position in range(len(USED)) if after[position] != USED[position])
@@ -51,7 +51,7 @@ def test_a_sector_of_zeros_has_data_after_it(node: Any, seed: int) -> None:
     assert after[start + 512 :] == USED[start + 512 :] != b""
 
 
-def test_the_store_is_truncated_or_loses_its_meta_pages(node: Any) -> None:
+def test_the_store_is_truncated_or_loses_its_meta_pages(node):
     path = node.data_directory / "store" / "store.lmdb"
     damage.wipe_meta(arena_of(1), node)
     data = path.read_bytes()

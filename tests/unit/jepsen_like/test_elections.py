@@ -47,34 +47,34 @@ def words(*operations: Operation) -> list[str]:
     return [verdict.word for verdict in Elections.check([*two_terms(), *operations])]
 
 
-def test_successive_terms_are_valid() -> None:
+def test_successive_terms_are_valid():
     assert words(heard(5, "a", 5, 12), heard(5, "b", 9, 21), heard(7, "c", 7, 42)) == [VALID, VALID]
     assert words(leader(5, "b", 9, 25, 45), leader(7, "c", 7, 45, 50)) == [VALID, VALID]
 
 
-def test_two_leaders_at_the_same_time() -> None:
+def test_two_leaders_at_the_same_time():
     assert words(hold(9, 50, 55, process=2))[0] == INVALID
 
 
 @pytest.mark.parametrize(
     "late", [proclaim(5, "x", 45, 50), leader(5, "a", 5, 45, 50), campaign("x", 6, 45, 50), hold(5, 61, 70)]
 )
-def test_a_term_that_is_over_does_not_come_back(late: Operation) -> None:
+def test_a_term_that_is_over_does_not_come_back(late):
     assert words(late)[1] == INVALID
 
 
-def test_an_observed_term_ends_earlier_ones() -> None:
+def test_an_observed_term_ends_earlier_ones():
     seen_early = heard(7, "c", 7, 39)
     assert words(seen_early, proclaim(5, "x", 39, 41))[1] == VALID, "at the same time"
     assert words(seen_early, proclaim(5, "x", 40, 41))[1] == INVALID
 
 
-def test_a_proclamation_of_unknown_outcome_proves_nothing() -> None:
+def test_a_proclamation_of_unknown_outcome_proves_nothing():
     assert words(proclaim(5, "x", 45, None)) == [VALID, VALID]
     assert words(refused(proclaim(5, "x", 45, 50))) == [VALID, VALID]
 
 
-def test_a_token_is_given_once() -> None:
+def test_a_token_is_given_once():
     assert words(campaign("x", 7, 41, 50))[1] == INVALID
 
 
@@ -88,7 +88,7 @@ def test_a_token_is_given_once() -> None:
         (heard(5, "a", 5, 42), heard(5, "a", 5, 43, process=3), VALID),  # another observer
     ],
 )
-def test_an_observer_sees_values_in_order(first: Operation, second: Operation, word: str) -> None:
+def test_an_observer_sees_values_in_order(first, second, word):
     assert words(first, second)[1] == word
 
 
@@ -100,17 +100,17 @@ def test_an_observer_sees_values_in_order(first: Operation, second: Operation, w
         leader(5, "a", 9, 25, 30),  # at the revision of another value
     ],
 )
-def test_observed_values_match_their_term_and_revision(word: Operation) -> None:
+def test_observed_values_match_their_term_and_revision(word):
     told = heard(5, "b", 9, 23, process=3)
     assert words(told)[1] == VALID
     assert words(told, word)[1] == INVALID
 
 
-def test_a_candidate_that_joined_again_may_have_led_before() -> None:
+def test_a_candidate_that_joined_again_may_have_led_before():
     again = campaign("d", 12, 41, 90, process=2)
     assert words(again, heard(9, "d", 9, 70)) == [VALID, VALID]
     assert words(again, heard(13, "d", 13, 95))[1] == INVALID
 
 
-def test_refused_values_are_not_observed() -> None:
+def test_refused_values_are_not_observed():
     assert words(refused(proclaim(7, "x", 45, 50)), heard(7, "x", 60, 61))[1] == INVALID

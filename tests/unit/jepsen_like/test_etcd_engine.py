@@ -1,7 +1,6 @@
 """The etcd client of the harness: outcomes of errors, batches of responses, and the requests to its nodes."""
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -33,7 +32,7 @@ from raftkv_jepsen.runner import Result
         (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", False),
     ],
 )
-def test_errors_say_whether_the_write_may_have_happened(code: Any, details: str, may_have_happened: bool) -> None:
+def test_errors_say_whether_the_write_may_have_happened(code, details, may_have_happened):
     error = grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
     assert error_of(error).may_have_happened is may_have_happened
 
@@ -46,7 +45,7 @@ def event(key: bytes, revision: int, previous: bytes | None = None) -> Any:
     return made
 
 
-def test_a_response_becomes_one_batch_per_revision_or_a_bookmark() -> None:
+def test_a_response_becomes_one_batch_per_revision_or_a_bookmark():
     events = [event(b"a", 5), event(b"b", 5, b"old"), event(b"a", 6)]
     batches = _batches(rpc.WatchResponse(events=events))
     assert [(batch.revision, [change.key for change in batch.changes]) for batch in batches] == [
@@ -60,7 +59,7 @@ def test_a_response_becomes_one_batch_per_revision_or_a_bookmark() -> None:
     assert _batches(rpc.WatchResponse(created=True)) == []
 
 
-def test_the_command_line_of_etcd(tmp_path: Path) -> None:
+def test_the_command_line_of_etcd(tmp_path):
     node = EtcdNode(
         name="n1",
         client_endpoint="10.0.0.1:2379",
@@ -75,7 +74,7 @@ def test_the_command_line_of_etcd(tmp_path: Path) -> None:
     assert "--advertise-client-urls=http://10.0.0.1:2379" in words
 
 
-def test_the_report_compares_two_engines(tmp_path: Path) -> None:
+def test_the_report_compares_two_engines(tmp_path):
     history = HistoryWriter(tmp_path / "history.jsonl")
     fault = history.fault_began("pause", "n1", 1_000_000_000)
     operation = Operation(1, "write", "register/0", 1, "ok", 2, 1_500_000_000)

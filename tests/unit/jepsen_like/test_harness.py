@@ -69,13 +69,13 @@ async def run_one(recorder: Recorder, operation: Operation, call: Awaitable[Any]
         ("read", ClientError("lost", may_have_happened=True), FAIL),
     ],
 )
-def test_outcomes_follow_the_client(tmp_path: Path, function: str, answer: Any, outcome: str) -> None:
+def test_outcomes_follow_the_client(tmp_path, function, answer, outcome):
     operation = performed(tmp_path, function, answered(answer))
     assert operation.outcome == outcome
     assert (operation.completed_ns == NEVER_NS) == (outcome == INFO)
 
 
-def test_faults_come_back_from_the_file(tmp_path: Path) -> None:
+def test_faults_come_back_from_the_file(tmp_path):
     history = HistoryWriter(tmp_path / "history.jsonl")
     first = history.fault_began("pause", "n1", 5)
     history.fault_began("kill", "n2", 6)
@@ -89,7 +89,7 @@ def test_faults_come_back_from_the_file(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def deaths(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def deaths(monkeypatch):
     """Records the calls instead of ending the process, and restores the product's method."""
     found: list[str] = []
     monkeypatch.setattr(crashpoints, "kill_self", lambda: found.append("dead"))
@@ -98,13 +98,13 @@ def deaths(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize("point", sorted(crashpoints.POINTS))
-def test_every_point_is_a_step_of_the_product(point: str) -> None:
+def test_every_point_is_a_step_of_the_product(point):
     owner, name, most = crashpoints._STEPS[point.rpartition(".")[0]]
     assert callable(getattr(owner, name))
     assert 0 < most <= crashpoints.POINTS[point]
 
 
-def test_a_point_kills_at_its_time_and_not_before(tmp_path: Path, deaths: list[str]) -> None:
+def test_a_point_kills_at_its_time_and_not_before(tmp_path, deaths):
     crashpoints.arm("log.write.before:3")
     file = RealDisk().open(str(tmp_path / "file"), create=True)
     for number in range(2):
@@ -114,7 +114,7 @@ def test_a_point_kills_at_its_time_and_not_before(tmp_path: Path, deaths: list[s
     assert deaths == ["dead"]
 
 
-def test_a_torn_write_leaves_its_beginning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deaths: list[str]) -> None:
+def test_a_torn_write_leaves_its_beginning(tmp_path, monkeypatch, deaths):
     class Died(Exception):
         pass
 
@@ -130,7 +130,7 @@ def test_a_torn_write_leaves_its_beginning(tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("wanted", ["nowhere.before:1", "log.write.sideways:1", "log.write.before:x"])
-def test_unknown_points_are_refused(wanted: str) -> None:
+def test_unknown_points_are_refused(wanted):
     with pytest.raises((KeyError, ValueError)):
         crashpoints.arm(wanted)
 
@@ -138,7 +138,7 @@ def test_unknown_points_are_refused(wanted: str) -> None:
 # The netlink protocol of the packet queue.
 
 
-def test_packets_are_read_from_netlink_messages() -> None:
+def test_packets_are_read_from_netlink_messages():
     attributes = [
         netem.attribute(netem.PACKET_HEADER, struct.pack(">IHB", 42, 0x800, 3)),
         netem.attribute(netem.PAYLOAD, b"hello"),
@@ -171,7 +171,7 @@ def made_up(tmp_path: Path, word: str) -> Result:
 
 
 @pytest.mark.parametrize("word", [VALID, INVALID])
-def test_the_page_is_complete_and_self_contained(tmp_path: Path, word: str) -> None:
+def test_the_page_is_complete_and_self_contained(tmp_path, word):
     text = page(made_up(tmp_path, word))
     assert word in text
     assert not re.search(r"(src|href)=|<script|@import|url\(", text)
@@ -180,7 +180,7 @@ def test_the_page_is_complete_and_self_contained(tmp_path: Path, word: str) -> N
     assert "kill-all" in text
 
 
-def test_overlapping_faults_use_lanes() -> None:
+def test_overlapping_faults_use_lanes():
     faults_ = [Fault("kill-leader", "n1", 10 * S, 12 * S), Fault("pause", "n2", 11 * S, 60 * S)]
     axes = plots.Axes(100, 0, 1)
     assert plots.lanes_of(faults_, axes, names=True) == [0, 1]
@@ -193,7 +193,7 @@ def test_overlapping_faults_use_lanes() -> None:
     assert crowded.count("<title>partition-minority") == 40, "hovering tells"
 
 
-def test_figures_of_a_fault(tmp_path: Path) -> None:
+def test_figures_of_a_fault(tmp_path):
     result = made_up(tmp_path, VALID)
     assert result.line() == (
         "valid: 4 operations (3 ok, 0 refused, 1 unknown), 1 faults, longest unavailability 7.00 s"
@@ -206,7 +206,7 @@ def test_figures_of_a_fault(tmp_path: Path) -> None:
 # Names.
 
 
-def test_names_are_unique_and_chosen_by_name_and_group() -> None:
+def test_names_are_unique_and_chosen_by_name_and_group():
     names = [kind.name for kind in faults.KINDS]
     assert len(set(names) | set(faults.GROUPS)) >= len(names)
     assert len(set(names)) == len(names)
@@ -219,7 +219,7 @@ def test_names_are_unique_and_chosen_by_name_and_group() -> None:
         workloads.chosen(["nothing"])
 
 
-def test_every_fault_workload_and_option_is_described(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_fault_workload_and_option_is_described(project, capsys):
     assert main(["--list"]) == 0
     listed = capsys.readouterr().out.splitlines()
     for name in [*(kind.name for kind in faults.KINDS), *workloads.WORKLOADS, *workloads.ALIASES]:
@@ -235,11 +235,11 @@ def test_aliases_on_the_command_line():
     assert parser().parse_args(["--compare", "grpc"]) == parser().parse_args(["--beside", "door"])
 
 
-def test_every_planted_bug_has_its_case() -> None:
+def test_every_planted_bug_has_its_case():
     assert {case.bug for case in CASES} == bugs.BUGS.keys() | bugs.CLIENT_BUGS.keys()
 
 
-def test_options_are_checked() -> None:
+def test_options_are_checked():
     options = options_of(parser().parse_args(["--time", "5", "--nemesis", "kill,pause", "--seed", "9"]))
     assert (options.time_s, options.nemesis, options.seed) == (5.0, ("kill", "pause"), 9)
     with pytest.raises(ValueError, match="above 0"):
@@ -249,7 +249,7 @@ def test_options_are_checked() -> None:
 # Clocks.
 
 
-def test_the_test_build_changes_only_the_wall_clock(tmp_path: Path) -> None:
+def test_the_test_build_changes_only_the_wall_clock(tmp_path):
     file = tmp_path / "clock"
     file.write_text("+3600")
     moved = clock.MovedClock(file)
@@ -263,9 +263,7 @@ def test_the_test_build_changes_only_the_wall_clock(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("trial", "works"), [(clocks.TRIAL, True), ("raise OSError(22)", False)])
-def test_a_clock_library_that_breaks_sleep_is_not_used(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trial: str, works: bool
-) -> None:
+def test_a_clock_library_that_breaks_sleep_is_not_used(tmp_path, monkeypatch, trial, works):
     monkeypatch.setattr(clocks, "TRIAL", trial)
     monkeypatch.setattr(clocks, "LIBRARIES", (str(tmp_path),))
     monkeypatch.setattr(clocks, "environment", lambda library, file: {})

@@ -27,7 +27,7 @@ def write_some(path: Path) -> list[Operation]:
     return writer.operations
 
 
-def test_a_history_is_read_back(tmp_path: Path) -> None:
+def test_a_history_is_read_back(tmp_path):
     written = write_some(tmp_path / "history.jsonl")
     with (tmp_path / "history.jsonl").open() as lines:
         assert read_operations(lines) == written
@@ -35,6 +35,6 @@ def test_a_history_is_read_back(tmp_path: Path) -> None:
     assert [operation.completed_ns for operation in written] == [10, 11, NEVER_NS, NEVER_NS]
 
 
-def test_an_outcome_without_its_request_is_an_error() -> None:
+def test_an_outcome_without_its_request_is_an_error():
     with pytest.raises(ValueError, match="line 1"):
         read_operations(['{"id":7,"type":"ok","time_ns":1,"value":null}'])

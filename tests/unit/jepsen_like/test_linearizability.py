@@ -54,24 +54,24 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_good_histories_are_valid(name: str) -> None:
+def test_good_histories_are_valid(name):
     assert check_linearizable(GOOD[name], REGISTER).word == VALID
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_histories_are_invalid_and_name_the_operation(name: str) -> None:
+def test_bad_histories_are_invalid_and_name_the_operation(name):
     verdict = check_linearizable(BAD[name], REGISTER)
     assert verdict.word == INVALID
     assert "no order explains" in verdict.findings[0]
     assert verdict.evidence
 
 
-def test_the_evidence_ends_with_the_impossible_operation() -> None:
+def test_the_evidence_ends_with_the_impossible_operation():
     history = [write(1, 0, 1), write(2, 2, 3), read(1, 4, 5), read(1, 6, 7)]
     assert check_linearizable(history, REGISTER).evidence[-1] is history[2]
 
 
-def test_keys_are_checked_separately() -> None:
+def test_keys_are_checked_separately():
     history = [operation("write", 1, at=(0, 1), key="a"), operation("write", 2, at=(2, 3), key="b"),
                operation("read", None, 1, at=(4, 5), key="a"), operation("read", None, None, at=(4, 5), key="b")]  # fmt: skip
     verdict = check_linearizable(history, REGISTER)
@@ -83,16 +83,16 @@ def counted(value: int, at: tuple[int, int | None], delta: int = 1) -> Operation
     return operation(INCREMENT, delta, value, at=at)
 
 
-def test_a_counter_that_applies_a_retry_twice_is_invalid() -> None:
+def test_a_counter_that_applies_a_retry_twice_is_invalid():
     assert check_linearizable([counted(1, (0, 1)), counted(3, (2, 3))], COUNTER).word == INVALID
     assert check_linearizable([counted(1, (0, 1)), counted(0, (0, None)), counted(3, (2, 3))], COUNTER).word == VALID
 
 
-def test_two_answers_with_one_number_are_invalid() -> None:
+def test_two_answers_with_one_number_are_invalid():
     assert check_linearizable([counted(1, (0, 9)), counted(1, (0, 9))], COUNTER).word == INVALID
 
 
-def test_an_append_that_vanishes_or_comes_twice_is_invalid() -> None:
+def test_an_append_that_vanishes_or_comes_twice_is_invalid():
     appended = [operation("append", 1, 1, at=(0, 1)), operation("append", 2, 2, at=(2, 3))]
     for seen, word in (([1, 2], VALID), ([2], INVALID), ([1, 2, 2], INVALID), ([2, 1], INVALID)):
         assert check_linearizable([*appended, operation("read", None, seen, at=(4, 5))], APPENDS).word == word
@@ -102,7 +102,7 @@ def txn(at: tuple[int, int | None], read: dict[str, Any], write: dict[str, Any],
     return operation(TXN, {"write": write}, [succeeded, read], at=at)
 
 
-def test_write_skew_is_invalid_and_serial_transactions_are_not() -> None:
+def test_write_skew_is_invalid_and_serial_transactions_are_not():
     empty = {"a": None, "b": None}
     first = txn((0, 10), empty, {"a": 1})
     skewed = txn((0, 10), empty, {"b": 1})
@@ -111,7 +111,7 @@ def test_write_skew_is_invalid_and_serial_transactions_are_not() -> None:
     assert check_linearizable([first, serial], TRANSACTIONS).word == VALID
 
 
-def test_a_torn_read_of_two_keys_is_invalid() -> None:
+def test_a_torn_read_of_two_keys_is_invalid():
     both = txn((0, 1), {"a": None, "b": None}, {"a": 1, "b": 1})
     torn = operation(READ, None, [True, {"a": 1, "b": None}], at=(2, 3))
     assert check_linearizable([both, torn], TRANSACTIONS).word == INVALID
@@ -162,38 +162,38 @@ def agrees_with_the_dumb_twin(model: Model, draw: Callable[[], Operation]) -> No
     assert min(verdicts[True], verdicts[False]) > 100, "both verdicts were compared"
 
 
-def test_the_search_agrees_with_brute_force() -> None:
+def test_the_search_agrees_with_brute_force():
     agrees_with_the_dumb_twin(REGISTER, drawn_on_a_register)
 
 
 @pytest.mark.parametrize("model", [REGISTER, COUNTER, APPENDS], ids=lambda model: model.name)
 @pytest.mark.parametrize("seed", seeds(5, 15))
-def test_what_a_correct_store_answers_is_valid(model: Model, seed: int) -> None:
+def test_what_a_correct_store_answers_is_valid(model, seed):
     assert check_linearizable(recorded(model, random.Random(seed), count=300), model).word == VALID
 
 
 @pytest.mark.parametrize("model", [REGISTER, COUNTER, APPENDS], ids=lambda model: model.name)
 @pytest.mark.parametrize("seed", seeds(2, 5))
-def test_stale_reads_are_caught(model: Model, seed: int) -> None:
+def test_stale_reads_are_caught(model, seed):
     history = recorded(model, random.Random(seed), count=300, stale_share=0.3)
     assert check_linearizable(history, model).word == INVALID
 
 
-def test_thousands_of_operations_take_seconds() -> None:
+def test_thousands_of_operations_take_seconds():
     history = recorded(REGISTER, random.Random(1), count=20_000, processes=12, keys=40, open_share=0.03)
     began_s = time.process_time()
     assert check_linearizable(history, REGISTER).word == VALID
     assert time.process_time() - began_s < 30, "a search that explodes, whatever the machine"
 
 
-def test_a_search_over_its_limit_is_unknown() -> None:
+def test_a_search_over_its_limit_is_unknown():
     history = recorded(REGISTER, random.Random(3), count=300)
     verdict = check_linearizable(history, REGISTER, configurations_max=20)
     assert verdict.word == UNKNOWN
     assert "not decided" in verdict.findings[0]
 
 
-def test_open_operations_have_no_end() -> None:
+def test_open_operations_have_no_end():
     assert all(
         done.completed_ns == NEVER_NS for done in recorded(COUNTER, random.Random(0), count=200) if done.outcome == INFO
     )
@@ -205,5 +205,5 @@ def drawn_on_a_list() -> Operation:
     return operation("read", None, random.sample(range(5), random.choice((0, 0, 1, 1, 2, 3))), at=drawn_time())
 
 
-def test_the_shortcut_for_lists_agrees_with_brute_force() -> None:
+def test_the_shortcut_for_lists_agrees_with_brute_force():
     agrees_with_the_dumb_twin(APPENDS, drawn_on_a_list)

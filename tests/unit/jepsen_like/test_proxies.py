@@ -2,7 +2,6 @@
 
 import os
 import socket
-from typing import Iterator
 
 import pytest
 
@@ -12,7 +11,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 
 @pytest.fixture
-def network() -> Iterator[ProxyNetwork]:
+def network():
     network = ProxyNetwork(2)
     yield network
     network.close()
@@ -42,7 +41,7 @@ def nothing_comes(end: socket.socket) -> bool:
     return False
 
 
-def test_a_cut_holds_data_back_in_one_direction(network: ProxyNetwork) -> None:
+def test_a_cut_holds_data_back_in_one_direction(network):
     client, server = connected(network)
     with client, server:
         client.sendall(b"a")
@@ -56,14 +55,14 @@ def test_a_cut_holds_data_back_in_one_direction(network: ProxyNetwork) -> None:
         assert client.recv(1) == b"c"
 
 
-def test_a_closed_connection_is_closed_on_the_other_side(network: ProxyNetwork) -> None:
+def test_a_closed_connection_is_closed_on_the_other_side(network):
     client, server = connected(network)
     with server:
         client.close()
         assert server.recv(1) == b""
 
 
-def test_the_owner_of_a_connection_is_found_by_its_socket() -> None:
+def test_the_owner_of_a_connection_is_found_by_its_socket():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as end:
             ports = end.getsockname()[1], listener.getsockname()[1]
@@ -72,6 +71,6 @@ def test_the_owner_of_a_connection_is_found_by_its_socket() -> None:
         wait_until(lambda: owner_of_port(*ports, {os.getpid(): "n1"}) == "", "the socket to be gone")
 
 
-def test_loopback_supports_only_delay(network: ProxyNetwork, tmp_path: object) -> None:
+def test_loopback_supports_only_delay(network, tmp_path):
     with pytest.raises(NamespacesUnavailable, match="below TCP"):
         network.shape("n1", tmp_path, loss=0.1)

@@ -3,7 +3,7 @@
 import random
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Iterator
+from typing import Any
 
 import pytest
 
@@ -66,7 +66,7 @@ class Writes:
 
 
 @pytest.fixture
-def history(tmp_path: Path) -> Iterator[HistoryWriter]:
+def history(tmp_path):
     history = HistoryWriter(tmp_path / "history.jsonl")
     yield history
     history.close()
@@ -79,7 +79,7 @@ def staged(tmp_path: Path, seed: int) -> NemesisContext:
 
 
 @pytest.fixture
-def context(tmp_path: Path) -> NemesisContext:
+def context(tmp_path):
     return staged(tmp_path, 1)
 
 
@@ -87,7 +87,7 @@ def scheduled(context: NemesisContext, history: HistoryWriter, *kinds: Kind) -> 
     return Schedule(context, kinds, Recorder(history), recovery_s=0.3)
 
 
-def test_simultaneous_faults_have_different_nodes(context: NemesisContext, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simultaneous_faults_have_different_nodes(context, monkeypatch):
     monkeypatch.setattr(arena_module, "KEEP_QUORUM", 0.0)
     assert len({context.claim_any().name for _ in range(3)}) == 3
     with pytest.raises(NoFreeNode):
@@ -101,14 +101,14 @@ def test_simultaneous_faults_have_different_nodes(context: NemesisContext, monke
         context.claim_all()
 
 
-def test_a_majority_is_left_when_that_is_wanted(context: NemesisContext, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_majority_is_left_when_that_is_wanted(context, monkeypatch):
     monkeypatch.setattr(arena_module, "KEEP_QUORUM", 1.0)
     context.claim_any()
     with pytest.raises(NoFreeNode):
         context.claim_any()
 
 
-def test_a_kill_is_expected_and_a_crash_is_not(context: NemesisContext) -> None:
+def test_a_kill_is_expected_and_a_crash_is_not(context):
     context.kill(context.nodes[0])
     context.nodes[1].kill()
     context.record_crashes()
@@ -118,7 +118,7 @@ def test_a_kill_is_expected_and_a_crash_is_not(context: NemesisContext) -> None:
     assert not context.down
 
 
-def test_faults_are_healed_in_reverse_order(context: NemesisContext, history: HistoryWriter) -> None:
+def test_faults_are_healed_in_reverse_order(context, history):
     healed: list[str] = []
 
     def kind(name: str) -> Kind:
@@ -134,7 +134,7 @@ def test_faults_are_healed_in_reverse_order(context: NemesisContext, history: Hi
     assert schedule.recovery.word == VALID
 
 
-def test_an_exclusive_fault_is_injected_alone(context: NemesisContext, history: HistoryWriter) -> None:
+def test_an_exclusive_fault_is_injected_alone(context, history):
     lonely = Kind("lonely", "fake", lambda context: Injection("", lambda: None), alone=True)
     other = Kind("other", "fake", lambda context: Injection("", lambda: None))
     schedule = scheduled(context, history, lonely, other)
@@ -145,7 +145,7 @@ def test_an_exclusive_fault_is_injected_alone(context: NemesisContext, history: 
         schedule.heal()
 
 
-def test_unavailable_faults_are_skipped_with_their_reason(context: NemesisContext, history: HistoryWriter) -> None:
+def test_unavailable_faults_are_skipped_with_their_reason(context, history):
     def cannot(context: NemesisContext) -> Injection:
         raise FaultUnavailable("no such tool")
 
@@ -160,7 +160,7 @@ def test_unavailable_faults_are_skipped_with_their_reason(context: NemesisContex
 
 
 @pytest.mark.parametrize("broken", ["heal", "inject", "health"])
-def test_a_cluster_that_does_not_recover_fails(context: NemesisContext, history: HistoryWriter, broken: str) -> None:
+def test_a_cluster_that_does_not_recover_fails(context, history, broken):
     def fail() -> None:
         raise AssertionError("it does not come back")
 
@@ -186,9 +186,7 @@ def test_a_cluster_that_does_not_recover_fails(context: NemesisContext, history:
         ("raftkv_snapshot_received_bytes_total 0\n", ("might have sent", "might have received")),
     ],
 )
-def test_the_sender_or_receiver_of_a_snapshot_is_killed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, metrics: str, words: tuple[str, str]
-) -> None:
+def test_the_sender_or_receiver_of_a_snapshot_is_killed(tmp_path, monkeypatch, metrics, words):
     monkeypatch.setattr(processes, "SNAPSHOT_S", 0.05)
     monkeypatch.setattr(processes, "WRITES_AWAY", 1)
     monkeypatch.setattr(FakeNode, "http_get", lambda self, path: (200, metrics if path == "/metrics" else "ok"))

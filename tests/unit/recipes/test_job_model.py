@@ -29,7 +29,7 @@ def job(**changes: object) -> Job:
     return NewJob("text", **fields).made("a")
 
 
-def test_the_way_of_a_job() -> None:
+def test_the_way_of_a_job():
     queued = job().moved(QUEUED, "me")
     running = queued.begun(["w1"], "w1")
     assert (running.state, running.attempt, running.owners) == (RUNNING, 1, ["w1"])
@@ -42,7 +42,7 @@ def test_the_way_of_a_job() -> None:
     assert [line["attempt"] for line in last.history] == [0, 1, 1, 2, 2]
 
 
-def test_giving_back_costs_no_attempt() -> None:
+def test_giving_back_costs_no_attempt():
     running = job().moved(QUEUED, "me").begun(["w"], "w")
     back = running.given_back("w")
     assert (back.state, back.attempt, back.error) == (QUEUED, 0, "")
@@ -50,7 +50,7 @@ def test_giving_back_costs_no_attempt() -> None:
 
 @pytest.mark.parametrize("state", sorted(ENDED))
 @pytest.mark.parametrize("wanted", STATES)
-def test_nothing_follows_the_end(state: str, wanted: str) -> None:
+def test_nothing_follows_the_end(state, wanted):
     ended = Job("a", "", state=state)
     with pytest.raises(JobState):
         ended.moved(wanted, "me")
@@ -59,7 +59,7 @@ def test_nothing_follows_the_end(state: str, wanted: str) -> None:
 @pytest.mark.parametrize(
     ("state", "wanted"), [("submitted", RUNNING), (QUEUED, SUCCEEDED), (QUEUED, TIMED_OUT), (RUNNING, RUNNING)]
 )
-def test_no_step_is_skipped(state: str, wanted: str) -> None:
+def test_no_step_is_skipped(state, wanted):
     with pytest.raises(JobState):
         Job("a", "", state=state).moved(wanted, "me")
     assert Job("a", "", state=state).moved(CANCELLED, "me").has_ended
@@ -70,14 +70,14 @@ def test_no_step_is_skipped(state: str, wanted: str) -> None:
     [{"attempts": 0}, {"workers": 0}, {"run_limit": -1.0}, {"run_limit": float("nan")}, {"priority": 10**10}],
     ids=str,
 )
-def test_bad_jobs(bad: dict[str, object]) -> None:
+def test_bad_jobs(bad):
     with pytest.raises(InvalidRequest):
         job(**bad)
     with pytest.raises(InvalidRequest):
         NewJob("").made("a/b")
 
 
-def test_a_document_comes_back_as_it_was() -> None:
+def test_a_document_comes_back_as_it_was():
     one = job(labels={"team": "ä"}, run_limit=1.5).moved(QUEUED, "me", "why")
     back = unpack_job(KeyValue(b"k", 1, 7, 1, 0, one.pack()))
     assert back.revision == 7
@@ -86,12 +86,12 @@ def test_a_document_comes_back_as_it_was() -> None:
     assert not back.is_same(job(workers=2))
 
 
-def test_the_order_of_the_queue() -> None:
+def test_the_order_of_the_queue():
     names = [queue_name(Job(name, "", priority=p, order=o)) for name, p, o in (("c", 0, 2), ("a", 0, 10), ("b", 7, 30))]
     assert [id_of_queue_name(name) for name in sorted(names)] == ["b", "c", "a"]
 
 
-def test_filters() -> None:
+def test_filters():
     one = job(labels={"team": "x", "kind": "y"})
     assert not is_filtered(one, None, None)
     assert not is_filtered(one, "submitted", {"team": "x"})

@@ -4,7 +4,7 @@ Otherwise a rank would repeat a call that has already changed the store, and tak
 """
 
 from types import SimpleNamespace
-from typing import Any, Awaitable, Callable
+from typing import Any
 
 import pytest
 
@@ -72,9 +72,7 @@ KEYS = [b"%d" % number for number in range(OPERATIONS_PER_TXN + 1)]
     ],
 )
 @pytest.mark.parametrize("error", [DeadlineExceeded, LeaseNotFound])
-async def test_a_failure_after_the_first_write_may_have_happened(
-    call: Callable[[AsyncStore], Awaitable[Any]], good: int, error: type[RaftKVError]
-) -> None:
+async def test_a_failure_after_the_first_write_may_have_happened(call, good, error):
     with pytest.raises((DeadlineExceeded, LockLost)) as raised:
         await call(store(error("never sent", may_have_happened=False), good))
     assert raised.value.may_have_happened
@@ -90,7 +88,7 @@ async def test_a_failure_after_the_first_write_may_have_happened(
         lambda store: store.barrier(b"all", 1),
     ],
 )
-async def test_a_failure_of_the_first_write_has_not_happened(call: Callable[[AsyncStore], Awaitable[Any]]) -> None:
+async def test_a_failure_of_the_first_write_has_not_happened(call):
     with pytest.raises(DeadlineExceeded) as raised:
         await call(store(DeadlineExceeded("never sent", may_have_happened=False)))
     assert not raised.value.may_have_happened

@@ -46,7 +46,7 @@ lost_answers = pytest.mark.parametrize("error", [OutcomeUnknown, asyncio.Cancell
 
 
 @lost_answers
-async def test_an_item_of_a_queue(kv, error: type[BaseException]) -> None:
+async def test_an_item_of_a_queue(kv, error):
     async with kv.queue("x", ttl=LONG_S) as queue, kv.queue("x") as other:
         await queue.put("first")
         await queue.put("second")
@@ -58,7 +58,7 @@ async def test_an_item_of_a_queue(kv, error: type[BaseException]) -> None:
 
 
 @lost_answers
-async def test_a_job(kv, error: type[BaseException]) -> None:
+async def test_a_job(kv, error):
     async with kv.jobs("x", ttl=LONG_S) as jobs, kv.jobs("x") as others:
         await jobs.submit("x", job_id="a")
         with deaf(kv, "x/c/a/", error), pytest.raises(error):
@@ -69,7 +69,7 @@ async def test_a_job(kv, error: type[BaseException]) -> None:
 
 
 @lost_answers
-async def test_one_of_a_gang(cluster, kv, error: type[BaseException]) -> None:
+async def test_one_of_a_gang(cluster, kv, error):
     """The others have begun with one who does not know it: they are told, and it begins anew."""
     async with cluster.connect().jobs("x") as first, kv.jobs("x", ttl=LONG_S) as second:
         await first.submit("x", job_id="a", workers=2)
@@ -91,7 +91,7 @@ async def test_one_of_a_gang(cluster, kv, error: type[BaseException]) -> None:
 
 @lost_answers
 @pytest.mark.parametrize("table", ["q/", "h/"])
-async def test_a_place_in_a_semaphore_on_a_lease_of_ones_own(kv, error: type[BaseException], table: str) -> None:
+async def test_a_place_in_a_semaphore_on_a_lease_of_ones_own(kv, error, table):
     async with kv.lease(LONG_S) as lease:
         with deaf(kv, f"x/{table}{lease.id:x}", error), pytest.raises((error, RaftKVError)):
             await kv.semaphore("x", 1, lease=lease).acquire(SOON_S)
@@ -99,7 +99,7 @@ async def test_a_place_in_a_semaphore_on_a_lease_of_ones_own(kv, error: type[Bas
 
 
 @lost_answers
-async def test_a_lock_on_a_lease_of_ones_own(kv, error: type[BaseException]) -> None:
+async def test_a_lock_on_a_lease_of_ones_own(kv, error):
     async with kv.lease(LONG_S) as lease:
         with deaf(kv, f"x/{lease.id:x}", error), pytest.raises((error, RaftKVError)):
             await kv.lock("x", lease=lease).acquire(SOON_S)
@@ -107,7 +107,7 @@ async def test_a_lock_on_a_lease_of_ones_own(kv, error: type[BaseException]) -> 
 
 
 @lost_answers
-async def test_a_share_of_a_pool_on_a_lease_of_ones_own(kv, error: type[BaseException]) -> None:
+async def test_a_share_of_a_pool_on_a_lease_of_ones_own(kv, error):
     async with kv.lease(LONG_S) as lease:
         pool = kv.pool("x")
         await pool.create({"gpu": 1})
@@ -116,7 +116,7 @@ async def test_a_share_of_a_pool_on_a_lease_of_ones_own(kv, error: type[BaseExce
         await (await pool.acquire({"gpu": 1}, timeout=SOON_S)).release()
 
 
-async def test_a_request_that_is_granted_while_it_is_given_up(kv) -> None:
+async def test_a_request_that_is_granted_while_it_is_given_up(kv):
     """Between the look at the waiting request and its withdrawal."""
     async with kv.lease(LONG_S) as lease:
         pool = kv.pool("late")
@@ -139,7 +139,7 @@ async def test_a_request_that_is_granted_while_it_is_given_up(kv) -> None:
 
 
 @lost_answers
-async def test_who_does_not_get_into_a_group_puts_nobody_out(kv, error: type[BaseException]) -> None:
+async def test_who_does_not_get_into_a_group_puts_nobody_out(kv, error):
     async with kv.lease(LONG_S) as lease:
         there = kv.group("x")
         await there.join(member="one")
@@ -152,7 +152,7 @@ async def test_who_does_not_get_into_a_group_puts_nobody_out(kv, error: type[Bas
         await there.leave()
 
 
-async def test_what_begins_a_session_twice_at_once_keeps_one(kv) -> None:
+async def test_what_begins_a_session_twice_at_once_keeps_one(kv):
     queue, jobs, store = kv.queue("twice"), kv.jobs("twice.jobs"), kv.rendezvous("twice", ttl=2)
     for number in range(4):
         await queue.put(str(number))
@@ -171,7 +171,7 @@ async def test_what_begins_a_session_twice_at_once_keeps_one(kv) -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_worker_that_lost_its_session_while_it_waited_goes_on(kv) -> None:
+async def test_a_worker_that_lost_its_session_while_it_waited_goes_on(kv):
     async with kv.jobs("idle", ttl=3) as jobs:
         before = set(await kv.leases())
         waiting = asyncio.create_task(jobs.claim(SOON_S))
@@ -184,7 +184,7 @@ async def test_a_worker_that_lost_its_session_while_it_waited_goes_on(kv) -> Non
         assert (await waiting).id == "a"
 
 
-async def test_a_session_that_ended_before_it_was_noticed(kv) -> None:
+async def test_a_session_that_ended_before_it_was_noticed(kv):
     """The claim that finds it out begins another one, and takes what is first in line."""
     before = set(await kv.leases())
     queue, jobs = kv.queue("unnoticed", ttl=LONG_S), kv.jobs("unnoticed.jobs", ttl=LONG_S)
