@@ -1,40 +1,32 @@
 """Recipes with more participants than one reply holds: results stay whole and right when members cut their replies early."""
 
 import asyncio
-from typing import Any, AsyncIterator, Callable, Coroutine
+from random import Random
 
 import pytest
 
-import raftkv
-
-pytestmark = pytest.mark.integration
+from .conftest import new_cluster
 
 COUNT = 45  # queue entries of 100 bytes: more than 4 KiB
 LARGE = "v" * 300
 
 
-async def until(condition: Callable[[], Coroutine[Any, Any, bool]]) -> None:
-    async with asyncio.timeout(60):
-        while not await condition():
-            await asyncio.sleep(0.05)
+@pytest.fixture
+def cluster(monkeypatch):
+    return new_cluster(monkeypatch, Random(1), range_reply_bytes_max=4096)
 
 
-async def scenario(kv: raftkv.AsyncClient) -> None:
-    async with kv.lease(60) as lease:
-        for name in ("lock", "leader"):  # other data under the name, older than the queue
-            for number in range(20):
-                await kv.put(f"{name}/{number:02d}", LARGE)
-        await lock(kv, lease)
-        await election(kv, lease)
-        await semaphore(kv, lease)
-        await barrier(kv, lease)
-        await group(kv, lease)
-        await pool(kv, lease)
-        await store(kv)
-        await keys(kv)
+@pytest.fixture
+async def lease(kv):
+    """Of all participants. There is other data under two names, older than the queue."""
+    for name in ("lock", "leader"):
+        for number in range(20):
+            await kv.put(f"{name}/{number:02d}", LARGE)
+    async with kv.lease(60) as kept:
+        yield kept
 
 
-async def lock(kv: raftkv.AsyncClient, lease: Any) -> None:
+async def test_lock(kv, lease):
     tokens: list[int] = []
     inside = 0
 
@@ -49,11 +41,8 @@ async def lock(kv: raftkv.AsyncClient, lease: Any) -> None:
 
     async with kv.lock("lock", lease=lease) as first:
         waiting = [asyncio.create_task(wait_and_hold(number % 9 == 8)) for number in range(COUNT)]
-
-        async def all_wait() -> bool:
-            return len(await first.queue()) == COUNT + 1
-
-        await until(all_wait)
+        while len(await first.queue()) != COUNT + 1:
+            assert not any(task.done() for task in waiting)
         holders = await first.queue()
         assert [holder.holds for holder in holders] == [True] + [False] * COUNT
         assert [holder.token for holder in holders] == sorted(holder.token for holder in holders)
@@ -61,27 +50,24 @@ async def lock(kv: raftkv.AsyncClient, lease: Any) -> None:
     assert tokens == [holder.token for holder in holders[1:]], "each had it in its turn"
 
 
-async def election(kv: raftkv.AsyncClient, lease: Any) -> None:
+async def test_election(kv, lease):
     first = kv.election("leader", lease=lease)
     assert await first.leader() is None
     await first.campaign("first" + LARGE)
     others = [kv.election("leader", lease=lease) for _ in range(COUNT)]
-    candidates = [asyncio.create_task(other.campaign(LARGE)) for other in others]
-
-    async def all_wait() -> bool:
-        return await kv.count("leader/") == 20 + 1 + COUNT
-
-    await until(all_wait)
+    waiting = [asyncio.create_task(other.campaign(LARGE)) for other in others]
+    while await kv.count("leader/") != 20 + 1 + COUNT:
+        assert not any(task.done() for task in waiting)
     leader = await others[0].leader()
     assert leader is not None
     assert (leader.value, leader.token) == (b"first" + LARGE.encode(), first.token)
-    for candidate in candidates:
+    for candidate in waiting:
         candidate.cancel()
-    await asyncio.gather(*candidates, return_exceptions=True)
+    await asyncio.gather(*waiting, return_exceptions=True)
     await first.resign()
 
 
-async def semaphore(kv: raftkv.AsyncClient, lease: Any) -> None:
+async def test_semaphore(kv, lease):
     inside = most = 0
     order: list[int] = []
 
@@ -97,18 +83,15 @@ async def semaphore(kv: raftkv.AsyncClient, lease: Any) -> None:
     held = kv.semaphore("semaphore", 3, weight=3, lease=lease)
     await held.acquire()
     waiting = [asyncio.create_task(hold(number % 2)) for number in range(COUNT)]
-
-    async def all_wait() -> bool:
-        return len((await held.status()).waiting) == COUNT
-
-    await until(all_wait)
+    while len((await held.status()).waiting) != COUNT:
+        assert not any(task.done() for task in waiting)
     await held.release()
     await asyncio.gather(*waiting)
     assert most <= 3
     assert order == sorted(order, reverse=True), "the higher priority came first"
 
 
-async def barrier(kv: raftkv.AsyncClient, lease: Any) -> None:
+async def test_barrier(kv, lease):
     passed = 0
 
     async def take_part() -> None:
@@ -120,32 +103,29 @@ async def barrier(kv: raftkv.AsyncClient, lease: Any) -> None:
     assert passed == COUNT
 
 
-async def group(kv: raftkv.AsyncClient, lease: Any) -> None:
+async def test_group(kv, lease):
     members = [kv.group("group", lease=lease) for _ in range(COUNT)]
     for number, member in enumerate(members):
         await member.join(LARGE, member=f"m{number}")
     assert [member.name for member in await members[0].members()] == [b"m%d" % number for number in range(COUNT)]
-    changes: AsyncIterator[Any] = members[0].changes()
+    changes = members[0].changes()
     assert len(await anext(changes)) == COUNT
 
 
-async def pool(kv: raftkv.AsyncClient, lease: Any) -> None:
+async def test_pool(kv, lease):
     gpus = kv.pool("gpus")
     await gpus.create({"gpu": 1})
     granted = await gpus.acquire({"gpu": 1}, lease=lease)
     waiting = [asyncio.create_task(gpus.acquire({"gpu": 1}, lease=lease)) for _ in range(COUNT)]
-
-    async def all_wait() -> bool:
-        return (await gpus.info()).waiting == COUNT
-
-    await until(all_wait)
+    while (await gpus.info()).waiting != COUNT:
+        assert not any(task.done() for task in waiting)
     assert [request.ahead for request in await gpus.queue()] == [None, *range(COUNT)]
     await granted.release()
     for done in asyncio.as_completed(waiting):
         await (await done).release()
 
 
-async def store(kv: raftkv.AsyncClient) -> None:
+async def test_store(kv):
     ranks = kv.rendezvous("run")
     names = [b"key/%s/%03d" % (b"x" * 40, number) for number in range(COUNT)]
     await ranks.multi_set(names, [LARGE] * COUNT)
@@ -155,7 +135,7 @@ async def store(kv: raftkv.AsyncClient) -> None:
     await ranks.close()
 
 
-async def keys(kv: raftkv.AsyncClient) -> None:
+async def test_keys(kv):
     for number in range(COUNT):
         await kv.put(f"keys/{number:03d}", LARGE)
     assert len(await kv.get_prefix("keys/")) == await kv.count("keys/") == COUNT
@@ -163,13 +143,3 @@ async def keys(kv: raftkv.AsyncClient) -> None:
     assert (len(first.kvs), first.more, first.count) == (20, True, COUNT)
     assert await kv.delete_prefix("keys/", batch_keys=7) == COUNT
     assert await kv.count("keys/") == 0
-
-
-def test_all_recipes_with_replies_of_4_kib(make_cluster):
-    cluster = make_cluster(size=1, environment={"RAFTKV_LIMITS_RANGE_REPLY_BYTES_MAX": "4096"}).start()
-
-    async def main() -> None:
-        async with raftkv.connect(cluster.endpoints, timeout=30) as kv:
-            await scenario(kv)
-
-    asyncio.run(main())
