@@ -6,7 +6,6 @@ import signal
 import pytest
 
 from raftkv_cli.commands import dev
-from raftkv_cli.local_cluster import Member
 
 from .test_cli_local_cluster import StandIns
 
@@ -16,21 +15,33 @@ def stand_ins(monkeypatch):
     monkeypatch.setattr(dev, "LocalCluster", StandIns)
 
 
-def send_on_ready(monkeypatch: pytest.MonkeyPatch, number: signal.Signals) -> None:
-    """When dev says `ready`, this process gets the signal."""
-    print_line = dev.print_line
+@pytest.fixture
+def after(monkeypatch):
+    """`after(name, action)`: each call of this function of dev is followed by the action, with the same argument."""
 
-    def say_and_send(line: str) -> None:
-        print_line(line)
-        if line == "ready":
-            os.kill(os.getpid(), number)
+    def patch(name, action):
+        real = getattr(dev, name)
+        monkeypatch.setattr(dev, name, lambda argument: (real(argument), action(argument)))
 
-    monkeypatch.setattr(dev, "print_line", say_and_send)
+    return patch
+
+
+@pytest.fixture
+def when_ready(after):
+    """`when_ready(signal, member)`: when dev says `ready`, that member gets the signal; without one, this process."""
+
+    def send(number, member=None):
+        pids = {None: os.getpid()}
+        after("announce", lambda cluster: pids.update({name: each.pid for name, each in cluster.members.items()}))
+        after("print_line", lambda line: line == "ready" and os.kill(pids[member], number))
+        return pids
+
+    return send
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_members_are_announced_and_end_with_the_signal(cli, monkeypatch, tmp_path, number):
-    send_on_ready(monkeypatch, number)
+def test_members_are_announced_and_end_with_the_signal(cli, when_ready, tmp_path, number):
+    when_ready(number)
     code, stdout, stderr = cli("dev", "--port", "0", "--data-dir", str(tmp_path / "d"))
     lines = stdout.decode().splitlines()
     assert (code, stderr) == (0, "")
@@ -47,57 +58,32 @@ def test_members_are_announced_and_end_with_the_signal(cli, monkeypatch, tmp_pat
     assert [line.split()[2:] for line in again.stdout.decode().splitlines()] == [line.split()[2:] for line in lines]
 
 
-def test_a_temporary_directory_is_deleted(cli, monkeypatch, tmp_path):
+def test_a_temporary_directory_is_deleted(cli, when_ready, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    send_on_ready(monkeypatch, signal.SIGINT)
+    when_ready(signal.SIGINT)
     assert cli("dev", "--port", "0", "--nodes", "1").code == 0
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_killed_member_is_reported_and_the_others_continue(cli, monkeypatch):
-    pids: list[int] = []
-    announce, report_exit = dev.announce, dev.report_exit
-
-    def note_pids(cluster: StandIns) -> None:
-        announce(cluster)
-        pids.extend(member.pid for member in cluster.members.values())
-
-    def say_and_kill(line: str) -> None:
-        if line == "ready":
-            os.kill(pids[1], signal.SIGKILL)
-
-    def report_and_end(member: Member) -> None:
-        report_exit(member)
-        os.kill(pids[0], 0)  # the others are there
+def test_a_killed_member_is_reported_and_the_others_continue(cli, after, when_ready):
+    def end(_):
+        os.kill(pids["n1"], 0)  # the others are there
         os.kill(os.getpid(), signal.SIGTERM)
 
-    monkeypatch.setattr(dev, "announce", note_pids)
-    monkeypatch.setattr(dev, "print_line", say_and_kill)
-    monkeypatch.setattr(dev, "report_exit", report_and_end)
+    pids = when_ready(signal.SIGKILL, "n2")
+    after("report_exit", end)
     code, _, stderr = cli("dev", "--port", "0")
     assert code == 0
     assert stderr.startswith("n2 was killed by SIGKILL; last lines of its log ")
     assert "  stand-in listens\n" in stderr
 
 
-def test_a_member_that_has_ended_is_started_again_on_request(cli, monkeypatch):
-    print_line, report_exit = dev.print_line, dev.report_exit
-    lines: list[str] = []
-
-    def say_and_kill(line: str) -> None:
-        print_line(line)
-        lines.append(line)
-        if line == "ready":
-            os.kill(int(lines[1].split()[1].removeprefix("pid=")), signal.SIGKILL)
-        elif len(lines) == 5:
-            os.kill(os.getpid(), signal.SIGTERM)
-
-    def report_and_ask(member: Member) -> None:
-        report_exit(member)
-        os.kill(os.getpid(), signal.SIGUSR1)
-
-    monkeypatch.setattr(dev, "print_line", say_and_kill)
-    monkeypatch.setattr(dev, "report_exit", report_and_ask)
+def test_a_member_that_has_ended_is_started_again_on_request(cli, after, when_ready):
+    lines = []
+    when_ready(signal.SIGKILL, "n2")
+    after("report_exit", lambda _: os.kill(os.getpid(), signal.SIGUSR1))
+    after("print_line", lines.append)
+    after("print_line", lambda _: len(lines) == 5 and os.kill(os.getpid(), signal.SIGTERM))
     code, _, stderr = cli("dev", "--port", "0")
     assert (code, len(lines)) == (0, 5)
     assert f"kill -USR1 {os.getpid()}" in stderr
@@ -115,18 +101,8 @@ def test_a_cluster_that_cannot_start_says_why(cli, monkeypatch):
     assert stderr.endswith("raftkv dev: the cluster did not start: a member ended\n")
 
 
-def test_it_ends_when_no_member_is_running(cli, monkeypatch):
-    print_line = dev.print_line
-
-    def say_and_kill(line: str) -> None:
-        print_line(line)
-        if line.startswith("n1 "):
-            pids.append(int(line.split()[1].removeprefix("pid=")))
-        if line == "ready":
-            os.kill(pids[0], signal.SIGKILL)
-
-    pids: list[int] = []
-    monkeypatch.setattr(dev, "print_line", say_and_kill)
+def test_it_ends_when_no_member_is_running(cli, when_ready):
+    when_ready(signal.SIGKILL, "n1")
     code, stdout, stderr = cli("dev", "--port", "0", "--nodes", "1")
     assert code == 1
     assert stdout.decode().splitlines()[-1] == "ready"

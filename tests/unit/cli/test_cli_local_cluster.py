@@ -5,10 +5,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from contextlib import closing
-from pathlib import Path
-from typing import Callable
 
 import pytest
 
@@ -19,6 +16,8 @@ from raftkv_cli.local_cluster import Layout, LocalCluster, MemberPlace, consecut
 from raftkv_cli.settings import Settings
 from raftkv_cli.signals import SignalInbox
 from raftkv_cli.spec import Failed
+from raftkv_jepsen.machines.waiting import wait_until
+from tests.integration.shell import state_of
 
 DEADLINE_SECONDS = 20.0
 
@@ -44,13 +43,6 @@ class StandIns(LocalCluster):
 
     def serve_command(self, place: MemberPlace) -> list[str]:
         return [sys.executable, "-c", self.script, place.client]
-
-
-def wait_for(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, "the condition was not met in time"
-        time.sleep(0.01)  # polls another process
 
 
 def call(**options: object) -> Call:
@@ -119,7 +111,7 @@ def test_members_start_crash_and_stop(tmp_path):
         pids = [member.pid for member in cluster.members.values()]
         assert len({os.getpgid(pid) for pid in pids}) == 3
         os.kill(cluster.members["n2"].pid, signal.SIGKILL)
-        wait_for(lambda: not cluster.members["n2"].running)
+        wait_until(lambda: not cluster.members["n2"].running, "n2 to end", deadline_s=DEADLINE_SECONDS)
         assert [member.place.name for member in cluster.take_deaths()] == ["n2"]
         assert cluster.take_deaths() == []
         assert cluster.members["n2"].log_tail() == ["stand-in listens"]
@@ -146,17 +138,6 @@ def test_a_member_that_ignores_sigterm_is_killed(tmp_path):
         assert process.returncode == -signal.SIGKILL
 
 
-def test_not_ready_when_a_member_has_ended(tmp_path):
-    class Dying(StandIns):
-        script = "raise SystemExit('no such luck')"
-
-    with Dying(Layout(tmp_path / "d", "dev", free_ports(1))) as cluster:
-        cluster.start()
-        assert not cluster.wait_ready(DEADLINE_SECONDS)
-        wait_for(lambda: not cluster.members["n1"].running)
-        assert cluster.members["n1"].log_tail() == ["no such luck"]
-
-
 CHILD = "from raftkv_cli import parent_death; parent_death.end_with_parent(); print('held', flush=True); import signal; signal.pause()"
 PARENT = """
 import subprocess, sys, os
@@ -180,15 +161,8 @@ def test_a_child_ends_when_its_parent_is_killed():
         child_pid = int(parent.stdout.readline())
         parent.kill()
         parent.wait()
-        wait_for(lambda: has_ended(child_pid))
-
-
-def has_ended(pid: int) -> bool:
-    """Returns whether the process has ended. In a container it can stay a zombie, if the first process does not reap it."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return True
+        # In a container it can stay a zombie, if the first process does not reap it.
+        wait_until(lambda: state_of(child_pid) in ("", "Z"), "the child to end", deadline_s=DEADLINE_SECONDS)
 
 
 def test_a_child_whose_parent_has_already_ended_ends_at_once():

@@ -1,7 +1,6 @@
 """Clients with a user: each connection logs in, again when the login is no longer valid, and passwords go to no other server."""
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -26,7 +25,6 @@ from .conftest import eventually
 from .fakeserver import FakeCluster
 
 ANN = {"user": "ann", "password": "secret"}
-OpenClient = Callable[..., Any]
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import ssl
 import threading
 import time
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 import pytest
 import trustme
@@ -20,22 +20,23 @@ from raftkv.client.tls import Tls, TlsConnector
 
 from .fakeserver import FakeCluster
 
-Open = Callable[..., Any]
+PATIENT = {"timeout": 60.0, "attempt_timeout": 60.0}
+"""A busy machine may take long for a handshake: a second attempt would be a further connection."""
 
 
 class Forge:
     """A CA and certificates of it, in files."""
 
-    def __init__(self, cluster_view: Path) -> None:
-        self.cluster_view = cluster_view
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
         self.ca = trustme.CA()
-        self.ca_file = str(cluster_view / "ca.pem")
+        self.ca_file = str(folder / "ca.pem")
         self.ca.cert_pem.write_to_path(self.ca_file)
 
     def issue(self, *names: str, common_name: str | None = None, stem: str = "own") -> tuple[str, str]:
         """Certificate and key, renamed over what was there."""
         issued = self.ca.issue_cert(*names, common_name=common_name)
-        paths = tuple(str(self.cluster_view / f"{stem}-{kind}.pem") for kind in ("cert", "key"))
+        paths = tuple(str(self.folder / f"{stem}-{kind}.pem") for kind in ("cert", "key"))
         for path, blob in zip(paths, (issued.cert_chain_pems[0], issued.private_key_pem), strict=True):
             blob.write_to_path(path + ".new")
             os.replace(path + ".new", path)
@@ -116,12 +117,6 @@ async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
         writer.transport.abort()
 
 
-@pytest.fixture
-def lone():
-    with FakeCluster(1) as running:
-        yield running
-
-
 def server_context(forge: Forge, *names: str, asks: bool = False) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*forge.issue(*names, stem="server"))
@@ -130,6 +125,21 @@ def server_context(forge: Forge, *names: str, asks: bool = False) -> ssl.SSLCont
         context.load_verify_locations(forge.ca_file)
         context.verify_mode = ssl.CERT_REQUIRED
     return context
+
+
+@pytest.fixture
+def lone():
+    with FakeCluster(1) as running:
+        yield running
+
+
+@pytest.fixture
+def serve(forge, lone):
+    """Puts TLS in front of the one member, with a certificate for this name."""
+    with contextlib.ExitStack() as stack:
+        yield lambda name="127.0.0.1", asks=False: stack.enter_context(
+            Front(lone.endpoints, server_context(forge, name, asks=asks))
+        )
 
 
 async def complaint(kv: Any) -> str:
@@ -141,29 +151,28 @@ async def complaint(kv: Any) -> str:
 # Both clients.
 
 
-async def test_calls_and_watches_go_through_tls(forge, lone, open_client):
-    with Front(lone.endpoints, server_context(forge, "127.0.0.1")) as front:
-        # A busy machine may take long for a handshake: a second attempt would be a further connection.
-        kv = open_client(f"https://{front.endpoint}", tls=Tls(forge.ca_file), timeout=60.0, attempt_timeout=60.0)
-        async with kv.watch("k"):
-            await kv.put("k", b"x" * 60_000)  # more than one record of TLS
-            assert await kv.get("k") == b"x" * 60_000
-        assert set(front.protocols) == {"raftkv"}
-        assert len(front.protocols) == 2, "calls, and the watch"
+async def test_calls_and_watches_go_through_tls(forge, serve, open_client):
+    front = serve()
+    kv = open_client(f"https://{front.endpoint}", tls=Tls(forge.ca_file), **PATIENT)
+    async with kv.watch("k"):
+        await kv.put("k", b"x" * 60_000)  # more than one record of TLS
+        assert await kv.get("k") == b"x" * 60_000
+    assert set(front.protocols) == {"raftkv"}
+    assert len(front.protocols) == 2, "calls, and the watch"
 
 
-async def test_the_client_certificate_is_sent(forge, lone, open_client):
+async def test_the_client_certificate_is_sent(forge, serve, open_client):
     cert_file, key_file = forge.issue("somewhere", common_name="ann")
-    with Front(lone.endpoints, server_context(forge, "127.0.0.1", asks=True)) as front:
-        kv = open_client(front.endpoint, tls=Tls(forge.ca_file, cert_file, key_file), timeout=3.0)
-        await kv.put("k", "v")
-        assert set(front.shown) == {"ann"}
+    front = serve(asks=True)
+    kv = open_client(front.endpoint, tls=Tls(forge.ca_file, cert_file, key_file), timeout=3.0)
+    await kv.put("k", "v")
+    assert set(front.shown) == {"ann"}
 
 
-async def test_a_missing_client_certificate_is_reported(forge, lone, open_client):
-    with Front(lone.endpoints, server_context(forge, "127.0.0.1", asks=True)) as front:
-        error = await complaint(open_client(front.endpoint, tls=Tls(forge.ca_file), timeout=60.0, attempt_timeout=60.0))
-        assert "certificate" in error, error
+async def test_a_missing_client_certificate_is_reported(forge, serve, open_client):
+    front = serve(asks=True)
+    error = await complaint(open_client(front.endpoint, tls=Tls(forge.ca_file), **PATIENT))
+    assert "certificate" in error, error
 
 
 @pytest.mark.parametrize(
@@ -174,67 +183,58 @@ async def test_a_missing_client_certificate_is_reported(forge, lone, open_client
         (["127.0.0.1"], {"ca_file": None}, "unable to get local issuer certificate"),
     ],
 )
-async def test_an_untrusted_member_is_refused(forge, lone, open_client, names, options, words):
-    with Front(lone.endpoints, server_context(forge, *names)) as front:
-        tls = Tls(**{"ca_file": forge.ca_file, **options})
-        kv = open_client(f"https://{front.endpoint}", timeout=60.0, attempt_timeout=60.0, tls=tls)
-        error = await complaint(kv)
-        assert words in error, error
-        assert "_ssl.c" not in error
+async def test_an_untrusted_member_is_refused(forge, serve, open_client, names, options, words):
+    front = serve(*names)
+    tls = Tls(**{"ca_file": forge.ca_file, **options})
+    kv = open_client(f"https://{front.endpoint}", **PATIENT, tls=tls)
+    error = await complaint(kv)
+    assert words in error, error
+    assert "_ssl.c" not in error
     assert front.shown == [], "nothing was said to it"
 
 
 @pytest.mark.parametrize("options", [{"server_name": "n1"}, {"verify": False, "ca_file": None}])
-async def test_server_name_and_verify(forge, lone, open_client, options):
-    with Front(lone.endpoints, server_context(forge, "n1")) as front:
-        kv = open_client(front.endpoint, timeout=3.0, tls=Tls(**{"ca_file": forge.ca_file, **options}))
-        await kv.put("k", "v")
-        assert len(front.shown) >= 1
+async def test_server_name_and_verify(forge, serve, open_client, options):
+    front = serve("n1")
+    kv = open_client(front.endpoint, timeout=3.0, tls=Tls(**{"ca_file": forge.ca_file, **options}))
+    await kv.put("k", "v")
+    assert len(front.shown) >= 1
 
 
-async def test_without_tls_to_a_tls_port(forge, lone, open_client):
-    with Front(lone.endpoints, server_context(forge, "127.0.0.1")) as front:
-        error = await complaint(open_client(front.endpoint, timeout=0.5))
-        assert "https://" in error, error
+async def test_without_tls_to_a_tls_port(serve, open_client):
+    front = serve()
+    error = await complaint(open_client(front.endpoint, timeout=0.5))
+    assert "https://" in error, error
 
 
 async def test_tls_to_a_port_without_tls(forge, open_client):
     server = await asyncio.start_server(lambda _, writer: writer.transport.abort(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    error = await complaint(
-        open_client(f"https://127.0.0.1:{port}", tls=Tls(forge.ca_file), timeout=60.0, attempt_timeout=60.0)
-    )
+    error = await complaint(open_client(f"https://127.0.0.1:{port}", tls=Tls(forge.ca_file), **PATIENT))
     server.close()
     assert "handshake" in error or "reset" in error, error
 
 
-async def test_new_connections_use_changed_certificates(forge, lone, open_client):
+async def test_new_connections_use_changed_certificates(forge, serve, open_client):
     cert_file, key_file = forge.issue("somewhere", common_name="ann")
-    with Front(lone.endpoints, server_context(forge, "127.0.0.1", asks=True)) as front:
-        kv = open_client(
-            front.endpoint,
-            tls=Tls(forge.ca_file, cert_file, key_file),
-            timeout=3.0,
-            connection_lifetime=0.01,
-        )
-        await kv.put("k", "v")
-        forge.issue("somewhere", common_name="bob")
-        async with asyncio.timeout(10):
-            while front.shown[-1] != "bob":
-                await kv.put("k", "v")
-        forge.spoil(key_file)
-        seen = len(front.shown)
-        async with asyncio.timeout(10):
-            while len(front.shown) == seen:
-                await kv.put("k", "v")
-        assert front.shown[-1] == "bob", "what cannot be used takes nothing away"
+    front = serve(asks=True)
+    kv = open_client(front.endpoint, tls=Tls(forge.ca_file, cert_file, key_file), timeout=3.0, connection_lifetime=0.01)
+    await kv.put("k", "v")
+    forge.issue("somewhere", common_name="bob")
+    async with asyncio.timeout(10):
+        while front.shown[-1] != "bob":
+            await kv.put("k", "v")
+    forge.spoil(key_file)
+    seen = len(front.shown)
+    async with asyncio.timeout(10):
+        while len(front.shown) == seen:
+            await kv.put("k", "v")
+    assert front.shown[-1] == "bob", "what cannot be used takes nothing away"
 
 
-def test_an_idle_tls_connection_is_used_again_unless_it_is_closed(forge, lone):
-    with (
-        Front(lone.endpoints, server_context(forge, "127.0.0.1")) as front,
-        raftkv.Client(front.endpoint, tls=Tls(forge.ca_file), timeout=30.0, attempt_timeout=10.0) as kv,
-    ):
+def test_an_idle_tls_connection_is_used_again_unless_it_is_closed(forge, lone, serve):
+    front = serve()
+    with raftkv.Client(front.endpoint, tls=Tls(forge.ca_file), timeout=30.0, attempt_timeout=10.0) as kv:
         for number in range(5):
             kv.put("k", str(number))
         assert len(front.shown) == 1
