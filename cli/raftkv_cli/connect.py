@@ -15,30 +15,23 @@ if TYPE_CHECKING:
 OPEN_END = b"\0"
 """A range end that means the end of all keys; as a key, the first one."""
 SILENT_SECONDS = 1.0
-REVOKE_SECONDS = 2.0
-"""Maximum time to revoke leases after Ctrl-C or SIGTERM."""
 
 
 @contextmanager
 def open_client(settings: Settings) -> "Iterator[Client]":
     """Opens a client for the configured endpoints. It connects on the first request.
 
-    On Ctrl-C or SIGTERM it revokes the client's leases. A lock may have been acquired just before the signal, and the
-    verb that would release it does not know it yet.
+    Closing it revokes its leases. That matters at Ctrl-C or SIGTERM: a lock may have been acquired just before the signal,
+    and the verb that would release it does not know it yet.
     """
     from raftkv import Client
 
     if is_etcd(settings):
         # Some verbs fork to run a command. gRPC's fork handlers, on by default, sometimes abort the child before exec.
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    arguments = client_arguments(settings)
-    with Client(arguments.pop("endpoints"), **arguments) as client:
-        try:
-            with silence_reported(client, settings) if is_terminal() else nullcontext():
-                yield client
-        except KeyboardInterrupt:
-            client._revoke_kept(REVOKE_SECONDS)
-            raise
+    client = Client(**client_arguments(settings))
+    with client, silence_reported(client, settings) if is_terminal() else nullcontext():
+        yield client
 
 
 @contextmanager

@@ -204,14 +204,6 @@ class Client(Verbs):
                 self._renewer.drop(lease_id)
             self._renewer.close()
 
-    def _revoke_kept(self, timeout: float) -> None:
-        """Revoke the leases that are kept alive, for a program that is interrupted. A lease whose revocation fails expires by itself."""
-        for lease_id in self._renewer.unshared_ids() if self._renewer is not None else ():
-            try:
-                self.lease_revoke(lease_id, timeout=timeout)
-            except RaftKVError:
-                pass
-
     def _hash(self, password: str) -> str:
         from raftkv.wire.passwords import hash_password
 

@@ -106,13 +106,6 @@ class LeaseRenewer:
             self._changed.notify()
             self._lock.release()
 
-    def unshared_ids(self) -> list[int]:
-        """The ids of the leases that are kept alive now, without shared ones."""
-        if self.is_of_another_process:
-            return []
-        with self._lock:
-            return self._schedule.unshared_ids()
-
     def close(self) -> None:
         """Stop renewing all leases. Those whose blocks are still active are reported lost, and revoked unless they are shared."""
         if self.is_of_another_process:

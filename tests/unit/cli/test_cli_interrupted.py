@@ -101,17 +101,8 @@ def test_what_was_not_acquired_is_not_released(name, monkeypatch, capfd):
 
 def test_an_interrupt_revokes_the_leases_of_the_client(cluster):
     """The signal can arrive after the cluster has granted a lock and before the recipe has recorded it."""
-    timeouts: list[float] = []
-    cluster.instead["_revoke_kept"] = timeouts.append
-    with pytest.raises(KeyboardInterrupt), open_client(Settings()):
+    with pytest.raises(KeyboardInterrupt), open_client(Settings()) as kv:
+        kv.lock("x").acquire()
         raise KeyboardInterrupt
-    assert cluster.asked == [("_revoke_kept", {})]
-    assert timeouts == [2.0]
-
-
-def test_leases_are_not_revoked_otherwise(cluster):
-    with open_client(Settings()):
-        pass
-    with pytest.raises(NotAcquired), open_client(Settings()):
-        raise NotAcquired("it was not free")
-    assert cluster.asked == []
+    with open_client(Settings()) as kv:
+        assert kv.leases() == []

@@ -200,7 +200,7 @@ def test_what_an_interrupted_program_held_is_not_kept_alive(cluster, kept, holde
                 interrupted = interrupt(AtSignalChecks, place, hold, kept)
             except AssertionError:
                 continue  # the exception ended a generator, whose destructor only reports it
-            if kv._renewer.unshared_ids():
+            if kv._renewer._schedule.unshared_ids():
                 # By its lines: on a busy machine, a call has more places than the last one, and the same line comes again.
                 stays.add(tuple(frame.lineno for frame in traceback.extract_tb(kept[-1].__traceback__)[2:-1]))
                 for renewal in list(kv._renewer._schedule._renewals.values()):

@@ -410,14 +410,11 @@ def test_drawn_ids_are_never_those_of_sessions_on_etcd():
     assert not is_session(2**62)
 
 
-def test_an_interrupted_program_revokes_its_own_leases_but_not_shared_ones(cluster):
+def test_closing_revokes_own_leases_but_not_shared_ones(cluster):
     with raftkv.Client(cluster.endpoints) as kv:
-        kv._revoke_kept(1.0)
-        assert not cluster.members[0].requests, "nothing is kept"
-        with kv.lease(10, shared_id=7), kv.lease(10) as lease:
-            kv._revoke_kept(1.0)
-            assert list(cluster.store.leases) == [7]
-            assert lease.id != 7
+        kv.lease(10, shared_id=7).__enter__()
+        kv.lease(10).__enter__()
+    assert list(cluster.store.leases) == [7]
 
 
 def test_a_forked_child_keeps_leases_of_its_own(cluster, often):
