@@ -133,7 +133,7 @@ def __dir__() -> list[str]:
 
     from raftkv.errors import all_codes
 
-    names = {*globals(), *_HOME, *(error.__name__ for error in all_codes().values())}
+    names = {*globals(), *__all__, *_HOME, *(error.__name__ for error in all_codes().values())}
     return sorted(names if find_spec("filelock") else names - {"FileLock"})  # help() loads all of them
 
 

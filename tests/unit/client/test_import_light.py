@@ -97,7 +97,7 @@ def test_the_package_has_each_name_that_a_program_uses():
     """Also every error, and the classes of what the client returns, for type hints and `except`."""
     for name in (*raftkv.__all__, *dir(raftkv)):
         getattr(raftkv, name)
-    assert {*raftkv.__all__} <= {*dir(raftkv)}
+    loaded_by("import raftkv; assert {*raftkv.__all__} <= {*dir(raftkv)}")
     for cls in raftkv.errors.all_codes().values():
         assert getattr(raftkv, cls.__name__) is cls
     for client in (raftkv.Client("a:1"), raftkv.AsyncClient("a:1")):
