@@ -35,6 +35,9 @@ class ThreadedWatch:
             raise StopAsyncIteration
         return item
 
+    async def poll(self, timeout: float) -> Any:
+        return await asyncio.to_thread(self.watch.poll, timeout)
+
     async def batches(self) -> AsyncIterator[Any]:
         batches = self.watch.batches()
         while (batch := await asyncio.to_thread(next, batches, None)) is not None:

@@ -90,6 +90,20 @@ async def test_a_silent_connection_is_kept_while_the_member_answers_pings(cluste
         assert await reader == [(5, b"k")]
 
 
+async def test_short_polls_keep_a_member_that_answers_and_leave_a_silent_one(cluster, open_client):
+    kv = open_client(cluster.endpoints, timeout=10.0, attempt_timeout=0.4)
+    async with kv.watch("k") as watch, asyncio.timeout(20):
+        member = await watched_by(cluster)
+        while member.pings < 2:
+            assert await watch.poll(0.01) is None
+        assert member.connections_seen == 1
+        member.mode = "hang"
+        while not (others := [other for other in cluster.members if other is not member and other.watches]):
+            assert await watch.poll(0) is None
+        others[0].push(told(5, b"k"))
+        assert (await watch.poll(10)).revision == 5
+
+
 async def test_a_compacted_revision_ends_the_watch(kv, cluster):
     watch = kv.watch("k", start_revision=3)
     assert cluster.leader is not None
