@@ -1,6 +1,5 @@
 """Fixtures of the integration tests: clusters that always end, and logs in every failure report."""
 
-from collections import Counter
 from pathlib import Path
 from typing import Callable, Generator, Iterator
 
@@ -21,17 +20,6 @@ ELECTION_TIMEOUT_S = 1.0
 
 clusters_key = pytest.StashKey[list[Cluster]]()
 StartCluster = Callable[..., Cluster]
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.option.loadscopereorder = False  # xdist would begin with the files that have most tests
-
-
-@pytest.hookimpl(trylast=True)  # after `-m` has chosen
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Files with few tests come first. These tests are long: at the end, all other workers would wait for them."""
-    counts = Counter(item.path for item in items)
-    items.sort(key=lambda item: counts[item.path])
 
 
 @pytest.fixture
