@@ -114,7 +114,7 @@ async def check_jobs(kv, name):
         begun = [line["attempt"] for line in job.history if line["state"] == "running"]
         assert begun == sorted(begun), job.history
         if job.workers == 1:
-            returned = [line for line in job.history if line.get("note") == "given back"]
+            returned = [line for line in job.history if line.get("note", "").startswith("given back")]
             assert len(begun) == job.attempt + len(returned), job.history
     for table in ("q", "r", "c"):
         assert await kv.get_prefix(f"{name}/{table}/") == []
