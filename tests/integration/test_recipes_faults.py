@@ -116,6 +116,8 @@ async def check_jobs(kv, name):
         if job.workers == 1:
             returned = [line for line in job.history if line.get("note", "").startswith("given back")]
             assert len(begun) == job.attempt + len(returned), job.history
+            if job.state == "succeeded":
+                assert sorted(set(begun)) == list(range(1, job.attempt + 1)), job.history
     for table in ("q", "r", "c"):
         assert await kv.get_prefix(f"{name}/{table}/") == []
 
