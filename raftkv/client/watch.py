@@ -19,7 +19,15 @@ from raftkv.client.options import Options
 from raftkv.client.pickling import refuse_pickle
 from raftkv.client.requests import check_number, draw
 from raftkv.client.retry import no_answer_error
-from raftkv.client.watch_state import Event, MemberSelector, WatchBatch, WatchState, is_transient
+from raftkv.client.watch_state import (
+    FOR_EVER_S,
+    SILENCE_ATTEMPTS,
+    Event,
+    MemberSelector,
+    WatchBatch,
+    WatchState,
+    is_transient,
+)
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.shielded import shielded
 from raftkv.units import Revision
@@ -28,8 +36,6 @@ from raftkv.wire.protocol import WATCH_CANCEL
 
 QUEUE_EVENTS_MAX: Final = 10_000
 QUEUE_BYTES_MAX: Final = 16 * 1024 * 1024
-SILENCE_ATTEMPTS: Final = 3  # a member that sends nothing for the time of so many attempts is left
-FOR_EVER_S: Final = 1e9
 CLOSE_TIMEOUT_S: Final = 1.0
 RESTART_S: Final = 0.1
 

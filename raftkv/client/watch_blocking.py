@@ -18,11 +18,18 @@ from raftkv.client.pickling import refuse_pickle
 from raftkv.client.requests import check_number, draw
 from raftkv.client.retry import connection_lost_error, no_answer_error
 from raftkv.client.signal_safe_lock import SignalSafeLock
-from raftkv.client.watch_state import Event, MemberSelector, WatchBatch, WatchState, is_transient
+from raftkv.client.watch_state import (
+    FOR_EVER_S,
+    SILENCE_ATTEMPTS,
+    Event,
+    MemberSelector,
+    WatchBatch,
+    WatchState,
+    is_transient,
+)
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.units import Revision
 
-FOR_EVER_S: Final = 1e9
 POLL_S_MIN: Final = 0.001  # so that `poll(0)` gets what has arrived
 
 
@@ -148,9 +155,6 @@ class Watch(ABC):
     @abstractmethod
     def _release(self) -> None:
         """The watch has ended: wake the reading thread, if any, and close the connection."""
-
-
-SILENCE_ATTEMPTS: Final = 3  # a member that sends nothing for the time of so many attempts is left
 
 
 class NativeWatch(Watch):

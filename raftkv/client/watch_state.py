@@ -4,7 +4,7 @@ Members split large revisions into fragments. They are joined here, and a revisi
 start of a revision, on any member, without gap or duplicate.
 """
 
-from typing import Any, Callable, Literal, NamedTuple
+from typing import Any, Callable, Final, Literal, NamedTuple
 
 from raftkv.client.endpoints import ClusterView, hint_of
 from raftkv.client.protocol import failure_of
@@ -17,6 +17,9 @@ from raftkv.wire.protocol import WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
 
 Only = Literal["put", "delete"]
+
+SILENCE_ATTEMPTS: Final = 3  # a member that sends nothing for the time of so many attempts is left
+FOR_EVER_S: Final = 1e9
 
 
 def is_transient(error: RaftKVError, login: tuple[str, str] | None) -> bool:

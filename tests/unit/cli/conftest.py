@@ -7,6 +7,7 @@ from typing import Any, Callable, NamedTuple
 import pytest
 
 import raftkv
+from raftkv.testing import raftkv_cluster  # noqa: F401
 from raftkv_cli.main import main
 
 from .cluster import Cluster

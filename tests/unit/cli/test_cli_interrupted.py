@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NotAcquired, NotHeld
-from raftkv.testing import raftkv_cluster  # noqa: F401
 from raftkv_cli import holding
 from raftkv_cli.connect import open_client
 from raftkv_cli.main import main
@@ -100,7 +99,7 @@ def test_what_was_not_acquired_is_not_released(name, monkeypatch, capfd):
     assert held.did == []
 
 
-def test_an_interrupt_revokes_the_leases_of_the_client(raftkv_cluster):  # noqa: F811
+def test_an_interrupt_revokes_the_leases_of_the_client(raftkv_cluster):
     """The signal can arrive after the cluster has granted a lock and before the recipe has recorded it."""
     with suppress(KeyboardInterrupt), open_client(Settings()) as kv:
         kv.lock("x").acquire()
