@@ -393,12 +393,16 @@ class Puller:
         taken = await self._receiver.take(source.queue, limit, no_ack=source.no_ack)
         for pair in taken:
             self._receiver.deliver(self._delivery(source.queue, pair, source.no_ack))
-        for gone in [pair.key.rpartition(b"/")[2] for pair in taken] or expected:  # the watch reports that later
-            if taken or source.found.get(gone) == expected[gone]:  # otherwise its holder has given it back meanwhile
-                source.found.pop(gone, None)
-        if expected:
-            longer_s = min(max(2 * self._backoff_s, BACKOFF_S_MIN), BACKOFF_S_MAX)
-            self._backoff_s = longer_s if not taken else self._backoff_s / 2 if self._backoff_s > BACKOFF_S_MIN else 0.0
+        # The watch reports later what is gone. Until then, the next turn would ask for it again.
+        if taken:
+            for pair in taken:
+                source.found.pop(pair.key.rpartition(b"/")[2], None)
+            self._backoff_s = self._backoff_s / 2 if self._backoff_s > BACKOFF_S_MIN else 0.0
+        elif expected:  # other workers were faster
+            for name, revision in expected.items():
+                if source.found.get(name) == revision:  # otherwise its holder has given it back meanwhile
+                    del source.found[name]
+            self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_S_MIN), BACKOFF_S_MAX)
         if len(taken) < limit and source.watch is None and self._sources.get(source.queue) is source:
             source.watch = self._receiver.begin(self._watch(source))
 
