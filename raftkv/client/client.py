@@ -125,7 +125,7 @@ class AsyncClient(AsyncVerbs):
     # How commands reach the cluster.
 
     def _reach(self, target: Target) -> Target:
-        """The part of the target that the native protocol uses."""
+        """A subclass with another transport, such as gRPC for etcd, takes its endpoints and TLS options out of the target here."""
         return target
 
     def _first_submit(self, command: Command, kind: int, timeout_s: float | None) -> asyncio.Future[Answer]:

@@ -141,7 +141,7 @@ class Client(Verbs):
     # How commands reach the cluster.
 
     def _reach(self, target: Target) -> Target:
-        """The part of the target that the native protocol uses."""
+        """A subclass with another transport, such as gRPC for etcd, takes its endpoints and TLS options out of the target here."""
         return target
 
     def _new_dispatcher(self, connections_max: int) -> "BlockingDispatcher":

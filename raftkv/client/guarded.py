@@ -29,6 +29,6 @@ class AsyncGuarded(AsyncWrites):
         return self._client._timeout_s
 
     def _submit(self, command: Command, kind: int, timeout_s: float | None) -> Awaitable[Answer]:
-        if command[0] not in (RANGE, TAKE):  # TAKE has its guards in it
+        if command[0] not in (RANGE, TAKE):  # reads need no guards, and TAKE carries its own
             command = requests.guarded(self._guards, command)
         return self._client._submit(command, kind, timeout_s)

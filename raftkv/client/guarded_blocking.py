@@ -23,6 +23,6 @@ class Guarded(Writes):
         return self._client._timeout_s
 
     def _submit(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
-        if command[0] not in (RANGE, TAKE):  # TAKE has its guards in it
+        if command[0] not in (RANGE, TAKE):  # reads need no guards, and TAKE carries its own
             command = requests.guarded(self._guards, command)
         return self._client._submit(command, kind, timeout_s)

@@ -1,6 +1,6 @@
 """The recipes on an etcd cluster: their own tests, word for word, with a client that was given etcd://.
 
-The same recipe has to behave the same, so nothing is written anew here: the tests of the five files run against one member of etcd 3.5.1, and those in
+The same recipe has to behave the same, so no test is repeated here: the tests of the five files run against one member of etcd 3.5.1, and those in
 which leaders die against three. `make test` runs those that are QUICK.
 """
 

@@ -145,7 +145,7 @@ def test_a_holder_that_is_killed_frees_the_lock_in_its_time_and_not_before(kv, s
     wait_until(lambda: not runs(pid), "the command to have ended with its holder")
 
 
-@pytest.mark.parametrize("trap", ["", "trap '' TERM;"], ids=["it ends when it is told", "it ignores SIGTERM"])
+@pytest.mark.parametrize("trap", ["", "trap '' TERM;"], ids=["it ends at SIGTERM", "it ignores SIGTERM"])
 def test_a_loss_ends_the_command_and_children_that_do_not_listen(kv, start, tmp_path, trap):
     child = f"trap '' TERM; echo $$ > {tmp_path}/child; {LOOP}"
     script = f'{trap} sh -c "$0" & echo $$ > {tmp_path}/pid; exec sleep 100'

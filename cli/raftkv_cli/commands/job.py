@@ -507,7 +507,7 @@ VERB = Verb(
         ),
         WAIT.of("claim"),
         CONFLICT,
-        ttl_option("the claim expires without a heartbeat, or after this process dies").of("claim"),
+        ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim"),
         grace_option("the claim is lost").of("claim"),
         Option("--no-retry", "fail: do not try the job again"),
     ),

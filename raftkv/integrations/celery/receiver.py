@@ -39,7 +39,7 @@ T = TypeVar("T")
 MOVES_MAX: Final = 24  # in one transaction: its 128 operations are shared with those of each move
 KEYS_MAX: Final = 100  # that one request takes or deletes
 BYTES_MAX: Final = 512 * 1024  # of messages in one transaction
-FOUND_MAX: Final = 200  # messages that a watch has reported and nobody has taken. Above it, the queue is read instead
+FOUND_MAX: Final = 200  # messages that a watch has reported and nobody has taken. Above it, the watch ends
 UNLIMITED: Final = 1_000  # messages that a channel without a prefetch count takes before they are acknowledged
 BACKOFF_S_MIN: Final = 0.002
 BACKOFF_S_MAX: Final = 0.016
@@ -282,7 +282,7 @@ class Puller:
         self._wake = asyncio.Event()
         self._is_woken = False
         self._backoff_s = 0.0
-        """Grows while other workers are faster. All hear of each new message, and a request in vain is a write, too."""
+        """Grows while other workers are faster. Each new message wakes all of them, and an empty `take` is a write, too."""
         self._task: asyncio.Task[None] | None = None
 
     # In any thread.
@@ -414,7 +414,7 @@ class Puller:
         return Delivery(queue, pair.value, tag, (pair.key.decode(), pair.create_revision), self)
 
     async def _watch(self, source: Source) -> None:
-        """Keep `found` complete, until the queue is so long that others had better not hear of each message."""
+        """Keep `found` complete, until the queue is so long that an event for each message costs too much."""
         kv, found, start = self._receiver.kv, source.found, len(source.prefix)
         page = await kv.range(prefix=source.prefix, limit=FOUND_MAX, keys_only=True, counted=False, timeout=OUTAGE_S)
         found.update((pair.key[start:], pair.mod_revision) for pair in page.kvs)

@@ -19,7 +19,7 @@ SOON_S = 30.0
 
 @contextmanager
 def deaf(kv: raftkv.AsyncClient, key: str, error: type[BaseException]) -> Iterator[None]:
-    """The next write that names a key which begins like this is done, and its answer does not reach whoever asked."""
+    """The next write that names a key which begins like this is done, and its answer does not reach the client."""
     lost: list[Any] = []
     real: Any = kv._write
 
@@ -65,12 +65,12 @@ async def test_a_job(kv, error):
             await jobs.claim(SOON_S)
         assert (await jobs.show("a")).state == "queued"
         assert await kv.get_prefix("x/c/") == []
-        assert (await others.claim(SOON_S)).job.attempt == 1, "what nobody heard of was no attempt"
+        assert (await others.claim(SOON_S)).job.attempt == 1, "a claim without an answer is no attempt"
 
 
 @lost_answers
 async def test_one_of_a_gang(cluster, kv, error):
-    """The others have begun with one who does not know it: they are told, and it begins anew."""
+    """The job has started with a worker that did not get the answer: the others lose their claims, and it starts again."""
     async with cluster.connect().jobs("x") as first, kv.jobs("x", ttl=LONG_S) as second:
         await first.submit("x", job_id="a", workers=2)
         waiting = asyncio.create_task(first.claim(SOON_S))
