@@ -161,11 +161,6 @@ def delete(key: Bytes, range_end: Bytes = b"", prev_kv: bool = False) -> Command
     return [DELETE_RANGE, 0, as_bytes(key), as_bytes(range_end), PREV_KV if prev_kv else 0]
 
 
-def delete_prefix(prefix: Bytes, prev_kv: bool = False) -> Command:
-    start = as_bytes(prefix)
-    return delete(start or b"\0", prefix_range_end(start), prev_kv)
-
-
 def check_prefix(prefix: Bytes) -> None:
     """Raise InvalidRequest if all keys would be deleted: a variable may be empty by mistake."""
     if not as_bytes(prefix):

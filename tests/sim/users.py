@@ -127,7 +127,7 @@ def _management(random: Random) -> Command:
 _INTRUSIONS: Final[tuple[Any, ...]] = (
     lambda key: (requests.put(key, b"eve"), WRITE),
     lambda key: (requests.increment(key), WRITE),
-    lambda key: (requests.delete_prefix(b""), WRITE),
+    lambda key: (requests.delete(b"\0", b"\0"), WRITE),
     lambda key: (requests.compare_and_set(key, None, b"eve"), WRITE),
     lambda key: ([USER_GRANT_ROLE, 0, "eve", "root"], WRITE),
     lambda key: (requests.get(key), READ),

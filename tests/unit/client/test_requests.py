@@ -60,8 +60,8 @@ def test_ranges():
 
 
 def test_deleting_by_prefix():
-    assert requests.delete_prefix("a") == [DELETE_RANGE, 0, b"a", b"b", 0]
-    assert requests.delete_prefix("") == [DELETE_RANGE, 0, b"\0", b"\0", 0]
+    assert requests.delete(*requests.bounds(None, None, "a")) == [DELETE_RANGE, 0, b"a", b"b", 0]
+    assert requests.delete(*requests.bounds(None, None, "")) == [DELETE_RANGE, 0, b"\0", b"\0", 0]
     assert requests.delete("a", prev_kv=True) == [DELETE_RANGE, 0, b"a", b"", PREV_KV]
 
 

@@ -127,7 +127,7 @@ def test_a_lost_answer_is_restored_from_history() -> None:
     client = quiet()
     client.run(requests.put("k", "old"))
     client.run(requests.put("d/1", "x"))
-    command = [TXN, 0, [], [[PUT, 0, b"k", b"new", 0, PREV_KV], requests.delete_prefix("d/", True)], []]
+    command = [TXN, 0, [], [[PUT, 0, b"k", b"new", 0, PREV_KV], requests.delete("d/", "d0", True)], []]
     call = client.begin(command)
     lose_answer_once(client, call)
     client.run(requests.put("k", "newer"))
@@ -191,8 +191,8 @@ def test_a_write_without_room_for_an_idempotency_key() -> None:
     assert [items[2][0][0] for items in client.run([TXN, 0, [], reads, []])[3]] == [b"k%d" % n for n in range(128)]
     condition = [[0, 3, b"k0", b"w", b""]]
     assert client.run([TXN, 0, condition, many, [requests.put("else", "")]])[2] is False
-    assert client.run(requests.delete_prefix(""))[2] == 129
-    call = client.begin(requests.delete_prefix(""))
+    assert client.run(requests.delete(b"\0", b"\0"))[2] == 129
+    call = client.begin(requests.delete(b"\0", b"\0"))
     with pytest.raises(OutcomeUnknown):
         call.retry.on_failure(client.etcd.now, 14, "Socket closed")
 
