@@ -109,7 +109,7 @@ VERB = Verb(
     description=(
         "put NAME VALUE appends an item (- reads it from standard input) and prints its id. claim NAME claims the next item and runs COMMAND with "
         "RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with the item, for items of more than 100,000 bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and "
-        "RAFTKV_ITEM_TOKEN in its environment. If COMMAND exits with 0, the item is removed; otherwise, or if this process dies, the item returns to the "
+        "RAFTKV_ITEM_TOKEN in its environment. If COMMAND exits with 0, the item is removed; otherwise, or if this process fails, the item returns to the "
         "queue. Without COMMAND the item is removed and printed. Exit code 4: no item within --wait."
     ),
     actions=ACTIONS,
