@@ -170,6 +170,15 @@ class FakeDisk:
         """What a reader would see."""
         return bytes(self._inode(path).cached)
 
+    def files(self) -> dict[str, bytes]:
+        """All files by their paths."""
+        return {path: bytes(inode.cached) for path, inode in self._names.items()}
+
+    def put(self, path: str, data: bytes) -> None:
+        """Make a file behind everybody's back, durably."""
+        self._names[path] = self._durable_names[path] = _Inode(bytearray(data), bytearray(data))
+        self._changes = [change for change in self._changes if path not in change]
+
     def damage(self, path: str, offset: int, data: bytes) -> None:
         """Replace bytes behind everybody's back, durably."""
         inode = self._inode(path)

@@ -23,14 +23,14 @@ from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.daemon.observe.quorum_report import QuorumReporter
 from raftkv.daemon.observe.raft_trace import log_decisions
 from raftkv.daemon.peer_registry import PeerRegistry
-from raftkv.daemon.startup import reconcile
+from raftkv.daemon.startup import open_state
 from raftkv.daemon.storage.backups import Backups
 from raftkv.daemon.storage.comparison import Comparison
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.defrag import Defragmentation
 from raftkv.daemon.storage.journal import WalJournal
 from raftkv.daemon.storage.member_file import Membership, save_membership
-from raftkv.daemon.storage.self_repair import free_space, has_others, on_whole
+from raftkv.daemon.storage.self_repair import free_space, on_whole, report_log
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
@@ -196,9 +196,8 @@ class Member:
         config, membership, directory = self.config, self.membership, self.directory
         # Create the log before the store: a store without a log means that the member has lost its votes.
         identity = Identity(config.cluster_name, membership.node_id, config.name, membership.incarnation)
-        wal, recovered = directory.open_log(identity, config.limits)
+        files = directory.read_log(identity, config.limits)
         with contextlib.ExitStack() as on_error:
-            on_error.callback(wal.close)
             self.storage = StoreDriver(
                 loop=self._loop,
                 store_file=directory.store_file,
@@ -207,9 +206,11 @@ class Member:
                 timings=self.counters.timings,
             )
             on_error.callback(self.storage.store.close)
-            can_repair = config.self_repair and has_others(directory.path, membership)
-            initial = membership.initial_configuration()
-            saved = reconcile(wal, recovered, self.storage.store, initial, can_repair=can_repair)
+            store, initial = self.storage.store, membership.initial_configuration()
+            wal, recovered, saved = open_state(
+                files, identity, store, initial, config.limits, may_repair=config.self_repair
+            )
+            report_log(directory.path, recovered)
             if saved.lacks_store:
                 self.storage.refusal = Overloaded(LACKS_STORE)
             on_error.pop_all()

@@ -1,21 +1,27 @@
-"""Reconciles log and store after a restart. Does no I/O of its own, so that the simulator uses the same code.
+"""Reconciles log and store after a restart. All its I/O goes through `Wal`, so that the simulator uses the same code.
 
 Usually the store is behind the log, and the missing entries are applied again. The store can be ahead of the log only
 if the process ended after a received snapshot was installed, but before the log recorded it. Then the log continues
 from the snapshot.
+
+A member whose log is damaged or whose store is lost starts only if it loses nothing, or if another voter can give it what
+it lacks. Otherwise it stops before it has changed anything.
 """
 
 import logging
 from typing import Final
 
 from raftkv.errors import Corruption
+from raftkv.limits import Limits
 from raftkv.raft.config import SavedState
-from raftkv.raft.configurations import decode_configuration
-from raftkv.raft.messages import Configuration, SnapshotMeta
+from raftkv.raft.configurations import decode_configuration, encode_configuration
+from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, SnapshotMeta
 from raftkv.repairs import REPLACE_MEMBER
 from raftkv.store.store import Store
 from raftkv.units import Index, Term
-from raftkv.wal.recovery import Recovered
+from raftkv.wal import damage
+from raftkv.wal.frame import Identity
+from raftkv.wal.recovery import LogFiles, Recovered, contents
 from raftkv.wal.wal import Wal
 
 log = logging.getLogger("raftkv")
@@ -23,51 +29,88 @@ log = logging.getLogger("raftkv")
 # Of a member that has neither its store nor the entry of its configuration: it votes, but it cannot count votes.
 UNKNOWN: Final = Configuration(frozenset())
 
+_NO_OTHER_LOG: Final = (
+    "no other member votes, so none can send the missing entries: restore a backup, or run `raftkv recover` to go on with"
+    " what is left"
+)
+_NO_OTHER_STORE: Final = "no other member votes, so none can send a store: restore a backup"
 
-def reconcile(
-    wal: Wal, recovered: Recovered, store: Store, initial: Configuration, *, can_repair: bool = False
-) -> SavedState:
-    """The state from which the consensus core starts. It is durable on return.
 
-    `initial` is used until the log has a configuration. If entries are missing between store and log, the store is lost:
-    with `can_repair` the member gets a snapshot from the leader, otherwise this raises Corruption. Raises NoSpace,
-    DiskFailure.
+def open_state(
+    files: LogFiles, identity: Identity, store: Store, initial: Configuration, limits: Limits, *, may_repair: bool
+) -> tuple[Wal, Recovered, SavedState]:
+    """The open log, what it holds, and the state from which the consensus core starts.
+
+    `initial` is used until the log has a configuration. Raises Corruption if the data is damaged and the member cannot
+    or may not repair it, NoSpace, DiskFailure.
     """
-    start_index, start_term = recovered.log_start_index, recovered.log_start_term
-    entries = recovered.entries
-    if store.applied_index < start_index:
-        missing = f"the store ends at index {store.applied_index}, the log begins after {start_index}"
-        if not can_repair:
-            raise Corruption(f"{missing}: {REPLACE_MEMBER}")
-        log.warning("%s: waiting for a snapshot from the leader", missing)
-        return SavedState(
-            hard_state=recovered.hard_state,
-            log_start_index=start_index,
-            log_start_term=start_term,
-            entries=entries,
-            configuration=decode_configuration(recovered.configuration) if recovered.configuration else UNKNOWN,
-            applied_index=start_index,
-            lacks_store=True,
-            lacks_before=recovered.lacks_before,
-        )
-    configuration = decode_configuration(store.configuration) if store.configuration else initial
-    if not recovered.configuration and configuration.voters:
-        wal.keep_configuration(configuration)
-    if not _contains(recovered, store.applied_index, store.applied_term):
-        # The process ended after a snapshot was installed, but before the log recorded it.
-        log.warning("the log ends before the store: continuing from the store's index %d", store.applied_index)
-        start_index, start_term, entries = store.applied_index, store.applied_term, []
-        wal.write(recovered.hard_state, [], SnapshotMeta(start_index, start_term, configuration))
-        wal.sync()
-    return SavedState(
+    if not files.damage:
+        recovered = contents(files)
+    elif may_repair and damage.knows_last_vote(files):
+        recovered = damage.remains(files, identity, store.applied_index, store.applied_term)
+    else:
+        raise files.damage[0]
+    lacks_store = store.applied_index < recovered.log_start_index
+    if lacks_store:
+        configuration = decode_configuration(recovered.configuration) if recovered.configuration else UNKNOWN
+    else:
+        configuration = decode_configuration(store.configuration) if store.configuration else initial
+    is_alone = _is_only_voter(identity, configuration, recovered)
+    if lacks_store and (is_alone or not may_repair):
+        missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
+        raise Corruption(f"{missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
+    if recovered.damage is not None and is_alone and not damage.loses_nothing(files, store.applied_index):
+        raise Corruption(f"{recovered.damage.details['found']}; {_NO_OTHER_LOG}", details=recovered.damage.details)
+
+    wal = _open_log(files, recovered, configuration, limits)
+    try:
+        start_index, start_term, entries = recovered.log_start_index, recovered.log_start_term, recovered.entries
+        if not lacks_store and not _contains(recovered, store.applied_index, store.applied_term):
+            # The process ended after a snapshot was installed, but before the log recorded it.
+            log.warning("the log ends before the store: continuing from the store's index %d", store.applied_index)
+            start_index, start_term, entries = store.applied_index, store.applied_term, []
+            wal.write(recovered.hard_state, [], SnapshotMeta(start_index, start_term, configuration))
+            wal.sync()
+    except Exception:
+        wal.close()
+        raise
+    saved = SavedState(
         hard_state=recovered.hard_state,
         log_start_index=start_index,
         log_start_term=start_term,
         entries=entries,
         configuration=configuration,
-        applied_index=store.applied_index,
+        applied_index=start_index if lacks_store else store.applied_index,
+        lacks_store=lacks_store,
         lacks_before=recovered.lacks_before,
     )
+    return wal, recovered, saved
+
+
+def _open_log(files: LogFiles, recovered: Recovered, configuration: Configuration, limits: Limits) -> Wal:
+    if recovered.damage is None:
+        wal, _ = Wal.resume(files, limits)
+    else:
+        known = encode_configuration(configuration) if configuration.voters else b""
+        wal = Wal.replace_damaged(files, recovered, known, limits)
+    try:
+        if recovered.damage is None and not recovered.configuration and configuration.voters:
+            wal.keep_configuration(configuration)
+        # If entries may be lost, the damaged log stays until the core has something to save. That takes a member that has
+        # won a pre-vote without this one. Otherwise the new log is written now: the last frame that was read may not be durable.
+        if recovered.damage is not None and damage.loses_nothing(files, recovered.log_start_index):
+            wal.sync()
+    except Exception:
+        wal.close()
+        raise
+    return wal
+
+
+def _is_only_voter(identity: Identity, before_log: Configuration, recovered: Recovered) -> bool:
+    """By the latest configuration. A learner is no help: it never leads, and only a leader sends data."""
+    changes = [entry for entry in recovered.entries if entry.kind == ENTRY_CONFIGURATION]
+    latest = decode_configuration(changes[-1].data) if changes else before_log
+    return latest.voters | latest.voters_outgoing == {identity.node_id}
 
 
 def _contains(recovered: Recovered, index: Index, term: Term) -> bool:

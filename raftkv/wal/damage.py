@@ -1,86 +1,85 @@
-"""What remains of a damaged log: all before the damage, and the mark that more was there.
+"""What remains of a damaged log, given the last entry that the store has applied. Sans-IO.
 
-The member may have acknowledged what is gone, and voted for what is not known. So before anything is cut, its file `vote`
-says so (vote.py), in a term that the member has never taken part in. If it stops in between, the next start finds the
-damage again, and continues.
+The store holds the effect of all entries up to that one, so the log is needed only behind it. There are three cases:
+
+- The frames behind the last damage have all later entries. Nothing is lost, and the member votes as before.
+- They do not, but the last term is known. The member may have acknowledged entries that it does not have any more. It gets
+  a mark (mark.py), in a term that it has never taken part in.
+- The last term and vote are not known. The member could vote twice in a term, so it must not take part.
+
+What remains becomes a new log, which begins behind the store (`Wal.replace_damaged`).
 """
 
-from os.path import join
-from typing import Final
-
-from raftkv.errors import Corruption
-from raftkv.units import NO_NODE
-from raftkv.wal import frame, vote
-from raftkv.wal.disk import Disk
-from raftkv.wal.frame import SegmentHeader, decode_records
-from raftkv.wal.recovery import recover
-from raftkv.wal.segment import NEWEST_NAME, parse_name
+from raftkv.raft.messages import Entry, HardState
+from raftkv.units import Index, Term
+from raftkv.wal.frame import Identity
+from raftkv.wal.recovery import LogFiles, Recovered, add_side_files, set_mark
+from raftkv.wal.replay import Stretch
 from raftkv.wal.vote import Vote
 
-_ZEROS: Final = bytes(1024 * 1024)
+
+def knows_last_vote(files: LogFiles) -> bool:
+    """Whether a record behind the last damage or the file `vote` has the last term and vote."""
+    # An older version deletes the proof that the file is current even if it then stops at the mark, and writes nothing.
+    is_marked = files.has_mark_file and files.copy is not None
+    return files.replay.stretches[-1].knows_vote or files.is_copy_current or is_marked
 
 
-def can_cut(disk: Disk, directory: str, damage: Corruption) -> bool:
-    """Whether `damage` is about the log, and the last term and vote are known without it. Raises OSError."""
-    return bool(damage.details.get("is_damage")) and vote.read(disk, directory) is not None
+def last_vote(files: LogFiles) -> Vote:
+    """The latest term and vote that were saved, as far as they are known."""
+    state = max((stretch.state for stretch in reversed(files.replay.stretches)), key=lambda state: state.term)
+    in_log = Vote(state.term, state.vote)
+    return files.copy if files.copy is not None and files.copy.is_newer_than(in_log) else in_log
 
 
-def cut(disk: Disk, directory: str) -> None:
-    """Keep what comes before the damage, and mark the member as one that may lack entries. No process uses the log.
-
-    There may be no log left: then a new one is made with the next start. Raises Corruption, OSError.
-    """
-    known = vote.read(disk, directory)
-    assert known is not None, "without its last term and vote, a damaged member must not take part"
-    term = known.term + 1
-    file = disk.open(join(directory, vote.NAME))
-    try:
-        vote.write(file, Vote(term, NO_NODE, lacks_before=term))
-    finally:
-        file.close()
-    if NEWEST_NAME in disk.list(directory):
-        disk.unlink(join(directory, NEWEST_NAME))
-    while _segments(disk, directory):
-        try:
-            _, tail = recover(disk, directory)
-        except Corruption as damage:
-            if not damage.details["is_damage"]:
-                raise
-            _cut_at(disk, directory, damage.details["file"], damage.details["offset"])
-        else:
-            tail.file.close()
-            return
+def loses_nothing(files: LogFiles, applied_index: Index) -> bool:
+    """Whether the frames behind the last damage have all entries that are still needed."""
+    *earlier, last = files.replay.stretches
+    # Frames that end before the store, or in an earlier term than others, may be left over from an older copy of the log.
+    is_outdated = last.state.last_index < applied_index or (
+        last.knows_vote and any(stretch.state.term > last.state.term for stretch in earlier)
+    )
+    return _continues(last, applied_index) and not is_outdated
 
 
-def is_cut(disk: Disk, directory: str) -> bool:
-    """Whether the log was damaged, so that it may be missing altogether. Raises OSError."""
-    known = vote.read(disk, directory)
-    return known is not None and known.lacks_before > 0
+def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_term: Term) -> Recovered:
+    """The new log. Its term and vote are right only if `knows_last_vote`."""
+    is_complete = loses_nothing(files, applied_index)
+    # An earlier stretch is the log as it once was. That is a valid log, so its entries are as good as those from a leader.
+    usable = [stretch for stretch in files.replay.stretches if _continues(stretch, applied_index)]
+    kept = usable[-1] if usable else Stretch(base=0)
+    start_index, start_term = applied_index, applied_term
+    if kept.state.start_index > applied_index:  # the store is lost, too
+        start_index, start_term = kept.state.start_index, kept.state.start_term
+    voted = last_vote(files)
+    recovered = Recovered(
+        identity,
+        HardState(voted.term, voted.vote, start_index),
+        start_index,
+        start_term,
+        _entries_behind(kept, start_index, start_term),
+        damage=files.damage[0 if is_complete else -1],
+    )
+    add_side_files(recovered, files)
+    if not is_complete:
+        # An earlier start may have set the mark for the same damage. The member has not taken part in that term unless it has
+        # saved the term, so the mark stays the same however often it starts.
+        set_mark(recovered, max(voted.term + 1, recovered.last_term + 1, files.mark))
+    return recovered
 
 
-def _cut_at(disk: Disk, directory: str, path: str, offset: int) -> None:
-    """Delete the later segments, the newest first, so that none is missing in between. Then cut this one."""
-    names = _segments(disk, directory)
-    number = [join(directory, name) for name in names].index(path)
-    kept = number + (offset > 0)
-    for name in reversed(names[kept:]):
-        disk.unlink(join(directory, name))
-        disk.sync_directory(directory)
-    if offset == 0:
-        return
-    file = disk.open(path)
-    try:
-        size_bytes = file.size()
-        first = frame.decode(memoryview(file.pread(size_bytes, 0)), 0)
-        header = next(decode_records(first.body)) if first is not None else None
-        for start in range(offset, size_bytes, len(_ZEROS)):
-            file.pwritev((_ZEROS[: size_bytes - start],), start)
-        if isinstance(header, SegmentHeader):
-            file.preallocate(header.size_bytes)  # it may have been cut short
-        file.fdatasync()
-    finally:
-        file.close()
+def _continues(stretch: Stretch, applied_index: Index) -> bool:
+    """Whether no entry is missing between the store, or the start of the log, and the entries of the stretch."""
+    return stretch.base is not None and stretch.base <= max(applied_index, stretch.state.start_index)
 
 
-def _segments(disk: Disk, directory: str) -> list[str]:
-    return sorted(name for name in disk.list(directory) if parse_name(name) is not None)
+def _entries_behind(stretch: Stretch, index: Index, term: Term) -> list[Entry]:
+    """The entries that follow the committed entry of this index and term."""
+    assert stretch.base is not None and stretch.base <= index, "no entry is missing in between"
+    position = index - stretch.base
+    entries = stretch.entries[position:]
+    # The process may have ended after a snapshot was installed, but before the log recorded it. Then the log has other
+    # entries, which can never be committed. If the entry itself is lost, only a lower term behind it shows that.
+    if entries and (stretch.entries[position - 1].term != term if position else entries[0].term < term):
+        return []
+    return entries

@@ -76,7 +76,10 @@ class LogState:
 
 @dataclass(slots=True)
 class SegmentHeader:
-    """The first record of a segment. `state` is that of the log before this segment's own records."""
+    """The first record of a segment. `state` is that of the log before this segment's own records.
+
+    It is repeated when the log is closed, so that the state is known without the frames before. Older versions ignore it there.
+    """
 
     identity: Identity
     sequence: int
@@ -373,16 +376,28 @@ def was_cut_off(data: bytes, offset: int, sector_bytes: int) -> bool:
         return True
     end = used_until(data, offset)
     announced = end_of(data[offset : offset + HEADER_BYTES], offset) if offset + HEADER_BYTES <= len(data) else None
-    if announced is not None:
-        end = min(offset + announced, len(data))
-    if end - offset > _CUT_BYTES_MIN and not any(data[end - _CUT_BYTES_MIN : end]):
+    # A header that makes no sense may lack the sector with its second part.
+    end = max(end, offset + HEADER_BYTES) if announced is None else min(offset + announced, len(data))
+    # A write that failed leaves the beginning. A short frame then has no record at all.
+    if announced is not None and not any(data[max(offset + HEADER_BYTES, end - _CUT_BYTES_MIN) : end]):
         return True
+    return any(not any(data[first:last]) for first, last in _sectors(offset, end, sector_bytes))
+
+
+def lacks_only_sectors(data: bytes, offset: int, whole: bytes, sector_bytes: int) -> bool:
+    """Whether the frame at `offset` differs from `whole` only in sectors that read as zeros."""
+    return all(
+        data[first:last] == whole[first - offset : last - offset] or not any(data[first:last])
+        for first, last in _sectors(offset, offset + len(whole), sector_bytes)
+    )
+
+
+def _sectors(offset: int, end: int, sector_bytes: int) -> Iterator[tuple[int, int]]:
+    """The parts into which the borders of sectors divide a range of bytes."""
     while offset < end:
         sector_end = min(end, (offset // sector_bytes + 1) * sector_bytes)
-        if not any(data[offset:sector_end]):
-            return True
+        yield offset, sector_end
         offset = sector_end
-    return False
 
 
 def used_until(data: bytes, offset: int) -> int:

@@ -1,23 +1,48 @@
 """Recovery: read a directory of segments, cut a torn tail, and make sure that what was read is really on the disk.
 
+`read_log` changes nothing, so the caller can still decide to stop. `recover` prepares an intact log for writing.
+
 What a process reads after a crash of the process may only be in the page cache, and after a failed fsync the cache calls
 clean what never reached the disk. So the last frame, the only one whose sync may not have returned, is written again from
 what was read, together with the zeros over the torn tail, and synced before the log is used.
 """
 
 from dataclasses import dataclass, field
-from itertools import pairwise
 from os.path import join
 
+from raftkv.errors import Corruption
 from raftkv.raft.messages import Entry, HardState
-from raftkv.units import Index, Term
+from raftkv.units import NO_NODE, Index, Term
+from raftkv.wal import mark, vote
 from raftkv.wal.disk import Disk, File
 from raftkv.wal.frame import Identity, LogState
 from raftkv.wal.preallocation import is_full
 from raftkv.wal.replay import Replay, SegmentEnd
 from raftkv.wal.segment import NEWEST_NAME, NEXT_NAME, Segment, corruption, parse_name
+from raftkv.wal.vote import Vote
 
 _ZEROS_BYTES = 1024 * 1024
+
+
+@dataclass(slots=True)
+class LogFiles:
+    """What the files of a log directory hold."""
+
+    disk: Disk
+    directory: str
+    replay: Replay
+    end: SegmentEnd  # of the last segment
+    repaired: list[tuple[str, int, bytes]]  # path, offset and right content of each frame in which a bit had flipped
+    newest: int  # the highest number that a segment has or had
+    copy: Vote | None  # the file `vote`
+    is_copy_current: bool
+    mark: Term  # see mark.py
+    has_mark_file: bool  # otherwise the mark is that of version 0.3.0, in the file `vote`
+
+    @property
+    def damage(self) -> list[Corruption]:
+        """In the order of the log; empty if it is intact."""
+        return self.replay.damage
 
 
 @dataclass(slots=True)
@@ -29,11 +54,20 @@ class Recovered:
     log_start_index: Index
     log_start_term: Term
     entries: list[Entry] = field(repr=False)
-    cut_bytes: int  # the torn tail that was cut: an unfinished sync that was not acknowledged
-    segments: int  # files
+    cut_bytes: int = 0  # the torn tail that was cut: an unfinished sync that was not acknowledged
+    segments: int = 0  # files
     repaired_frames: int = 0  # in which a bit had flipped
-    lacks_before: Term = 0  # see vote.py
-    configuration: bytes = b""  # the same
+    lacks_before: Term = 0  # see mark.py
+    configuration: bytes = b""  # see vote.py
+    damage: Corruption | None = None  # this is what remains of a damaged log (damage.py)
+
+    @property
+    def last_index(self) -> Index:
+        return self.log_start_index + len(self.entries)
+
+    @property
+    def last_term(self) -> Term:
+        return self.entries[-1].term if self.entries else self.log_start_term
 
 
 @dataclass(slots=True)
@@ -50,25 +84,9 @@ class Tail:
 
 
 def list_segments(disk: Disk, directory: str) -> list[tuple[int, str]]:
-    """Sequence and name of every segment, oldest first. Raises Corruption when one behind the first is missing, OSError."""
-    found: list[tuple[int, str]] = []
-    names = disk.list(directory)
-    for name in names:
-        parsed = parse_name(name)
-        if parsed is not None:
-            found.append((parsed[0], name))
-    found.sort()
-    for (before, _), (sequence, name) in pairwise(found):
-        if sequence != before + 1:
-            what = "two files have this number" if sequence == before else f"segment {before + 1} before it is missing"
-            raise corruption(join(directory, name), 0, what)
-    if found and NEWEST_NAME in names:
-        sequence, name = found[-1]
-        # The number stands there twice, so that a flipped bit is not taken for a lost segment. Older versions wrote it once.
-        newest, *copies = _read(disk, join(directory, NEWEST_NAME)).split(b"\n")
-        if newest.isdigit() and copies in ([], [newest]) and int(newest) > sequence:
-            raise corruption(join(directory, name), 0, f"segment {sequence + 1} after it is missing")
-    return found
+    """Sequence and name of every segment, oldest first. Raises OSError."""
+    names = [(parse_name(name), name) for name in disk.list(directory)]
+    return sorted((parsed[0], name) for parsed, name in names if parsed is not None and parsed[0] != mark.SEQUENCE)
 
 
 def record_newest(disk: Disk, directory: str, sequence: int) -> None:
@@ -87,69 +105,107 @@ def record_newest(disk: Disk, directory: str, sequence: int) -> None:
             raise
 
 
-def recover(disk: Disk, directory: str) -> tuple[Recovered, Tail]:
-    """Read everything, repair the tail. Raises Corruption, OSError."""
+def _recorded_newest(disk: Disk, directory: str) -> int:
+    """The number in the file `newest`; 0 if it has none."""
+    if NEWEST_NAME not in disk.list(directory):
+        return 0
+    # The number stands there twice, so that a flipped bit is not taken for a lost segment. Older versions wrote it once.
+    newest, *copies = _read(disk, join(directory, NEWEST_NAME)).split(b"\n")
+    return int(newest) if newest.isdigit() and copies in ([], [newest]) else 0
+
+
+def read_log(disk: Disk, directory: str) -> LogFiles:
+    """Read everything, and change nothing. Raises OSError, and Corruption if there is no log that this version understands."""
     names = list_segments(disk, directory)
     if not names:
         raise corruption(directory, 0, "it holds no log file")
     replay = Replay(disk.sector_bytes)
-    repaired_frames = 0
-    for sequence, name in names[:-1]:
+    repaired: list[tuple[str, int, bytes]] = []
+    for sequence, name in names:
         path = join(directory, name)
-        older = replay.add_segment(path, name, sequence, _read(disk, path), is_last=False)
-        if older.repaired:
-            file = disk.open(path)
-            try:
-                _write_repaired(file, older)
-            finally:
-                file.close()
-            repaired_frames += len(older.repaired)
-    sequence, name = names[-1]
-    path = join(directory, name)
-    file = disk.open(path)
+        end = replay.add_segment(path, name, sequence, _read(disk, path), is_last=name == names[-1][1])
+        repaired += [(path, first, end.data[first:last]) for first, last in end.repaired]
+    newest = max(sequence, _recorded_newest(disk, directory))
+    if newest > sequence:
+        replay.interrupt(corruption(path, 0, f"segment {sequence + 1} after it is missing"))
+    replay.finish(join(directory, names[0][1]))
+    copy = vote.read(disk, directory)
+    # The copy is written before the log. So a log with a later term shows that it is outdated, whatever the proof says.
+    last_term = max(stretch.state.term for stretch in replay.stretches)
+    is_copy_current = copy is not None and copy.term >= last_term and vote.is_current(disk, directory)
+    marked = mark.read(disk, directory)
+    lacks_before = max(marked, copy.lacks_before if copy else 0)
+    return LogFiles(disk, directory, replay, end, repaired, newest, copy, is_copy_current, lacks_before, marked > 0)
+
+
+def contents(files: LogFiles) -> Recovered:
+    """What an intact log holds. Raises the first damage of another one."""
+    if files.damage:
+        raise files.damage[0]
+    replay = files.replay
+    assert replay.identity is not None, "every segment begins with an identity"
+    (stretch,) = replay.stretches
+    state = stretch.state
+    recovered = Recovered(
+        replay.identity,
+        HardState(state.term, state.vote, state.commit),
+        state.start_index,
+        state.start_term,
+        stretch.entries,
+        cut_bytes=files.end.used_until - files.end.offset,
+        segments=len(replay.segments),
+        repaired_frames=len(files.repaired),
+    )
+    add_side_files(recovered, files)
+    return recovered
+
+
+def add_side_files(recovered: Recovered, files: LogFiles) -> None:
+    """Add what the file `vote` and the mark say to what the frames say."""
+    hard_state, copy = recovered.hard_state, files.copy
+    if copy is not None:
+        if copy.is_newer_than(Vote(hard_state.term, hard_state.vote)):
+            hard_state.term, hard_state.vote = copy.term, copy.vote
+        if files.is_copy_current:
+            recovered.configuration = copy.configuration
+    if files.mark > recovered.last_term:
+        set_mark(recovered, files.mark)
+
+
+def set_mark(recovered: Recovered, lacks_before: Term) -> None:
+    """The member may lack entries of earlier terms. It enters this one, and so leaves all that it took part in."""
+    recovered.lacks_before = lacks_before
+    if recovered.hard_state.term < lacks_before:
+        recovered.hard_state.term, recovered.hard_state.vote = lacks_before, NO_NODE
+
+
+def recover(files: LogFiles) -> Tail:
+    """Write the repaired bits and the tail of an intact log. Raises OSError."""
+    assert not files.damage, "a damaged log is never written to"
+    disk, directory, replay = files.disk, files.directory, files.replay
+    for path, offset, whole in files.repaired:
+        file = disk.open(path)
+        try:
+            file.pwritev((whole,), offset)
+            file.fdatasync()
+        finally:
+            file.close()
+    *closed, active = replay.segments
+    file = disk.open(join(directory, active.name))
     try:
-        data = file.pread(file.size(), 0)
-        end = replay.add_segment(path, name, sequence, data, is_last=True)
-        replay.finish(join(directory, names[0][1]))
-        if end.repaired:
-            _write_repaired(file, end)
-        _make_durable(disk, directory, file, end.data, end)
-        record_newest(disk, directory, sequence)  # it may be missing, behind or damaged
+        _make_durable(disk, directory, file, files.end)
+        record_newest(disk, directory, active.sequence)  # it may be missing, behind or damaged
     except BaseException:
         file.close()
         raise
-    recovered, tail = _result(replay, file, end)
-    recovered.repaired_frames = repaired_frames + len(end.repaired)
-    return recovered, tail
+    return Tail(closed, active, file, files.end.offset, replay.batch, replay.seed, replay.stretches[-1].state.copy())
 
 
-def _write_repaired(file: File, end: SegmentEnd) -> None:
-    for first, last in end.repaired:
-        file.pwritev((end.data[first:last],), first)
-    file.fdatasync()
-
-
-def _result(replay: Replay, file: File, end: SegmentEnd) -> tuple[Recovered, Tail]:
-    state = replay.state
-    assert replay.identity is not None, "every segment begins with an identity"
-    recovered = Recovered(
-        identity=replay.identity,
-        hard_state=HardState(state.term, state.vote, state.commit),
-        log_start_index=state.start_index,
-        log_start_term=state.start_term,
-        entries=replay.entries,
-        cut_bytes=end.used_until - end.offset,
-        segments=len(replay.segments),
-    )
-    *closed, active = replay.segments
-    return recovered, Tail(closed, active, file, end.offset, replay.batch, replay.seed, state.copy())
-
-
-def _make_durable(disk: Disk, directory: str, file: File, data: bytes, end: SegmentEnd) -> None:
+def _make_durable(disk: Disk, directory: str, file: File, end: SegmentEnd) -> None:
     """Make the end of the log durable as it was read, and the names of the files too."""
     # The frame at 0 was durable before its file had a name, see segment.py.
     if end.last_frame_offset > 0:
-        file.pwritev((data[end.last_frame_offset : end.offset],), end.last_frame_offset)
+        file.pwritev((end.data[end.last_frame_offset : end.offset],), end.last_frame_offset)
     for offset in range(end.offset, end.used_until, _ZEROS_BYTES):
         file.pwritev((bytes(min(_ZEROS_BYTES, end.used_until - offset)),), offset)
     file.fdatasync()

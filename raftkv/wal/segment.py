@@ -21,6 +21,7 @@ from raftkv.wal.frame import MARK_BYTES, padded
 NEXT_NAME: Final = "next.tmp"
 PROBE_NAME: Final = "probe.tmp"  # made and deleted at once, to learn whether there is room
 NEWEST_NAME: Final = "newest"  # holds the number of the newest segment, so that it is noticed when that one is missing
+DAMAGED_SUFFIX: Final = ".damaged"  # of the segments of a damaged log, once a new log has taken its place
 
 # The end of every segment is kept for log start marks: with the disk full, compaction must still be able to say what may go.
 RESERVE_BYTES: Final = 16 * padded(MARK_BYTES)
@@ -38,6 +39,7 @@ class Segment:
     sequence: int
     size_bytes: int
     last_index: Index
+    is_of_damaged_log: bool = False  # when it is obsolete, it is renamed and not deleted
 
 
 def segment_name(sequence: int, first_index: Index) -> str:
@@ -51,12 +53,7 @@ def parse_name(name: str) -> tuple[int, Index] | None:
     return (int(match[1], 16), int(match[2], 16)) if match else None
 
 
-def corruption(path: str, offset: int, what: str, *, is_damage: bool = True) -> Corruption:
-    """The one message about damage: which file, where, and what to do. The log is good up to there.
-
-    Not `is_damage`: the bytes are as they were written, but make no sense to this version.
-    """
-    return Corruption(
-        f"the log file {path} is damaged at byte {offset} ({what}); {ADVICE}",
-        details={"file": path, "offset": offset, "advice": ADVICE, "is_damage": is_damage},
-    )
+def corruption(path: str, offset: int, what: str) -> Corruption:
+    """The one message about damage: which file, where, and what to do. The detail `found` is the message without the advice."""
+    found = f"the log file {path} is damaged at byte {offset} ({what})"
+    return Corruption(f"{found}; {ADVICE}", details={"file": path, "offset": offset, "advice": ADVICE, "found": found})

@@ -1,15 +1,14 @@
-"""The file `vote`: a second copy of term and vote, and whether the member may lack entries that it has acknowledged.
+"""The file `vote`: a second copy of term and vote, and of the configuration, for a member whose other data is damaged.
 
 A member votes once in a term (3.4). If its log is damaged, its last vote may be in the damaged part. So each new term or
 vote is written here first, before the frame of the log. If only one of the two reaches the disk, the vote was not given
 yet, and counts as given. The file has the same content twice, in sectors of their own.
 
-`lacks_before`: the log was damaged, and what followed the damage is gone (damage.py). The member may have acknowledged
-entries that it does not have any more. It neither votes nor starts elections until its log has an entry of that term or
-a later one (raft/state.py).
-
 `configuration`: the one before the first entry of the log. The store has it, too, but it may be damaged, and a member that
 counts votes by an outdated configuration could win an election beside another leader (4.1).
+
+Version 0.1.0 does not update this file, so it is outdated after a rollback. The empty file `vote-is-current.tmp` proves
+that it is not: every older version deletes the files with this suffix, durably, before it writes to the log.
 """
 
 import struct
@@ -23,6 +22,7 @@ from raftkv.wal.disk import Disk, File
 from raftkv.wal.preallocation import is_full
 
 NAME: Final = "vote"
+PROOF_NAME: Final = "vote-is-current.tmp"
 
 _OFFSETS: Final = (0, 4096)
 _VOTE: Final = struct.Struct("<4sQQQI")  # the last field is the checksum of the others
@@ -40,7 +40,7 @@ class Vote:
 
     term: Term
     vote: NodeId
-    lacks_before: Term = 0
+    lacks_before: Term = 0  # where version 0.3.0 kept the mark (mark.py), and never cleared it
     configuration: bytes = b""  # empty: not known
 
     def is_newer_than(self, other: "Vote") -> bool:
@@ -94,6 +94,23 @@ def write_configuration(file: File, configuration: bytes) -> None:
     for offset in _OFFSETS:
         file.pwritev((_SIZE.pack(len(configuration), crc32(configuration)), configuration), offset + _CONFIGURATION_AT)
         file.fdatasync()
+
+
+def is_current(disk: Disk, directory: str) -> bool:
+    """Whether no older version has used the log since this one has written the file. Raises OSError."""
+    return PROOF_NAME in disk.list(directory)
+
+
+def declare_current(disk: Disk, directory: str) -> None:
+    """Call it once the whole file is current and durable. On a full disk nothing is proven. Raises OSError."""
+    if is_current(disk, directory):
+        return
+    try:
+        disk.open(join(directory, PROOF_NAME), create=True).close()
+        disk.sync_directory(directory)
+    except OSError as error:
+        if not is_full(error):
+            raise
 
 
 def open_file(disk: Disk, directory: str) -> File | None:

@@ -19,12 +19,12 @@ from raftkv.raft.configurations import encode_configuration
 from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, HardState, SnapshotMeta
 from raftkv.repairs import DISK_FULL, with_repair
 from raftkv.units import NO_NODE, Index, Term
-from raftkv.wal import frame, vote
+from raftkv.wal import damage, frame, mark, vote
 from raftkv.wal.disk import Disk, File
 from raftkv.wal.frame import Identity, LogStart, LogState, SegmentHeader, SnapshotMark
 from raftkv.wal.preallocation import NextSegment, is_full
-from raftkv.wal.recovery import Recovered, Tail, list_segments, record_newest, recover
-from raftkv.wal.segment import NEXT_NAME, RESERVE_BYTES, Segment, segment_name
+from raftkv.wal.recovery import LogFiles, Recovered, Tail, contents, list_segments, read_log, record_newest, recover
+from raftkv.wal.segment import DAMAGED_SUFFIX, NEXT_NAME, RESERVE_BYTES, Segment, segment_name
 from raftkv.wal.vote import Vote
 
 # ext4 and XFS need a journal commit for each sync into blocks that were only reserved, which takes half as long again. So
@@ -43,6 +43,7 @@ class _Batch:
     records: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
     replaced_from: Index | None = None  # older segments are not needed from here on, once this is durable
+    last_term: Term = 0  # of the entries or the snapshot that it ends with
 
 
 @dataclass(slots=True)
@@ -69,6 +70,7 @@ class Wal:
         "_file",
         "_identity",
         "_incomplete",
+        "_lacks_before",
         "_next",
         "_offset",
         "_pending",
@@ -103,10 +105,11 @@ class Wal:
         self._vote_file: File | None = None
         self._vote = Vote(0, NO_NODE)  # what the file says
         self._configurations: list[tuple[Index, bytes]] = []  # of the log, oldest first
+        self._lacks_before: Term = 0  # the mark (mark.py)
 
     @staticmethod
     def exists(disk: Disk, directory: str) -> bool:
-        """Whether there is a log in `directory`: then `open` it, else `create` one. Raises Corruption, DiskFailure."""
+        """Whether there is a log in `directory`: then `open` it, else `create` one. Raises DiskFailure."""
         try:
             return bool(list_segments(disk, directory))
         except OSError as error:
@@ -137,44 +140,85 @@ class Wal:
             raise _startup_error(f"the log in {directory} cannot be made", error) from error
         wal = cls(disk, directory, identity, limits, Tail([], active, file, offset, 1, checksum, state))
         try:
-            wal._open_vote()
+            wal._open_vote(Vote(0, NO_NODE))
         except OSError as error:
             raise _startup_error(f"the log in {directory} cannot be made", error) from error
         wal._prepare()
         return wal
 
+    @staticmethod
+    def read(disk: Disk, directory: str) -> LogFiles:
+        """What the files in `directory` hold, damaged or not. Nothing is changed. Raises Corruption, DiskFailure."""
+        try:
+            return read_log(disk, directory)
+        except OSError as error:
+            raise _startup_error(f"the log in {directory} cannot be read", error) from error
+
     @classmethod
     def open(cls, disk: Disk, directory: str, limits: Limits) -> tuple["Wal", Recovered]:
-        """The log in `directory` and what it holds. Whose it is, the caller compares. Raises Corruption, NoSpace, DiskFailure."""
+        """`read` and `resume` in one step."""
+        return cls.resume(cls.read(disk, directory), limits)
+
+    @classmethod
+    def resume(cls, files: LogFiles, limits: Limits) -> tuple["Wal", Recovered]:
+        """An intact log and what it holds. Whose it is, the caller compares. Raises Corruption, NoSpace, DiskFailure."""
+        recovered = contents(files)
         try:
-            recovered, tail = recover(disk, directory)
-            wal = cls(disk, directory, recovered.identity, limits, tail)
-            wal._open_vote()
+            wal = cls(files.disk, files.directory, recovered.identity, limits, recover(files))
+            wal._set_mark(recovered.lacks_before)
+            hard_state = recovered.hard_state
+            wal._open_vote(Vote(hard_state.term, hard_state.vote, 0, recovered.configuration), files)
         except OSError as error:
-            raise _startup_error(f"the log in {directory} cannot be read or repaired", error) from error
-        recovered.hard_state.term, recovered.hard_state.vote = wal._vote.term, wal._vote.vote
-        recovered.lacks_before, recovered.configuration = wal._vote.lacks_before, wal._vote.configuration
+            raise _startup_error(f"the log in {files.directory} cannot be read or repaired", error) from error
+        if (hard_state.term, hard_state.vote) != (wal._synced.term, wal._synced.vote):
+            # The log gets it with the next frame. Until then its state is what its frames say, also in a new segment's header.
+            wal.write(hard_state, (), None)
         wal._note_configurations(recovered.entries)
         wal._prepare()
         return wal, recovered
 
-    def _open_vote(self) -> None:
-        """Take over the newer of log and copy, and write it to the copy. Raises OSError."""
-        state = self._synced
-        newest = Vote(state.term, state.vote)
-        copy = vote.read(self._disk, self._directory)
-        if copy is not None:
-            newest = copy if copy.is_newer_than(newest) else replace(copy, term=newest.term, vote=newest.vote)
-        if (newest.term, newest.vote) != (state.term, state.vote):
-            # The log gets it with the next frame. Until then its state is what its frames say, also in a new segment's header.
-            batch = self._pending
-            batch.state.term, batch.state.vote = newest.term, newest.vote
-            batch.records.append(frame.encode_hard_state(newest.term, newest.vote, state.commit))
-            batch.size_bytes += len(batch.records[-1])
-        self._vote = newest
+    @classmethod
+    def replace_damaged(cls, files: LogFiles, remains: Recovered, configuration: bytes, limits: Limits) -> "Wal":
+        """A new log with the remains of a damaged one (damage.py). Raises NoSpace, DiskFailure.
+
+        Only the mark is written now: a start that reads the same files again comes to the same remains. The first sync
+        writes the new log as the next segment, and then renames the old ones. `configuration`: the one before its first
+        entry; empty if it is not known.
+        """
+        disk, directory, index = files.disk, files.directory, remains.log_start_index
+        *closed, last = [Segment(old.name, files.newest, 0, 0, is_of_damaged_log=True) for old in files.replay.segments]
+        state = LogState(start_index=index, start_term=remains.log_start_term, last_index=index)
+        try:
+            # The last segment has size 0 here, so nothing fits into it, and it is never written to.
+            file = disk.open(join(directory, last.name))
+            tail = Tail(closed, last, file, 0, files.replay.batch + 1, 0, state)
+            wal = cls(disk, directory, remains.identity, limits, tail)
+            wal._set_mark(remains.lacks_before)
+            saved = damage.last_vote(files)  # the term of the mark is saved with the new log
+            wal._open_vote(Vote(saved.term, saved.vote, 0, remains.configuration), files)
+        except OSError as error:
+            raise _startup_error(f"the damaged log in {directory} cannot be replaced", error) from error
+        wal._configurations = [(index, configuration)]
+        wal.write(remains.hard_state, remains.entries, None)
+        wal._pending.replaced_from = 1  # as after a snapshot
+        wal._prepare()
+        return wal
+
+    def _open_vote(self, current: Vote, files: LogFiles | None = None) -> None:
+        """Make the file `vote` current, whatever version wrote it last. The mark is durable by now. Raises OSError."""
+        self._vote = current
         self._vote_file = vote.open_file(self._disk, self._directory)
-        if self._vote_file is not None:
-            vote.write(self._vote_file, newest)
+        if self._vote_file is None:
+            return
+        vote.write(self._vote_file, current)
+        if files is not None and not files.is_copy_current:
+            vote.write_configuration(self._vote_file, current.configuration)
+        vote.declare_current(self._disk, self._directory)
+
+    def _set_mark(self, lacks_before: Term) -> None:
+        """Raises OSError."""
+        mark.write(self._disk, self._directory, lacks_before)
+        self._lacks_before = lacks_before
 
     @property
     def identity(self) -> Identity:
@@ -225,7 +269,7 @@ class Wal:
             records.append(frame.encode_snapshot(SnapshotMark(snapshot.index, snapshot.term)))
             state.start_index = state.last_index = snapshot.index
             state.start_term = snapshot.term
-            batch.replaced_from = 1
+            batch.replaced_from, batch.last_term = 1, snapshot.term
             self._configurations = [(snapshot.index, encode_configuration(snapshot.configuration))]
         if hard_state is not None:
             assert hard_state.term >= state.term, "a term never goes back (3.3)"
@@ -239,7 +283,7 @@ class Wal:
             if first_index <= state.last_index:
                 batch.replaced_from = min(first_index, batch.replaced_from or first_index)
             records += frame.encode_entries(entries)
-            state.last_index = entries[-1].index
+            state.last_index, batch.last_term = entries[-1].index, entries[-1].term
             self._note_configurations(entries)
         batch.records += records
         batch.size_bytes += sum(map(len, records))
@@ -279,6 +323,8 @@ class Wal:
         DiskFailure.
         """
         self._check()
+        if self._active.is_of_damaged_log:
+            return  # the new log is not written yet
         if self._incomplete is not None:
             self._complete_frame()
         if index > self._pending.state.start_index:
@@ -289,7 +335,8 @@ class Wal:
     def close(self) -> None:
         """Close the files. What was not synced is dropped, as in a crash.
 
-        Leaves one more frame behind the last, if it can, so that damage to the last one is known from a torn tail.
+        Leaves one more frame behind the last, if it can, so that damage to the last one is known from a torn tail. That
+        frame says where the log ends, so damage to entries that the store has costs nothing (damage.py).
         """
         try:
             if self._failure is None and self._incomplete is None and not self._sealed:
@@ -304,7 +351,7 @@ class Wal:
                 self._vote_file.close()
 
     def keep_configuration(self, configuration: Configuration) -> None:
-        """The one of the store, for a log that was compacted by a version without a copy. Raises NoSpace, DiskFailure."""
+        """The one of the store, for a log that was compacted by a version without a current copy. Raises NoSpace, DiskFailure."""
         self._configurations.insert(0, (self._synced.start_index, encode_configuration(configuration)))
         self._copy_configuration(self._synced.start_index)
 
@@ -388,6 +435,11 @@ class Wal:
         if batch.replaced_from is not None:
             for segment in self._closed:
                 segment.last_index = min(segment.last_index, batch.replaced_from - 1)
+        if 0 < self._lacks_before <= batch.last_term:
+            try:
+                self._set_mark(0)
+            except OSError as error:
+                self._fail(error)
 
     def _rotate(self, batch: _Batch) -> int:
         """Write the batch as the first frame of the next segment. Until then NoSpace leaves all as it was."""
@@ -441,36 +493,40 @@ class Wal:
         except OSError as error:
             self._fail(error)
 
-    def _record_start(self, mark: LogStart) -> None:
+    def _record_start(self, start: LogStart) -> None:
         """Make the mark durable as a frame of its own, in the reserve if need be."""
         state = self._synced.copy()
-        state.start_index, state.start_term = mark.index, mark.term
-        self._copy_configuration(mark.index)
-        encoded = frame.encode_log_start(mark)
+        state.start_index, state.start_term = start.index, start.term
+        self._copy_configuration(start.index)
+        encoded = frame.encode_log_start(start)
         batch = _Batch(state, [encoded], len(encoded))
-        frees = bool(self._closed) and self._closed[0].last_index <= mark.index
+        frees = bool(self._closed) and self._closed[0].last_index <= start.index
         if not self._fits(batch, RESERVE_BYTES):
             self._prepare()
             if self._next.file is not None:
                 self._rotate(batch)
-                self._set_pending_start(mark)
+                self._set_pending_start(start)
                 self._prepare()
                 return
             if not frees or not self._fits(batch, 0):
                 return
         self._start_frame(batch)
-        self._set_pending_start(mark)
+        self._set_pending_start(start)
         self._complete_frame()
 
-    def _set_pending_start(self, mark: LogStart) -> None:
-        self._pending.state.start_index, self._pending.state.start_term = mark.index, mark.term
+    def _set_pending_start(self, start: LogStart) -> None:
+        self._pending.state.start_index, self._pending.state.start_term = start.index, start.term
 
     def _delete_obsolete(self) -> None:
         """Delete the segments up to the first that is still needed, each durably before the next: no holes after a crash."""
         deleted = False
         while self._closed and self._closed[0].last_index <= self._synced.start_index:
+            path = join(self._directory, self._closed[0].name)
             try:
-                self._disk.unlink(join(self._directory, self._closed[0].name))
+                if self._closed[0].is_of_damaged_log:
+                    self._disk.rename(path, path + DAMAGED_SUFFIX)
+                else:
+                    self._disk.unlink(path)
                 self._disk.sync_directory(self._directory)
             except OSError as error:
                 self._fail(error)
@@ -481,7 +537,7 @@ class Wal:
 
     def _seal(self) -> None:
         state = self._synced.copy()
-        encoded = frame.encode_hard_state(state.term, state.vote, state.commit)
+        encoded = frame.encode_segment(SegmentHeader(self._identity, self._active.sequence, 0, state))
         batch = _Batch(state, [encoded], len(encoded))
         if self._fits(batch, 0):
             self._start_frame(batch)

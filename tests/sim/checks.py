@@ -100,9 +100,12 @@ class ObservedMember:
         "durable_vote",
         "is_leader",
         "lost",
+        "lost_entries",
+        "met_damage",
         "name",
         "node_id",
         "pending",
+        "saved_term",
         "term",
         "written",
     )
@@ -114,10 +117,12 @@ class ObservedMember:
         self.durable = LogCopy()
         self.durable_term: Term = 0
         self.durable_vote: NodeId = NO_NODE
+        self.saved_term: Term = 0  # the last that it has saved; a mark alone does not count
         self.pending: list[Save] = []  # handed to the journal and not durable
         self.configurations: list[tuple[Index, Configuration]] = []
         self.configuration: Configuration | None = None  # seen last
-        self.lost: LogCopy | None = None  # what it held before its log was damaged
+        self.lost: list[LogCopy] = []  # what it held before each damage of its log
+        self.met_damage = self.lost_entries = False  # at its last start
         self.term: Term = 0
         self.is_leader = False
         self.commit: Index = 0
@@ -197,6 +202,7 @@ class Checks:
                 observed.durable_term, observed.durable_vote = save.hard_state.term, save.hard_state.vote
             if save.entries:
                 observed.durable.replace(list(save.entries))
+            observed.saved_term = observed.durable_term
 
     def on_compacted(self, observed: ObservedMember, index: Index) -> None:
         """The log on the disk begins after `index` now."""
@@ -214,7 +220,10 @@ class Checks:
 
     def on_start(self, observed: ObservedMember, recovered: Recovered, saved: SavedState, store: Store) -> None:
         """A member comes back: with all that its disk had reported, and perhaps with what it had not."""
-        if recovered.lacks_before > observed.durable_term:
+        observed.met_damage = recovered.damage is not None
+        # With the mark of an earlier start, it may have met damage that took nothing more.
+        observed.lost_entries = observed.met_damage and recovered.lacks_before > observed.saved_term
+        if observed.lost_entries:
             self._on_damaged(observed, recovered)
         elif not self._survived(observed, recovered):
             last = recovered.log_start_index + len(recovered.entries)
@@ -238,9 +247,13 @@ class Checks:
         """It has less than it had reported, knows that, and begins in a term without a candidate."""
         if observed.node_id not in self.rotten:
             self.violate(f"{observed.name} cuts a log that was not damaged")
-        observed.lost = LogCopy()
-        observed.lost.start, observed.lost.start_term = observed.durable.start, observed.durable.start_term
-        observed.lost.terms = list(observed.durable.terms)
+        lost = LogCopy()
+        lost.start, lost.start_term, lost.terms = (
+            observed.durable.start,
+            observed.durable.start_term,
+            observed.durable.terms[:],
+        )
+        observed.lost.append(lost)
         self._candidates.add(recovered.hard_state.term)
 
     def _survived(self, observed: ObservedMember, recovered: Recovered) -> bool:
@@ -401,7 +414,7 @@ class Checks:
         holders = {
             other.node_id
             for other in self._observed.values()
-            if other.durable.covers(index, term) or (other.lost is not None and other.lost.covers(index, term))
+            if other.durable.covers(index, term) or any(lost.covers(index, term) for lost in other.lost)
         }
         before = self.configuration_at(index - 1)
         if not (has_quorum(process.state.configuration, holders) or has_quorum(before, holders)):
@@ -452,6 +465,8 @@ class Checks:
         """A received snapshot is in the store's place."""
         self._check_snapshot(observed, meta)
         self._check_digest(observed, meta.index, digest)
+        if not observed.configurations[0][1].voters:  # the member did not know the one before its log
+            observed.configurations[0] = (observed.configurations[0][0], meta.configuration)
 
     def _check_snapshot(self, observed: ObservedMember, meta: SnapshotMeta) -> None:
         if meta.index >= len(self.committed) or self.committed[meta.index] != meta.term:

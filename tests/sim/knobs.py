@@ -125,6 +125,8 @@ DISASTERS = (
     "client_gone",
 )
 
+REPAIRS = ("old_damage", "copied_twice", "rollback")
+
 FATES = ("dead", "cut off", "full disk", "slow disk", "deaf", "mute")
 
 
@@ -176,7 +178,8 @@ def draw_knobs(random: Random) -> Knobs:
     )
     if random.random() < 0.3:
         knobs = with_changes(knobs, random)
-    return with_bounds_on_snapshots(knobs, random)
+    knobs = with_bounds_on_snapshots(knobs, random)
+    return with_repairs(knobs, random) if random.random() < 0.3 else knobs
 
 
 def with_changes(knobs: Knobs, random: Random) -> Knobs:
@@ -195,3 +198,9 @@ def with_bounds_on_snapshots(knobs: Knobs, random: Random) -> Knobs:
         snapshot_resume_ms_max=random.choice((500, 60_000)),
     )
     return replace(knobs, limits=limits, long_logs=random.random() < 0.2)
+
+
+def with_repairs(knobs: Knobs, random: Random) -> Knobs:
+    """Members are damaged again and again, and operators copy and roll back meanwhile."""
+    rot = () if knobs.spares else ("bit_rot", "bit_rot")
+    return replace(knobs, disasters=(*knobs.disasters, *rot, *random.sample(REPAIRS, random.randint(1, len(REPAIRS)))))

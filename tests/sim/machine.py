@@ -2,8 +2,7 @@
 every way.
 
 A kill leaves the page cache. A power loss keeps any part of what was not synced, and may come between any two
-operations of the disk, also while a start repairs the log. Damage in the log is found at the next start. As in the daemon,
-a flipped bit is flipped back, and other damage is cut.
+operations of the disk, also while a start repairs the log. Damage (damage.py) is found at the next start.
 """
 
 import errno
@@ -12,21 +11,20 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from raftkv.errors import Corruption, DiskFailure, NoSpace
 from raftkv.units import NodeId
-from raftkv.wal import frame
-from raftkv.wal.damage import can_cut, cut
 from raftkv.wal.frame import Identity
-from raftkv.wal.recovery import Recovered
+from raftkv.wal.recovery import LogFiles
 from raftkv.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 
 from .clock import Clock
+from .damage import LOG_DIRECTORY, Damage
+from .old_version import disk_of_old_version
 from .process import Process
 from .storage import SimKeyspace
 
 if TYPE_CHECKING:
     from .world import World
 
-LOG_DIRECTORY = "/log"
 RESTART_US = 500_000
 POWER_LOSS_OPERATIONS_MAX = 8
 DETECTION_US = 5_000
@@ -57,7 +55,9 @@ class Machine:
         self.observed = world.checks.observed(node_id)
         self.process: Process | None = None
         self.lives = 0
-        self.rotten = False  # its log is damaged: it never starts again
+        self.damage = Damage(self, random)
+        self.runs_old_version = False  # from the next start on, too (old_version.py)
+        self.rotten = False  # it cannot repair its data: it never starts again
         self.lacks_store = False  # its store was damaged, and the log may not have everything
         self.held_down = False  # it is not restarted
         self.retired = False  # it was a member once: it never starts again
@@ -74,13 +74,13 @@ class Machine:
         if self.process is not None or self.held_down or self.rotten or self.retired:
             return
         self.lives += 1
+        segments = self.damage.segments()
         try:
             process = Process(self)
         except PowerLoss:
             self._after_power_loss()
         except Corruption as error:
-            self.world.checks.expect_corruption(self, error)
-            self._cut(error)
+            self._on_corruption(error)
         except (DiskFailure, NoSpace) as error:
             self.world.tell(f"{self.name} cannot start: {error.code}")
             self.disk.kill()
@@ -89,33 +89,35 @@ class Machine:
             self.world.tell(
                 f"{self.name} starts in term {process.raft.term}, its log ends at {process.raft.log.last_index}/{process.raft.log.last_term}"
             )
+            self.damage.check_kept(segments)
             self.process = process
             process.start()
         self._operations_left = -1
 
-    def _cut(self, damage: Corruption) -> None:
-        """As daemon/storage/self_repair.py does."""
-        if not can_cut(self.disk, LOG_DIRECTORY, damage):
-            self.rotten = True
-            return
-        self.world.tell(f"{self.name} cuts its log: {damage.message}")
-        try:
-            cut(self.disk, LOG_DIRECTORY)
-        except PowerLoss:
-            self._after_power_loss()
-        except (DiskFailure, OSError):
-            self.disk.kill()
+    def _on_corruption(self, error: Corruption) -> None:
+        self.world.tell(f"{self.name} stops: {error.message}")
+        if self.runs_old_version:
+            self.runs_old_version = False  # the operator upgrades it again
             self.restart_later()
         else:
-            self.restart_later()
+            self.world.checks.expect_corruption(self, error)
+            self.rotten = True
 
-    def open_log(self) -> tuple[Wal, Recovered]:
-        """As daemon/member.py does. Raises Corruption, DiskFailure, NoSpace, PowerLoss."""
-        limits, disk = self.world.knobs.limits, self.disk
+    @property
+    def identity(self) -> Identity:
+        return Identity(self.world.CLUSTER_NAME, self.node_id, self.name, self.incarnation)
+
+    def read_log(self) -> LogFiles:
+        """As daemon/storage/data_directory.py does. Raises Corruption, DiskFailure, NoSpace, PowerLoss."""
+        disk = disk_of_old_version(self.disk, LOG_DIRECTORY) if self.runs_old_version else self.disk
         if not Wal.exists(disk, LOG_DIRECTORY):
-            identity = Identity(self.world.CLUSTER_NAME, self.node_id, self.name, self.incarnation)
-            Wal.create(disk, LOG_DIRECTORY, identity, limits).close()
-        return Wal.open(disk, LOG_DIRECTORY, limits)
+            Wal.create(disk, LOG_DIRECTORY, self.identity, self.world.knobs.limits).close()
+        return Wal.read(disk, LOG_DIRECTORY)
+
+    def change_version(self, *, old: bool) -> None:
+        """A rollback, or the upgrade after it."""
+        self.kill()
+        self.runs_old_version = old
 
     def restart_later(self) -> None:
         delay_us = self.world.knobs.start_us + int(self._random.random() * RESTART_US)
@@ -250,19 +252,10 @@ class Machine:
         used_bytes = 2**40 - self.disk.free_bytes(LOG_DIRECTORY) if self.disk.capacity_bytes == 2**40 else 0
         self.disk.capacity_bytes = used_bytes if full else 2**40
 
-    def rot(self) -> bool:
-        """Flip a bit in an old segment, or damage more of it; False when there is none."""
-        if self._operations_left >= 0:
-            return False  # the power is about to be lost, which only an operation of the machine itself may meet
-        names = sorted(name for name in self.disk.list(LOG_DIRECTORY) if name.endswith(".wal"))
-        if len(names) < 2:
-            return False
-        path = f"{LOG_DIRECTORY}/{names[0]}"
-        used_bytes = len(self.disk.contents(path).rstrip(b"\0"))
-        bit = self._random.randrange(max(1, used_bytes) * 8)
-        for distance in self._random.choice(((0,), (0, 3, 17, 40))):
-            self.disk.flip_bit(path, min(bit + distance, 8 * used_bytes - 1))
-        return True
+    @property
+    def is_about_to_lose_power(self) -> bool:
+        """Then only the machine itself may use its disk."""
+        return self._operations_left >= 0
 
     def lose_store(self) -> None:
         """A page of the store is damaged. Its checksum says so at the next start, which puts the store aside."""
@@ -270,13 +263,3 @@ class Machine:
         self.world.tell(f"{self.name} loses its store")
         self.keyspace = SimKeyspace(self)
         self.lacks_store = True
-
-    def damage_last_frame(self) -> None:
-        """More than a bit of what was synced last."""
-        path = max(name for name in self.disk.list(LOG_DIRECTORY) if name.endswith(".wal"))
-        data = memoryview(self.disk.contents(f"{LOG_DIRECTORY}/{path}"))
-        last = offset = 0
-        while (found := frame.decode(data, offset)) is not None:
-            last, offset = offset, found.end
-        self.disk.damage(f"{LOG_DIRECTORY}/{path}", last + frame.HEADER_BYTES + 2, b"rotten")
-        self.world.checks.allow_rot(self.node_id)

@@ -249,23 +249,47 @@ class Nemesis:
         self._heal_later(lambda: machine.fill_disk(full=False))
 
     def _rot(self, machine: "Machine") -> None:
-        """The store or an old segment of the log is damaged. The member may lose entries that it has acknowledged, and what the
-        log does not have any more may be on a single other member. So at most a minority is damaged.
+        """The store or the log is damaged. The member may lose entries that it has acknowledged, and what the log does not
+        have any more may be on a single other member. So at most a minority is damaged at a time.
         """
         rotten = self._world.checks.rotten
         damaged = rotten | {other.node_id for other in self._machines() if other.lacks_store}
         minority = self._world.knobs.members - self._world.knobs.quorum
-        if machine.node_id not in damaged and len(damaged) >= minority:
+        if (machine.node_id not in damaged and len(damaged) >= minority) or machine.process is None:
             return
-        if machine.process is not None and self._random.random() < 0.5:
-            if not machine.lacks_store:
-                machine.lose_store()
-            return
-        if machine.node_id in rotten:
-            return
-        if machine.rot():
-            self._world.checks.allow_rot(machine.node_id)
-            machine.kill()
+        is_store = self._random.random() < 0.5
+        machine.change_version(old=False)  # the old version repairs nothing, and takes a bad last frame for a torn one
+        if is_store and not machine.lacks_store:
+            machine.lose_store()
+        elif not is_store and machine.damage.can_rot():
+            machine.damage.rot()
+
+    def _is_healthy(self, machine: "Machine") -> bool:
+        """Whether it runs this version with all of its data, and its log is not about to be replaced by a snapshot."""
+        process = machine.process
+        if process is None or machine.runs_old_version or machine.lacks_store or process.storage.is_replacing:
+            return False
+        is_log_behind = machine.observed.durable.last < process.storage.store.applied_index
+        return machine.node_id not in self._world.checks.rotten and not is_log_behind
+
+    def _damage_old_frames(self, machine: "Machine") -> None:
+        """Of one member, or of all: it is noticed only at a start, so it may be of different months."""
+        for victim in self._machines() if self._random.random() < 0.3 else (machine,):
+            if self._is_healthy(victim):
+                victim.kill()
+                victim.damage.damage_old_frame()
+
+    def _copy_twice(self, machine: "Machine") -> None:
+        for victim in self._machines() if self._random.random() < 0.3 else (machine,):
+            if self._is_healthy(victim):
+                victim.kill()
+                victim.damage.copy_without_deleting()
+
+    def _roll_back(self, machine: "Machine") -> None:
+        """Also in the middle of a repair, but not with damage that the member has not seen yet."""
+        if machine.process is not None:
+            machine.change_version(old=True)
+            self._heal_later(lambda: machine.change_version(old=False))
 
     # Clocks and people.
 
@@ -342,6 +366,9 @@ DISASTERS: dict[str, "Callable[[Nemesis, Machine], None]"] = {
     "failing_sync": Nemesis._fail_syncs,
     "full_disk": Nemesis._fill_disk,
     "bit_rot": Nemesis._rot,
+    "old_damage": Nemesis._damage_old_frames,
+    "copied_twice": Nemesis._copy_twice,
+    "rollback": Nemesis._roll_back,
     "clock_jump": Nemesis._leap_clock,
     "drift": Nemesis._drift,
     "reset": Nemesis._reset,

@@ -8,7 +8,7 @@ broken invariant ends the seed instead, because that is what the simulator looks
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftkv.daemon.startup import reconcile
+from raftkv.daemon.startup import open_state
 from raftkv.errors import DiskFailure, Diverged, NoSpace, RaftKVError, TransferRefused
 from raftkv.limits import Limits
 from raftkv.raft.config import RaftConfig
@@ -47,10 +47,12 @@ class Process:
         self.knobs = knobs
         self.alive = True
         self._random = world.stream(f"process {machine.node_id} {machine.lives}")
-        wal, recovered = machine.open_log()
+        files = machine.read_log()
         self.storage = SimStorage(self)
         initial = world.configuration_known_by(machine.node_id)
-        saved = reconcile(wal, recovered, self.storage.store, initial, can_repair=machine.lacks_store)
+        wal, recovered, saved = open_state(
+            files, machine.identity, self.storage.store, initial, knobs.limits, may_repair=not machine.runs_old_version
+        )
         machine.lacks_store = saved.lacks_store
         world.checks.on_start(machine.observed, recovered, saved, self.storage.store)
         self.raft = Raft(self._raft_config(), saved, self._random.randint)
@@ -279,6 +281,7 @@ class Process:
         self.replica.compact_log()
         self.replica.release_snapshot()
         self._check_space()
+        self.machine.damage.note_progress(self)
 
     def _check_space(self) -> None:
         error = self._waiting_for_space or self.storage.full

@@ -42,6 +42,10 @@ class SimKeyspace(MemoryKeyspace):
         keyspace._tables = received._tables
         return keyspace
 
+    def applied_index(self) -> Index:
+        """Of what is on the disk."""
+        return Store.open(self, self._machine.world.knobs.limits).applied_index
+
     def commit(self, changes: "Iterable[TableChange]") -> None:
         if self._machine.disk_is_full:
             raise NoSpace("the simulated disk is full")

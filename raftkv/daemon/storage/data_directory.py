@@ -24,11 +24,11 @@ from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, WrongData
 from raftkv.limits import Limits
 from raftkv.repairs import with_repair
 from raftkv.units import NodeId
-from raftkv.wal.damage import is_cut
+from raftkv.wal import vote
 from raftkv.wal.disk import Disk, RealDisk
 from raftkv.wal.frame import Identity
 from raftkv.wal.preallocation import is_full
-from raftkv.wal.recovery import Recovered
+from raftkv.wal.recovery import LogFiles
 from raftkv.wal.segment import ADVICE
 from raftkv.wal.wal import Wal
 
@@ -92,7 +92,7 @@ class DataDirectory:
         """
         assert self._lock_descriptor is not None, "the directory is locked"
         disk = disk or RealDisk()
-        if Wal.exists(disk, str(self.wal_path)) or is_cut(disk, str(self.wal_path)):
+        if Wal.exists(disk, str(self.wal_path)):
             return False
         if any(entry.name != "lost+found" for entry in self.store_path.iterdir()):
             raise Corruption(
@@ -153,23 +153,17 @@ class DataDirectory:
             raise
         return descriptor
 
-    def open_log(self, identity: Identity, limits: Limits) -> tuple[Wal, Recovered]:
-        """Open the log, or create it in an empty directory. Raises Corruption, WrongDataDirectory."""
+    def read_log(self, identity: Identity, limits: Limits) -> LogFiles:
+        """Read the log, or create it in an empty directory. Raises Corruption, WrongDataDirectory."""
         disk, path = RealDisk(), str(self.wal_path)
-        if self.is_new(disk) or not Wal.exists(disk, path):  # a damaged log may have been cut at its beginning
+        if self.is_new(disk):
             Wal.create(disk, path, identity, limits).close()
-        wal, recovered = Wal.open(disk, path, limits)
-        self.check_identity(
-            recovered.identity, cluster_name=identity.cluster_name, name=identity.name, node_id=identity.node_id
-        )
-        if recovered.repaired_frames:
-            log.error(
-                "flipped a bit of the log back, in %d records: check the disk and the memory", recovered.repaired_frames
+        files = Wal.read(disk, path)
+        if (stored := files.replay.identity) is not None:  # damage may have taken it
+            self.check_identity(
+                stored, cluster_name=identity.cluster_name, name=identity.name, node_id=identity.node_id
             )
-            note(self.path, f"a bit of the log had flipped, in {recovered.repaired_frames} records")
-        if recovered.cut_bytes:
-            log.warning("cut %d bytes of an unfinished write from the end of the log", recovered.cut_bytes)
-        return wal, recovered
+        return files
 
     def _remove_temporary(self) -> None:
         for directory in (self.path, self.wal_path, self.store_path, self.snapshots_path):
@@ -177,7 +171,7 @@ class DataDirectory:
             for leftover in [*directory.glob("*" + TEMPORARY_SUFFIX), *directory.glob("*" + TEMPORARY_SUFFIX + "-*")]:
                 if leftover.is_dir() and not leftover.is_symlink():
                     shutil.rmtree(leftover)
-                else:
+                elif leftover.name != vote.PROOF_NAME:  # only older versions must delete that one
                     leftover.unlink()
 
 

@@ -26,9 +26,9 @@ from raftkv.errors import Corruption, Diverged
 from raftkv.repairs import REPLACE_MEMBER
 from raftkv.store.lock_file import remove_lock_file
 from raftkv.store.page_sums import SUMS_SUFFIX, PageSums, remove_sums
-from raftkv.wal.damage import can_cut, cut
 from raftkv.wal.disk import RealDisk
-from raftkv.wal.segment import ADVICE
+from raftkv.wal.recovery import Recovered
+from raftkv.wal.segment import DAMAGED_SUFFIX
 
 log = logging.getLogger("raftkv.repair")
 
@@ -53,10 +53,9 @@ def repair(
 
     `directory` is locked, and nothing writes to it any more. Raises Corruption, OSError.
     """
-    disk, wal_path = RealDisk(), str(directory.wal_path)
+    disk = RealDisk()
     is_store = isinstance(error, Diverged) or Path(str(error.details.get("file", ""))).parent == directory.store_path
-    is_log = not is_store and isinstance(error, Corruption) and can_cut(disk, wal_path, error)
-    if not (is_store or is_log) or not allowed or membership is None:
+    if not is_store or not allowed or membership is None:
         return False
     if is_store and _flip_back(directory):
         return True
@@ -68,24 +67,19 @@ def repair(
         log.error("the data was damaged again before it was whole: the disk is failing")
         return False
     if not has_others(directory.path, membership):
-        rest = f"delete {directory.store_file}{SUMS_SUFFIX}" if is_store else "run `raftkv recover --without-log`"
+        rest = f"delete {directory.store_file}{SUMS_SUFFIX}"
         log.error("no other member has the data: restore a backup. To go on with what is left, %s", rest)
         return False
     folder = _empty_folder(directory.path, attempts + 1)
-    found = str(error).partition(f": {REPLACE_MEMBER}")[0].partition(f"; {ADVICE}")[0]
+    found = str(error).partition(f": {REPLACE_MEMBER}")[0]
     note(directory.path, found)
-    if is_log:
-        log.error("%s. This member keeps what comes before, and does not vote until it has what follows", found)
-        _keep_copy(directory, folder)
-        cut(disk, wal_path)
-    else:
-        log.error("%s. The log is whole, so this member repairs itself", found)
-        if directory.store_file.exists():
-            kept = folder / directory.store_file.name
-            os.rename(directory.store_file, kept)
-            log.warning("the damaged store is kept in %s until space is short; delete it when you like", kept)
-            remove_lock_file(str(directory.store_file))
-            remove_sums(str(directory.store_file))
+    log.error("%s. The log is whole, so this member repairs itself", found)
+    if directory.store_file.exists():
+        kept = folder / directory.store_file.name
+        os.rename(directory.store_file, kept)
+        log.warning("the damaged store is kept in %s until space is short; delete it when you like", kept)
+        remove_lock_file(str(directory.store_file))
+        remove_sums(str(directory.store_file))
     for path in (folder, directory.store_path, directory.path):
         disk.sync_directory(str(path))
     return True
@@ -112,21 +106,38 @@ def _empty_folder(path: Path, attempts: int) -> Path:
     return folder
 
 
-def _keep_copy(directory: DataDirectory, folder: Path) -> None:
-    """Copy the damaged log for an investigation, if there is still room for another one."""
-    size_bytes = sum(file.stat().st_size for file in directory.wal_path.iterdir())
-    free_bytes, _ = directory.space_bytes()
-    if free_bytes < 3 * size_bytes:
-        log.warning("there is no room to keep a copy of the damaged log")
+def report_log(path: Path, recovered: Recovered) -> None:
+    """Log what was wrong with the log at the start, and note damage in the data directory."""
+    if recovered.repaired_frames:
+        count = recovered.repaired_frames
+        log.error("flipped a bit of the log back, in %d records: check the disk and the memory", count)
+        note(path, f"a bit of the log had flipped, in {count} records")
+    if recovered.cut_bytes:
+        log.warning("cut %d bytes of an unfinished write from the end of the log", recovered.cut_bytes)
+    if recovered.damage is None:
         return
-    kept = folder / directory.wal_path.name
-    shutil.copytree(directory.wal_path, kept)
-    log.warning("a copy of the damaged log is kept in %s until space is short; delete it when you like", kept)
+    found = recovered.damage.details["found"]
+    note(path, found)
+    if recovered.lacks_before:
+        log.error(
+            "%s. This member keeps what comes before, up to entry %d, and does not vote until it has what follows. The damaged"
+            " files stay as they are until the other members hold an election",
+            *(found, recovered.last_index),
+        )
+    else:
+        log.error("%s. Nothing is lost: the store and the rest of the log have all entries", found)
 
 
 def on_whole(path: Path) -> None:
-    """The member has a whole store (again)."""
+    """The member has all of its data again. Move the files of a damaged log to the folder for an investigation."""
     (path / FOLDER / _ATTEMPTS_NAME).unlink(missing_ok=True)
+    if segments := list(path.glob(f"wal/*{DAMAGED_SUFFIX}")):
+        kept = path / FOLDER / "wal"
+        shutil.rmtree(kept, ignore_errors=True)
+        kept.mkdir(mode=0o700, parents=True)
+        for segment in segments:
+            shutil.move(segment, kept / segment.stem)  # the log may have a file system of its own
+        log.warning("the damaged log is kept in %s until space is short; delete it when you like", kept)
 
 
 def free_space(path: Path) -> None:

@@ -5,12 +5,12 @@ from dataclasses import replace
 from os.path import join
 from typing import Any
 
-from raftkv.errors import Corruption
+from raftkv.limits import Limits
 from raftkv.raft.config import SavedState
 from raftkv.raft.messages import HardState
 from raftkv.raft.state import State
 from raftkv.store.store import Store
-from raftkv.wal import frame, recovery, vote
+from raftkv.wal import damage, frame, mark, recovery, vote
 from raftkv.wal.disk import Disk, File
 from raftkv.wal.frame import Frame
 from raftkv.wal.replay import SegmentEnd
@@ -123,10 +123,10 @@ def torn_tail_accepted() -> Iterator[None]:
     "recovery does not sync what it read, which after a crash of the process may only be cached",
     "what was acknowledged survives a power loss (3.8)",
     knobs={**CRASHES, "disasters": ("kill", "power_loss"), "sync_us": (500, 40_000)},
-    seed=17,
+    seed=14,
 )
 def page_cache_taken_for_the_disk() -> Iterator[None]:
-    def settle(disk: Disk, directory: str, file: File, data: bytes, end: SegmentEnd) -> None:
+    def settle(disk: Disk, directory: str, file: File, end: SegmentEnd) -> None:
         if end.used_until > end.offset:
             file.pwritev((bytes(end.used_until - end.offset),), end.offset)
         if NEXT_NAME in disk.list(directory):
@@ -145,29 +145,18 @@ def page_cache_taken_for_the_disk() -> Iterator[None]:
     limits={"wal_segment_bytes": 4096, "log_retained_entries_max": 10_000, "log_retained_bytes_max": 1 << 20},
 )
 def damaged_log_made_anew() -> Iterator[None]:
-    original = Wal.open
+    original = Wal.read
 
-    def open_or_make(cls: type[Wal], disk: Disk, directory: str, limits: Any) -> Any:
-        try:
-            return original(disk, directory, limits)
-        except Corruption:
-            name = min(name for name in disk.list(directory) if name.endswith(".wal"))
-            file = disk.open(join(directory, name))
-            header = recovery.Replay()
-            data = file.pread(file.size(), 0)
-            try:
-                header.add_segment(name, name, 1, data, is_last=True)
-            except Corruption:
-                pass
-            identity = header.identity
-            if identity is None:
-                raise
-            for name in disk.list(directory):
-                disk.unlink(join(directory, name))
-            Wal.create(disk, directory, identity, limits).close()
-            return original(disk, directory, limits)
+    def read_or_make(disk: Disk, directory: str) -> recovery.LogFiles:
+        files = original(disk, directory)
+        if not files.damage or files.replay.identity is None:
+            return files
+        for name in disk.list(directory):
+            disk.unlink(join(directory, name))
+        Wal.create(disk, directory, files.replay.identity, Limits(wal_segment_bytes=4096)).close()
+        return original(disk, directory)
 
-    with swapped(Wal, "open", classmethod(open_or_make)):
+    with swapped(Wal, "read", staticmethod(read_or_make)):
         yield
 
 
@@ -237,13 +226,111 @@ def vote_after_damage() -> Iterator[None]:
     story=scripts.vote_in_a_damaged_frame,
 )
 def vote_lost_with_the_frame() -> Iterator[None]:
-    original = vote.read
+    original = damage.remains
 
-    def read(disk: Disk, directory: str) -> vote.Vote | None:
-        found = original(disk, directory)
-        return found and vote.Vote(0, 0, 0)
+    def remains(files: recovery.LogFiles, *arguments: Any) -> recovery.Recovered:
+        return original(replace(files, copy=vote.Vote(0, 0)), *arguments)
 
-    with swapped(vote, "read", read):
+    with swapped(damage, "remains", remains):
+        yield
+
+
+@bug(
+    "mark of the first repair used again",
+    "the mark of a repaired log is never cleared, and is taken for the mark of the next damage",
+    "what was acknowledged is in the log of every new leader (3.6.3)",
+    story=scripts.second_repair,
+)
+def mark_of_the_first_repair_used_again() -> Iterator[None]:
+    marks: list[int] = []
+
+    def set_mark(recovered: recovery.Recovered, lacks_before: int) -> None:
+        marks.append(lacks_before)
+        recovery.set_mark(recovered, marks[0])
+
+    with swapped(damage, "set_mark", set_mark):
+        yield
+
+
+@bug(
+    "mark that the old version ignores",
+    "the mark of a damaged log is in a file of its own kind",
+    "what was acknowledged is in the log of every new leader, also after a rollback (3.6.3)",
+    story=scripts.rollback_during_a_repair,
+)
+def mark_that_the_old_version_ignores() -> Iterator[None]:
+    def parse(name: str) -> tuple[int, int] | None:
+        return (mark.SEQUENCE, int(name[5:])) if name.startswith("mark-") else None
+
+    with swapped(mark, "segment_name", lambda sequence, term: f"mark-{term}"), swapped(mark, "parse_name", parse):
+        yield
+
+
+@bug(
+    "outdated copy of the vote trusted",
+    "the file `vote` counts although a version that does not update it has used the log",
+    "a damaged member leaves all terms that it took part in (3.4)",
+    story=scripts.repair_after_a_rollback,
+)
+def outdated_copy_of_the_vote_trusted() -> Iterator[None]:
+    with swapped(vote, "is_current", lambda disk, directory: True):
+        yield
+
+
+@bug(
+    "old damage costs the vote",
+    "all that follows a damaged frame is given up, although the store has the entries of that frame",
+    "damage at or below the store's index costs nothing",
+    story=scripts.old_damage_on_all,
+)
+def old_damage_costs_the_vote() -> Iterator[None]:
+    with swapped(damage, "loses_nothing", lambda files, applied_index: False):
+        yield
+
+
+@bug(
+    "outdated segment kept",
+    "the segments behind a missing one are given up, and the outdated one before it is kept",
+    "a copy that has all files of a member is as good as the member's directory",
+    story=scripts.copied_twice,
+)
+def outdated_segment_kept() -> Iterator[None]:
+    original = recovery.list_segments
+
+    def up_to_the_gap(disk: Disk, directory: str) -> list[tuple[int, str]]:
+        names = original(disk, directory)
+        return [name for number, name in enumerate(names) if name[0] == names[0][0] + number]
+
+    with swapped(recovery, "list_segments", up_to_the_gap):
+        yield
+
+
+@bug(
+    "damaged log replaced at once",
+    "a member that may lack entries replaces its damaged log before any other member has been elected",
+    "a repair changes nothing while there is no healthy majority",
+    story=scripts.acknowledged_in_a_damaged_frame,
+)
+def damaged_log_replaced_at_once() -> Iterator[None]:
+    original = Wal.replace_damaged
+
+    def replace_damaged(cls: type[Wal], *arguments: Any) -> Wal:
+        wal = original(*arguments)
+        wal.sync()
+        return wal
+
+    with swapped(Wal, "replace_damaged", classmethod(replace_damaged)):
+        yield
+
+
+@bug(
+    "torn write taken for damage",
+    "a torn frame that lacks a single set bit is called damaged",
+    "a power loss costs no member its vote",
+    story=scripts.torn_by_one_bit,
+)
+def torn_write_taken_for_damage() -> Iterator[None]:
+    with swapped(frame, "lacks_only_sectors", lambda data, offset, whole, sector_bytes: False):
         yield
 
 

@@ -5,15 +5,19 @@ Where a script waits for something or expects it, that is to know that it got wh
 themselves are only looked after by the checks of every world.
 """
 
+from collections.abc import Callable
+
 from raftkv.raft.messages import AppendEntries, AppendEntriesResponse, Configuration, Heartbeat, Message
 from raftkv.raft.state import TIMEOUTS_WITHOUT_STORE
 from raftkv.replica.service import LEADER
+from tests.sim.damage import Damage
 from tests.sim.planted.scripted_world import Stage
 
 ONE_ENTRY_A_MESSAGE = {"value_bytes_max": 320, "request_bytes_max": 350, "append_message_bytes_max": 351}
 LARGE = b"x" * 320
 """A value that leaves no room for another entry in such a message."""
 
+NO_COMMITS = {"commit_interval_ms": 600_000}  # so the store does not have what a damaged log loses
 NOTHING_RETAINED = {
     "log_retained_entries_max": 5,
     "log_retained_bytes_max": 1024,
@@ -283,22 +287,10 @@ def acknowledged_in_a_damaged_frame(stage: Stage) -> None:
     stage.elect(1)
     stage.write(1, b"before")
     stage.rest()
-    stage.cut_off(3)
-    index = stage.write(1, b"acknowledged")
-    stage.wait("it is committed", lambda: stage.process(1).raft.commit_index >= index)
-    stage.stop(1)
-    stage.stop(2)
-    stage.machine(2).damage_last_frame()
-    stage.heal()
-    stage.start(2)
-    stage.rest(2_000_000)  # it may have to start twice
-    stage.stand(3)
-    stage.stand(3)
-    stage.expect("no member was elected without the entry", stage.process(3).raft.role != LEADER)
-    stage.start(1)
-    stage.rest()
-    stage.elect(1)
-    stage.wait("the damaged member has it again", lambda: not stage.process(2).raft.lacks_before)
+    _acknowledge_on_two(stage)
+    stage.machine(2).damage.damage_tail()
+    _elect_without_the_entry(stage)
+    _repair_n2(stage)
     stage.stop(1)
     stage.elect(2)
 
@@ -315,13 +307,123 @@ def vote_in_a_damaged_frame(stage: Stage) -> None:
     stage.stand(1)
     stage.wait("n2 has voted for n1", lambda: stage.machine(2).observed.durable_term > term)
     stage.stop(2)
-    stage.machine(2).damage_last_frame()
+    stage.machine(2).damage.damage_tail()
     stage.heal()
     stage.cut_off(1)
     stage.start(2)
     stage.rest(2_000_000)
     stage.stand(3)
     stage.elect(3)
+
+
+def _acknowledge_on_two(stage: Stage) -> None:
+    """n1 leads. It and n2 acknowledge an entry that n3 lacks, and stop."""
+    stage.cut_off(3)
+    index = stage.write(1, b"acknowledged")
+    stage.wait("it is committed", lambda: stage.process(1).raft.commit_index >= index)
+    stage.stop(1)
+    stage.stop(2)
+    stage.heal()
+
+
+def _elect_without_the_entry(stage: Stage) -> None:
+    """n2 has lost that entry. n3 must not win with its vote, and n1 can when it is back."""
+    stage.start(2)
+    stage.rest(2_000_000)  # it may have to start twice
+    stage.stand(3)
+    stage.stand(3)
+    stage.expect("no member was elected without the entry", stage.process(3).raft.role != LEADER)
+    stage.start(1)
+    stage.rest()
+    stage.elect(1)
+
+
+def _repair_n2(stage: Stage) -> None:
+    stage.wait("n2 has everything again", lambda: not stage.process(2).raft.lacks_before)
+
+
+def second_repair(stage: Stage) -> None:
+    """3.6.3: a member that was repaired once loses an acknowledged entry again."""
+    stage.open(3, limits=NO_COMMITS)
+    stage.elect(1)
+    for _ in range(2):
+        stage.rest()
+        _acknowledge_on_two(stage)
+        stage.machine(2).damage.damage_tail()
+        _elect_without_the_entry(stage)
+        _repair_n2(stage)
+
+
+def rollback_during_a_repair(stage: Stage) -> None:
+    """3.6.3: the member waits for the entries that it has lost, and the operator starts the old version."""
+    stage.open(3, limits=NO_COMMITS)
+    stage.elect(1)
+    stage.rest()
+    _acknowledge_on_two(stage)
+    stage.machine(2).damage.damage_tail()
+    stage.start(2)
+    stage.expect("n2 does not vote", stage.process(2).raft.lacks_before > 0)
+    stage.machine(2).change_version(old=True)
+    _elect_without_the_entry(stage)
+    _repair_n2(stage)
+
+
+def repair_after_a_rollback(stage: Stage) -> None:
+    """3.4: the damage takes all that the old version wrote, and with it two terms that the file `vote` lacks."""
+    stage.open(3, limits=NO_COMMITS)
+    stage.elect(1)
+    stage.rest()
+    damage = stage.machine(2).damage
+    frames = damage.count_frames()
+    stage.machine(2).change_version(old=True)
+    stage.rest(2_000_000)
+    for leader in (3, 1):
+        stage.elect(leader)
+        stage.rest()
+    _acknowledge_on_two(stage)
+    damage.damage_tail(damage.count_frames() - frames)
+    stage.machine(2).change_version(old=False)
+    _elect_without_the_entry(stage)
+    stage.expect("n2 has stopped: it does not know its last vote", stage.machine(2).rotten)
+
+
+def _restart_after(stage: Stage, harm: Callable[[Damage], object]) -> None:
+    """All members stop, and something happens to their logs that takes nothing. They elect a leader afterwards."""
+    for node_id in (1, 2, 3):
+        stage.stop(node_id)
+        harm(stage.machine(node_id).damage)
+        stage.start(node_id)
+    stage.elect(1)
+
+
+def _write_for_a_while(stage: Stage) -> None:
+    for _ in range(60):
+        stage.write(1, bytes(300))
+        stage.rest(50_000)
+
+
+def old_damage_on_all(stage: Stage) -> None:
+    stage.open(3)
+    stage.elect(1)
+    _write_for_a_while(stage)
+    _restart_after(stage, Damage.damage_old_frame)
+    stage.expect("all met damage", all(stage.machine(node_id).observed.met_damage for node_id in (1, 2, 3)))
+
+
+def copied_twice(stage: Stage) -> None:
+    stage.open(3, limits={**NOTHING_RETAINED, "wal_segment_bytes": 4096})
+    stage.elect(1)
+    _restart_after(stage, Damage.copy_without_deleting)
+    _write_for_a_while(stage)
+    _restart_after(stage, Damage.copy_without_deleting)
+    stage.expect("all met an outdated file", all(stage.machine(node_id).observed.met_damage for node_id in (1, 2, 3)))
+
+
+def torn_by_one_bit(stage: Stage) -> None:
+    stage.open(3, sector_bytes=64)
+    stage.elect(1)
+    stage.rest()
+    _restart_after(stage, Damage.tear_next_frame)
 
 
 def store_lost_after_a_change(stage: Stage) -> None:
