@@ -37,7 +37,7 @@ from raftkv.daemon.member import Member
 from raftkv.daemon.observe.logs import cycle_level, set_up_logging
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import Membership, load_membership
-from raftkv.daemon.storage.self_repair import repair
+from raftkv.daemon.storage.self_repair import repair, take_store_damage
 from raftkv.errors import Corruption, Diverged, NoSpace, RaftKVError
 from raftkv.repairs import with_repair
 
@@ -105,9 +105,7 @@ def _repair(error: BaseException, config: DaemonConfig, directory: DataDirectory
 
     A new program in this process, because the state in memory may be damaged, too. For a supervisor nothing has ended.
     """
-    if isinstance(error, Corruption | Diverged) and repair(
-        error, directory, load_membership(directory.path), allowed=config.self_repair
-    ):
+    if isinstance(error, Corruption | Diverged) and repair(error, directory, allowed=config.self_repair):
         logging.shutdown()
         os.execv(sys.executable, [sys.executable, "-P", "-m", "raftkv_cli", *sys.argv[1:]])
 
@@ -171,10 +169,12 @@ async def _open(config: DaemonConfig, membership: Membership, directory: DataDir
     # Seeded by the system, because members whose election timeouts are the same would split their votes.
     source = random.Random(secrets.randbits(128))
     loop = asyncio.get_running_loop()
-    said = ""
+    said, store_damage = "", take_store_damage()
     while True:
         try:
-            return Member(config, membership, directory, loop=loop, draw_ticks=source.randint)
+            return Member(
+                config, membership, directory, loop=loop, draw_ticks=source.randint, store_damage=store_damage
+            )
         except NoSpace as error:
             if directory.is_new():
                 raise

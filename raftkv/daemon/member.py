@@ -6,6 +6,7 @@ import logging
 import secrets
 import time
 from dataclasses import replace
+from functools import partial
 from typing import Any, Callable
 
 import raftkv
@@ -30,7 +31,7 @@ from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.defrag import Defragmentation
 from raftkv.daemon.storage.journal import WalJournal
 from raftkv.daemon.storage.member_file import Membership, save_membership
-from raftkv.daemon.storage.self_repair import free_space, on_whole, report_log
+from raftkv.daemon.storage.self_repair import free_space, on_whole, put_store_aside, report_log
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
@@ -70,7 +71,9 @@ class Member:
         *,
         loop: asyncio.AbstractEventLoop,
         draw_ticks: Callable[[int, int], int],
+        store_damage: str = "",
     ) -> None:
+        """`store_damage`: why the member starts without its store, if it does (self_repair.py)."""
         self.config, self.membership, self.directory = config, membership, directory
         self.cluster_name = membership.cluster_name
         self._loop = loop
@@ -82,7 +85,7 @@ class Member:
         self.tls = {port: contexts for port, contexts in ports.items() if contexts is not None}
         self.counters = Counters()
         self.memory, self.cpu_quota = MemoryCheck(), CpuQuota(loop.time)
-        self._make_replica(draw_ticks)
+        self._make_replica(draw_ticks, store_damage)
         self._make_peers(peer_port_tls)
 
         storage, journal = self.storage, self.journal
@@ -191,7 +194,7 @@ class Member:
 
     # Construction.
 
-    def _open_data(self) -> tuple[Wal, SavedState]:
+    def _open_data(self, store_damage: str) -> tuple[Wal, SavedState]:
         """Open log and store. Raises RaftKVError; the caller may try again after NoSpace."""
         config, membership, directory = self.config, self.membership, self.directory
         # Create the log before the store: a store without a log means that the member has lost its votes.
@@ -204,11 +207,12 @@ class Member:
                 snapshots_path=directory.snapshots_path,
                 limits=config.limits,
                 timings=self.counters.timings,
+                put_aside=partial(put_store_aside, directory) if store_damage else None,
             )
             on_error.callback(self.storage.store.close)
             store, initial = self.storage.store, membership.initial_configuration()
             wal, recovered, saved = open_state(
-                files, identity, store, initial, config.limits, may_repair=config.self_repair
+                files, identity, store, initial, config.limits, may_repair=config.self_repair, store_damage=store_damage
             )
             report_log(directory.path, recovered)
             if saved.lacks_store:
@@ -216,9 +220,9 @@ class Member:
             on_error.pop_all()
         return wal, saved
 
-    def _make_replica(self, draw_ticks: Callable[[int, int], int]) -> None:
+    def _make_replica(self, draw_ticks: Callable[[int, int], int], store_damage: str) -> None:
         config = self.config
-        wal, saved = self._open_data()
+        wal, saved = self._open_data(store_damage)
         raft_config = RaftConfig(
             node_id=self.membership.node_id,
             heartbeat_ticks=max(1, config.heartbeat_ms // TICK_MS),
@@ -367,10 +371,12 @@ class Member:
                 save_membership(path, self.membership)
         if not self._is_whole and self.view.readiness()[0]:
             self._is_whole = True
-            on_whole(path)
-        is_full = isinstance(self.service.write_block, NoSpace) and not self.raft.lacks_store
+            self.storage.snapshot_thread.submit(on_whole, path)
+        if self.storage.lacks_room_for_snapshot:  # so the leader has a store, and the damaged one is not the last copy
+            self.storage.snapshot_thread.submit(self.storage.put_damaged_store_aside)
+        is_full = isinstance(self.service.write_block, NoSpace) and self._is_whole
         if is_full or self.storage.lacks_room_for_snapshot:
-            self.storage.chunk_thread.submit(free_space, path)
+            self.storage.snapshot_thread.submit(free_space, path)
 
     def _on_removed(self) -> None:
         """Record the removal and stop.

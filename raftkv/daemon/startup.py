@@ -30,19 +30,26 @@ log = logging.getLogger("raftkv")
 UNKNOWN: Final = Configuration(frozenset())
 
 _NO_OTHER_LOG: Final = (
-    "no other member votes, so none can send the missing entries: restore a backup, or run `raftkv recover` to go on with"
-    " what is left"
+    "no other member votes, so none can send the missing entries: restore a backup, or run `raftkv recover --without-log` to go"
+    " on with what the store has"
 )
 _NO_OTHER_STORE: Final = "no other member votes, so none can send a store: restore a backup"
 
 
 def open_state(
-    files: LogFiles, identity: Identity, store: Store, initial: Configuration, limits: Limits, *, may_repair: bool
+    files: LogFiles,
+    identity: Identity,
+    store: Store,
+    initial: Configuration,
+    limits: Limits,
+    *,
+    may_repair: bool,
+    store_damage: str = "",
 ) -> tuple[Wal, Recovered, SavedState]:
     """The open log, what it holds, and the state from which the consensus core starts.
 
-    `initial` is used until the log has a configuration. Raises Corruption if the data is damaged and the member cannot
-    or may not repair it, NoSpace, DiskFailure.
+    `initial` is used until the log has a configuration. With `store_damage`, `store` is an empty one that stands in for a
+    damaged one. Raises Corruption if the data is damaged and the member cannot or may not repair it, NoSpace, DiskFailure.
     """
     if not files.damage:
         recovered = contents(files)
@@ -50,7 +57,7 @@ def open_state(
         recovered = damage.remains(files, identity, store.applied_index, store.applied_term)
     else:
         raise files.damage[0]
-    lacks_store = store.applied_index < recovered.log_start_index
+    lacks_store = bool(store_damage) or store.applied_index < recovered.log_start_index
     if lacks_store:
         configuration = decode_configuration(recovered.configuration) if recovered.configuration else UNKNOWN
     else:
@@ -58,7 +65,7 @@ def open_state(
     is_alone = _is_only_voter(identity, configuration, recovered)
     if lacks_store and (is_alone or not may_repair):
         missing = f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
-        raise Corruption(f"{missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
+        raise Corruption(f"{store_damage or missing}: {_NO_OTHER_STORE if is_alone else REPLACE_MEMBER}")
     if recovered.damage is not None and is_alone and not damage.loses_nothing(files, store.applied_index):
         raise Corruption(f"{recovered.damage.details['found']}; {_NO_OTHER_LOG}", details=recovered.damage.details)
 

@@ -148,7 +148,7 @@ LEADER = "leader"
 LACKS_STORE = "the store of this member was damaged: it waits for a snapshot from the leader"
 NO_WHOLE_STORE = (
     "no member that runs has a whole store: start the others, or restore a backup; this member has the log, and its damaged"
-    " store in the folder `damaged`"
+    " store is kept"
 )
 LACKS_ENTRIES = (
     "the log of this member was damaged, and may lack acknowledged writes: it does not vote until a leader that a majority of"

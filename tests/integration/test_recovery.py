@@ -78,7 +78,6 @@ def damage_a_frame(log: list[Path]) -> None:
 
 
 DAMAGES = {
-    "a file is damaged": damage_a_frame,
     "the newest file is missing": lambda log: log[-1].unlink(),
     "no file is left": lambda log: [file.unlink() for file in log],
 }
@@ -91,6 +90,9 @@ def test_the_only_member_goes_on_without_its_damaged_log(make_cluster):
         for number in range(50):
             kv.put(f"k{number}", bytes(20_000))
     assert node.terminate() == 0
+    shutil.copytree(node.data_directory, old := cluster.directory / "old-damage")
+    damage_a_frame(sorted(old.glob("wal/*.wal")))
+    assert recover(old, "--yes").returncode == 0, "the store has the entries of that frame"
     for number, (what, damage) in enumerate(DAMAGES.items()):
         path = cluster.directory / f"damaged-{number}"
         shutil.copytree(node.data_directory, path)

@@ -172,7 +172,7 @@ def test_corruption_in_the_middle_of_the_log(make_cluster):
     line = last_words(process)
     assert segment.name in line, line
     assert "byte" in line, line
-    assert "remove" in line, line
+    assert "restore a backup" in line and "raftkv recover --without-log" in line, line
     assert segment.read_bytes() == damaged, "evidence is not destroyed"
     last_words(node.start())  # a second start does not forget what the first one found
 

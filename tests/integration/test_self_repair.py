@@ -3,9 +3,11 @@
 import os
 import random
 import time
+from zlib import crc32
 
 import pytest
 
+import raftkv
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.native import ConnectionEnded
@@ -30,6 +32,11 @@ def cluster(make_cluster):
 
 def store_of(node: Node):
     return node.data_directory / "store" / "store.lmdb"
+
+
+def data_of(node: Node):
+    files = [store_of(node), *node.data_directory.glob("wal/*.wal"), node.data_directory / "wal" / "vote"]
+    return {file.name: crc32(file.read_bytes()) for file in files}
 
 
 def fill(cluster: Cluster) -> None:
@@ -137,7 +144,7 @@ def test_a_damaged_log_is_filled_up_by_the_others(make_cluster, needle):
     wait_until(lambda: "does not vote" in victim.daemon.log_text(), "the damage", seen=victim.daemon.log_text)
     victim.wait_ready()
     cluster.wait_applied_equal()
-    assert (victim.data_directory / "damaged" / "wal").exists()
+    wait_until((victim.data_directory / "damaged" / "wal").exists, "the damaged log to be kept")
     third.kill()
     with cluster.leader([leader, victim]).connect() as connection:
         connection.put(b"after", b"1")
@@ -156,6 +163,7 @@ def test_an_acknowledged_write_in_a_damaged_last_record(make_cluster):
     leader.kill()
     victim.kill()
     damage(*find_in_log(victim.data_directory, b"needle-"))
+    before = data_of(victim)
     victim.start()
     behind.start()
     wait_until(
@@ -166,6 +174,7 @@ def test_an_acknowledged_write_in_a_damaged_last_record(make_cluster):
     time.sleep(3)  # longer than an election takes: there must be none
     assert cluster.current_leader([victim, behind]) is None
     assert not victim.is_ready()
+    assert before.items() <= data_of(victim).items()
     leader.start()
     cluster.wait_ready()
     with cluster.leader().connect() as connection:
@@ -190,6 +199,56 @@ def test_every_member_is_damaged_in_another_place(cluster):
     with cluster.leader().connect() as connection:
         assert connection.get(b"last") == b"needle-last-" * 20
         assert connection.get(b"key/99") == b"value-299-" * 50
+
+
+def test_damaged_stores_stay_until_a_member_with_an_intact_one_is_back(cluster):
+    fill(cluster)
+    for node in cluster.nodes:
+        assert node.terminate() == 0
+    *damaged, intact = cluster.nodes
+    for node in damaged:
+        damage(store_of(node), MAGIC_AT)
+    before = [store_of(node).read_bytes() for node in damaged]
+    for node in damaged:
+        node.start()
+    for node in damaged:
+        wait_until(lambda node=node: (node.status() or {}).get("lacks") == "store", "its start", seen=node.status)
+    assert [store_of(node).read_bytes() for node in damaged] == before
+    intact.start()
+    cluster.wait_ready()
+    cluster.wait_applied_equal()
+    assert [(node.data_directory / "damaged" / "store.lmdb").read_bytes() for node in damaged] == before
+    assert damaged[0].own_dump() == intact.own_dump()
+
+
+def test_old_damage_in_the_logs_of_all_members_costs_nothing(make_cluster):
+    cluster = make_cluster().start()
+    with cluster.leader().connect() as connection:
+        for number in range(20):
+            connection.put(b"needle/%d" % number, b"needle-%d-" % number * 20)
+    cluster.wait_applied_equal()
+    for node, number in zip(cluster.nodes, (0, 10, 19), strict=True):
+        assert node.terminate() == 0
+        damage(*find_in_log(node.data_directory, b"needle-%d-" % number))
+    cluster.start()
+    assert all("Nothing is lost" in node.daemon.log_text() for node in cluster.nodes)
+    with cluster.leader().connect() as connection:
+        connection.put(b"after", b"1")
+        assert connection.get(b"needle/19") == b"needle-19-" * 20
+
+
+def test_the_last_member_of_a_shrunk_cluster_keeps_its_damaged_store(cluster):
+    fill(cluster)
+    last = cluster.leader()
+    with raftkv.Client(last.client_endpoint) as kv:
+        for node in cluster.others(last):
+            kv.member_remove(node.name)
+    assert last.terminate() == 0
+    damage(store_of(last), MAGIC_AT)
+    before = data_of(last)
+    line = last_words(last.start())
+    assert "store.lmdb is damaged" in line and "restore a backup" in line, line
+    assert data_of(last) == before
 
 
 def test_a_bit_flips_in_each_store(cluster):

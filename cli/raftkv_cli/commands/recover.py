@@ -112,6 +112,8 @@ def confirm(survivor: "Survivor", path: Path, keep_users: bool, keep_log: bool) 
     member = survivor.membership
     users = "Users and roles are kept" if keep_users else "Users and roles are deleted, and authentication is off"
     log = f"The log ends at index {survivor.last_index}. Its last {survivor.last_index - survivor.commit_index} entries may not have been committed; they are kept"
+    if survivor.lacks_entries:
+        log += ". It was damaged: acknowledged writes behind that index are lost, unless another member has them"
     if not keep_log:
         log = f"The log is left out: acknowledged writes after index {survivor.last_index}, where the store ends, are lost"
     sys.stderr.write(

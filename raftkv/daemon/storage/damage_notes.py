@@ -24,6 +24,11 @@ def note(directory: Path, text: str) -> None:
         (directory / FOLDER / NAME).write_text("\n".join(lines) + "\n")
 
 
+def is_noted(directory: Path, text: str) -> bool:
+    """Whether a line has this text."""
+    return any(line.partition(" ")[2] == text for line in read(directory))
+
+
 def read(directory: Path) -> list[str]:
     """The lines, oldest first."""
     try:

@@ -91,11 +91,6 @@ class Incarnations:
         except ValueError as error:
             raise Corruption(f"{self._path}: cannot be read ({error}): {REPLACE_MEMBER}") from error
 
-    @property
-    def has_any(self) -> bool:
-        """Whether another member was ever seen."""
-        return bool(self._seen)
-
     def first_seen(self, node_id: NodeId, name: str, incarnation: int) -> int:
         """The incarnation that a peer had at its first connection. That of a new peer is saved.
 

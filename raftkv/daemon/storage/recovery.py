@@ -1,9 +1,9 @@
 """Forced recovery and restore: makes a new cluster of one member from a survivor's data directory or from a backup.
 
 The survivor's whole log is applied, including entries that it does not know to be committed: some of them may have been
-acknowledged to clients. Entries that only the lost members had are lost. The old directory is only changed by repairing
-the torn end of its log. When the log is damaged, the store alone can be used (`keep_log`). The new data is built inside of it and takes its place at the end (replacement.py); the old data
-is kept.
+acknowledged to clients. Entries that only the lost members had are lost. When the log is damaged, the store alone can be
+used (`keep_log`). The new data is built inside of the old directory and takes the place of the old data at the end
+(replacement.py), which is kept unchanged.
 """
 
 import contextlib
@@ -33,9 +33,10 @@ from raftkv.store.new_cluster import reset_to_new_cluster
 from raftkv.store.snapshot import write
 from raftkv.store.store import Store
 from raftkv.units import Index, Revision, Term
+from raftkv.wal import damage
 from raftkv.wal.disk import RealDisk
 from raftkv.wal.frame import Identity
-from raftkv.wal.recovery import Recovered
+from raftkv.wal.recovery import Recovered, contents
 from raftkv.wal.wal import Wal
 from raftkv.wire.settings import settings_of
 
@@ -53,6 +54,8 @@ class Survivor:
     last_index: Index
     commit_index: Index
     revision: Revision
+    log_damage: str = ""  # what was found in the log
+    lacks_entries: bool = False  # the member may have acknowledged entries behind `last_index`
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +72,11 @@ class Recovery:
 def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Survivor:
     """Summarize a data directory that no process uses. Raises ConfigError, DataDirectoryInUse, Corruption."""
     with _opened(path, keep_log) as (membership, directory):
-        recovered = _read_log(directory, limits) if keep_log else None
         if directory.store_file.exists():
             check_whole(str(directory.store_file), limits.map_bytes)
         store = Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
         try:
+            recovered = _read_log(directory, membership, store) if keep_log else None
             members = [(member["name"], member["address"]) for member in store.members()]
             configuration = decode_configuration(store.configuration) if store.configuration else None
             voters = configuration.voters if configuration else membership.peers().keys()
@@ -84,6 +87,8 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
                 recovered.log_start_index + len(recovered.entries) if recovered else store.applied_index,
                 max(recovered.hard_state.commit, store.applied_index) if recovered else store.applied_index,
                 store.revision,
+                recovered.damage.details["found"] if recovered and recovered.damage else "",
+                bool(recovered and recovered.lacks_before),
             )
         finally:
             store.close()
@@ -136,10 +141,15 @@ def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirect
             give_to_owner(path)
 
 
-def _read_log(directory: DataDirectory, limits: Limits) -> Recovered:
-    wal, recovered = Wal.open(RealDisk(), str(directory.wal_path), limits)
-    wal.close()
-    return recovered
+def _read_log(directory: DataDirectory, membership: Membership, store: Store) -> Recovered:
+    """What the log holds; nothing is changed. Raises Corruption if damage has taken entries that the member does not miss yet."""
+    files = Wal.read(RealDisk(), str(directory.wal_path))
+    if not files.damage:
+        return contents(files)
+    if not files.mark and not damage.loses_nothing(files, store.applied_index):
+        raise files.damage[-1]
+    identity = Identity(membership.cluster_name, membership.node_id, membership.name, membership.incarnation)
+    return damage.remains(files, identity, store.applied_index, store.applied_term)
 
 
 def _build(
@@ -148,10 +158,10 @@ def _build(
     """Build the new directory durably: a copy of the store with the rest of the old log applied."""
     write(str(old.store_file), str(fresh.store_file))
     sync_directory(str(fresh.store_path))
-    recovered = _read_log(old, limits) if keep_log else None
     new = _new_membership(membership)
     keyspace = LmdbKeyspace.open(str(fresh.store_file), limits)
     try:
+        recovered = _read_log(old, membership, Store.open(keyspace, limits)) if keep_log else None
         if recovered:
             _apply_rest(keyspace, recovered, limits)
         _reset_to_new_cluster(keyspace, new, limits, keep_users=keep_users)

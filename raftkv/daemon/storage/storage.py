@@ -35,6 +35,7 @@ from raftkv.units import Index
 log = logging.getLogger("raftkv.storage")
 T = TypeVar("T")
 
+STAND_IN_NAME = f"empty{TEMPORARY_SUFFIX}"  # the store of a member whose own one is damaged; the next start deletes it
 COMPACTION_PAUSE_SECONDS = 0.008  # between steps of 1 to 2 ms
 RELEASE_PAUSE_SECONDS = 0.01
 RELEASED_PER_STEP = 4096  # events of a committed overlay; freeing them takes about a millisecond
@@ -55,7 +56,10 @@ class StoreDriver:
         snapshots_path: Path,
         limits: Limits,
         timings: Timings,
+        put_aside: Callable[[], None] | None = None,
     ) -> None:
+        """With `put_aside`, `store_file` is damaged and is not opened. That function moves it away for the first snapshot."""
+        self._put_aside = put_aside
         self._loop = loop
         self._store_path = store_file
         self._snapshots_path = snapshots_path
@@ -85,7 +89,7 @@ class StoreDriver:
         self.on_snapshot_installed: Callable[[SnapshotMeta, bool], None] = lambda meta, ok: None
         self.snapshots_made = self.snapshots_installed = self.snapshots_damaged = 0
         self.watches = WatchHub(limits)
-        self.store = self._open(self._open_keyspace())
+        self.store = self._open(self._open_keyspace(store_file.with_name(STAND_IN_NAME) if put_aside else store_file))
         self.scrub = Scrub(lambda: self.store.keyspace, loop=loop, on_damage=lambda error: self.on_failed(error))
         self._schedule_compaction()
         self._incoming = IncomingSnapshot(snapshots_path, self.store.applied_index, thread=self.snapshot_thread)
@@ -101,9 +105,9 @@ class StoreDriver:
         store.on_step = self.timings.on_apply_step
         return store
 
-    def _open_keyspace(self) -> LmdbKeyspace:
+    def _open_keyspace(self, file: Path) -> LmdbKeyspace:
         """Slow after a snapshot was installed: all pages of a new file get their checksums."""
-        return LmdbKeyspace(str(self._store_path), self._limits.map_bytes)
+        return LmdbKeyspace(str(file), self._limits.map_bytes)
 
     # replica.ports.StateMachine.
 
@@ -296,10 +300,11 @@ class StoreDriver:
                 return
             self.on_store_replaced()
             self.store.close()
+            await run(self.snapshot_thread, self.put_damaged_store_aside)
             path = str(self._store_path)
             await self._when_there_is_room(lambda: run(self.snapshot_thread, install, received, path))
             self.store = self._open(
-                await self._when_there_is_room(lambda: run(self.snapshot_thread, self._open_keyspace))
+                await self._when_there_is_room(lambda: run(self.snapshot_thread, self._open_keyspace, self._store_path))
             )
         finally:
             self._replacing = False
@@ -311,6 +316,12 @@ class StoreDriver:
         self.snapshots_installed += 1
         log.info("installed a snapshot at index %d, %d bytes", meta.index, meta.size_bytes)
         self.on_snapshot_installed(meta, True)
+
+    def put_damaged_store_aside(self) -> None:
+        """Call it in the thread for snapshots, once a leader sends one. Does nothing without a damaged store. Raises OSError."""
+        if self._put_aside is not None:
+            self._put_aside()
+            self._put_aside = None
 
     async def _when_there_is_room(self, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat a step that fails for lack of space or open files: without its store this member can only wait."""

@@ -209,8 +209,8 @@ def test_a_full_disk_delays_the_new_log_and_loses_nothing():
     [
         ("self_repair is off", "replace this member"),
         ("an older version has run", "replace this member"),
-        ("it is alone", "run `raftkv recover`"),
-        ("the others are learners", "run `raftkv recover`"),
+        ("it is alone", "run `raftkv recover --without-log`"),
+        ("the others are learners", "run `raftkv recover --without-log`"),
     ],
 )
 def test_a_member_that_cannot_repair_its_log_stops_and_changes_nothing(how, advice):
