@@ -44,6 +44,7 @@ class DaemonConfig:
     listen_metrics: str | None
     initial_cluster: Mapping[str, str]  # member name -> peer address; empty when it was not given
     join: tuple[str, ...]  # client addresses; empty when it was not given
+    found_without: tuple[str, ...]  # names of members
     join_user: str | None = field(repr=False)
     cert_file: str | None
     key_file: str | None
@@ -234,6 +235,8 @@ def _check_together(values: Mapping[str, Any], given: Mapping[str, _Given]) -> N
         )
     if values["listen"] == values["listen_peer"]:
         raise ConfigError(f'{label("listen_peer")}: must differ from --listen, is "{values["listen_peer"]}" too')
+    if unknown := [name for name in values["found_without"] if name not in values["initial_cluster"]]:
+        raise ConfigError(f"{label('found_without')}: must name members of --initial-cluster, is {_show(unknown[0])}")
     _check_tls(values, label, "")
     _check_tls(values, label, "peer_")
 

@@ -1,14 +1,15 @@
 """How a member without data becomes part of a cluster: it founds a new one with others, or joins an existing one.
 
 One configuration serves all starts. `initial_cluster` says which members found the cluster; `join` says where to ask
-whether it exists already. If it does, the member asks the leader to add it.
+whether it exists already. If it does, the member asks the leader to add it. If no cluster is found, the member starts
+as a founder, and waits for the other founders (founding.py).
 
 A member that has lost its data has forgotten its votes and the entries that it acknowledged. If it went on under its old
 id, it could help to elect a leader that lacks acknowledged writes. Two rules prevent that:
 
 - The others know the random incarnation of each member's data directory, and accept no votes and no acknowledgements
-  from another one (PeerRegistry). This holds even if an emptied member reaches no other member and founds the cluster
-  again: a majority refuses it, and it starts again here.
+  from another one (PeerRegistry). This holds even if an emptied member reaches no other member and starts as a
+  founder: it is refused, and starts again here.
 - It gets a new id, and only after an operator has removed the old member. The removal is committed by members that have
   their data. The new one begins as a learner, and votes once it holds the log.
 
@@ -16,17 +17,18 @@ The incarnation is saved before it is sent, so that a crash and restart add one 
 """
 
 import asyncio
+import contextlib
 import logging
 import secrets
 import shutil
-from itertools import cycle
+from itertools import compress, cycle
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Callable, Final
 
 import msgpack
 
 from raftkv.daemon.config import DaemonConfig
-from raftkv.daemon.host.systemd import notify
+from raftkv.daemon.standby import Standby
 from raftkv.daemon.storage import json_files
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import Membership, load_membership, save_membership
@@ -44,10 +46,11 @@ from raftkv.errors import (
     ProtocolError,
     QuorumWouldBeLost,
     RaftKVError,
+    Unreachable,
     Unsupported,
     UserEmpty,
 )
-from raftkv.repairs import REPLACE_MEMBER
+from raftkv.repairs import REPLACE_MEMBER, WAITS_TO_JOIN
 from raftkv.transport.addresses import split_address
 from raftkv.wire.commands import OK, Answer, Command, error_of
 from raftkv.wire.protocol import AUTHENTICATE, CHANGE_MEMBERS, HELLO, MEMBERS, PREFACE, hello_options
@@ -57,6 +60,7 @@ log = logging.getLogger("raftkv.joining")
 ANSWER_SECONDS_MAX: Final = 10.0
 SEARCH_SECONDS_MAX: Final = 2.0
 RETRY_SECONDS: Final = 0.5
+SEARCH_AGAIN_SECONDS: Final = 2.0
 ANSWER_BYTES_MAX: Final = 1 << 20
 FILE_NAME: Final = "joining.json"
 
@@ -87,13 +91,12 @@ async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> 
         forget_membership(directory, membership)
     elif not directory.is_new():
         raise Corruption(f"{path} has a log but no member.json: {REPLACE_MEMBER}")
-    elif not config.join or (
-        not joining and config.name in config.initial_cluster and not await _finds_cluster(config)
-    ):
+    elif not config.join or (not joining and config.name in config.initial_cluster and not await _find_cluster(config)):
         membership = found(config)
         save_membership(path, membership)
         return membership
-    return await join(config, path)
+    async with Standby(config, WAITS_TO_JOIN) as standby:
+        return await join(config, path, lambda reason: standby.say(f"{WAITS_TO_JOIN}: {reason}"))
 
 
 def found(config: DaemonConfig) -> Membership:
@@ -132,11 +135,13 @@ def _delete_data(directory: DataDirectory) -> None:
         (directory.path / name).unlink(missing_ok=True)
 
 
-async def join(config: DaemonConfig, directory: Path) -> Membership:
+async def join(
+    config: DaemonConfig, directory: Path, on_waiting: Callable[[str], None] = lambda reason: None
+) -> Membership:
     """Have this member added to the cluster and save its membership.
 
     Retries until there is an answer. Raises RaftKVError if refused. If the configuration serves other starts, too, this
-    member waits until an operator has removed its predecessor.
+    member waits until an operator has removed its predecessor. `on_waiting` gets the reason after each attempt that fails.
     """
     assert config.join, "there is a member to ask"
     incarnation = _load_joining(directory).get("incarnation")
@@ -146,13 +151,16 @@ async def join(config: DaemonConfig, directory: Path) -> Membership:
     command = [CHANGE_MEMBERS, {"add": [[config.name, config.advertise_peer, None, incarnation]]}]
     others = [address for address in config.join if address != config.advertise]
     addresses, leaders, said = cycle(others or config.join), list[str](), set[str]()
+    refused_by = ""  # the address of the last refusal
     while True:
         is_named = bool(leaders)  # another member says that this one leads
         address = leaders.pop() if is_named else next(addresses)
         try:
             answer = await _ask(address, config, command)
         except _NO_ANSWER as error:
-            _say(said, f"{address} does not answer: {error or type(error).__name__}")
+            reason = f"{address} does not answer: {error or type(error).__name__}"
+            # The refusal of a member says more than the silence of another one.
+            is_news = refused_by in ("", address)
         else:
             if answer[0] == OK:
                 return _save(config, directory, incarnation, answer[1])
@@ -165,10 +173,11 @@ async def join(config: DaemonConfig, directory: Path) -> Membership:
                 if not is_named:
                     continue
                 # It names another one in turn. During an election two members may name each other: pause before that.
-            _say(said, f"{address}: {refusal.message}{_advice(refusal, config)}")
-            if isinstance(refusal, MembershipRefused):
-                # Otherwise `systemctl start` would not return, and the operator could not type the command.
-                notify(f"READY=1\nSTATUS=waits for `raftkv member remove {config.name}`")
+            reason = f"{address}: {refusal.message}{_advice(refusal, config)}"
+            is_news, refused_by = True, address
+        _say(said, reason)
+        if is_news:
+            on_waiting(reason)
         await asyncio.sleep(RETRY_SECONDS)
 
 
@@ -182,13 +191,27 @@ def _is_final(refusal: RaftKVError, config: DaemonConfig) -> bool:
 
 
 def _advice(refusal: RaftKVError, config: DaemonConfig) -> str:
-    if not isinstance(refusal, MembershipRefused):
+    if not isinstance(refusal, MembershipRefused) or isinstance(refusal, QuorumWouldBeLost):
         return ""
     return f". This data directory is empty: run `raftkv member remove {config.name}`, and this member joins by itself"
 
 
-async def _finds_cluster(config: DaemonConfig) -> bool:
-    """Whether a member at one of the `join` addresses belongs to a cluster. Raises ClusterMismatch."""
+async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]) -> None:
+    """Ask at the `join` addresses until a member of a cluster answers, and call `on_found` with its address.
+
+    For a founder that waits: the members of `initial_cluster` may all have been replaced by others.
+    """
+    while True:
+        await asyncio.sleep(SEARCH_AGAIN_SECONDS)
+        # A cluster with another name is no reason to end the wait. It ends the next start, with a message.
+        with contextlib.suppress(ClusterMismatch, ConfigError):
+            if address := await _find_cluster(config):
+                on_found(address)
+                return
+
+
+async def _find_cluster(config: DaemonConfig) -> str:
+    """The first `join` address whose member belongs to a cluster; empty if there is none. Raises ClusterMismatch."""
 
     async def is_member(address: str) -> bool:
         try:
@@ -203,7 +226,8 @@ async def _finds_cluster(config: DaemonConfig) -> bool:
             raise error
         return False
 
-    return any(await asyncio.gather(*map(is_member, config.join)))
+    found = await asyncio.gather(*map(is_member, config.join))
+    return next(compress(config.join, found), "")
 
 
 async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
@@ -248,6 +272,9 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
             for request_id, asked in enumerate(commands, start=1):
                 writer.write(msgpack.packb([request_id, int(ANSWER_SECONDS_MAX * 900), asked]))
                 answer = await _answer(reader, unpacker, request_id)
+                if answer[0] != OK and answer[1] == Unreachable.code:
+                    # Its reason must not become part of this one's, or two members that wait would quote each other forever.
+                    raise ConnectionRefusedError("the process there runs no member at present")
                 if answer[0] != OK and not (asked[0] == AUTHENTICATE and answer[1] == AuthNotEnabled.code):
                     break
             return answer

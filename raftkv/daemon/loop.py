@@ -22,7 +22,7 @@ from raftkv.daemon.storage.journal import WalJournal
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.errors import Corruption, DiskFailure, Internal, NoSpace, RaftKVError
 from raftkv.raft.effects import RoleChange
-from raftkv.raft.messages import AppendEntries, Message, SnapshotMeta
+from raftkv.raft.messages import AppendEntries, Heartbeat, Message, SnapshotMeta
 from raftkv.raft.node import Raft
 from raftkv.replica.groups import Group
 from raftkv.replica.ports import SnapshotReader
@@ -132,6 +132,9 @@ class ReplicaLoop:
         self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
         self.on_housekeeping: Callable[[], None] = lambda: None
         self.before_first_election: Callable[[], None] = lambda: None  # stops this member if the cluster exists
+        # While it waits to found a cluster (founding.py), the core gets neither ticks nor messages, and so gives no vote.
+        self.is_waiting = False
+        self.on_leader_while_waiting: Callable[[NodeId], None] = lambda leader: None  # may end the wait
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
         service.on_leader_change = self._on_leader_change
@@ -169,7 +172,7 @@ class ReplicaLoop:
 
     def on_messages(self, messages: Sequence[Any]) -> None:
         """All messages of one read from a peer's socket."""
-        if self._stopped:
+        if self._stopped or (self.is_waiting and not self._ends_waiting(messages)):
             return
         # A turn that is scheduled already takes these messages along. Otherwise it follows here, not in the next iteration.
         run_queue = self._run_queue
@@ -199,6 +202,11 @@ class ReplicaLoop:
             self._turn()
         elif was_idle:
             run_queue.is_awake = False
+
+    def _ends_waiting(self, messages: Sequence[Any]) -> bool:
+        if any(type(message) in (AppendEntries, Heartbeat) for message in messages):
+            self.on_leader_while_waiting(messages[0].source)
+        return not self.is_waiting
 
     def on_peer_connected(self, node_id: NodeId) -> None:
         """A link to that peer is open: the first election of a new cluster begins soon."""
@@ -324,7 +332,8 @@ class ReplicaLoop:
             if self._ticks % MEMORY_TICKS == 0 and self._memory.check():
                 self._check_resources()
             self._replica.compare_digests()
-            self._raft.tick()
+            if not self.is_waiting:
+                self._raft.tick()
             self.leadership.tick()
             self._service.tick(monotonic_ms())
         except BaseException as error:

@@ -130,6 +130,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
             )
             notify("READY=1")  # without it, systemd takes this end for a failure
             return 0
+        if config.found_without and membership.cluster_id:
+            log.warning("the cluster exists: remove found_without, or lost disks could lead to a new, empty cluster")
         member = await _open(config, membership, directory)
         stopped = _on_stop_signals(loop)
         # Objects loaded so far stay alive: exclude them from garbage collection, and collect the rest less often than

@@ -12,9 +12,11 @@ import raftkv
 from raftkv.daemon.auth.authenticator import Authenticator
 from raftkv.daemon.client_port import build_client_port, build_etcd_server, build_health_port
 from raftkv.daemon.config import DaemonConfig
+from raftkv.daemon.founding import Action, FoundingWait
 from raftkv.daemon.host.control_group import CpuQuota
 from raftkv.daemon.host.memory import MemoryTrimmer, find_trim
 from raftkv.daemon.host.memory_limits import MemoryCheck
+from raftkv.daemon.joining import wait_for_cluster
 from raftkv.daemon.loop import PeerNetwork, ReplicaLoop, monotonic_ms
 from raftkv.daemon.metrics.metrics import Counters
 from raftkv.daemon.metrics.recent import RecentSamples
@@ -45,6 +47,7 @@ from raftkv.transport.handshake import FOUNDED, UNKNOWN, Refused
 from raftkv.transport.handshake import Identity as PeerIdentity
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.peers import PeerTransport
+from raftkv.units import NodeId
 from raftkv.wal.frame import Identity
 from raftkv.wal.wal import Wal
 from raftkv.wire.commands import Answer, failure
@@ -58,8 +61,8 @@ TICK_MS = 25
 class Member:
     """A running member. Its parts are public: status, metrics and the client protocols read them.
 
-    `removed` is resolved when it was removed from the cluster. `rejected`: a majority refuses it, and it has never been part of
-    the cluster, but could join it.
+    `removed` is resolved when it was removed from the cluster. `rejected`: it was about to found a cluster that exists
+    already, has no data of it, and could join it.
     """
 
     def __init__(
@@ -84,6 +87,9 @@ class Member:
         self.memory, self.cpu_quota = MemoryCheck(), CpuQuota(loop.time)
         self._make_replica(draw_ticks)
         self._make_peers(peer_port_tls)
+        self._cluster_search: asyncio.Task[None] | None = None
+        if config.join and not self._has_data:
+            self._set_founding(FoundingWait(membership, config.found_without, self.peers.statistics, loop.time))
 
         storage, journal = self.storage, self.journal
         self.backups = Backups(
@@ -128,6 +134,9 @@ class Member:
             raise ConfigError(f"cannot listen: {error}") from error
         self._network.transport = self.peers
         self.peer_registry.sync_links(self.peers)
+        if self.founding is not None:
+            self._cluster_search = self._loop.create_task(wait_for_cluster(self.config, self.founding.on_cluster_found))
+            self._check_founding()  # it may have no other member to wait for
         self.replica_loop.start()
         self.comparison.start(self.replica_loop.fail)
         self.authenticator.start()
@@ -142,6 +151,8 @@ class Member:
     async def shut_down(self, deadline: float) -> None:
         """Transfer leadership, finish requests, close, sync. `deadline` (loop time) limits the first two."""
         self.view.closing.set()
+        if self._cluster_search is not None:
+            self._cluster_search.cancel()
         if self._upkeep is not None:
             self._upkeep.stop()
         self.peers.announce_stop()
@@ -163,6 +174,11 @@ class Member:
         await self.journal.stop()
         await self.storage.close(self.journal.durable_index)
         log.info("stopped")
+
+    @property
+    def founding(self) -> FoundingWait | None:
+        """None unless this member waits for the others before it founds a cluster."""
+        return self.peer_registry.founding
 
     # For the client protocols (daemon/api/native.py).
 
@@ -263,6 +279,7 @@ class Member:
             memory=self.memory,
         )
         self.replica_loop.before_first_election = self._check_founding
+        self.replica_loop.on_leader_while_waiting = self._on_leader_while_waiting
         self.replica_loop.on_housekeeping = self._on_housekeeping
 
     def _new_service(self) -> Service:
@@ -319,17 +336,43 @@ class Member:
 
     # Events.
 
+    @property
+    def _has_data(self) -> bool:
+        """Whether this member belongs to a cluster. Its store may be empty all the same, because it was lost."""
+        raft = self.raft
+        return bool(self.storage.store.cluster_id or self.membership.cluster_id or raft.log.last_index or raft.lacks_before)
+
+    def _set_founding(self, founding: FoundingWait | None) -> None:
+        self.peer_registry.founding = founding
+        self.replica_loop.is_waiting = founding is not None
+
     def _check_founding(self) -> None:
+        """End the wait for the other founders if their answers allow it, and do not found a cluster that exists."""
         if not self.storage.store.cluster_id:
             self.peer_registry.check_refusals(self.peers)
+        if self.founding is None or self.rejected.done():
+            return
+        action, members = self.founding.decide()
+        if action is Action.WAIT:
+            self.founding.log_reason()
+        elif action is Action.JOIN:
+            self._on_refused(Refused(FOUNDED, f"{', '.join(members)} belongs to a cluster that exists already"))
+        else:
+            assert self._cluster_search is not None, "the member has started"
+            self._cluster_search.cancel()
+            self._set_founding(None)
+
+    def _on_leader_while_waiting(self, leader: NodeId) -> None:
+        assert self.founding is not None, "the member waits"
+        self.founding.on_leader_message(leader)
+        self._check_founding()
 
     def _on_refused(self, refused: Refused) -> None:
-        """A majority refuses this member, because it knows another incarnation of it, or none.
+        """The cluster refuses this member, because it knows another incarnation of it, or none.
 
-        If it has no cluster id either, it has applied nothing, and none of its votes was accepted.
+        If it has no data either, it has acknowledged nothing, and none of its votes was accepted.
         """
-        has_data = self.storage.store.cluster_id or self.raft.lacks_store
-        if has_data or refused.code not in (UNKNOWN, FOUNDED) or not self.config.join:
+        if self._has_data or refused.code not in (UNKNOWN, FOUNDED) or not self.config.join:
             self.replica_loop.fail(ClusterMismatch(refused.message))
         elif not self.rejected.done():
             log.warning("%s. This member has no data of the cluster: it joins as a new one", refused.message)
@@ -341,7 +384,10 @@ class Member:
         return raft.role == LEADER and raft.committed_in_term and not self.view.is_closing
 
     def _on_housekeeping(self) -> None:
-        self._quorum.report_changes()
+        if self.founding is None:
+            self._quorum.report_changes()
+        else:
+            self._check_founding()
         self._care_for_data()
         self.reports.tick(time.time())
         if self._upkeep is not None:

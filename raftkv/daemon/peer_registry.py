@@ -9,6 +9,7 @@ them stop.
 from pathlib import Path
 from typing import Callable, Collection
 
+from raftkv.daemon.founding import FoundingWait
 from raftkv.daemon.storage.member_file import Incarnations, Membership
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.raft.node import Raft
@@ -40,6 +41,7 @@ class PeerRegistry:
         self._on_refused = on_refused
         self._on_removed = on_removed
         self._removed_count = 0
+        self.founding: FoundingWait | None = None  # while this member waits to found a cluster
         if tls is not None:
             tls.known_members = self.known_members
 
@@ -62,27 +64,39 @@ class PeerRegistry:
         """
         store, node_id = self._storage.store, hello.node_id
         known = self.known_members()
+        cluster_id = store.cluster_id or self._membership.cluster_id  # the second one outlasts the loss of the store
         not_a_member = f"member {hello.name!r} ({node_id:x}) {WORDS[UNKNOWN]}"
+        if self.founding is not None:
+            self.founding.on_hello(hello)
         if store.is_removed(node_id):
             if hello.cluster_id:
                 return Refused(REMOVED, f"member {hello.name!r} {WORDS[REMOVED]}")
             # REMOVED would stop it for good, and it may belong to the cluster from which this one was recovered.
             message = f"{not_a_member}, and does not know its cluster id yet"
-        elif node_id in known or (hello.cluster_id and (store.cluster_id or self._membership.cluster_id)):
+        elif node_id in known or (hello.cluster_id and cluster_id):
             name = known[node_id][0] if node_id in known else hello.name
             # The log's record comes first: a member has it even if it never met this peer.
             expected = next((one["incarnation"] for one in store.members() if one["id"] == node_id), None)
             if expected is None:
-                expected = self._incarnations.first_seen(node_id, name, hello.incarnation)
+                # A member that waits has counted no vote of this peer, which may now be back with its real volume.
+                may_change = self.founding is not None
+                expected = self._incarnations.first_seen(node_id, name, hello.incarnation, may_change=may_change)
             if hello.incarnation == expected:
                 return None
-            repair = f"run `raftkv member remove {name}`, delete its data directory and start it with --join"
-            message = f"member {name}: {DISK_REPLACED} (another incarnation): {repair}"
+            message = f"member {name}: {DISK_REPLACED} (another incarnation): {self._repair_of_replaced(name)}"
+        elif hello.cluster_id:
+            message = f"{not_a_member} as far as {self._membership.name} knows, which has no data yet"
         else:
             message = not_a_member
-        if store.cluster_id and not hello.cluster_id:
+        if cluster_id and not hello.cluster_id:
             return Refused(FOUNDED, f"{message}. {WORDS[FOUNDED]}")
         return Refused(UNKNOWN, message)
+
+    def _repair_of_replaced(self, name: str) -> str:
+        """Only a leader shows that a majority has the data. Without one, any data directory may hold the last copy."""
+        if self._raft.leader != NO_NODE:
+            return f"run `raftkv member remove {name}`, delete its data directory and start it with --join"
+        return f"{self._membership.name} knows no leader, so keep all data directories, and run `raftkv doctor`"
 
     def sync_links(self, peers: PeerTransport) -> None:
         """Keep links to all known members, and close those to former ones."""

@@ -120,6 +120,14 @@ def read_addresses(raw: Any) -> tuple[str, ...]:
     return tuple(dict.fromkeys(map(read_address, texts)))
 
 
+def read_names(raw: Any) -> tuple[str, ...]:
+    """NAME,NAME, or a list in the file."""
+    texts = [text.strip() for text in raw.split(",")] if isinstance(raw, str) else raw
+    if not isinstance(texts, list) or not texts or not all(map(is_name, texts)):
+        raise ValueError("must be NAME,NAME,...")
+    return tuple(dict.fromkeys(texts))
+
+
 def read_members(raw: Any) -> Mapping[str, str]:
     """n1=HOST:PORT,n2=HOST:PORT, or a table in the file, as a mapping."""
     if isinstance(raw, str):
@@ -228,6 +236,7 @@ class OneOf:
 
 _METAVARS: Final[Mapping[Callable[[Any], Any], str]] = {
     read_name: "NAME",
+    read_names: "NAME,...",
     read_path: "FILE",
     read_address: "HOST:PORT",
     read_addresses: "HOST:PORT,...",
@@ -276,7 +285,13 @@ _OWN: Final = (
         "join",
         read_addresses,
         (),
-        "client addresses of members of the cluster to join; with initial_cluster: to join if the cluster exists already",
+        "client addresses of members of the cluster to join; with initial_cluster: to join if the cluster exists already, and a new one is founded only when all its members have answered that they are empty",
+    ),
+    Setting(
+        "found_without",
+        read_names,
+        (),
+        "members of initial_cluster whose answer is not awaited before a new cluster is founded; only for a first start at which they cannot run",
     ),
     Setting(
         "join_user",

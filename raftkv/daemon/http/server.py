@@ -133,6 +133,22 @@ def build_health_server(view: MemberStatusView) -> "HttpServer":
     return _new_server(handle, None, 0)
 
 
+def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
+    """For a process that runs no member: it is live, and refuses everything else. Needs a running event loop."""
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        check = request.path.split("/")[1:2]
+        if check == ["livez"]:
+            return web.Response(text="ok\n")
+        if check == ["readyz"]:
+            return web.Response(text=f"[-]ready failed: {reason()}\n", status=503)
+        if check == ["health"]:
+            return _json({"health": "false", "reason": reason()}, 503)
+        return error_response(503, "unreachable", reason())
+
+    return _new_server(handle, None, BODY_BYTES_MAX)
+
+
 def _new_server(
     answer_request: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
     budget: BufferBudget | None,

@@ -241,6 +241,8 @@ class MemberStatusView:
     def _own_errors(self) -> list[str]:
         """Errors of this member itself, without alarms and the lack of a leader."""
         found = self._member.replica_loop.errors() + self._member.peer_registry.conflicts(self._member.peers)
+        if self._member.founding is not None:
+            found.append(f"founding: {self._member.founding.reason()}")
         if self._raft.lacks_store:
             found.append(f"repairing: {NO_WHOLE_STORE if self._raft.is_leader else LACKS_STORE}")
         if self._raft.lacks_before:
@@ -260,6 +262,8 @@ class MemberStatusView:
         raft = self._raft
         if self.is_closing:
             return False, "shutting down"
+        if self._member.founding is not None:
+            return False, self._member.founding.reason()
         if self._member.peer_registry.is_outnumbered(self._member.peers):
             return False, "members of another cluster with this name expect their member here"
         if raft.leader == NO_NODE:
@@ -283,7 +287,8 @@ class MemberStatusView:
         return {
             "protocol": PROTOCOL_VERSION,
             "version": raftkv.__version__,
-            "cluster_id": self._storage.store.cluster_id,
+            # Also without its store: an empty member that asks must not conclude that there is no cluster.
+            "cluster_id": self._storage.store.cluster_id or self._member.membership.cluster_id,
             "cluster_name": self._member.cluster_name,
             "member_id": self._raft.node_id,
             "member_name": self._member.membership.name,

@@ -96,12 +96,14 @@ class Incarnations:
         """Whether another member was ever seen."""
         return bool(self._seen)
 
-    def first_seen(self, node_id: NodeId, name: str, incarnation: int) -> int:
+    def first_seen(self, node_id: NodeId, name: str, incarnation: int, *, may_change: bool = False) -> int:
         """The incarnation that a peer had at its first connection. That of a new peer is saved.
 
-        Raises Overloaded if it cannot be saved: the peer is not accepted then, but may try again.
+        With `may_change` this connection counts as the first one. Raises Overloaded if the incarnation cannot be saved:
+        the peer is not accepted then, but may try again.
         """
-        if str(node_id) not in self._seen:
+        known = self._seen.get(str(node_id))
+        if known is None or (may_change and known != incarnation):
             seen = {**self._seen, str(node_id): incarnation}
             try:
                 json_files.write(self._path, seen)
