@@ -3,6 +3,7 @@
 from typing import Any, Container, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
+from raftkv.repairs import DIRECTORY_LOST, WAITS_TO_JOIN
 
 PROBLEM, NOTICE = "problem", "notice"
 UNREACHABLE = "unreachable"
@@ -13,19 +14,39 @@ CERTIFICATE_DAYS_MIN = 14
 THROTTLED_PERCENT_MAX = 25  # as in the log of a member
 FSYNC_MS_MAX = 100  # as in the alert RaftkvSlowFsync
 
+KEEP_DATA = "keep all data directories, and remove no member, until a majority of the cluster is healthy"
+ONE_OF_TWO = (
+    "find out which cluster has the current data; stop the members of the other, move their data directories aside, and"
+    " start them with --join"
+)
+
 REPAIRS = {
-    "diverged": "stop that member, run `raftkv member remove NAME`, delete its data directory and start it again",
     "overloaded": "raise its memory limit, or spread the clients over all members; writes go on by themselves",
     "no_snapshot": "free space on its disk for a copy of the store: the snapshot is then made by itself",
     "disk_stalled": "check the disk of that member; leadership has been transferred",
     "corrupt_alarm": "find the cause, then run `etcdctl alarm disarm`",
     "alarm": "find the cause, then run `etcdctl alarm disarm`",
     "repairing": "wait: it gets what it lacks from the others; a majority must run, and one member must have a whole store",
-    "second_cluster": "see docs/deployment.md, Restore a backup",
+    "second_cluster": ONE_OF_TWO,
+    "older_data": (
+        "do not empty or remove a member with the older data: it may have the only copy. If that data is needed: stop the"
+        " members of the younger cluster, and move their data directories aside. If the older cluster has no majority then,"
+        " run `raftkv recover --data-dir DIR` on its stopped member. Start it first, then the others with --join"
+    ),
+    "founding": (
+        "start the members that it waits for. If the cluster has had data, check that their volumes are mounted. If the"
+        " cluster is new and a member cannot be started: start the others with --found-without NAME"
+    ),
     "no_connection": "start the members that are missing; the others must reach each other at their announced addresses (advertise_peer), for which their certificates must be valid (docs/tls.md)",
-    "duplicate_member": "stop the second process and delete its data directory",
 }
 """By the code that an error of the status begins with."""
+
+REPAIRS_WITH_MAJORITY = {
+    "diverged": "stop that member, run `raftkv member remove NAME`, delete its data directory and start it again",
+    "duplicate_member": "stop the second process and delete its data directory",
+}
+"""Like REPAIRS, for those that delete data. They are given only while a healthy majority has that data."""
+REPAIRS_WITHOUT_MAJORITY = {"diverged": KEEP_DATA, "duplicate_member": f"stop the second process; {KEEP_DATA}"}
 
 CLIENT_REPAIRS = {
     "client_connections_max": "close clients of this member, or raise its limit of open files and client_connections_max",
@@ -69,21 +90,48 @@ class Finding(NamedTuple):
 def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
     """`rows`: as of Client.status. `members`: the member table; empty if it is not known."""
     answering = [row for row in rows if row["role"] != UNREACHABLE]
+    has_majority = _has_healthy_majority(rows, members)
+    # Each member of a younger cluster reports the same older one.
+    errors = dict.fromkeys(finding for row in answering for finding in _errors(row, has_majority))
     return [
-        *_quorum(answering, members),
-        *_silent(rows, members),
+        *_quorum(rows, members),
+        *_silent(rows, members, has_majority),
         *_clusters(answering),
-        *(finding for row in answering for finding in _errors(row)),
+        *errors,
         *_cut_off(answering, members),
         *_lag(answering),
         *(finding for row in answering for finding in _resources(row)),
-        *_membership(members, {row["id"] for row in answering}),
+        *_membership(members, {row["id"] for row in answering}, has_majority),
         *_versions(answering),
     ]
 
 
-def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
-    can_remove = _has_leader(rows)
+def _codes(row: Mapping[str, Any]) -> set[str]:
+    return {str(error).partition(":")[0] for error in row["errors"]}
+
+
+def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> bool:
+    """Whether a majority of the voters answers with all of its data and a leader, and there is no sign of a second cluster.
+
+    Only then can the data of another member be given up.
+    """
+    answering = [row for row in rows if row["role"] != UNREACHABLE]
+    has_rival = any(_codes(row) & {"older_data", "second_cluster"} for row in answering) or any(
+        "belongs to cluster" in str(error) for row in rows for error in row["errors"]
+    )
+    if has_rival or _clusters(answering) or not _has_leader(answering):
+        return False
+    # Without the member table, every member that the others have named counts as a voter.
+    voters = {member.id for member in members if member.voter} or {
+        row["id"] for row in rows if row["id"] and row["role"] != "learner"
+    }
+    healthy = {row["id"] for row in answering if not _codes(row) & {"no_leader", "no_quorum", "repairing", "founding"}}
+    return len(voters & healthy) > len(voters) // 2
+
+
+def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_majority: bool) -> list[Finding]:
+    # A founder that has never run in this cluster has no address. If it has data, that is of an older cluster.
+    never_ran = {member.id for member in members if not member.address}
     announced = {member.id for member in members if not member.address and not member.voter}
     found = []
     for row in rows:
@@ -91,6 +139,9 @@ def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
             continue
         reason = "; ".join(map(str, row["errors"]))
         subject = row["name"] or row["endpoint"]
+        if standby := _standby(subject, reason, has_majority):
+            found.append(standby)
+            continue
         own = next((repair for part, repair in CLIENT_REPAIRS.items() if part in reason), "")
         if own == CLIENT_REPAIRS["no TLS:"] and any(other["role"] != UNREACHABLE for other in rows):
             own = "replace its certificate files: the CA in --cacert signed those of other members, but not this one"
@@ -99,9 +150,14 @@ def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
             continue
         if members and not row["id"]:
             repair = "no member of the cluster has this address: start the member with --join, or correct --endpoints"
+        elif row["id"] in never_ran or reason == "no address is known":
+            repair = (
+                "it has never run in this cluster: start it. If it is refused, do not empty it: it may have the only copy of"
+                " an older cluster's data, and its log says what to do"
+            )
         else:
             repair = START_AGAIN
-            if can_remove:
+            if has_majority and row["id"]:
                 repair += (
                     f". If its disk is lost: `raftkv member remove {row['name'] or 'NAME'}`, then start it with an empty"
                     " data directory and --join"
@@ -112,18 +168,50 @@ def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
     return found
 
 
+def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
+    """A process that runs no member refuses the request for its status, and says why. None for other reasons."""
+    if WAITS_TO_JOIN in reason:
+        repair = (
+            "it joins by itself, once the step that it names is done"
+            if has_majority
+            else "if its volume is not mounted, mount it and restart the member. Otherwise it joins once the cluster has a leader"
+        )
+    elif DIRECTORY_LOST in reason:
+        repair = (
+            "the others have the data. If its directory cannot be put back: stop it, move away what is left, start it with"
+            f" --join, and run `raftkv member remove {subject}`"
+            if has_majority
+            else "copy each saved backup to a safe place. If no majority has its data directory any more: restore the backup"
+            " with the highest revision (docs/deployment.md, Restore a backup)"
+        )
+    else:
+        return None
+    return Finding(PROBLEM, subject, f"does not serve: {reason}", repair)
+
+
 def _has_leader(rows: Sequence[Mapping[str, Any]]) -> bool:
     """Also if this client cannot ask it, for example because its certificate has expired."""
     return any(row["role"] == "leader" or row.get("leader") for row in rows)
 
 
-def _quorum(answering: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
+def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> list[Finding]:
+    # Members that wait to found a cluster say so themselves.
+    answering = [row for row in rows if row["role"] != UNREACHABLE and "founding" not in _codes(row)]
     if not answering or _has_leader(answering):
         return []
     voters = {member.id for member in members if member.voter}
     present, needed = len(voters & {row["id"] for row in answering}), len(voters) // 2 + 1
     if damaged := _damaged(answering):
         return [damaged]
+    if emptied := [row["name"] or row["endpoint"] for row in rows if WAITS_TO_JOIN in "".join(map(str, row["errors"]))]:
+        names = ", ".join(row["name"] for row in answering)
+        text = f"has no leader: its data is on {names}, and the data directory is empty on {', '.join(emptied)}"
+        repair = (
+            f"do not empty or remove {names}. Mount the missing volumes, and start the members that are down. Only if a"
+            " majority of the disks is lost for good: stop a member with the data, run `raftkv recover --data-dir DIR` and"
+            " start it again; the empty members then join it"
+        )
+        return [Finding(PROBLEM, "cluster", text, repair)]
     if not voters or present >= needed:
         return [Finding(PROBLEM, "cluster", "has no leader", "wait for the election; if it repeats, check the network")]
     text = f"has no quorum: {present} of {len(voters)} voters answer, {needed} are needed"
@@ -159,16 +247,18 @@ def _clusters(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
     if len(by_id) < 2:
         return []
     text = "; ".join(f"{', '.join(names)} to {cluster_id}" for cluster_id, names in by_id.items())
-    repair = "keep the one with the current data; stop the members of the other and delete their data directories"
-    return [Finding(PROBLEM, "cluster", f"the endpoints belong to different clusters: {text}", repair)]
+    return [Finding(PROBLEM, "cluster", f"the endpoints belong to different clusters: {text}", ONE_OF_TWO)]
 
 
-def _errors(row: Mapping[str, Any]) -> list[Finding]:
+def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
+    repairs = REPAIRS | (REPAIRS_WITH_MAJORITY if has_majority else REPAIRS_WITHOUT_MAJORITY)
     found = []
     for error in map(str, row["errors"]):
         code, _, text = error.partition(": ")
         if code in ("no_leader", "no_quorum"):
             continue  # of the cluster, not of this member
+        if code == "no_connection" and "founding" in _codes(row):
+            continue  # that error names the same members
         if code == "no_space":
             over_quota = text.startswith("over the quota")
             repair = (
@@ -177,8 +267,8 @@ def _errors(row: Mapping[str, Any]) -> list[Finding]:
                 else "free space on its disk, or raise the disk quota of its user; writes go on by themselves"
             )
         else:
-            repair = REPAIRS.get(code, "see the log of that member, and docs/errors.md")
-        found.append(Finding(PROBLEM, row["name"], error, repair))
+            repair = repairs.get(code, "see the log of that member, and docs/errors.md")
+        found.append(Finding(PROBLEM, "cluster" if code == "older_data" else row["name"], error, repair))
     return found
 
 
@@ -196,7 +286,7 @@ def _cut_off(answering: Sequence[Mapping[str, Any]], members: Sequence[Member]) 
             " (advertise_peer, initial_cluster)",
         )
         for row in answering
-        if any(str(error).partition(":")[0] in ("no_leader", "no_quorum") for error in row["errors"])
+        if _codes(row) & {"no_leader", "no_quorum"}
     ]
 
 
@@ -248,12 +338,14 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
     return found
 
 
-def _membership(members: Sequence[Member], answering: Container[int]) -> list[Finding]:
+def _membership(members: Sequence[Member], answering: Container[int], has_majority: bool) -> list[Finding]:
     found = []
     for member in members:
         name = member.name or member.peer_address
         if not member.address and not member.voter and member.id not in answering:
-            repair = f"start it with --join, or run `raftkv member remove {member.name or member.id}`"
+            repair = "start it with --join"
+            if has_majority:
+                repair += f", or run `raftkv member remove {member.name or member.id}`"
             found.append(Finding(NOTICE, name, "was added and has never started", repair))
         elif not member.voter:
             repair = f"it gets its vote once it has caught up; if it was added with --learner: `raftkv member promote {name}`"

@@ -8,6 +8,7 @@ asyncio, lmdb or aiohttp, because the command line loads it to parse `raftkv ser
 """
 
 import json
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Mapping
@@ -28,6 +29,8 @@ FILE_BYTES_MAX = 1 << 20
 HEARTBEATS_PER_ELECTION_TIMEOUT_MIN = 3
 
 _SHOWN_CHARACTERS_MAX = 200
+# What Kubernetes sets in every pod for a service whose name begins with "etcd", as NAME=VALUE.
+_SERVICE_LINK = r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT=(tcp|udp|sctp)://|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,6 +129,15 @@ def load_config(
     limits = _make_limits(values, given)
     own = {name: value for name, value in values.items() if not name.startswith(LIMITS_PREFIX)}
     return DaemonConfig(**own, limits=limits)
+
+
+def ignored_etcd_variables(environment: Mapping[str, str]) -> list[str]:
+    """The names of the variables that would configure an etcd server. Their values may be passwords."""
+    return sorted(
+        name
+        for name, value in environment.items()
+        if name.startswith("ETCD_") and value.strip() and not re.match(_SERVICE_LINK, f"{name}={value}")
+    )
 
 
 # Where values come from.

@@ -95,7 +95,7 @@ async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> 
         membership = found(config)
         save_membership(path, membership)
         return membership
-    async with Standby(config, WAITS_TO_JOIN) as standby:
+    async with Standby(config, client_tls(config), WAITS_TO_JOIN) as standby:
         return await join(config, path, lambda reason: standby.say(f"{WAITS_TO_JOIN}: {reason}"))
 
 

@@ -13,6 +13,7 @@ from typing import Any, Callable, Mapping, Sequence
 
 import lmdb
 
+from raftkv.daemon.founding import FoundingWait
 from raftkv.daemon.host.memory_limits import MemoryCheck
 from raftkv.daemon.leadership import Leadership
 from raftkv.daemon.metrics.metrics import Counters
@@ -131,10 +132,8 @@ class ReplicaLoop:
         )
         self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
         self.on_housekeeping: Callable[[], None] = lambda: None
-        self.before_first_election: Callable[[], None] = lambda: None  # stops this member if the cluster exists
-        # While it waits to found a cluster (founding.py), the core gets neither ticks nor messages, and so gives no vote.
-        self.is_waiting = False
-        self.on_leader_while_waiting: Callable[[NodeId], None] = lambda leader: None  # may end the wait
+        self.before_first_election: Callable[[], None] = lambda: None  # may end `founding`, or stop this member
+        self.founding: FoundingWait | None = None  # while it is set, the core gets neither ticks nor messages
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         loop.set_exception_handler(self._on_unhandled)
         service.on_leader_change = self._on_leader_change
@@ -172,7 +171,7 @@ class ReplicaLoop:
 
     def on_messages(self, messages: Sequence[Any]) -> None:
         """All messages of one read from a peer's socket."""
-        if self._stopped or (self.is_waiting and not self._ends_waiting(messages)):
+        if self._stopped or (self.founding is not None and not self._ends_waiting(self.founding, messages)):
             return
         # A turn that is scheduled already takes these messages along. Otherwise it follows here, not in the next iteration.
         run_queue = self._run_queue
@@ -203,10 +202,12 @@ class ReplicaLoop:
         elif was_idle:
             run_queue.is_awake = False
 
-    def _ends_waiting(self, messages: Sequence[Any]) -> bool:
+    def _ends_waiting(self, founding: FoundingWait, messages: Sequence[Any]) -> bool:
+        """A member that waits for the other founders gives no vote. But it follows a leader that they have elected."""
         if any(type(message) in (AppendEntries, Heartbeat) for message in messages):
-            self.on_leader_while_waiting(messages[0].source)
-        return not self.is_waiting
+            founding.on_leader_message(messages[0].source)
+            self.before_first_election()
+        return self.founding is None
 
     def on_peer_connected(self, node_id: NodeId) -> None:
         """A link to that peer is open: the first election of a new cluster begins soon."""
@@ -332,7 +333,7 @@ class ReplicaLoop:
             if self._ticks % MEMORY_TICKS == 0 and self._memory.check():
                 self._check_resources()
             self._replica.compare_digests()
-            if not self.is_waiting:
+            if self.founding is None:
                 self._raft.tick()
             self.leadership.tick()
             self._service.tick(monotonic_ms())

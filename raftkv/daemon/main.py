@@ -25,7 +25,7 @@ import uvloop
 
 from raftkv import __version__
 from raftkv.daemon.build import BUILD
-from raftkv.daemon.config import DaemonConfig
+from raftkv.daemon.config import DaemonConfig, ignored_etcd_variables
 from raftkv.daemon.host.control_group import read_memory, read_memory_used
 from raftkv.daemon.host.descriptors import raise_open_files_limit, with_fitting_connections
 from raftkv.daemon.host.memory_limits import with_fitting_buffers
@@ -33,9 +33,11 @@ from raftkv.daemon.host.preflight import run_preflight
 from raftkv.daemon.host.systemd import notify
 from raftkv.daemon.host.time_slice import shorten_time_slice
 from raftkv.daemon.joining import forget_membership, found, prepare_membership
+from raftkv.daemon.lost_directory import hold_data
 from raftkv.daemon.member import Member
 from raftkv.daemon.observe.logs import cycle_level, set_up_logging
 from raftkv.daemon.storage.data_directory import DataDirectory
+from raftkv.daemon.storage.foreign_content import check_no_foreign_content
 from raftkv.daemon.storage.member_file import Membership, load_membership
 from raftkv.daemon.storage.self_repair import repair
 from raftkv.errors import Corruption, Diverged, NoSpace, RaftKVError
@@ -64,9 +66,15 @@ def run(config: DaemonConfig) -> int:
     before = {number: _exit_at(number) for number in STOP_SIGNALS}
     set_up_logging(level=config.log_level, format=config.log_format, member_name=config.name)
     log.info("raftkv %s (%s): starting member %s of cluster %r", __version__, BUILD, config.name, config.cluster_name)
+    if ignored := ignored_etcd_variables(os.environ):
+        log.warning(
+            "these variables of etcd are ignored, including any for TLS and users: %s. See `raftkv serve --help`",
+            ", ".join(ignored),
+        )
     raise_open_files_limit()
     shorten_time_slice()
     try:
+        check_no_foreign_content(Path(config.data_dir))
         if not config.join and load_membership(Path(config.data_dir)) is None:
             found(config)  # raises ConfigError before any file is created
         with contextlib.closing(DataDirectory(Path(config.data_dir))) as directory:
@@ -143,7 +151,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
         notify("READY=1")
         ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        if member.replica_loop.failed.done():
+        # A file that is gone causes all kinds of errors, and no repair must take them for damage.
+        if member.replica_loop.failed.done() and not member.has_lost_files():
             # The state in memory may be damaged, so nothing more is saved. The log has everything that was acknowledged.
             error = member.replica_loop.failed.result()
             try:
@@ -154,9 +163,13 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
             print(f"raftkv serve: stopped after a fatal error: {error}", file=sys.stderr, flush=True)
             logging.shutdown()
             os._exit(1)
-        if not member.rejected.done():
+        if stopped.done() or member.removed.done():
             notify("STOPPING=1")
         await member.shut_down(loop.time() + SHUTDOWN_SECONDS)
+        if member.directory_watch.loss:
+            await hold_data(member, stopped)
+            logging.shutdown()
+            os._exit(1)
         if not member.rejected.done() or stopped.done():
             # Everything is closed and on disk. Closing the loop could wait 10 s for a running name lookup.
             directory.close()

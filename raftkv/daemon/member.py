@@ -30,13 +30,14 @@ from raftkv.daemon.storage.backups import Backups
 from raftkv.daemon.storage.comparison import Comparison
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.defrag import Defragmentation
+from raftkv.daemon.storage.directory_watch import DirectoryWatch
 from raftkv.daemon.storage.journal import WalJournal
 from raftkv.daemon.storage.member_file import Membership, save_membership
 from raftkv.daemon.storage.self_repair import free_space, has_others, on_whole
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
-from raftkv.errors import ClusterMismatch, ConfigError, NoSpace, Overloaded, ShuttingDown, TransferRefused
+from raftkv.errors import ClusterMismatch, ConfigError, DiskFailure, NoSpace, Overloaded, ShuttingDown, TransferRefused
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.node import Raft
 from raftkv.replica.reconfiguration import name_of
@@ -47,7 +48,6 @@ from raftkv.transport.handshake import FOUNDED, UNKNOWN, Refused
 from raftkv.transport.handshake import Identity as PeerIdentity
 from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.peers import PeerTransport
-from raftkv.units import NodeId
 from raftkv.wal.frame import Identity
 from raftkv.wal.wal import Wal
 from raftkv.wire.commands import Answer, failure
@@ -85,7 +85,8 @@ class Member:
         self.tls = {port: contexts for port, contexts in ports.items() if contexts is not None}
         self.counters = Counters()
         self.memory, self.cpu_quota = MemoryCheck(), CpuQuota(loop.time)
-        self._make_replica(draw_ticks)
+        wal, saved = self._open_data()
+        self._make_replica(wal, saved, draw_ticks)
         self._make_peers(peer_port_tls)
         self._cluster_search: asyncio.Task[None] | None = None
         if config.join and not self._has_data:
@@ -103,6 +104,8 @@ class Member:
             raft=self.raft,
             journal_durable_index=lambda: journal.durable_index,
         )
+        self.directory_watch = DirectoryWatch(directory, membership, lambda: wal.segments, self._store_version)
+        journal.check_files = self.directory_watch.check_log
         self.authenticator = Authenticator(
             storage, self.service, config.limits, loop=loop, allow_insecure_peers=config.allow_insecure_peers
         )
@@ -149,7 +152,10 @@ class Member:
         )
 
     async def shut_down(self, deadline: float) -> None:
-        """Transfer leadership, finish requests, close, sync. `deadline` (loop time) limits the first two."""
+        """Transfer leadership, finish requests, close, sync. `deadline` (loop time) limits the first two.
+
+        If the member has lost its files, its store stays open, because it may be the last copy (lost_directory.py).
+        """
         self.view.closing.set()
         if self._cluster_search is not None:
             self._cluster_search.cancel()
@@ -171,9 +177,17 @@ class Member:
         await self.client_port.close()
         await self._health_port.close()
         await self.peers.close()
+        if self.has_lost_files():
+            return
         await self.journal.stop()
         await self.storage.close(self.journal.durable_index)
         log.info("stopped")
+
+    def has_lost_files(self) -> bool:
+        """Look now whether its files were deleted, moved or replaced. `directory_watch.loss` then says which."""
+        with contextlib.suppress(DiskFailure):
+            self._check_files()
+        return bool(self.directory_watch.loss)
 
     @property
     def founding(self) -> FoundingWait | None:
@@ -231,9 +245,8 @@ class Member:
             on_error.pop_all()
         return wal, saved
 
-    def _make_replica(self, draw_ticks: Callable[[int, int], int]) -> None:
+    def _make_replica(self, wal: Wal, saved: SavedState, draw_ticks: Callable[[int, int], int]) -> None:
         config = self.config
-        wal, saved = self._open_data()
         raft_config = RaftConfig(
             node_id=self.membership.node_id,
             heartbeat_ticks=max(1, config.heartbeat_ms // TICK_MS),
@@ -279,7 +292,6 @@ class Member:
             memory=self.memory,
         )
         self.replica_loop.before_first_election = self._check_founding
-        self.replica_loop.on_leader_while_waiting = self._on_leader_while_waiting
         self.replica_loop.on_housekeeping = self._on_housekeeping
 
     def _new_service(self) -> Service:
@@ -333,6 +345,7 @@ class Member:
         self.peers = PeerTransport(
             identity, self.replica_loop, self.config.limits, check_member=self.peer_registry.check, tls=tls
         )
+        self.peers.conflicts.explain_foreign = self.peer_registry.explain_foreign
 
     # Events.
 
@@ -340,32 +353,28 @@ class Member:
     def _has_data(self) -> bool:
         """Whether this member belongs to a cluster. Its store may be empty all the same, because it was lost."""
         raft = self.raft
-        return bool(self.storage.store.cluster_id or self.membership.cluster_id or raft.log.last_index or raft.lacks_before)
+        return bool(
+            self.storage.store.cluster_id or self.membership.cluster_id or raft.log.last_index or raft.lacks_before
+        )
 
     def _set_founding(self, founding: FoundingWait | None) -> None:
-        self.peer_registry.founding = founding
-        self.replica_loop.is_waiting = founding is not None
+        self.peer_registry.founding = self.replica_loop.founding = founding
 
     def _check_founding(self) -> None:
         """End the wait for the other founders if their answers allow it, and do not found a cluster that exists."""
         if not self.storage.store.cluster_id:
             self.peer_registry.check_refusals(self.peers)
-        if self.founding is None or self.rejected.done():
+        if self.founding is None or self.rejected.done() or self.replica_loop.failed.done():
             return
         action, members = self.founding.decide()
         if action is Action.WAIT:
             self.founding.log_reason()
         elif action is Action.JOIN:
-            self._on_refused(Refused(FOUNDED, f"{', '.join(members)} belongs to a cluster that exists already"))
+            self._on_refused(Refused(FOUNDED, f"The cluster exists already, according to {', '.join(members)}"))
         else:
             assert self._cluster_search is not None, "the member has started"
             self._cluster_search.cancel()
             self._set_founding(None)
-
-    def _on_leader_while_waiting(self, leader: NodeId) -> None:
-        assert self.founding is not None, "the member waits"
-        self.founding.on_leader_message(leader)
-        self._check_founding()
 
     def _on_refused(self, refused: Refused) -> None:
         """The cluster refuses this member, because it knows another incarnation of it, or none.
@@ -383,7 +392,17 @@ class Member:
         raft = self.raft
         return raft.role == LEADER and raft.committed_in_term and not self.view.is_closing
 
+    def _store_version(self) -> object:
+        """For DirectoryWatch: a snapshot and a defragmentation each bring a new file and a new store."""
+        return None if self.storage.is_replacing or self.defragmentation.is_running else self.storage.store
+
+    def _check_files(self) -> None:
+        """Raises DiskFailure."""
+        self.directory_watch.check_others()
+        self.journal.check_files_if_idle()
+
     def _on_housekeeping(self) -> None:
+        self._check_files()
         if self.founding is None:
             self._quorum.report_changes()
         else:

@@ -7,12 +7,13 @@ them stop.
 """
 
 from pathlib import Path
-from typing import Callable, Collection
+from typing import Callable, Collection, Sequence
 
 from raftkv.daemon.founding import FoundingWait
 from raftkv.daemon.storage.member_file import Incarnations, Membership
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.raft.node import Raft
+from raftkv.store.new_cluster import REVISION_STEP
 from raftkv.transport.frames import Hello
 from raftkv.transport.handshake import DISK_REPLACED, FOUNDED, REMOVED, SAME_NAME, UNKNOWN, WORDS, Refused
 from raftkv.transport.peer_tls import PeerTls
@@ -40,7 +41,9 @@ class PeerRegistry:
         self._incarnations = Incarnations(directory)
         self._on_refused = on_refused
         self._on_removed = on_removed
+        self._directory = directory
         self._removed_count = 0
+        self._older: dict[NodeId, Hello] = {}  # of members of this cluster that have come with the data of an older one
         self.founding: FoundingWait | None = None  # while this member waits to found a cluster
         if tls is not None:
             tls.known_members = self.known_members
@@ -98,6 +101,29 @@ class PeerRegistry:
             return f"run `raftkv member remove {name}`, delete its data directory and start it with --join"
         return f"{self._membership.name} knows no leader, so keep all data directories, and run `raftkv doctor`"
 
+    def explain_foreign(self, hello: Hello) -> str:
+        """What to add to the refusal of a member of another cluster with the same name."""
+        if not self._has_older_data(hello):
+            return ""
+        if hello.node_id in self.known_members():
+            # It ends when it is refused, and the warning has to outlast it.
+            self._older[hello.node_id] = hello
+        return f". {_older_data([hello])}"
+
+    def _has_older_data(self, foreign: Hello) -> bool:
+        """Whether this cluster began empty, at an address at which the other one has a member, and without that member.
+
+        A peer that has ever run in this cluster has had its directory exchanged since, and nothing says which is older.
+        """
+        store = self._storage.store
+        has_run_here = any(one["name"] == foreign.name and one["version"] for one in store.members())
+        return bool(store.cluster_id) and not (self._is_restored or has_run_here or store.is_removed(foreign.node_id))
+
+    @property
+    def _is_restored(self) -> bool:
+        """Whether this cluster began with a backup or a recovery, which raise the revision that far."""
+        return self._storage.store.revision >= REVISION_STEP
+
     def sync_links(self, peers: PeerTransport) -> None:
         """Keep links to all known members, and close those to former ones."""
         removed = self._storage.store.removed_members()
@@ -131,12 +157,15 @@ class PeerRegistry:
     def conflicts(self, peers: PeerTransport) -> list[str]:
         """For the status: a second cluster with the same name, members that run twice, and what keeps them from an election."""
         found = [f"duplicate_member: {reason}" for reason in peers.conflicts.copies()]
-        if foreign := peers.conflicts.foreign_members():
-            names = ", ".join(sorted(hello.name for hello in foreign))
+        store = self._storage.store
+        recent = {hello.node_id: hello for hello in peers.conflicts.foreign_members()}
+        if older := [hello for hello in (self._older | recent).values() if self._has_older_data(hello)]:
+            found.append(f"older_data: {_older_data(older)}")
+        if foreign := [hello for hello in recent.values() if hello not in older]:
             found.append(
-                f"second_cluster: {names} of cluster {foreign[0].cluster_name!r} with id {foreign[0].cluster_id:x} expect"
-                f" their member here, but this one belongs to id {self._storage.store.cluster_id:x}, which was restored or"
-                " recovered from the other's data: stop the members of one of the two, and delete their data directories"
+                f"second_cluster: {_names(foreign)} of cluster {foreign[0].cluster_name!r} with id"
+                f" {foreign[0].cluster_id:x} expect their member here, but this one belongs to id {store.cluster_id:x}"
+                + (", which began with a backup or a recovery" if self._is_restored else "")
             )
         found += [f"second_cluster: {message}" for code, message in _refusals(peers) if code == SAME_NAME]
         if self._raft.leader == NO_NODE:
@@ -164,7 +193,24 @@ class PeerRegistry:
             self._on_refused(founded[0])
         elif len(refusals) > len(self._raft.configuration.voters or self._membership.peers()) // 2:
             code, message = refusals[0]
+            if code == SAME_NAME:
+                message += (
+                    f". This member has its cluster's data up to revision {self._storage.store.revision}, perhaps the only"
+                    " copy: do not delete it. To go on with this data, stop the other members, move their data directories"
+                    f" aside, and run `raftkv recover --data-dir {self._directory}`. To go on with theirs, move this one aside"
+                )
             self._on_refused(Refused(code, f"a majority of the cluster refuses this member: {message}"))
+
+
+def _names(members: Collection[Hello]) -> str:
+    return ", ".join(sorted(hello.name for hello in members))
+
+
+def _older_data(members: Sequence[Hello]) -> str:
+    return (
+        f"The older data is on {_names(members)}: the cluster with id {members[0].cluster_id:x} was there first, and the"
+        " other one was founded later, on empty data directories"
+    )
 
 
 def _refusals(peers: PeerTransport) -> list[Refused]:

@@ -6,26 +6,26 @@ A restart would not help in either case, so /livez passes. Every other request i
 
 import asyncio
 from types import TracebackType
+from typing import Final
 
 from raftkv.daemon.client_port import HTTP2, NATIVE, ClientPort, Refusal, refuse
 from raftkv.daemon.config import DaemonConfig
 from raftkv.daemon.host.systemd import notify
 from raftkv.daemon.http.server import build_standby_server
-from raftkv.daemon.tls_config import client_tls
 from raftkv.errors import ConfigError, Unreachable
 from raftkv.transport.tls import TlsContexts
 
-TLS_RELOAD_SECONDS = 0.5
+TLS_RELOAD_SECONDS: Final = 0.5
 
 
 class Standby:
     """Listens on the client port, and on that for health checks, inside of its `async with` block."""
 
-    def __init__(self, config: DaemonConfig, reason: str) -> None:
-        """Raises ConfigError if the TLS files cannot be used."""
+    def __init__(self, config: DaemonConfig, tls: TlsContexts | None, reason: str) -> None:
+        """`tls`: of the client port."""
         self._reason = reason
         self._config = config
-        self._tls = client_tls(config)
+        self._tls = tls
         self._ports = {config.listen: self._new_port(self._tls)}
         if config.listen_metrics is not None:
             self._ports[config.listen_metrics] = self._new_port(None)

@@ -1,7 +1,8 @@
 """What connections to the peer port reveal about mistakes of operators: a second cluster, and a member that runs twice.
 
-A second cluster begins when a backup is restored, or a quorum is recovered, at the address of a member whose old cluster
-goes on: the others still connect to it. A member runs twice when its data directory was copied: its two processes
+A second cluster begins when a backup is restored, a quorum is recovered, or emptied members found a cluster, at the
+address of a member whose old cluster goes on: the others still connect to it.
+A member runs twice when its data directory was copied: its two processes
 displace each other's connection, again and again. They would also vote twice, so the one that came later is refused.
 """
 
@@ -41,6 +42,8 @@ class Conflicts:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
+        # Set by the owner: what it knows about a member of a second cluster, for the end of the refusal.
+        self.explain_foreign: Callable[[Hello], str] = lambda hello: ""
         self._foreign: dict[NodeId, tuple[float, Hello]] = {}
         self._displaced: dict[NodeId, tuple[Origin, float]] = {}
         self._copies: dict[NodeId, tuple[Origin, str]] = {}  # the process that is refused, and the reason

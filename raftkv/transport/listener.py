@@ -230,7 +230,9 @@ class IncomingConnection(asyncio.Protocol):
         refused = find_refusal(self._owner.identity, hello, self._owner.check_member) or self._check_sender(hello)
         if refused is not None:
             if refused.code == SAME_NAME:
-                self._listener.conflicts.note_foreign(hello)
+                conflicts = self._listener.conflicts
+                conflicts.note_foreign(hello)
+                refused = Refused(SAME_NAME, refused.message + conflicts.explain_foreign(hello))
             self._listener.log_refusal(hello.node_id, f"{refused.message} (from {self._remote_host()})")
             self._transport.write(encode_frame([refused.frame()]))
             self._transport.close()

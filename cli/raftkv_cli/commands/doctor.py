@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from raftkv.client.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose
-from raftkv.errors import Corruption, DataDirectoryInUse, RaftKVError
+from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connect import require_raftkv
@@ -45,8 +45,8 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
 def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     """Like check_cluster. The member may run or not; its log is read only if it does not run."""
     with names_missing_package("raftkv doctor --data-dir"):
-        from raftkv.daemon.host import preflight
         from raftkv.daemon.storage.damage_notes import read as read_notes
+        from raftkv.daemon.storage.foreign_content import check_no_foreign_content
         from raftkv.daemon.storage.member_file import Incarnations, load_membership
         from raftkv.daemon.storage.recovery import inspect_survivor
         from raftkv.limits import DEFAULT_LIMITS
@@ -54,6 +54,13 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     subject = str(path)
     if not path.is_dir():
         return subject, [Finding(PROBLEM, subject, "there is no such directory", "see the member's data_dir")], True
+    try:
+        check_no_foreign_content(path)
+    except ConfigError as error:
+        text, _, repair = error.message.rpartition("; ")
+        return subject, [Finding(PROBLEM, subject, text, repair)], True
+    # A directory does not show whether another member has the data.
+    replace = f"keep the directory; only if `raftkv doctor` finds a healthy majority of the cluster, {REPLACE_MEMBER}"
     findings, membership = find_foreign_files(path), None
     findings += [
         Finding(NOTICE, subject, f"damage was found: {line}", "check the disk and the memory")
@@ -62,7 +69,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     try:
         membership = load_membership(path)
         if membership is None and any(path.glob("wal/*.wal")):
-            findings.append(Finding(PROBLEM, subject, "has a log but no member.json", REPLACE_MEMBER))
+            findings.append(Finding(PROBLEM, subject, "has a log but no member.json", replace))
         elif membership is None:
             text = "has no member's data"
             findings.append(Finding(NOTICE, subject, text, "start the member with --initial-cluster or --join"))
@@ -79,22 +86,29 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     except Corruption as error:
         text, _, repair = error.message.partition(f": {REPLACE_MEMBER}")
         if membership is not None:
-            repair = f"start it: while others run, it repairs itself. Otherwise {REPLACE_MEMBER}"
+            repair = f"start it: while others run, it repairs itself. Otherwise {replace}"
         findings.append(Finding(PROBLEM, subject, text, repair))
     except RaftKVError as error:
         findings.append(Finding(PROBLEM, subject, error.message, ""))
     except OSError as error:
         findings.append(Finding(PROBLEM, subject, with_repair(error), ""))
+    return subject, findings + check_machine(path, subject), True
+
+
+def check_machine(path: Path, subject: str) -> list[Finding]:
+    """The checks of disk and memory that a member makes at its start."""
+    from raftkv.daemon.host import preflight
+    from raftkv.limits import DEFAULT_LIMITS
+
     try:
         facts = preflight.measure(path, DEFAULT_LIMITS)
     except RaftKVError as error:
-        return subject, [*findings, Finding(PROBLEM, subject, error.message, "")], True
-    findings += [
+        return [Finding(PROBLEM, subject, error.message, "")]
+    return [
         Finding(NOTICE, subject, f"{found.name}: {found.figure}", found.advice)
         for found in preflight.check(facts, DEFAULT_LIMITS)
         if not found.ok and found.name != "open files"  # that limit is this process's own
     ]
-    return subject, findings, True
 
 
 def find_foreign_files(path: Path) -> list[Finding]:

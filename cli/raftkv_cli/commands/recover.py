@@ -70,7 +70,7 @@ def refuse_if_running(survivor: "Survivor", tls: Tls | None) -> None:
 
 
 def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls | None) -> None:
-    cluster_name = survivor.membership.cluster_name
+    cluster_name, own_id = survivor.membership.cluster_name, survivor.membership.cluster_id
     with Client(",".join(addresses), cluster_name=cluster_name, timeout=PROBE_TIMEOUT_SECONDS, tls=tls) as client:
         try:
             rows = client.status()
@@ -82,6 +82,12 @@ def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls
             raise Failed(
                 f"cannot check whether the cluster is running: TLS with {row['endpoint']} failed ({row['errors'][0]});"
                 " set --cacert, --cert and --key. Nothing was changed"
+            )
+        if own_id and row.get("cluster_id", "0") not in ("0", f"{own_id:x}"):
+            raise Failed(
+                f"{row['name']} at {row['endpoint']} runs in another cluster with the same name, at revision {row['revision']}."
+                " Nothing was changed; to go on with the data of this member, stop the members of that cluster, move their"
+                " data directories aside, and run this command again"
             )
         if row["role"] == "leader":
             raise Failed(

@@ -116,6 +116,11 @@ class DataDirectory:
                 f" the directory or choose another --data-dir"
             )
 
+    def is_deleted(self) -> bool:
+        """Whether the directory that was locked has been deleted or emptied, wherever it was moved. Raises OSError."""
+        assert self._lock_descriptor is not None, "the directory is locked"
+        return os.fstat(self._lock_descriptor).st_nlink == 0
+
     def space_bytes(self) -> tuple[int, int]:
         """Free space and size of the directory's file system. Raises OSError."""
         figures = os.statvfs(self.path)

@@ -13,6 +13,7 @@ cache can no longer be trusted. If the disk is full, the saves are kept, and the
 """
 
 import asyncio
+import contextlib
 import enum
 import logging
 import os
@@ -22,7 +23,7 @@ import time
 from collections import deque
 from typing import Callable, Sequence
 
-from raftkv.errors import NoSpace
+from raftkv.errors import DiskFailure, NoSpace
 from raftkv.raft.messages import Entry, HardState, SnapshotMeta
 from raftkv.units import Index, Term
 from raftkv.wal.wal import Wal
@@ -148,6 +149,8 @@ class WalJournal:
         self.on_saved: Callable[[int], None] = _unset
         self.on_space: Callable[[NoSpace | None], None] = _unset  # an error: the disk is full; None: it has room again
         self.on_failed: Callable[[BaseException], None] = _unset
+        # Raises if the log's files are not in their place (directory_watch.py). Called by whichever thread uses the WAL.
+        self.check_files: Callable[[bool], None] = lambda thoroughly: None
         self._observe_sync_seconds = observe_sync_seconds
         self._queue: queue.SimpleQueue[Save | Compaction | _ThreadCommand] = queue.SimpleQueue()
         # Items handed to the thread and not reported back. While there are any, only the thread uses the WAL.
@@ -212,6 +215,11 @@ class WalJournal:
         self.sync()  # in order
         self._hand_to_thread(Compaction(index, term))
 
+    def check_files_if_idle(self) -> None:
+        """Call `check_files`, unless the thread uses the WAL: it does that after its sync."""
+        if not self._in_thread:
+            self.check_files(True)
+
     def oldest_save_seconds(self) -> float:
         """How long the oldest pending save has been waiting for the disk. Call it about twice a second (StallTimer)."""
         return self._loop_stall.measure(self._unsaved[0][1] if self._unsaved else 0.0, time.monotonic())
@@ -264,6 +272,8 @@ class WalJournal:
         try:
             self._work()
         except BaseException as error:
+            with contextlib.suppress(DiskFailure):
+                self.check_files(True)  # the owner must learn it if this is the cause, and cannot look any more
             self._report(self.on_failed, error)
 
     def _work(self) -> None:
@@ -340,6 +350,7 @@ class WalJournal:
                 self._report(self.on_space, error)
             return False
         seconds = time.perf_counter() - started
+        self.check_files(False)  # after the sync and before it counts, so that no deleted file acknowledges a write
         self._observe_sync_seconds(seconds)
         if seconds > QUICK_SYNC_SECONDS:
             seconds = max(0.0, seconds - (sum([wait.seconds() for wait in waits]) - waited))
@@ -367,6 +378,7 @@ class WalJournal:
             self._wal.compact(last.index, last.term)
         except NoSpace:
             pass  # nothing is lost: the next compaction retries, and `has_space` is False
+        self.check_files(True)  # it may have begun a new file
 
     def _report(self, callback: Callable[..., None], *arguments: object) -> None:
         try:
