@@ -52,8 +52,8 @@ x-settings: &settings
   RAFTKV_DATA_DIR: /var/lib/raftkv
   RAFTKV_LISTEN: 0.0.0.0:2379
   RAFTKV_LISTEN_PEER: 0.0.0.0:2380
-  # Both count only while a data directory is empty: these members found the cluster, unless it answers at one of the
-  # addresses in RAFTKV_JOIN. So a member that has lost its volume joins again, once `member remove` has removed it.
+  # Both count only while a data directory is empty: these members found the cluster once all of them run and are empty,
+  # unless it answers at an address in RAFTKV_JOIN. So a member that has lost its volume joins again, after `member remove`.
   RAFTKV_INITIAL_CLUSTER: n1=n1:2380,n2=n2:2380,n3=n3:2380
   RAFTKV_JOIN: n1:2379,n2:2379,n3:2379
 

@@ -72,6 +72,18 @@ def wait_logged(node: Node, text: str) -> None:
     wait_until(lambda: text in node.daemon.log_text(), f"{node.name} to say {text!r}", deadline_s=20)
 
 
+def wait_not_ready(node: Node, reason: str) -> None:
+    def is_said():
+        status, text = node.http_get("/readyz")
+        return status == 503 and reason in text
+
+    wait_until(is_said, f"{node.name} to answer {reason!r}", deadline_s=20, seen=lambda: node.http_get("/readyz"))
+
+
+def doctor(cluster: Cluster) -> str:
+    return run_raftkv("--endpoints", cluster.endpoints, "doctor").stdout.decode()
+
+
 def wait_voters(cluster: Cluster, *names: str) -> None:
     with raftkv.Client(cluster.endpoints, timeout=15) as kv:
         wait_until(
@@ -85,8 +97,8 @@ def wait_voters(cluster: Cluster, *names: str) -> None:
 def test_a_lost_disk_is_repaired_with_one_command_and_the_cluster_grows(make_cluster):
     cluster = with_settings_of("kubernetes", make_cluster(), "new")
     first, lost, late, new = cluster.nodes
-    first.start()
-    lost.start()
+    for node in (first, lost):
+        node.start(environment={"RAFTKV_FOUND_WITHOUT": late.name})
     cluster.wait_ready()
     late.start()  # a founder that comes when the cluster exists already
     late.wait_ready()
@@ -96,6 +108,8 @@ def test_a_lost_disk_is_repaired_with_one_command_and_the_cluster_grows(make_clu
     lost.start()
     wait_logged(lost, f"raftkv member remove {lost.name}")
     assert lost.status() is None, "it serves nobody, and votes for nobody"
+    assert lost.http_get("/livez")[0] == 200
+    wait_not_ready(lost, f"raftkv member remove {lost.name}")
     command(cluster, "member", "remove", lost.name)
     lost.wait_ready()
     wait_voters(cluster, first.name, lost.name, late.name)
@@ -132,6 +146,100 @@ def test_an_emptied_member_that_finds_nobody_to_ask(make_cluster):
     cluster.wait_applied_equal()
 
 
+def test_a_cluster_is_founded_when_its_last_member_comes(make_cluster):
+    """`join` need not name them all. A member may restart while it waits, also with another empty volume."""
+    cluster = make_cluster(environment={"RAFTKV_HEARTBEAT_MS": "25", "RAFTKV_ELECTION_TIMEOUT_MS": "300"})
+    first, second, last = cluster.nodes
+    for node in cluster.nodes:
+        node.flags["join"] = first.client_endpoint
+    first.start()
+    second.start()
+    wait_logged(first, "--found-without")  # after several election timeouts
+    for node in (first, second):
+        wait_not_ready(node, "It waits for n3 at")
+        assert node.http_get("/livez")[0] == 200
+        assert node.status()["term"] == 0
+    assert "founding: this member has no data" in doctor(cluster)
+    first.kill()
+    first.start()
+    wait_not_ready(first, "It waits for n3 at")
+    lose_disk(second)
+    second.start()
+    wait_not_ready(second, "It waits for n3 at")
+    last.start()
+    cluster.wait_ready()
+    wait_voters(cluster, "n1", "n2", "n3")
+
+
+@pytest.mark.long
+def test_a_late_founder_follows_the_leader_although_it_reaches_no_join_address(make_cluster):
+    """The cluster runs, so it does not wait for the founder that is still missing."""
+    cluster = make_cluster(size=5)
+    *early, late, absent = cluster.nodes
+    for node in early:
+        node.start()
+    cluster.wait_ready()
+    late.flags["join"] = absent.client_endpoint
+    late.start()
+    late.wait_ready()
+
+
+def with_one_copy_left(cluster: Cluster) -> list[Node]:
+    """Stores a key, stops all members, and empties all but the last."""
+    with raftkv.Client(cluster.endpoints, timeout=15) as kv:
+        kv.put("kept", "1")
+    cluster.wait_applied_equal()
+    assert cluster.nodes[2].terminate() == 0
+    for node in cluster.nodes[:2]:
+        lose_disk(node)
+    return cluster.nodes
+
+
+def recover_and_check(cluster: Cluster, survivor: Node) -> None:
+    done = run_raftkv("recover", "--data-dir", str(survivor.data_directory), "--yes")
+    assert done.returncode == 0, done.stderr.decode()
+    cluster.start()
+    with raftkv.Client(cluster.endpoints, timeout=15) as kv:
+        assert kv.get("kept") == b"1"
+
+
+def test_an_emptied_majority_waits_for_the_last_copy(make_cluster):
+    cluster = with_settings_of("compose", make_cluster()).start()
+    *emptied, survivor = with_one_copy_left(cluster)
+    for node in emptied:
+        node.start()
+    for node in emptied:
+        wait_not_ready(node, "It waits for n3 at")
+    survivor.start()
+    for node in emptied:
+        wait_not_ready(node, "waits to join the cluster")
+    advice = doctor(cluster)
+    assert "its data is on n3" in advice
+    assert "member remove" not in advice
+    assert survivor.terminate() == 0
+    recover_and_check(cluster, survivor)
+
+
+@pytest.mark.long
+def test_all_say_who_has_the_older_data_if_an_empty_cluster_was_founded(make_cluster):
+    cluster = with_settings_of("compose", make_cluster()).start()
+    *emptied, survivor = with_one_copy_left(cluster)
+    for node in emptied:
+        node.start(environment={"RAFTKV_FOUND_WITHOUT": "n3"})
+    cluster.wait_ready()
+    assert "member remove" not in doctor(cluster), "even before n3 has shown its data"
+    assert survivor.start().wait_exit(20) == 1
+    for said in (survivor.daemon.log_text().splitlines()[-1], doctor(cluster)):
+        assert "The older data is on n3" in said
+        assert "raftkv recover" in said
+        assert "member remove" not in said
+    refused = run_raftkv("recover", "--data-dir", str(survivor.data_directory), "--yes")
+    assert "runs in another cluster with the same name" in refused.stderr.decode()
+    for node in emptied:
+        lose_disk(node)
+    recover_and_check(cluster, survivor)
+
+
 def test_a_removed_member_ends_cleanly_at_each_start_until_it_is_added_again(make_cluster):
     """Exit code 0: nothing has failed, so systemd does not start it again. Its volume may be used again."""
     cluster = with_settings_of("compose", make_cluster()).start()
@@ -149,7 +257,7 @@ def test_a_removed_member_ends_cleanly_at_each_start_until_it_is_added_again(mak
 
 
 def test_a_backup_is_restored(make_cluster):
-    """Onto one member; the others lose their data and join it."""
+    """Onto one member; the others lose their data and join it, even if they are started first."""
     cluster = with_settings_of("compose", make_cluster()).start()
     first, *others = cluster.nodes
     backup = str(cluster.directory / "backup.rkv")
@@ -162,11 +270,12 @@ def test_a_backup_is_restored(make_cluster):
         node.terminate()
     restore = ("snapshot", "restore", backup, "--data-dir", str(first.data_directory), "--name", "n1", "--replace")
     command(cluster, *restore)
-    first.start()
-    first.wait_ready()
     for node in others:
         lose_disk(node)
         node.start()
+    for node in others:
+        wait_not_ready(node, "It waits for n1 at")
+    first.start()
     cluster.wait_ready()
     wait_voters(cluster, "n1", "n2", "n3")
     cluster.wait_applied_equal()

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.node import Node
-from raftkv_jepsen.machines.process import Process, raftkv_environment
+from raftkv_jepsen.machines.process import Process, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -269,3 +269,30 @@ def test_bad_setting_in_the_environment(make_cluster):
     assert process.wait_exit(EXIT_DEADLINE_S) in (1, 2)
     assert "Traceback" not in process.log_text()
     assert "key_bytes_max" in process.log_text().lower()
+
+
+def test_the_volume_and_the_variables_of_etcd(make_cluster):
+    node = make_cluster(size=1, environment={"ETCD_ROOT_PASSWORD": "hunter2"}).nodes[0]
+    (node.data_directory / "member" / "snap").mkdir(parents=True)
+    assert "has the data of etcd (member/)" in last_words(node.start())
+    assert [entry.name for entry in node.data_directory.iterdir()] == ["member"]
+    assert "ETCD_ROOT_PASSWORD" in node.daemon.log_text()
+    assert "hunter2" not in node.daemon.log_text()
+
+
+def test_a_directory_that_is_deleted_while_its_member_runs(single):
+    """The member stays to say so. Its data is saved, and the next start does not begin an empty cluster."""
+    node = single.nodes[0]
+    node.pause()  # so that it does not see the directory half deleted
+    shutil.rmtree(node.data_directory)
+    node.resume()
+    wait_until(lambda: "is saved in the backup" in node.http_get("/readyz")[1], "the data to be saved", deadline_s=20)
+    assert (node.http_get("/readyz")[0], node.http_get("/livez")[0]) == (503, 200)
+    assert node.terminate() == 1
+    (rescued,) = node.data_directory.iterdir()
+    assert str(rescued) in last_words(node.start())
+    restore = ("snapshot", "restore", str(rescued), "--data-dir", str(node.data_directory), "--name", "n1", "--replace")
+    assert run_raftkv(*restore).returncode == 0
+    single.start()
+    with node.connect() as connection:
+        assert connection.get(b"key") == b"value"

@@ -11,7 +11,7 @@ from raftkv.client import diagnosis
 from raftkv.client.diagnosis import diagnose
 from raftkv.client.results import Member
 from raftkv.errors import AuthFailed, UserEmpty
-from raftkv.repairs import user_name
+from raftkv.repairs import DIRECTORY_LOST, WAITS_TO_JOIN, user_name
 from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_verb
 
 
@@ -39,7 +39,7 @@ def test_a_healthy_cluster_has_no_findings():
         ([*HEALTHY[:2], row(3, **SILENT)], MEMBERS, "does not answer: refused", "raftkv member remove n3"),
         ([row(1, **SILENT), row(2, **SILENT), row(3)], MEMBERS, "1 of 3 voters answer, 2 are needed", "raftkv recover"),
         ([row(1), row(2), row(3)], MEMBERS, "has no leader", "wait"),
-        ([row(1, "leader"), row(2), row(3, cluster_id="b2")], MEMBERS, "n3 to b2", "delete their data"),
+        ([row(1, "leader"), row(2), row(3, cluster_id="b2")], MEMBERS, "n3 to b2", "directories aside"),
         ([row(1, "leader", errors=["no_space: over the quota: n1"])], MEMBERS, "over the quota", "raftkv compact"),
         ([row(1, "leader", errors=["no_space: disk full"])], MEMBERS, "disk full", "free space"),
         ([row(1, "leader", errors=["no_snapshot: disk full"])], MEMBERS, "no_snapshot", "free space"),
@@ -115,6 +115,45 @@ def test_without_a_quorum_no_member_can_be_removed():
     assert [finding.repair for finding in found[1:]] == [diagnosis.START_AGAIN] * 2
 
 
+WAITS = {"role": "unreachable", "errors": [f"{WAITS_TO_JOIN}: n3:2379: no quorum"]}
+LOST = {"role": "unreachable", "errors": [f"{DIRECTORY_LOST}: /d was deleted"]}
+OLDER = {"errors": ["older_data: The older data is on n3"]}
+FOUNDING = {"cluster_id": "0", "errors": ["no_connection: to a:3", "founding: It waits for n3", "no_quorum"]}
+OTHER_CLUSTER = {"role": "unreachable", "errors": ["n4:2379 belongs to cluster 'a' (b2)"]}
+
+
+@pytest.mark.parametrize(
+    ("rows", "members", "text", "repair"),
+    [
+        ([row(1, **WAITS), row(2, **WAITS), row(3)], MEMBERS, "its data is on n3", "raftkv recover"),
+        ([row(1, "leader", **OLDER), row(2, **OLDER), row(3, **SILENT)], MEMBERS, "is on n3", "raftkv recover"),
+        ([*HEALTHY[:2], row(3, **SILENT)], [*MEMBERS[:2], member(3, address="")], "does not answer", "do not empty"),
+        ([row(1, **FOUNDING), row(2, **FOUNDING)], [], "waits for n3", "--found-without"),
+        ([row(1, **LOST), row(2, **LOST), row(3)], MEMBERS, "was deleted", "highest revision"),
+        ([row(1, "leader"), row(2, errors=["repairing: x"]), row(3, **SILENT)], MEMBERS, "not answer", "start it"),
+        ([row(1, "leader"), row(2, **SILENT), row(3, **SILENT)], [], "does not answer", "start it"),
+        ([row(1, "leader"), row(2, cluster_id="b2"), row(3, **SILENT)], MEMBERS, "different clusters", "aside"),
+        ([*HEALTHY[:2], row(3, **SILENT), row(4, **OTHER_CLUSTER)], MEMBERS, "does not answer", "start it"),
+        ([row(1, errors=["diverged: x"]), row(2, **SILENT)], MEMBERS, "diverged", "keep all data"),
+        ([row(1, errors=["duplicate_member: x"]), row(2, **SILENT)], MEMBERS, "duplicate_member", "keep all data"),
+    ],
+)
+def test_no_data_is_given_up_without_a_healthy_majority_of_the_same_cluster(rows, members, text, repair):
+    found = diagnose(rows, members)
+    assert any(text in finding.text and repair in finding.repair for finding in found), found
+    assert not [finding for finding in found if re.search("member remove|delete|an empty data", finding.repair)]
+    assert len(set(found)) == len(found)
+
+
+def test_members_that_wait_to_found_a_cluster_are_not_told_to_wait_for_an_election():
+    assert [finding.text for finding in diagnose([row(1, **FOUNDING)], [])] == ["founding: It waits for n3"]
+
+
+def test_a_member_that_has_lost_its_directory_is_replaced_while_the_others_serve():
+    (found,) = diagnose([*HEALTHY[:2], row(3, **LOST)], MEMBERS)
+    assert "raftkv member remove n3" in found.repair
+
+
 def test_a_member_that_joins_is_not_reported_as_missing():
     """It answers, and its address is recorded once it has caught up."""
     joining = member(2, address="", voter=False, learner=True)
@@ -142,6 +181,14 @@ def test_a_data_directory_that_has_no_member(cli, tmp_path):
     code, stdout, _ = cli("doctor", "--data-dir", str(tmp_path / "none"), "-o", "json")
     assert code == 1
     assert b"no such directory" in stdout
+
+
+def test_a_data_directory_of_etcd(cli, tmp_path):
+    (tmp_path / "member" / "snap").mkdir(parents=True)
+    done = cli("doctor", "--data-dir", str(tmp_path))
+    assert done.code == 1
+    assert b"has the data of etcd (member/)" in done.stdout
+    assert [entry.name for entry in tmp_path.iterdir()] == ["member"]
 
 
 def test_a_log_without_its_member(cli, tmp_path):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.config import DaemonConfig, add_arguments, load_config
+from raftkv.daemon.config import DaemonConfig, add_arguments, ignored_etcd_variables, load_config
 from raftkv.daemon.settings import BY_NAME, SETTINGS, show_size
 from raftkv.errors import ConfigError
 from raftkv.limits import DEFAULT_LIMITS, Limits
@@ -52,6 +52,7 @@ def test_defaults(tmp_path: Path) -> None:
         advertise_peer="127.0.0.1:2380",
         initial_cluster={},
         join=(),
+        found_without=(),
         join_user=None,
         cert_file=None,
         key_file=None,
@@ -416,3 +417,25 @@ def test_a_secret_is_in_no_message(tmp_path: Path, value: str) -> None:
     assert "hunter2" not in refusal(tmp_path, "--join", "n2:2379,http://root:hunter2@n1:2379")
     assert "hunter2" not in refusal(tmp_path, "--initial-cluster", "n1=root:hunter2@n1:2380")
     assert "hunter2" not in repr(load(tmp_path, "--join-user", "root:hunter2"))
+
+
+def test_found_without_names_founders(tmp_path: Path) -> None:
+    members = ("--initial-cluster", "n1=a:1,n2=a:2,n3=a:3")
+    assert load(tmp_path, *members, "--found-without", "n2, n3").found_without == ("n2", "n3")
+    assert 'must name members of --initial-cluster, is "n4"' in refusal(tmp_path, *members, "--found-without", "n4")
+    assert "must be NAME,NAME" in refusal(tmp_path, *members, "--found-without", "n2,,n3")
+
+
+def test_variables_of_etcd_are_named_but_not_the_service_links_of_kubernetes() -> None:
+    settings = {"ETCD_CLIENT_CERT_AUTH": "true", "ETCD_METRICS_PORT": "2381", "ETCD_ROOT_PASSWORD": "secret"}
+    others = {
+        "ETCD_SERVICE_HOST": "10.0.0.1",
+        "ETCD_HEADLESS_SERVICE_PORT": "2379",
+        "ETCD_SERVICE_PORT_CLIENT": "2379",
+        "ETCD_PORT": "tcp://10.0.0.1:2379",
+        "ETCD_PORT_2379_TCP": "tcp://10.0.0.1:2379",
+        "ETCD_CLIENT_PORT_2379_TCP_ADDR": "10.0.0.1",
+        "ETCDCTL_API": "3",
+        "ETCD_NAME": "",
+    }
+    assert ignored_etcd_variables(others | settings) == list(settings)

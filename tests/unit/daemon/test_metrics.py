@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import raftkv
 from raftkv.daemon.config import load_config
-from raftkv.daemon.joining import found
+from raftkv.daemon.joining import prepare_membership
 from raftkv.daemon.member import Member
 from raftkv.daemon.metrics.etcd_metrics import ETCD_NAMES
 from raftkv.daemon.metrics.histograms import DISK_BUCKETS, Histogram, RecentMaximum
@@ -59,7 +59,8 @@ async def member(tmp_path):
     config = replace(config, listen="127.0.0.1:0", listen_peer="127.0.0.1:0")
     loop = asyncio.get_running_loop()
     with DataDirectory(tmp_path) as directory:
-        member = Member(config, found(config), directory, loop=loop, draw_ticks=random.Random(1).randint)
+        membership = await prepare_membership(config, directory)
+        member = Member(config, membership, directory, loop=loop, draw_ticks=random.Random(1).randint)
         await member.start()
         async with asyncio.timeout(20):
             while not member.view.readiness()[0]:

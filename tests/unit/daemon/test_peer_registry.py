@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 from raftkv.daemon.peer_registry import PeerRegistry
+from raftkv.transport.conflicts import Conflicts
 from raftkv.transport.frames import Refusal
 from raftkv.transport.handshake import (
     FOUNDED,
@@ -23,13 +24,15 @@ from raftkv.transport.handshake import (
 OWN = Identity(node_id=1, name="n1", cluster_name="prod", cluster_id=7, incarnation=1, version="0.1.0")
 
 
-def refusal(**hello: Any) -> Refused:
+def refusal(leader: int = 1, **hello: Any) -> Refused:
     """What member 1 answers. Member 2 has the incarnation 5, and member 3 was removed."""
     members = [{"id": 2, "name": "n2", "peer_address": "a:2", "incarnation": 5}]
     store = SimpleNamespace(is_removed={3}.__contains__, cluster_id=7, members=lambda: members)
     registry = object.__new__(PeerRegistry)
     registry._storage = cast(Any, SimpleNamespace(store=store))
-    registry._membership = cast(Any, SimpleNamespace(peers=dict))
+    registry._membership = cast(Any, SimpleNamespace(peers=dict, name="n1"))
+    registry._raft = cast(Any, SimpleNamespace(leader=leader))
+    registry.founding = None
     return cast(
         Refused, find_refusal(OWN, replace(OWN, **{"node_id": 3, "name": "n3", **hello}).hello(), registry.check)
     )
@@ -59,6 +62,35 @@ def test_a_refusal_means_the_same_with_its_code_and_without(hello: dict[str, Any
 def test_the_code_counts_whatever_the_message_says() -> None:
     for code in (MISMATCH, "of_a_later_release"):
         assert read_refusal(Refused(code, refusal().message).frame()).code == code
+
+
+def test_only_a_member_that_knows_a_leader_advises_to_delete_data() -> None:
+    assert "raftkv member remove n2" in refusal(node_id=2).message
+    assert "keep all data directories" in refusal(leader=0, node_id=2).message
+
+
+@pytest.mark.parametrize(
+    ("version", "revision", "is_removed", "is_older"),
+    [
+        ("", 5, False, True),
+        ("0.3.0", 5, False, False),  # it has run in this cluster, and nothing says where its directory comes from
+        ("", 1_000_000_005, False, False),  # this cluster was restored
+        ("", 5, True, False),
+    ],
+)
+def test_who_has_older_data(version, revision, is_removed, is_older):
+    """n3 has come with the data of another cluster, and has ended since."""
+    members = [{"id": 3, "name": "n3", "peer_address": "a:3", "version": version}]
+    store = SimpleNamespace(cluster_id=7, revision=revision, members=lambda: members, is_removed=lambda _: is_removed)
+    registry = object.__new__(PeerRegistry)
+    registry._storage, registry._membership = SimpleNamespace(store=store), SimpleNamespace(peers=dict)
+    registry._raft, registry._older = SimpleNamespace(leader=1), {}
+    peers = SimpleNamespace(conflicts=Conflicts(lambda: 0.0), statistics=dict)
+    told = registry.explain_foreign(replace(OWN, node_id=3, name="n3", cluster_id=8).hello())
+    assert ("The older data is on n3" in told) == is_older
+    assert [error.partition(":")[0] for error in registry.conflicts(peers)] == ["older_data"] * is_older
+    members[0]["version"] = "0.3.0"  # it was emptied on purpose, and has joined
+    assert registry.conflicts(peers) == []
 
 
 def addresses(*, joined: bool) -> dict[int, str]:

@@ -104,8 +104,8 @@ spec:
             - {name: RAFTKV_PEERS_DOMAIN, value: raftkv-peers.$(RAFTKV_NAMESPACE).svc}
             - {name: RAFTKV_ADVERTISE, value: "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2379"}
             - {name: RAFTKV_ADVERTISE_PEER, value: "$(RAFTKV_NAME).$(RAFTKV_PEERS_DOMAIN):2380"}
-            # Both count only while a volume is empty: these members found the cluster, unless it answers at one of the
-            # addresses in RAFTKV_JOIN. Further members, and those that have lost their volume, join.
+            # Both count only while a volume is empty: these members found the cluster once all of them run and are empty,
+            # unless it answers at an address in RAFTKV_JOIN. Further members, and those that have lost their volume, join.
             - name: RAFTKV_INITIAL_CLUSTER
               value: "raftkv-0=raftkv-0.$(RAFTKV_PEERS_DOMAIN):2380,raftkv-1=raftkv-1.$(RAFTKV_PEERS_DOMAIN):2380,raftkv-2=raftkv-2.$(RAFTKV_PEERS_DOMAIN):2380"
             - name: RAFTKV_JOIN
@@ -123,8 +123,8 @@ spec:
             - {name: RAFTKV_PEER_CLIENT_CERT_AUTH, value: "true"}
             - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
 {{- end }}
-          # A start may take a day: a member that has lost its volume waits for `raftkv member remove`. After that only a process
-          # that does not answer is restarted. Loss of quorum is no reason: a restart would not bring it back.
+          # A start may take long: it checks the store and replays the log. After that only a process that does not answer is
+          # restarted. A member that waits for others or for an operator is live: a restart would not help it.
           startupProbe:
             httpGet: {path: /livez, port: client{{ if .Values.tls.secretName }}, scheme: HTTPS{{ end }}}
             periodSeconds: 2
