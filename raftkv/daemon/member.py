@@ -372,8 +372,8 @@ class Member:
         elif action is Action.JOIN:
             self._on_refused(Refused(FOUNDED, f"The cluster exists already, according to {', '.join(members)}"))
         else:
-            assert self._cluster_search is not None, "the member has started"
-            self._cluster_search.cancel()
+            if self._cluster_search is not None:
+                self._cluster_search.cancel()
             self._set_founding(None)
 
     def _on_refused(self, refused: Refused) -> None:

@@ -43,7 +43,7 @@ class Cluster:
 def check(monkeypatch: pytest.MonkeyPatch, rows: list[dict[str, Any]], answer: Exception | None) -> None:
     monkeypatch.setattr(recover, "Client", Cluster(rows, answer))
     survivor: Any = SimpleNamespace(
-        members=[("n2", "a:1"), ("n3", "b:1")], membership=SimpleNamespace(cluster_name="c")
+        members=[("n2", "a:1"), ("n3", "b:1")], membership=SimpleNamespace(cluster_name="c", cluster_id=7)
     )
     recover.refuse_if_running(survivor, None)
 
@@ -57,6 +57,12 @@ def test_refused_if_a_quorum_confirms_a_read(monkeypatch, second):
 def test_refused_if_a_leader_with_errors_exists(monkeypatch):
     with pytest.raises(Failed, match="n2 at a:1 is its leader"):
         check(monkeypatch, [FOLLOWER, FULL_LEADER], Unreachable("no answer in time"))
+
+
+def test_a_younger_cluster_is_not_taken_for_the_one_of_this_member(monkeypatch):
+    with pytest.raises(Failed, match="n2 at a:1 runs in another cluster") as raised:
+        check(monkeypatch, [FULL_LEADER | {"cluster_id": "8", "revision": 1}], None)
+    assert "member remove" not in str(raised.value)
 
 
 def test_refused_if_the_cluster_asks_for_a_login(monkeypatch):
