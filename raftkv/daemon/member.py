@@ -13,9 +13,11 @@ import raftkv
 from raftkv.daemon.auth.authenticator import Authenticator
 from raftkv.daemon.client_port import build_client_port, build_etcd_server, build_health_port
 from raftkv.daemon.config import DaemonConfig
+from raftkv.daemon.founding import Action, FoundingWait
 from raftkv.daemon.host.control_group import CpuQuota
 from raftkv.daemon.host.memory import MemoryTrimmer, find_trim
 from raftkv.daemon.host.memory_limits import MemoryCheck
+from raftkv.daemon.joining import wait_for_cluster
 from raftkv.daemon.loop import PeerNetwork, ReplicaLoop, monotonic_ms
 from raftkv.daemon.metrics.metrics import Counters
 from raftkv.daemon.metrics.recent import RecentSamples
@@ -29,13 +31,14 @@ from raftkv.daemon.storage.backups import Backups
 from raftkv.daemon.storage.comparison import Comparison
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.defrag import Defragmentation
+from raftkv.daemon.storage.directory_watch import NO_STORE, DirectoryWatch
 from raftkv.daemon.storage.journal import WalJournal
 from raftkv.daemon.storage.member_file import Membership, save_membership
 from raftkv.daemon.storage.self_repair import free_space, on_whole, put_store_aside, report_log
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
-from raftkv.errors import ClusterMismatch, ConfigError, NoSpace, Overloaded, ShuttingDown, TransferRefused
+from raftkv.errors import ClusterMismatch, ConfigError, DiskFailure, NoSpace, Overloaded, ShuttingDown, TransferRefused
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.node import Raft
 from raftkv.replica.reconfiguration import name_of
@@ -59,8 +62,8 @@ TICK_MS = 25
 class Member:
     """A running member. Its parts are public: status, metrics and the client protocols read them.
 
-    `removed` is resolved when it was removed from the cluster. `rejected`: a majority refuses it, and it has never been part of
-    the cluster, but could join it.
+    `removed` is resolved when it was removed from the cluster. `rejected`: it was about to found a cluster that exists
+    already, has no data of it, and could join it.
     """
 
     def __init__(
@@ -85,8 +88,12 @@ class Member:
         self.tls = {port: contexts for port, contexts in ports.items() if contexts is not None}
         self.counters = Counters()
         self.memory, self.cpu_quota = MemoryCheck(), CpuQuota(loop.time)
-        self._make_replica(draw_ticks, store_damage)
+        wal, saved = self._open_data(store_damage)
+        self._make_replica(wal, saved, draw_ticks)
         self._make_peers(peer_port_tls)
+        self._cluster_search: asyncio.Task[None] | None = None
+        if config.join and not self._has_data:
+            self._set_founding(FoundingWait(membership, config.found_without, self.peers.statistics, loop.time))
 
         storage, journal = self.storage, self.journal
         self.backups = Backups(
@@ -100,6 +107,8 @@ class Member:
             raft=self.raft,
             journal_durable_index=lambda: journal.durable_index,
         )
+        self.directory_watch = DirectoryWatch(directory, membership, lambda: wal.segments, self._store_version)
+        journal.check_files = self.directory_watch.check_log
         self.authenticator = Authenticator(
             storage, self.service, config.limits, loop=loop, allow_insecure_peers=config.allow_insecure_peers
         )
@@ -131,6 +140,9 @@ class Member:
             raise ConfigError(f"cannot listen: {error}") from error
         self._network.transport = self.peers
         self.peer_registry.sync_links(self.peers)
+        if self.founding is not None:
+            self._cluster_search = self._loop.create_task(wait_for_cluster(self.config, self.founding.on_cluster_found))
+            self._check_founding()  # it may have no other member to wait for
         self.replica_loop.start()
         self.comparison.start(self.replica_loop.fail)
         self.authenticator.start()
@@ -143,8 +155,13 @@ class Member:
         )
 
     async def shut_down(self, deadline: float) -> None:
-        """Transfer leadership, finish requests, close, sync. `deadline` (loop time) limits the first two."""
+        """Transfer leadership, finish requests, close, sync. `deadline` (loop time) limits the first two.
+
+        If the member has lost its files, its store stays open, because it may be the last copy (lost_directory.py).
+        """
         self.view.closing.set()
+        if self._cluster_search is not None:
+            self._cluster_search.cancel()
         if self._upkeep is not None:
             self._upkeep.stop()
         self.peers.announce_stop()
@@ -163,9 +180,22 @@ class Member:
         await self.client_port.close()
         await self._health_port.close()
         await self.peers.close()
+        if self.has_lost_files():
+            return
         await self.journal.stop()
         await self.storage.close(self.journal.durable_index)
         log.info("stopped")
+
+    def has_lost_files(self) -> bool:
+        """Look now whether its files were deleted, moved or replaced. `directory_watch.loss` then says which."""
+        with contextlib.suppress(DiskFailure):
+            self._check_files()
+        return bool(self.directory_watch.loss)
+
+    @property
+    def founding(self) -> FoundingWait | None:
+        """None unless this member waits for the others before it founds a cluster."""
+        return self.peer_registry.founding
 
     # For the client protocols (daemon/api/native.py).
 
@@ -220,9 +250,8 @@ class Member:
             on_error.pop_all()
         return wal, saved
 
-    def _make_replica(self, draw_ticks: Callable[[int, int], int], store_damage: str) -> None:
+    def _make_replica(self, wal: Wal, saved: SavedState, draw_ticks: Callable[[int, int], int]) -> None:
         config = self.config
-        wal, saved = self._open_data(store_damage)
         raft_config = RaftConfig(
             node_id=self.membership.node_id,
             heartbeat_ticks=max(1, config.heartbeat_ms // TICK_MS),
@@ -321,20 +350,43 @@ class Member:
         self.peers = PeerTransport(
             identity, self.replica_loop, self.config.limits, check_member=self.peer_registry.check, tls=tls
         )
+        self.peers.conflicts.explain_foreign = self.peer_registry.explain_foreign
 
     # Events.
 
+    @property
+    def _has_data(self) -> bool:
+        """Whether this member belongs to a cluster. Its store may be empty all the same, because it was lost."""
+        raft = self.raft
+        return bool(
+            self.storage.store.cluster_id or self.membership.cluster_id or raft.log.last_index or raft.lacks_before
+        )
+
+    def _set_founding(self, founding: FoundingWait | None) -> None:
+        self.peer_registry.founding = self.replica_loop.founding = founding
+
     def _check_founding(self) -> None:
+        """End the wait for the other founders if their answers allow it, and do not found a cluster that exists."""
         if not self.storage.store.cluster_id:
             self.peer_registry.check_refusals(self.peers)
+        if self.founding is None or self.rejected.done() or self.replica_loop.failed.done():
+            return
+        action, members = self.founding.decide()
+        if action is Action.WAIT:
+            self.founding.log_reason()
+        elif action is Action.JOIN:
+            self._on_refused(Refused(FOUNDED, f"The cluster exists already, according to {', '.join(members)}"))
+        else:
+            if self._cluster_search is not None:
+                self._cluster_search.cancel()
+            self._set_founding(None)
 
     def _on_refused(self, refused: Refused) -> None:
-        """A majority refuses this member, because it knows another incarnation of it, or none.
+        """The cluster refuses this member, because it knows another incarnation of it, or none.
 
-        If it has no cluster id either, it has applied nothing, and none of its votes was accepted.
+        If it has no data either, it has acknowledged nothing, and none of its votes was accepted.
         """
-        has_data = self.storage.store.cluster_id or self.raft.lacks_store
-        if has_data or refused.code not in (UNKNOWN, FOUNDED) or not self.config.join:
+        if self._has_data or refused.code not in (UNKNOWN, FOUNDED) or not self.config.join:
             self.replica_loop.fail(ClusterMismatch(refused.message))
         elif not self.rejected.done():
             log.warning("%s. This member has no data of the cluster: it joins as a new one", refused.message)
@@ -345,8 +397,23 @@ class Member:
         raft = self.raft
         return raft.role == LEADER and raft.committed_in_term and not self.view.is_closing
 
+    def _store_version(self) -> object:
+        """For DirectoryWatch: a snapshot and a defragmentation each bring a new file and a new store."""
+        if self.raft.lacks_store:
+            return NO_STORE
+        return None if self.storage.is_replacing or self.defragmentation.is_running else self.storage.store
+
+    def _check_files(self) -> None:
+        """Raises DiskFailure."""
+        self.directory_watch.check_others()
+        self.journal.check_files_if_idle()
+
     def _on_housekeeping(self) -> None:
-        self._quorum.report_changes()
+        self._check_files()
+        if self.founding is None:
+            self._quorum.report_changes()
+        else:
+            self._check_founding()
         self._care_for_data()
         self.reports.tick(time.time())
         if self._upkeep is not None:

@@ -125,7 +125,7 @@ DISASTERS = (
     "client_gone",
 )
 
-REPAIRS = ("old_damage", "copied_twice", "rollback")
+REPAIRS = ("old_damage", "copied_twice", "rollback", "unmounted")
 
 FATES = ("dead", "cut off", "full disk", "slow disk", "deaf", "mute")
 

@@ -18,6 +18,7 @@ from tests.fakedisk import FakeDisk
 
 from .clock import Clock
 from .damage import LOG_DIRECTORY, Damage
+from .founding import EmptyVolume
 from .old_version import disk_of_old_version
 from .process import Process
 from .storage import SimKeyspace
@@ -57,6 +58,7 @@ class Machine:
         self.lives = 0
         self.damage = Damage(self, random)
         self.runs_old_version = False  # from the next start on, too (old_version.py)
+        self.empty_volume: EmptyVolume | None = None  # its own is not mounted
         self.rotten = False  # it cannot repair its data: it never starts again
         self.lacks_store = False  # its store was damaged, and the log may not have everything
         self.held_down = False  # it is not restarted
@@ -72,6 +74,9 @@ class Machine:
     def start(self) -> None:
         """Start the process, unless something forbids it; it may fail, then it is tried again."""
         if self.process is not None or self.held_down or self.rotten or self.retired:
+            return
+        if self.empty_volume is not None:
+            self.empty_volume.start()
             return
         self.lives += 1
         segments = self.damage.segments()
@@ -113,6 +118,12 @@ class Machine:
         if not Wal.exists(disk, LOG_DIRECTORY):
             Wal.create(disk, LOG_DIRECTORY, self.identity, self.world.knobs.limits).close()
         return Wal.read(disk, LOG_DIRECTORY)
+
+    def change_volume(self, *, empty: bool) -> None:
+        """Its next start finds an empty data directory, or its own one again."""
+        self.kill()
+        self.empty_volume = EmptyVolume(self) if empty else None
+        self.restart_later()
 
     def change_version(self, *, old: bool) -> None:
         """A rollback, or the upgrade after it."""

@@ -4,6 +4,7 @@ No fault breaks an assumption that raftkv needs: a disk keeps what it synced, un
 minority is; clocks never go back; with leases they drift less than the settings allow.
 """
 
+from functools import partial
 from itertools import combinations
 from typing import TYPE_CHECKING, Callable
 
@@ -47,6 +48,7 @@ class Nemesis:
         world.network.heal()
         broken = self._broken_minority() if world.knobs.faulty_minority else []
         for machine in world.machines.values():
+            machine.empty_volume = None
             machine.failing_syncs = False
             machine.extra_sync_us = 0
             machine.fill_disk(full=False)
@@ -291,6 +293,19 @@ class Nemesis:
             machine.change_version(old=True)
             self._heal_later(lambda: machine.change_version(old=False))
 
+    def _unmount(self, machine: "Machine") -> None:
+        """Up to all founders but one start again without their volumes. That one may be down, too."""
+        founders = [self._world.machines[node_id] for node_id, _, _ in self._world.founders()]
+        mounted = [founder for founder in founders if founder.empty_volume is None]
+        if len(mounted) < 2:
+            return
+        *victims, last = self._random.sample(mounted, self._random.randint(2, len(mounted)))
+        if self._random.random() < 0.5:
+            last.kill()
+        for victim in victims:
+            victim.change_volume(empty=True)
+            self._heal_later(partial(victim.change_volume, empty=False))
+
     # Clocks and people.
 
     def _leap_clock(self, machine: "Machine") -> None:
@@ -369,6 +384,7 @@ DISASTERS: dict[str, "Callable[[Nemesis, Machine], None]"] = {
     "old_damage": Nemesis._damage_old_frames,
     "copied_twice": Nemesis._copy_twice,
     "rollback": Nemesis._roll_back,
+    "unmounted": Nemesis._unmount,
     "clock_jump": Nemesis._leap_clock,
     "drift": Nemesis._drift,
     "reset": Nemesis._reset,

@@ -30,6 +30,7 @@ DEMANDED = (
     "lease read after clock jump",
     "pre-vote that raises terms",
     "snapshot that drops the membership",
+    "silence taken for an empty member",
 )
 
 

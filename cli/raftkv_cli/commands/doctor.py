@@ -1,14 +1,18 @@
 """`raftkv doctor`: looks at a running cluster, or at a data directory, and says what is wrong and how to repair it."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from raftkv.client.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose
-from raftkv.errors import Corruption, DataDirectoryInUse, RaftKVError
+from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connect import require_raftkv
 from raftkv_cli.extras import names_missing_package
 from raftkv_cli.spec import Option, UsageError, Verb
+
+if TYPE_CHECKING:
+    from raftkv.daemon.storage.recovery import Survivor
 
 
 def run(call: Call) -> int:
@@ -45,8 +49,8 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
 def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     """Like check_cluster. The member may run or not; its log is read only if it does not run."""
     with names_missing_package("raftkv doctor --data-dir"):
-        from raftkv.daemon.host import preflight
         from raftkv.daemon.storage.damage_notes import read as read_notes
+        from raftkv.daemon.storage.foreign_content import check_no_foreign_content
         from raftkv.daemon.storage.member_file import Incarnations, load_membership
         from raftkv.daemon.storage.recovery import inspect_survivor
         from raftkv.limits import DEFAULT_LIMITS
@@ -54,6 +58,13 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     subject = str(path)
     if not path.is_dir():
         return subject, [Finding(PROBLEM, subject, "there is no such directory", "see the member's data_dir")], True
+    try:
+        check_no_foreign_content(path)
+    except ConfigError as error:
+        text, _, repair = error.message.rpartition("; ")
+        return subject, [Finding(PROBLEM, subject, text, repair)], True
+    # A directory does not show whether another member has the data.
+    replace = f"keep the directory; only if `raftkv doctor` finds a healthy majority of the cluster, {REPLACE_MEMBER}"
     findings, membership = find_foreign_files(path), None
     findings += [
         Finding(NOTICE, subject, f"damage was found: {line}", "check the disk and the memory")
@@ -62,7 +73,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     try:
         membership = load_membership(path)
         if membership is None and any(path.glob("wal/*.wal")):
-            findings.append(Finding(PROBLEM, subject, "has a log but no member.json", REPLACE_MEMBER))
+            findings.append(Finding(PROBLEM, subject, "has a log but no member.json", replace))
         elif membership is None:
             text = "has no member's data"
             findings.append(Finding(NOTICE, subject, text, "start the member with --initial-cluster or --join"))
@@ -73,28 +84,48 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
             Incarnations(path)  # raises Corruption if its file is damaged
             survivor = inspect_survivor(path, DEFAULT_LIMITS)
             subject = f"{path}: {membership.name}, log up to index {survivor.last_index}, revision {survivor.revision}"
+            findings += check_log(survivor, subject)
     except DataDirectoryInUse as error:
         text = f"in use by process {error.details['pid']}: its log was not read"
         findings.append(Finding(NOTICE, subject, text, "stop the member to have it checked"))
     except Corruption as error:
         text, _, repair = error.message.partition(f": {REPLACE_MEMBER}")
+        text = error.details.get("found", text)
         if membership is not None:
-            repair = f"start it: while others run, it repairs itself. Otherwise {REPLACE_MEMBER}"
+            repair = f"start it: while others run, it repairs itself. Otherwise {replace}"
         findings.append(Finding(PROBLEM, subject, text, repair))
     except RaftKVError as error:
         findings.append(Finding(PROBLEM, subject, error.message, ""))
     except OSError as error:
         findings.append(Finding(PROBLEM, subject, with_repair(error), ""))
+    return subject, findings + check_machine(path, subject), True
+
+
+def check_log(survivor: "Survivor", subject: str) -> list[Finding]:
+    """Damage that the member has met already, or that costs nothing. Other damage raises Corruption earlier."""
+    if survivor.lacks_entries:
+        text = f"{survivor.log_damage or 'its log was damaged'}: it may lack entries behind index {survivor.last_index}"
+        return [Finding(PROBLEM, subject, text, "start it and the others: it votes again once a leader has sent them")]
+    if survivor.log_damage:
+        text = f"{survivor.log_damage}; nothing is lost, because the store has those entries"
+        return [Finding(NOTICE, subject, text, "start it: it writes a new log")]
+    return []
+
+
+def check_machine(path: Path, subject: str) -> list[Finding]:
+    """The checks of disk and memory that a member makes at its start."""
+    from raftkv.daemon.host import preflight
+    from raftkv.limits import DEFAULT_LIMITS
+
     try:
         facts = preflight.measure(path, DEFAULT_LIMITS)
     except RaftKVError as error:
-        return subject, [*findings, Finding(PROBLEM, subject, error.message, "")], True
-    findings += [
+        return [Finding(PROBLEM, subject, error.message, "")]
+    return [
         Finding(NOTICE, subject, f"{found.name}: {found.figure}", found.advice)
         for found in preflight.check(facts, DEFAULT_LIMITS)
         if not found.ok and found.name != "open files"  # that limit is this process's own
     ]
-    return subject, findings, True
 
 
 def find_foreign_files(path: Path) -> list[Finding]:

@@ -91,12 +91,14 @@ class Incarnations:
         except ValueError as error:
             raise Corruption(f"{self._path}: cannot be read ({error}): {REPLACE_MEMBER}") from error
 
-    def first_seen(self, node_id: NodeId, name: str, incarnation: int) -> int:
+    def first_seen(self, node_id: NodeId, name: str, incarnation: int, *, may_change: bool = False) -> int:
         """The incarnation that a peer had at its first connection. That of a new peer is saved.
 
-        Raises Overloaded if it cannot be saved: the peer is not accepted then, but may try again.
+        With `may_change` this connection counts as the first one. Raises Overloaded if the incarnation cannot be saved:
+        the peer is not accepted then, but may try again.
         """
-        if str(node_id) not in self._seen:
+        known = self._seen.get(str(node_id))
+        if known is None or (may_change and known != incarnation):
             seen = {**self._seen, str(node_id): incarnation}
             try:
                 json_files.write(self._path, seen)

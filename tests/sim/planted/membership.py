@@ -5,6 +5,7 @@ and its users.
 from collections.abc import Iterator
 from typing import Any
 
+from raftkv.daemon import founding
 from raftkv.raft import configurations, election, replication
 from raftkv.raft.messages import ENTRY_CONFIGURATION, AppendEntries, Configuration, Entry
 from raftkv.raft.node import HANDLERS, Raft
@@ -159,4 +160,21 @@ def learners_count() -> Iterator[None]:
         return majority_value(configuration.members(), acked)
 
     with swapped(replication, "joint_value", everybody):
+        yield
+
+
+@bug(
+    "silence taken for an empty member",
+    "a member without data founds a cluster as soon as a majority of the founders is empty",
+    "an empty data directory does not prove that the cluster is new",
+    knobs={"members": 3, "spares": 0, "disasters": ("unmounted",)},
+)
+def silence_taken_for_an_empty_member() -> Iterator[None]:
+    original = founding.decide_founding
+
+    def decide(others, answers, without=()):
+        has_majority = 2 * (len(answers) + 1) > len(others) + 1
+        return original(others, answers, others if has_majority else without)
+
+    with swapped(founding, "decide_founding", decide):
         yield
