@@ -66,6 +66,18 @@ def test_a_healthy_cluster_has_no_findings():
             "start the members that are missing",
         ),
         (
+            [row(1, lacks="entries", last_index=7), row(2, lacks="entries", last_index=9), row(3, **SILENT)],
+            MEMBERS,
+            "n3 does not answer",
+            "`raftkv recover --data-dir DIR` on n2",
+        ),
+        (
+            [row(1, "leader", lacks="store", last_index=9), row(2, leader="n1", lacks="store", last_index=9)],
+            MEMBERS,
+            "cannot serve, because of damaged data: n1 has its whole log, but no store",
+            "save their data directories, and restore a backup",
+        ),
+        (
             [row(1, "leader", damage_found=["a", "a bit"])],
             MEMBERS,
             "the last at a bit",
