@@ -170,11 +170,16 @@ class Wal:
             wal._open_vote(Vote(hard_state.term, hard_state.vote, 0, recovered.configuration), files)
         except OSError as error:
             raise _startup_error(f"the log in {files.directory} cannot be read or repaired", error) from error
-        if (hard_state.term, hard_state.vote) != (wal._synced.term, wal._synced.vote):
-            # The log gets it with the next frame. Until then its state is what its frames say, also in a new segment's header.
-            wal.write(hard_state, (), None)
         wal._note_configurations(recovered.entries)
         wal._prepare()
+        if (hard_state.term, hard_state.vote) != (wal._synced.term, wal._synced.vote):
+            # Only the copy has this vote. The member is going to act on it, so it must be where every version finds it.
+            wal.write(hard_state, (), None)
+            try:
+                wal.sync()
+            except (NoSpace, DiskFailure):
+                wal.close()
+                raise
         return wal, recovered
 
     @classmethod

@@ -293,3 +293,12 @@ def test_no_torn_write_is_called_damage(value):
             copy = FakeDisk()
             copy.put(path, bytes(data))
             assert not Wal.read(copy, DIRECTORY).damage, f"at {begin}, sectors {lost:b}"
+
+
+def test_a_vote_that_only_the_copy_has_is_in_the_log_before_the_member_acts_on_it():
+    """Otherwise a rollback to a version without the copy would let it vote again."""
+    disk = written_log()
+    vote.write(disk.open(f"{DIRECTORY}/{vote.NAME}"), vote.Vote(TERM + 1, 9))
+    start(disk, 20)
+    disk.unlink(f"{DIRECTORY}/{vote.NAME}")
+    assert recovered(disk).hard_state == HardState(TERM + 1, 9, 0)
