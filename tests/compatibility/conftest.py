@@ -6,6 +6,7 @@ import shutil
 import socket
 import tarfile
 import time
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generator, Iterator
@@ -75,18 +76,25 @@ def data(request: pytest.FixtureRequest) -> Path:
     return Path(request.param)
 
 
-@pytest.fixture(scope="module")
-def opened(data: Path, addresses: None, request: pytest.FixtureRequest) -> Iterator[Opened]:
-    """Three members on their stored data, ready."""
+@contextmanager
+def stored_cluster(archive: Path, environment: dict[str, str], request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """Three members on their stored data, not started. A test that fails shows their logs."""
     places = [
         Place(f"{write_data.HOST}:{write_data.CLIENT_PORTS[name]}", f"{write_data.HOST}:{write_data.PEER_PORTS[name]}")
         for name in ("n1", "n2", "n3")
     ]
     with Cluster(
-        ClusterOptions(cluster_name=write_data.CLUSTER_NAME, places=places, environment=QUICK_REFUSAL)
+        ClusterOptions(cluster_name=write_data.CLUSTER_NAME, places=places, environment=environment)
     ) as cluster:
-        request.node.stash[cluster_key] = cluster
-        unpack(data / "cluster.tar.xz", cluster.directory)
+        request.node.getparent(pytest.Module).stash[cluster_key] = cluster
+        unpack(archive, cluster.directory)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def opened(data: Path, addresses: None, request: pytest.FixtureRequest) -> Iterator[Opened]:
+    """Three members on their stored data, ready."""
+    with stored_cluster(data / "cluster.tar.xz", QUICK_REFUSAL, request) as cluster:
         for node in cluster.nodes:
             node.login = ("root", write_data.USERS["root"])
         started_s = time.monotonic()

@@ -45,7 +45,7 @@ def as_json(value: Any) -> Any:
 
 
 # These tests share one cluster, in the order of this file. The lease and the session of the first two run out after about
-# 100 s. Only the last test changes data.
+# 100 s. Only the last two tests change data.
 
 
 def test_a_lease_keeps_its_remaining_time(opened: Opened, root: raftkv.Client) -> None:
@@ -84,6 +84,7 @@ def test_every_member_opens_its_own_data(opened: Opened) -> None:
         assert write_data.content_hash(node.client_endpoint) == expected["content hash"], node.name
         metrics = node.http_get("/metrics")[1]
         assert re.search(r"^raftkv_snapshots_installed_total 0", metrics, re.MULTILINE), node.name
+        assert node.status()["damage_found"] == [], node.name
 
 
 def test_holders_finish_and_waiters_continue(opened: Opened, root: raftkv.Client) -> None:
@@ -104,6 +105,13 @@ def test_holders_finish_and_waiters_continue(opened: Opened, root: raftkv.Client
         values = [merges.claim(0).value.decode("latin-1") for _ in expected["queue"]]
         assert values == [item[1] for item in expected["queue"]]
     assert root.increment("number") == 43
+    wait_equal(opened.cluster)
+
+
+def test_jobs_and_tasks_of_celery_are_finished(opened: Opened) -> None:
+    if "fleet" not in opened.expected:
+        pytest.skip("version 0.1 had neither Celery nor these jobs")
+    write_data.finish_0_3(opened.cluster.endpoints)
     wait_equal(opened.cluster)
 
 
@@ -145,6 +153,8 @@ def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
         cluster.start()
         questions = [name for name in write_data.QUESTIONS if name in expected]
         assert as_json(write_data.ask(node.client_endpoint, questions)) == expected
+        if "fleet" in expected:
+            write_data.finish_0_3(node.client_endpoint)
 
 
 def snapshot(*words: str) -> str:

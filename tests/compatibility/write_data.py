@@ -1,9 +1,9 @@
 """Writes the data of one release for test_old_data.py: data directories, backups, and what that release answers about them.
 
-    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-1
+    .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-1-v0.3
 
-This takes three minutes and writes cluster, dev and backup, each as .tar.xz with the data and as .json with the answers.
-format-1 was written by commit 25f5eab.
+This takes three minutes and writes cluster, repaired, dev and backup, each as .tar.xz with the data and as .json with the
+answers. format-1 was written by commit 25f5eab, which repaired no logs, and format-1-v0.3 by commit 4482de43.
 
 To add the data of a later release, check that release out elsewhere, run `make setup` there, and run this file with the
 interpreter of that checkout and a new folder. This file uses only what a release promises to keep: the library, the command
@@ -14,6 +14,12 @@ The three members of `cluster` hold the same state in different forms:
     n1  everything is in the log, the store is empty; killed by SIGKILL during writes
     n2  everything is in the store, the log is compacted; stopped by SIGTERM
     n3  joined later: the store is a received snapshot, the rest is in the log; killed by SIGKILL
+
+Two members of `repaired` have found damage in their logs, and have cut them:
+
+    n1  has the whole log, with a last write that only n3 has acknowledged, too
+    n2  has caught up after its repair, and was stopped before the last write
+    n3  has lost the last write, and has not caught up: it must not vote for n2
 """
 
 import base64
@@ -35,6 +41,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Callable, Iterable, Iterator, Mapping, NoReturn, Sequence
+from urllib.parse import quote
 
 import msgpack
 
@@ -59,6 +66,12 @@ FADING_SECONDS = 240.0
 SESSION_MS = 100_000
 """Time to live of a client session. One session ends while the script waits for half of FADING_SECONDS."""
 READY_SECONDS_MAX = 30.0
+LATER_SECONDS = 7000.0
+"""Of delays and time limits of jobs. None of them passes during a test."""
+LASTING_SECONDS_MIN = 600.0
+"""A lease with a shorter time to live could end during a test, and change the answers."""
+FLEET, NIGHTLY = "fleet", "teams/nightly"
+"""The job queues with what version 0.3 has added."""
 
 
 # Questions. The release that writes the data answers them, and so does every later version. Each answer names the fields
@@ -157,6 +170,43 @@ def jobs(kv: raftkv.Client) -> Any:
     return listed
 
 
+JOB_FIELDS_OF_0_3 = (
+    *("pause", "keep", "keep_failed", "needs", "follows", "waits_for", "unmet", "starts", "every", "runs", "link"),
+    *("returns", "retry_timed_out", "progress_limit", "priority_before", "resources", "failed_on"),
+)
+
+
+def fleet(kv: raftkv.Client) -> Any:
+    """Jobs with all options of version 0.3, and their workers."""
+    found = {}
+    for name in (FLEET, NIGHTLY):
+        work = kv.jobs(name)
+        found[name] = {
+            "jobs": [{field: getattr(job, field) for field in JOB_FIELDS + JOB_FIELDS_OF_0_3} for job in work.list()],
+            "workers": [[one.name, one.resources, one.jobs, one.failures, one.is_set_aside] for one in work.workers()],
+            "paused": work.is_paused(),
+        }
+    return found
+
+
+def machines(kv: raftkv.Client) -> Any:
+    """A pool of machines: what each has and holds, and the requests with their machines."""
+    hosts = kv.pool("hosts")
+    return {
+        "machines": [[one.name, one.capacity, one.used, one.requests] for one in hosts.machines()],
+        "line": [[one.id, one.state, one.token, one.demand, one.machines] for one in hosts.queue()],
+    }
+
+
+def letters(kv: raftkv.Client) -> Any:
+    """A queue with an item that has failed and one that is delayed."""
+    items = kv.queue("letters")
+    return {
+        "items": [[text(item.value), item.attempts, item.claimed] for item in items.items()],
+        "failed": [[text(item.value), item.attempts] for item in items.failed()],
+    }
+
+
 def pool(kv: raftkv.Client) -> Any:
     """Capacity, settings, and all requests in order, with the reason why one waits."""
     info = kv.pool("merge").info()
@@ -196,10 +246,20 @@ def members(kv: raftkv.Client) -> Any:
     return sorted([one.id, one.name, one.peer_address, one.voter, one.learner] for one in kv.members())
 
 
+QUESTIONS_OF_0_1 = (keys, compaction, past, events, leases, queue, jobs, pool, recipes, access, members)
+QUESTIONS_OF_0_3 = (fleet, machines, letters)
 QUESTIONS: Mapping[str, Callable[[raftkv.Client], Any]] = {
-    each.__name__: each
-    for each in (keys, compaction, past, events, leases, queue, jobs, pool, recipes, access, members)
+    each.__name__: each for each in (*QUESTIONS_OF_0_1, *QUESTIONS_OF_0_3)
 }
+
+
+def has_0_3(release: str) -> bool:
+    """Whether a release has `take`, pools of machines, Celery, and all options of jobs."""
+    return [int(number) for number in release.split(".")[:2]] >= [0, 3]
+
+
+def questions_of(release: str) -> list[str]:
+    return list(QUESTIONS) if has_0_3(release) else [each.__name__ for each in QUESTIONS_OF_0_1]
 
 
 def outcome(action: Callable[[], Any]) -> Any:
@@ -487,8 +547,147 @@ def use_recipes(kv: raftkv.Client, hold: Any) -> dict[str, int]:
     return {"job": running.token, "grant": grant.token, "lease": hold.id}
 
 
-def fill_member(endpoint: str) -> None:
-    """Data of every kind, for a new cluster of one member."""
+def use_0_3(kv: raftkv.Client, endpoints: str) -> None:
+    """What version 0.3 has added. `finish_0_3` does all the work that this leaves."""
+    leases_before = set(kv.leases())
+    hold = kept_lease(kv)
+    for number in range(4):
+        kv.put(f"inbox/{number}", f"letter {number}")
+    kv.take("inbox/")
+    kv.take("inbox/", 2, move_to="taken/")
+
+    items = kv.queue("letters", lease=hold, attempts=1)
+    items.put("fails")
+    items.claim(0).nack()
+    assert outcome(lambda: items.claim(0)) == "not_acquired"
+    items = kv.queue("letters", lease=hold)
+    items.put("is delayed")
+    items.claim(0).nack(delay=LATER_SECONDS)
+
+    hosts = kv.pool("hosts")
+    hosts.create(machines={"m1": {"gpu": 4}, "m2": {"gpu": 2}, "gone": {"gpu": 1}})
+    hosts.set(machines={"m3": {"gpu": 1}, "gone": None})
+    hosts.acquire({"gpu": 3}, request_id="on-m1", lease=hold)
+    hosts.acquire({"gpu": 1}, avoid=["m1", "m3"], request_id="on-m2", lease=hold)
+    wait_in_thread(lambda: hosts.acquire({"gpu": 4}, request_id="waits-for-m1", lease=hold))
+    wait_until(lambda: len(hosts.queue()) == 3, "the third request for a machine")
+
+    kv.rendezvous("run-7", ttl=HOLD_SECONDS).set("address", "10.0.0.7:29500")
+    submit_fleet(kv, hold)
+    run_celery("fill", endpoints)
+    for lease_id in set(kv.leases()) - leases_before:
+        outcome(lambda one=lease_id: kv.lease_ttl(one).ttl < LASTING_SECONDS_MIN and kv.lease_revoke(one))
+
+
+def kept_lease(kv: raftkv.Client) -> Any:
+    """A lease that outlives this process."""
+    return kv.lease(HOLD_SECONDS).__enter__()
+
+
+def submit_fleet(kv: raftkv.Client, hold: Any) -> None:
+    """A job in each state that the options of version 0.3 lead to. Each is the only one in the queue when it is claimed."""
+    broken = kv.jobs(FLEET, lease=kept_lease(kv), worker="broken:1")
+    broken.submit("x", job_id="fails-often", attempts=9)
+    for _ in range(9):  # so often that the machine is set aside for an hour
+        broken.claim(0).fail("no such device")
+
+    work = kv.jobs(FLEET, lease=hold, worker="host-7:1", resources={"gpu": "a100", "mem_gb": 80})
+
+    def start(job_id: str, **options: Any) -> Any:
+        work.submit("x", job_id=job_id, **options)
+        return work.claim(READY_SECONDS_MAX)
+
+    start("times-out", run_limit=2)
+    wait_until(lambda: work.show("times-out").state == "timed_out", "the run limit")
+    start("is-kept-failed", attempts=1, keep_failed=LATER_SECONDS).fail("out of memory")
+    start("is-kept", keep=LATER_SECONDS, resources={"gpu": "a100", "mem_gb": 40}).complete({"loss": 0.07})
+    start("pauses", pause=LATER_SECONDS).fail("try again")
+    start("is-given-back").nack(delay=LATER_SECONDS)
+    limits = {"run_limit": LATER_SECONDS, "retry_timed_out": True, "progress_limit": LATER_SECONDS}
+    start("reports", **limits).heartbeat("epoch 3", link="https://example.org/log")
+
+    other = kv.jobs(FLEET, lease=kept_lease(kv), worker="host-8:1")
+    wait_in_thread(lambda: other.claim(READY_SECONDS_MAX))
+    start("is-half-done", workers=2).complete("rank done")
+    work.submit("x", job_id="loses-its-worker")
+    kv.jobs(FLEET, lease=kept_lease(kv), worker="host-9:1").claim(READY_SECONDS_MAX)
+
+    work.submit("x", job_id="starts-later", after=LATER_SECONDS)
+    work.submit("x", job_id="recurs", every=LATER_SECONDS)
+    work.submit("x", job_id="needs-two", needs=["is-kept", "reports"])
+    work.submit("x", job_id="needs-a-failed-one", needs=["is-kept-failed"])
+    work.submit("x", job_id="follows", follows=["is-half-done"])
+    work.submit("x", job_id="wants-h100", resources={"gpu": "h100"})
+    work.submit("x", job_id="is-prioritized", labels={"team": "speech"})
+    work.prioritize("is-prioritized", 10)
+    nightly = kv.jobs(NIGHTLY)
+    nightly.submit("x", job_id="is-paused")
+    nightly.pause()
+
+
+def run_celery(action: str, endpoints: str) -> str:
+    """The output of celery_program.py."""
+    url = f"raftkv://root:{quote(USERS['root'])}@{endpoints}"
+    words = [sys.executable, str(Path(__file__).with_name("celery_program.py")), action, url]
+    return subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True, timeout=120).stdout
+
+
+def finish_0_3(endpoints: str) -> None:
+    """Does all the work that `use_0_3` has left, as a later version finds it. Raises AssertionError for a wrong result."""
+    with raftkv.Client(endpoints, user="root", password=USERS["root"], timeout=20) as kv:
+        assert [one.value for one in kv.take("inbox/", 10) + kv.take("taken/", 10)] == [
+            b"letter %d" % number for number in (3, 1, 2)
+        ]
+        hosts = kv.pool("hosts")
+        hosts.release("on-m1", hosts.explain("on-m1").token)
+        assert {one.id: one.machines for one in hosts.queue()} == {
+            "on-m2": {"hosts": "m2"},
+            "waits-for-m1": {"hosts": "m1"},
+        }
+        finish_fleet(kv)
+    assert json.loads(run_celery("finish", endpoints)) == {
+        "results": {
+            "first-part": {"sum": 3, "again": False},
+            "taken": {"sum": 11, "again": True},
+            "ordinary": {"sum": 15, "again": False},
+            "total": 10,
+        },
+        "order": ["urgent", "ordinary"],
+        "reports": 2,
+    }
+
+
+def finish_fleet(kv: raftkv.Client) -> None:
+    """The old tokens are valid, the leader acts on the old leases, and in the end each job has succeeded."""
+    with kv.jobs(FLEET, worker="new:1", resources={"gpu": "h100"}) as work:
+
+        def states() -> dict[str, str]:
+            return {job.id: job.state for job in work.list()}
+
+        for job_id in ("reports", "is-half-done"):
+            (claim,) = (one for one in kv.get_prefix(f"{FLEET}/c/{job_id}/") if one.lease)
+            assert work.complete(job_id, claim.create_revision, "done").state == "succeeded"
+        # The end of these leases is a worker that fails, and time that passes. No worker runs, so only the leader can act.
+        for one in [*kv.get_prefix(f"{FLEET}/c/loses-its-worker/"), *kv.get_prefix(f"{FLEET}/d/")]:
+            outcome(lambda one=one: kv.lease_revoke(one.lease))
+        due = ("loses-its-worker", "pauses", "is-given-back", "starts-later", "recurs.1", "needs-two", "follows")
+        wait_until(lambda: {states().get(job_id) for job_id in due} == {"queued"}, "the leader to queue what is due")
+        work.cancel("recurs")
+        for job_id in ("fails-often", "times-out", "is-kept-failed"):
+            work.retry(job_id)
+        done: list[str] = []
+        work.work(lambda claim: done.append(claim.id), timeout=0)
+        assert done[0] == "is-prioritized" and len(done) == len(set(done)), done
+        unsuccessful = {job_id: state for job_id, state in states().items() if state != "succeeded"}
+        assert unsuccessful == {"recurs": "cancelled"}, unsuccessful
+    with kv.jobs(NIGHTLY) as nightly:
+        assert outcome(lambda: nightly.claim(0)) == "not_acquired"
+        nightly.resume()
+        assert nightly.claim(0).complete().state == "succeeded"
+
+
+def fill_member(endpoint: str, release: str) -> None:
+    """Data of every kind that `release` knows, for a new cluster of one member."""
     with raftkv.Client(endpoint, timeout=20) as kv:
         fill(kv)
         through_etcd(endpoint)
@@ -496,9 +695,9 @@ def fill_member(endpoint: str) -> None:
     root = raftkv.Client(endpoint, user="root", password=USERS["root"], timeout=20)
     root.compact(root.range("a").revision - 60)
     rewrite(root)
-    hold = root.lease(HOLD_SECONDS)
-    hold.__enter__()
-    use_recipes(root, hold)
+    use_recipes(root, kept_lease(root))
+    if has_0_3(release):
+        use_0_3(root, endpoint)
 
 
 def wait_in_thread(action: Callable[[], Any]) -> None:
@@ -518,12 +717,17 @@ def wait_until(condition: Callable[[], Any], what: str, seconds_max: float = REA
 
 
 def is_ready(endpoint: str) -> bool:
+    return http_status(endpoint, "/readyz") == 200
+
+
+def http_status(endpoint: str, path: str) -> int:
+    """0 when nobody answers."""
     connection = http.client.HTTPConnection(endpoint, timeout=2)
     try:
-        connection.request("GET", "/readyz")
-        return connection.getresponse().status == 200
+        connection.request("GET", path)
+        return connection.getresponse().status
     except (OSError, http.client.HTTPException):
-        return False
+        return 0
     finally:
         connection.close()
 
@@ -631,9 +835,8 @@ def write_cluster(target: Path, directory: Path, members: Members) -> None:
     wait_until(lambda: [one.voter for one in root.members()] == [True] * 3 and is_ready(third), "n3 to vote")
     root.compact(root.range("a").revision - 60)
     rewrite(root)
-    hold = root.lease(HOLD_SECONDS)
-    hold.__enter__()
-    expected["held"] = use_recipes(root, hold)
+    expected["held"] = use_recipes(root, kept_lease(root))
+    use_0_3(root, ",".join(everybody))
     wait_until(lambda: time.monotonic() > granted_s + FADING_SECONDS / 2 + 2, "half of the lease", FADING_SECONDS)
     session = os.urandom(16)
     login = ("root", USERS["root"])
@@ -671,6 +874,59 @@ def keep_writing(endpoints: str) -> None:
         for number in range(1000):
             kv.put("burst", f"{number}")
             print(number, flush=True)
+
+
+def write_repaired(target: Path, members: Members) -> None:
+    """Three members, of which two have repaired their logs. See the header of this file."""
+    names = ("n1", "n2", "n3")
+    endpoints = {name: f"{HOST}:{CLIENT_PORTS[name]}" for name in names}
+    founders = ",".join(f"{name}={HOST}:{PEER_PORTS[name]}" for name in names)
+
+    def start(name: str) -> None:
+        flags = ("--cluster-name", CLUSTER_NAME, "--initial-cluster", founders)
+        members.start(name, CLIENT_PORTS[name], PEER_PORTS[name], *flags, **ONLY_LOG)
+
+    def has(name: str, key: str) -> bool:
+        with raftkv.Client(endpoints[name]) as own:
+            return is_ready(endpoints[name]) and own.get(key, stale=True) is not None
+
+    def damage_and_start(name: str, value: str) -> None:
+        overwrite(sorted((members.directory / name / "wal").glob("*.wal")), value.encode())
+        start(name)
+        wait_until(lambda: (members.directory / name / "damaged" / "wal").exists(), f"{name} to find the damage")
+        wait_until(lambda: http_status(endpoints[name], "/livez") == 200, f"{name} to run with the log that is left")
+
+    for name in names:
+        start(name)
+    wait_until(lambda: all(map(is_ready, endpoints.values())), "three members")
+    with raftkv.Client(list(endpoints.values()), timeout=20) as kv:
+
+        def write(key: str, value: str, witness: str) -> None:
+            kv.put(key, value)
+            kv.put(f"{key}/behind", "")  # damage in the last record would look like a write that a crash has torn
+            wait_until(lambda: has(witness, f"{key}/behind"), f"{witness} to have {key}")
+
+        write("first", "n2 loses this and gets it again", "n2")
+        members.stop("n2", signal.SIGKILL)
+        damage_and_start("n2", "n2 loses this and gets it again")
+        write("second", "after the repair of n2", "n2")
+        members.stop("n2", signal.SIGTERM)
+        write("last", "n3 loses this, so only n1 has it", "n3")
+        expected = {"keys": keys(kv)}
+    members.stop("n1", signal.SIGKILL)
+    members.stop("n3", signal.SIGKILL)
+    damage_and_start("n3", "n3 loses this, so only n1 has it")
+    members.stop("n3", signal.SIGTERM)
+    pack(members.directory, target / "repaired.tar.xz")
+    save_json(target / "repaired.json", expected)
+
+
+def overwrite(files: Iterable[Path], value: bytes) -> None:
+    """Damages a stored value wherever these files have it."""
+    damaged = [path for path in files if value in path.read_bytes()]
+    assert damaged, f"no file has {value!r}"
+    for path in damaged:
+        path.write_bytes(path.read_bytes().replace(value, b"?" * len(value)))
 
 
 def write_backups(target: Path, directory: Path, endpoint: str) -> None:
@@ -729,6 +985,9 @@ def main(target: Path) -> None:
         directory = Path(tempfile.mkdtemp(prefix="raftkv-data-"))
         stack.callback(shutil.rmtree, directory, ignore_errors=True)
         write_dev(target, directory)
+        (directory / "repaired").mkdir()
+        with Members(directory / "repaired") as repaired:
+            write_repaired(target, repaired)
         (directory / "members").mkdir()
         write_cluster(target, directory, stack.enter_context(Members(directory / "members")))
     for path in sorted(target.iterdir()):
@@ -746,10 +1005,13 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case ["keep-writing", endpoints]:
             keep_writing(endpoints)
-        case ["fill", endpoint]:  # this one and the next are for tests/upgrade
-            fill_member(endpoint)
+        case ["fill", endpoint, release]:  # this one and the next two are for tests/upgrade
+            fill_member(endpoint, release)
             end()
-        case ["ask", endpoints]:
-            print(json.dumps(ask(endpoints)))
+        case ["ask", endpoints, release]:
+            print(json.dumps(ask(endpoints, questions_of(release))))
+        case ["finish", endpoints, release]:
+            if has_0_3(release):
+                finish_0_3(endpoints)
         case [target]:
             main(Path(target))

@@ -34,23 +34,25 @@ COMMANDS = (
 @pytest.mark.parametrize("client_version", ["old", "new"])
 def test_versions_understand_each_other(make_cluster, old, new, client_version):
     """A client writes data of every kind to a member of the other version. Both versions read the same. So does the client after
-    the member was replaced by one of the client's version: an upgrade for the new client, the way back for the old one."""
+    the member was replaced by one of the client's version: an upgrade for the new client, the way back for the old one.
+    Last, the other version finishes the jobs and Celery's tasks that the client has left."""
     cluster = make_cluster(size=1, environment=ENVIRONMENT)
     (node,) = cluster.nodes
     client, member = (old, new) if client_version == "old" else (new, old)
     member.start(node)
-    client.run(client.python, str(WRITE_DATA), "fill", node.client_endpoint)
+    client.run(client.python, str(WRITE_DATA), "fill", node.client_endpoint, old.release)
     login = {"RAFTKV_ENDPOINTS": node.client_endpoint, "RAFTKV_USER": "root", "RAFTKV_PASSWORD": ROOT_PASSWORD}
     for words, expected in COMMANDS:
         assert client.run(*client.raftkv, *words, **login) == expected, words
     with raftkv.Client(node.client_endpoint, user="root", password=ROOT_PASSWORD) as kv:
         wait_until(lambda: kv.get("lease/short") is None, "the short lease to expire, so that nothing changes any more")
-    answers = ask(member, node)
-    assert ask(client, node) == answers
+    answers = ask(member, node, old.release)
+    assert ask(client, node, old.release) == answers
     client.replace(node)
-    assert ask(client, node) == answers
+    assert ask(client, node, old.release) == answers
+    member.run(member.python, str(WRITE_DATA), "finish", node.client_endpoint, old.release)
 
 
-def ask(version, node):
-    """What the member answers to this version's library about everything that is stored."""
-    return json.loads(version.run(version.python, str(WRITE_DATA), "ask", node.client_endpoint))
+def ask(version, node, release):
+    """What the member answers to this version's library about everything that `release` can store."""
+    return json.loads(version.run(version.python, str(WRITE_DATA), "ask", node.client_endpoint, release))

@@ -2,6 +2,7 @@
 
 import subprocess
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from raftkv_jepsen.machines.process import raftkv_environment
@@ -18,6 +19,11 @@ class Version:
     python: str
     raftkv: tuple[str, ...]
     variables: dict[str, str] = field(default_factory=dict)
+
+    @cached_property
+    def release(self):
+        """Its number, such as 0.3.0."""
+        return self.run(self.python, "-P", "-c", "import raftkv; print(raftkv.__version__)").strip()
 
     def environment(self, **more):
         return raftkv_environment({**self.variables, **more})
