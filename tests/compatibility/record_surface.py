@@ -1,12 +1,12 @@
 """Prints what users of this checkout rely on, as JSON.
 
-That is the library, the command line, the settings, what a client asks of a member, and what a member serves. Everything is found as a user finds
-it: by import path, by what a call returns, by running command lines, by the requests that reach a listener. The script names no internal
-module, so the source can be reorganised.
+That is the library, its entry points, the command line, the settings, the values of the Helm chart, what a client asks of a member, what a member
+serves, and the keys of jobs and of Celery. Everything is found as a user finds it: by import path, by what a call returns, by running
+command lines, by the requests that reach a listener. The script names no internal module, so the source can be reorganised.
 
 To record release X.Y, at its commit:
 
-    python tests/compatibility/record_surface.py tests/compatibility/surface-0.1.json > tests/compatibility/surface-X.Y.json
+    python tests/compatibility/record_surface.py tests/compatibility/surface-0.3.json > tests/compatibility/surface-X.Y.json
 
 The argument is the newest earlier recording. Its keys are what is tried: command lines, calls, HTTP paths, gRPC methods. Python names, verbs,
 options and settings are found without it. To try something new, add its key with the value null to the new recording, and record again from
@@ -15,6 +15,7 @@ that file.
 
 import argparse
 import ast
+import base64
 import collections.abc
 import contextlib
 import datetime
@@ -57,20 +58,56 @@ ALSO_IMPORTED = (
     "raftkv.client.results.Member",
     "raftkv.client.results.GrantedLease",
     "raftkv.client.results.LeaseInfo",
+    "raftkv.integrations.airflow.GrantTrigger",
+    "raftkv.integrations.airflow.PoolOperator",
+    "raftkv.integrations.celery.alias",
+    "raftkv.integrations.celery.backend.Backend",
+    "raftkv.integrations.celery.scheduler.Scheduler",
+    "raftkv.integrations.celery.transport.Transport",
+    "raftkv.integrations.filelock.FileLock",
+    "raftkv.testing.Cluster",
+    "raftkv.testing.raftkv_cluster",
 )
-"""The examples import one class of this module. The others are as public."""
+"""As public as what the examples import from the same modules, or named by a program's configuration or by Airflow's stored triggers."""
 
 UNANNOTATED_CALLS = ('raftkv.connect("a:1")', 'raftkv.Client("etcd://a:1")', 'raftkv.connect("etcd://a:1")')
 """Calls whose annotation does not name what they return. None of them connects."""
 
-MADE_BY_CALLS = {"KeptLease", "AsyncKeptLease"}
-"""Importable for annotations. Users get the objects from a client and do not call the classes."""
+MADE_BY_CALLS = re.compile(
+    "(Async)?(KeptLease|Guarded|Txn|Watch|Lock|Semaphore|Election|(Double)?Barrier|Queue|Claim|Counter|Group|Pool|Grant|Jobs?|JobClaim|Store)"
+    "|Cluster|Backend|Scheduler|Transport|FileLock"
+)
+"""Users get these objects from a client, a fixture or Celery, and do not call the classes. FileLock has the constructor of another package."""
+
+CALLED_BY_CELERY = {"Backend", "Scheduler", "Transport"}
+"""Their members are those that Celery asks of its base classes."""
 
 INTERNAL = {
-    "Job": {"begun", "given_up", "is_same", "moved", "pack", "released"},
+    "Job": {
+        *("begun", "given_up", "is_same", "moved", "pack", "released", "index_workers", "submitted", "without_wait"),
+        *("cancelled", "without_need", "retried", "prioritized", "given_back", "timed_out", "stalled", "failed"),
+        *("succeeded", "partly_completed"),
+    },
+    "NewJob": {"made"},
+    "Event": {"adopt", "check_owner", "is_inherited", "renewal"},
+    "Lighthouse": {"on_connect", "on_disconnect", "on_call", "on_cancel"},
+    "Cluster": {
+        *("store", "lock", "on_write", "is_connected", "set_clocks"),
+        *("add", "remove", "expect", "answer", "pass_time", "wait", "watch"),
+    },
     **{key: {"command"} for key in ("Put", "Delete", "Get", "Range", "Txn")},
     "AsyncJobs": {"kv"},
-    "AsyncQueue": {"kv"},
+    "AsyncQueue": {"kv", "prefix"},
+    "AsyncWatch": {
+        "command",
+        "receive",
+        "is_full",
+        "fail",
+        "reconnect_timeout_s",
+        "request_id",
+        "lost_at",
+        "suspended",
+    },
     "Compare": {"items"},
     "Watch": {"abandon"},
 }
@@ -271,9 +308,11 @@ class Library:
         elif isinstance(value, type):
             key = self.text(value)
             self.paths[path] = f"class {key}"
-            if value.__name__ not in MADE_BY_CALLS:
+            if not MADE_BY_CALLS.fullmatch(value.__name__):
                 with contextlib.suppress(ValueError):  # it has the constructor of a builtin
                     self.types[key]["new"] = self.signature(value).partition(" -> ")[0]
+        elif type(value).__module__.startswith("_pytest."):  # a fixture: its arguments are not the user's business
+            self.paths[path] = self.signature(inspect.unwrap(value)).rpartition(" -> ")[2]
         elif callable(value):
             self.paths[path] = self.signature(value)
         else:
@@ -341,7 +380,7 @@ class Library:
         importable = {text.removeprefix("class ") for text in self.paths.values() if text.startswith("class ")}
         for key, cls in self.classes.items():
             bases = [self._keys.get((base, ()), "") if is_ours(base) else self.text(base) for base in cls.__mro__[1:]]
-            foreign = [base for base in bases if "." in base and not base.startswith(("abc.", "typing."))]
+            foreign = [base for base in bases if "." in base and not re.search(r"^(abc|typing)\.|\._", base)]
             self.types[key]["bases"] = " ".join(b for b in bases if b in {*importable, *foreign, "tuple", "Exception"})
             if hasattr(cls, "_fields"):
                 self.types[key]["unpacks"] = " ".join(cls._fields)
@@ -349,7 +388,7 @@ class Library:
 
     def _members(self, key, cls):
         found = {}
-        for base in filter(is_ours, reversed(cls.__mro__)):
+        for base in filter(is_ours, () if cls.__name__ in CALLED_BY_CELERY else reversed(cls.__mro__)):
             for name in dict.fromkeys([*vars(base), *inspect.get_annotations(base), *assigned(base)]):
                 if PROTOCOL.fullmatch(name) or not (name.startswith("_") or name in INTERNAL.get(cls.__name__, ())):
                     text = self._member(base, name, self._bound[key])
@@ -402,7 +441,8 @@ def imported_paths():
 
 def public_names(module):
     found = importlib.import_module(module)
-    for name in getattr(found, "__all__", None) or dir(found):
+    listed = getattr(found, "__all__", None) or dir(found)
+    for name in dir(found) if module == "raftkv" else listed:  # it offers more than `import *` takes
         if name == "__version__" or (not name.startswith("_") and is_ours(getattr(found, name))):
             yield f"{module}.{name}"
 
@@ -528,8 +568,12 @@ VALUES = ("1", "json", "key", "ascend", "put", "on", "queued", "a:1", "")
 SCRIPT = 'value("k") = "v"\n\nput k v\ndel k\nget k\n\nget k\n'
 """What every command line finds on its standard input: a transaction."""
 
+OWN_VARIABLE = "RAFTKV_HELD_MARK"
+"""The command line finds the children of a command by it. No page describes it."""
+
 FOR_PEOPLE = (
     "health|version|job (show|list)|pool (why|queue)|member list|role get|lock|semaphore|queue list|snapshot|recover"
+    "|job workers|pool (explain|machines)|queue failed|rendezvous|completion|endpoint"
 )
 """What these print without `-o json` is a table or a sentence, and may change."""
 
@@ -658,7 +702,7 @@ class CommandLine:
         done, nothing = Answers(self._found), Answers(self._found, empty=True)
         ran = self.run("-o", "json", *words, answers=done)
         if ran.code is None and "--" in words:
-            return {"command_gets": " ".join(sorted({*self._given} - {*os.environ}))}
+            return {"command_gets": " ".join(sorted({*self._given} - {*os.environ, OWN_VARIABLE}))}
         if ran.code == 2:
             return {"refused": ran.stderr.strip()}
         if ran.code is None or "internal" in ran.stderr:  # it is accepted, and needs more than the methods of a client
@@ -698,7 +742,9 @@ class CommandLine:
         self.run("serve")  # refused, as it has no name
         variables = {re.sub("^limits_", "limits.", name.removeprefix("RAFTKV_").lower()) for name in Environment.read}
         shown = re.findall(r"\(default: ([^;]+); RAFTKV_(\w+)\)", " ".join(self.run("serve", "--help").stdout.split()))
-        limits = [setting for setting in importlib.import_module("raftkv.daemon.settings").SETTINGS if setting.is_limit]
+        loaded = [vars(module) for name, module in sys.modules.items() if re.match(r"raftkv\..*settings$", name)]
+        table = [setting for names in loaded for setting in names.get("SETTINGS", ())]  # wherever `serve` has it
+        limits = [setting for setting in table if getattr(setting, "is_limit", False)]
         defaults = {limit.name.removeprefix("limits."): limit.shown_default for limit in limits}
         defaults |= documented_defaults() | {name.lower(): default for default, name in shown}
         found = {name: defaults.get(name.removeprefix("limits."), "") for name in sorted({*variables, *like})}
@@ -748,6 +794,25 @@ def torch_options(like):
             found[text] = "accepted"
         except Exception as error:
             found[text] = str(error)
+    return found
+
+
+# Packaging.
+
+
+def entry_points():
+    """The names by which other programs find ours, in each group. Each is loaded."""
+    groups = {"console_scripts": PACKAGING["scripts"], **PACKAGING["entry-points"]}
+    return {group: {name: "loads" for name in found if entry_point(found[name])} for group, found in groups.items()}
+
+
+def chart_values():
+    """The defaults of the Helm chart by dotted name. Its file has one name on a line, indented by two spaces for each level."""
+    path = PROJECT / "deploy" / "helm" / "raftkv" / "values.yaml"
+    found, names = {}, []
+    for indent, name, value in re.findall(r"^( *)(\w+):([^#\n]*)", path.read_text() if path.exists() else "", re.M):
+        names[len(indent) // 2 :] = [name]
+        found |= {".".join(names): value.strip()} if value.strip() else {}
     return found
 
 
@@ -803,6 +868,7 @@ def requests(like):
 # What a member serves.
 
 START_S_MAX = 90  # only for one that hangs: it needs a second of CPU time, and one that cannot start ends by itself
+ROOT = ("root", "root's secret")  # as write_data.py adds it
 HOST = "127.0.0.9"  # not 127.0.0.1: there, the connection of any program may take a port before the member listens
 
 
@@ -817,6 +883,7 @@ def running_member():
     code = f"import sys; from {module} import {entry}; sys.exit({entry}())"
     with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile() as log:
         options = ["--name", "n1", "--data-dir", f"{directory}/n1", "--listen", client, "--listen-peer", peer]
+        options += ["--allow-insecure-peers"]  # so that users can be enabled
         command = [sys.executable, "-c", code, "serve", *options, "--initial-cluster", f"n1={peer}"]
         member = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
         try:
@@ -835,11 +902,11 @@ def running_member():
                 member.kill()  # does nothing to a process that has ended
 
 
-def answer_of(address, method, path):
+def answer_of(address, method, path, headers=types.MappingProxyType({})):
     """Status and body; (0, "") when nobody answers. What is posted is no JSON, so that nothing is carried out."""
     connection = http.client.HTTPConnection(address, timeout=START_S_MAX)
     try:
-        connection.request(method, path, body="{" if method == "POST" else None)
+        connection.request(method, path, body="{" if method == "POST" else None, headers=headers)
         response = connection.getresponse()
         return response.status, response.read().decode()
     except ConnectionError:
@@ -859,8 +926,64 @@ def is_procedure(channel, path):
     return True
 
 
+def document(address, path):
+    """The JSON at a path; None if there is none. `{NAME}` in the path stands for the id of that item in the list before it."""
+    while named := re.search("/{(.*?)}", path):
+        items = (document(address, path[: named.start()] + "?limit=1000") or {}).get("items", ())
+        ids = [item["id"] for item in items if named[1] in item.values()]
+        path = path.replace(named[0], f"/{ids[0] if ids else 'missing'}", 1)
+    login = {"Authorization": "Basic " + base64.b64encode(":".join(ROOT).encode()).decode()}
+    ends_at = time.monotonic() + START_S_MAX
+    status, body = answer_of(address, "GET", path, login)
+    while re.search('"complete": ?false', body) and time.monotonic() < ends_at:
+        time.sleep(0.05)
+        status, body = answer_of(address, "GET", path, login)
+    return json.loads(body) if status == 200 else None
+
+
+def documents(address, paths):
+    """The fields of the JSON at each path, but not those of problems: whether a member has some depends on the machine."""
+    found = {path: fields_of(document(address, path)) for path in paths}
+    fields = {path: sorted({name for name in names if "problems[]." not in name}) for path, names in found.items()}
+    return {path: {"json": " ".join(names)} for path, names in fields.items() if names}
+
+
+SHARED_KEYS = re.compile(r"(train|fleet|teams|merges|letters|celery)/(?!idle/|lookout|tended)")
+"""Those of the queues that write_data.py fills. Whether the three others are written depends on timing."""
+
+
+def written_keys(address):
+    """Each key that jobs, queues and Celery have written, with `*` for times and random ids, and the form of its last value."""
+    raftkv, found = importlib.import_module("raftkv"), {}
+    with raftkv.Client(address, user=ROOT[0], password=ROOT[1], timeout=START_S_MAX) as kv:
+        first, last = kv.get_kv("large/other").mod_revision, kv.range("k").revision  # the queues are filled in between
+        with kv.watch(prefix="", start_revision=first) as watch:
+            for batch in watch.batches():
+                for event in batch.events:
+                    if event.type == "put" and SHARED_KEYS.match(key := event.key.decode("latin-1")):
+                        found[re.sub(r"(?:\b|(?<=/w))[0-9a-f][0-9a-f-]{10,}", "*", key)] = form_of(key, event.kv)
+                if batch.revision >= last:
+                    break
+    return dict(sorted(found.items()))
+
+
+def form_of(key, pair):
+    """What a client of another version reads in a value. The content of messages and results is Celery's."""
+    form = {"leased": bool(pair.lease)}
+    if re.match("celery/[quf]/", key):
+        form["begins"] = pair.value[:1].decode()
+    elif pair.value.startswith(b"{") and not key.startswith("celery/r/"):
+        document = json.loads(pair.value)
+        labels = document.get("labels", {})
+        labels |= {name: json.loads(text) for name, text in labels.items() if name.startswith("raftkv")}
+        form["json"] = " ".join(sorted(set(fields_of(document))))
+    elif re.fullmatch(rb"[0-9 ]*|end", pair.value) and "/k/" not in key:  # that one has the id of a lease
+        form["value"] = pair.value.decode()
+    return form
+
+
 def served(like):
-    """HTTP paths with their methods, gRPC methods, and the names of metrics."""
+    """HTTP paths with their methods, gRPC methods and the names of metrics; and JSON and keys once there is data of every kind."""
     import grpc
 
     with running_member() as address, grpc.insecure_channel(address) as channel:
@@ -869,10 +992,15 @@ def served(like):
             for path in like["http"]
         }
         metrics = re.findall(r"^# TYPE (\S+)", answer_of(address, "GET", "/metrics")[1], re.MULTILINE)
+        procedures = {path: "served" for path in like["grpc"] if is_procedure(channel, path)}
+        fill = [str(Path(__file__).with_name("write_data.py")), "fill", address, PACKAGING["version"]]
+        subprocess.run([sys.executable, *fill], check=True)
         return {
             "http": {path: each for path, each in methods.items() if each},
-            "grpc": {path: "served" for path in like["grpc"] if is_procedure(channel, path)},
+            "grpc": procedures,
             "metrics": " ".join(sorted(metrics)),
+            "documents": documents(address, like.get("documents", ())),
+            "keys": written_keys(address),
         }
 
 
@@ -890,6 +1018,9 @@ def surface(like):
         return {
             "release": importlib.import_module("raftkv").__version__,
             "library": {"paths": found.paths, "types": found.types},
+            "entry_points": entry_points(),
+            "extras": " ".join(sorted({*PACKAGING["optional-dependencies"]} - {"dev"})),
+            "chart": chart_values(),
             "torch": torch_options(like["torch"]),
             "command_line": {
                 "options": line.options(known["options"]),

@@ -44,7 +44,7 @@ def current(part):
 def test_nothing_of_a_release_is_gone(path):
     old, new = recorded(path), current("rest")
     problems = LibraryComparison(old["library"], new["library"]).problems()
-    for section in ("torch", "command_line", "settings", "requests"):
+    for section in sorted(old.keys() - {"release", "library", "served"}):
         problems += differences(old[section], new[section], section)
     assert not problems, "\n" + "\n".join(problems)
 
@@ -245,7 +245,7 @@ def same_default(old, new):
 
 # Comparing the rest: mappings of names to texts.
 
-WORDS = {"options", "json", "command_gets", "variables", "http", "metrics"}
+WORDS = {"options", "json", "command_gets", "variables", "http", "metrics", "extras"}
 """Under these names a text is a set of words, to which others may come."""
 
 
