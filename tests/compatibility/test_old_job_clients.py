@@ -1,4 +1,4 @@
-"""Clients of the last release and of this version submit, do and change jobs of the same queue."""
+"""Clients of the first release, of the last one and of this version submit, do and change jobs of the same queue."""
 
 import json
 import os
@@ -20,7 +20,7 @@ OLD = """
 import json, sys
 import raftkv
 
-assert raftkv.__version__ == "0.1.0"
+assert raftkv.__file__.startswith(sys.argv[2]), raftkv.__file__
 kv = raftkv.Client(sys.argv[1])
 jobs = kv.jobs("train", ttl=2, worker="old")
 for line in sys.stdin:
@@ -43,11 +43,11 @@ for line in sys.stdin:
 
 
 class OldClient:
-    """A process with the library of the last release, which calls the methods of its `jobs` one after the other."""
+    """A process with the library of a release, which calls the methods of its `jobs` one after the other."""
 
     def __init__(self, sources, endpoint):
         environment = {**os.environ, "PYTHONPATH": str(sources), "PYTHONSAFEPATH": "1"}
-        command = [sys.executable, "-c", OLD, endpoint]
+        command = [sys.executable, "-c", OLD, endpoint, str(sources)]
         self.process = subprocess.Popen(
             command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
@@ -64,11 +64,16 @@ class OldClient:
         return self.end()
 
 
+@pytest.fixture(scope="module", params=[old_version.FIRST_RELEASE, old_version.LAST_RELEASE])
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def sources(tmp_path_factory):
-    """The library of the last release."""
+def sources(release, tmp_path_factory):
+    """The library of that release."""
     try:
-        commit = old_version.find_commit(old_version.LAST_RELEASE)
+        commit = old_version.find_commit(release)
     except old_version.NotInHistory as error:
         pytest.skip(str(error))
     folder = tmp_path_factory.mktemp("release")
@@ -99,7 +104,7 @@ def old(sources, cluster):
     client.process.communicate()
 
 
-def test_each_job_is_done_once(old, new):
+def test_each_job_is_done_once(old, new, release):
     for number in range(0, JOBS, 2):
         assert old("submit", "x", job_id=f"j{number}") == [f"j{number}", "queued"]
         new.submit("x", job_id=f"j{number + 1}", pause=1, keep_failed=60)
@@ -127,11 +132,13 @@ def test_each_job_is_done_once(old, new):
     done_by_old = old.end()
     assert done and done_by_old, "both had work"
     assert sorted([*done, *done_by_old]) == sorted(job.id for job in new.list())
-    assert {job.id for job in for_new} <= {*done}, "the old client does not know what these ask for"
+    assert for_new[0].id in done, "the old worker has no GPU"
+    if release == old_version.FIRST_RELEASE:
+        assert {job.id for job in for_new} <= {*done}, "the old client does not know what these ask for"
     assert {job.state for job in new.list()} == {"succeeded"}
 
 
-def test_each_changes_the_jobs_of_the_other(old, new):
+def test_each_changes_the_jobs_of_the_other(old, new, release):
     new.submit("x", job_id="a", priority=1)
     new.submit("x", job_id="merge", needs=["a"])
     assert old("list") == ["a", "merge"]
@@ -139,9 +146,12 @@ def test_each_changes_the_jobs_of_the_other(old, new):
     assert new.cancel("a").state == "cancelled"
     assert old("heartbeat", "a", 1) == "FencingTokenStale"
     new.retry("a")
-    assert old("work", 0.1) == ["a"]
-    with new.claim(20) as claim:
-        assert claim.id == "merge", "it waited for the success of a, of which an idle worker of this version tells it"
+    if release == old_version.FIRST_RELEASE:
+        assert old("work", 0.1) == ["a"]
+        with new.claim(20) as claim:
+            assert claim.id == "merge", "it waited for a, of whose success an idle worker of this version tells it"
+    else:
+        assert old("work", 0.1) == ["a", "merge"]
     assert old("show", "merge") == ["merge", "succeeded"]
     new.submit("x", job_id="b")
     assert old("cancel", "b") == ["b", "cancelled"]

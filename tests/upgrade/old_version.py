@@ -14,7 +14,9 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 CONSTRAINTS = REPOSITORY / "constraints.txt"
 VERSIONS = REPOSITORY / ".venv" / "versions"
-LAST_RELEASE = "25f5eab"
+FIRST_RELEASE = "25f5eab"
+LAST_RELEASE = "4482de43"
+EXTRAS = "server,etcd,celery"  # pip only warns about one that a version does not have
 INSTALL_SECONDS_MAX = 900.0
 ADVICE = "run `git fetch --unshallow` in a shallow clone, or choose another version with OLD=COMMIT"
 
@@ -45,15 +47,15 @@ def install(name):
     """The folder of the version's virtual environment, which an earlier run may have built. Raises NotInHistory."""
     commit = find_commit(name)
     folder = VERSIONS / commit
-    complete = folder / "complete"  # says with which versions of the dependencies
-    constraints = CONSTRAINTS.read_text()
+    complete = folder / "complete"  # says with which dependencies
+    dependencies = f"{EXTRAS}\n{CONSTRAINTS.read_text()}"
     VERSIONS.mkdir(parents=True, exist_ok=True)
     with open(VERSIONS / f"{commit}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not complete.exists() or complete.read_text() != constraints:
+        if not complete.exists() or complete.read_text() != dependencies:
             shutil.rmtree(folder, ignore_errors=True)
             build(commit, folder)
-            complete.write_text(constraints)
+            complete.write_text(dependencies)
     return folder
 
 
@@ -64,7 +66,7 @@ def build(commit, folder):
     with tempfile.TemporaryDirectory() as source:
         subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
         pip = [str(folder / "bin" / "pip"), "install", "--quiet", "--disable-pip-version-check"]
-        words = [*pip, "--constraint", str(CONSTRAINTS), f"{source}[server,etcd]"]
+        words = [*pip, "--constraint", str(CONSTRAINTS), f"{source}[{EXTRAS}]"]
         subprocess.run(words, check=True, timeout=INSTALL_SECONDS_MAX)
 
 

@@ -225,7 +225,7 @@ def test_a_member_that_was_removed_while_it_was_down_is_told_by_the_other_versio
 
 
 def test_the_console_shows_members_of_both_versions(cluster, new):
-    """Members of the old version refuse the question for their figures, and nothing happens to them."""
+    """Members of version 0.1 refuse the question for their figures, and nothing happens to them."""
     leader = cluster.leader()
     upgraded = cluster.others(leader)[0]
     new.replace(upgraded)
