@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 from bisect import bisect_left
+from dataclasses import dataclass
 from functools import wraps
 from itertools import islice
 from operator import itemgetter
@@ -47,9 +48,12 @@ _STOP_SECONDS = 10
 _PROBE_BYTES = 1024 * 1024  # a disk that cannot reserve this much counts as full
 _EXHAUSTED = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READERS_MAX = 126  # the event loop's transaction, copies, and processes that inspect the file
-_key_of = itemgetter(0)
+_key_of, _value_of = itemgetter(0), itemgetter(1)
 _FROM_MEMORY_SECONDS_MAX = 5e-6  # for a get; an NVMe disk needs twice as long
 _FIRST_KEYS = 32  # read by `keys` at first: most ranges are small
+_UNWRITTEN_PAGES_MAX = 120_000  # LMDB writes pages before the commit when a transaction has changed 131,071
+_PAGES_PER_RECORD = 4  # at most, on average: its leaf, a neighbour of that, and as many branches
+_PAGE_BYTES_MIN = 4096
 
 
 P = ParamSpec("P")
@@ -74,6 +78,13 @@ def _reading(method: Callable[P, T]) -> Callable[P, T]:
     return read
 
 
+@dataclass(slots=True)
+class _Rest:
+    """The time between two commits, in which this process does not write to the file. Each has an object of its own."""
+
+    written_ns: int  # the file's time of modification, as it was seen last
+
+
 class LmdbKeyspace:
     """An open store file. Raises Corruption, NoSpace or DiskFailure when it cannot be opened.
 
@@ -92,8 +103,7 @@ class LmdbKeyspace:
         self._trees: Trees = {}  # of the transaction that reads
         self._disk_reads = 0  # major page faults of the thread that reads, when it last compared something
         self._file = -1  # to see when it was last written
-        self._written_ns = 0  # by the last commit
-        self._is_writing = False  # a commit
+        self._rest: _Rest | None = None  # None while a commit writes, and if the file is not open for writing
         self._foreign_writes = self._compared_writes = 0  # seen; and those after which all pages were compared
         self._writes_before_round = 0  # of the scrub
         self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
@@ -127,7 +137,7 @@ class LmdbKeyspace:
             self._sums.on_commit()
             self._trees = self._sums.trees
             self._file = self._sums.file
-            self._written_ns = os.fstat(self._file).st_mtime_ns
+            self._rest = _Rest(os.fstat(self._file).st_mtime_ns)
         if not existed:
             sync_directory(os.path.dirname(path))
         if not read_only:
@@ -158,17 +168,19 @@ class LmdbKeyspace:
         Then no page in memory can be trusted until the scrub has compared all of them. What is written at the same time as a
         commit is left to the scrub.
         """
-        if self._file < 0:
+        rest = self._rest
+        if rest is None:
             return
         try:
             written_ns = os.fstat(self._file).st_mtime_ns
         except OSError:
             return  # closed just now, because another store takes its place
-        if written_ns == self._written_ns or self._is_writing:
+        # The commit thread ends a rest before it writes. So if this one still lasts, the time is not that of a later commit.
+        if written_ns == rest.written_ns or self._rest is not rest:
             return
         if self._foreign_writes == self._compared_writes:
             log.warning("another program has written to %s: its pages are compared with their checksums", self.path)
-        self._written_ns = written_ns
+        rest.written_ns = written_ns
         self._foreign_writes += 1
 
     def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
@@ -280,18 +292,26 @@ class LmdbKeyspace:
                 # A process that was killed while it read the store would keep free pages from being reused.
                 self._env.reader_check()
                 with self._env.begin(write=True) as transaction:
+                    pages = 0
                     for change in changes:
+                        pages += _changed_pages_max(change)
+                        if pages > _UNWRITTEN_PAGES_MAX:
+                            self._end_rest()
                         _write(transaction, self._tables[change.table], change)
-                    self._notice_foreign_writes()  # the commit would hide them
-                    self._is_writing = True
+                    self._end_rest()
             except _DAMAGED as error:
                 raise damage(self.path, str(error)) from error
             except (lmdb.Error, MemoryError) as error:
                 raise disk_error(error, self.path) from error
             finally:
-                self._written_ns = os.fstat(self._file).st_mtime_ns
-                self._is_writing = False
+                if self._rest is None:
+                    self._rest = _Rest(os.fstat(self._file).st_mtime_ns)
             self._sums.on_commit()
+
+    def _end_rest(self) -> None:
+        """LMDB may write to the file from now on. As late as possible, because that hides the writes of other programs."""
+        self._notice_foreign_writes()
+        self._rest = None
 
     def stop_commits(self) -> None:
         """For good, once a running one has ended: the file is about to be repaired, and this process to end."""
@@ -428,7 +448,7 @@ class LmdbKeyspace:
                 del _OPEN[os.path.abspath(self.path)]
             self._cursors.clear()
             self._transaction.abort()
-            self._file = -1
+            self._rest = None
             self._env.close()
             if self._sums is not None:
                 self._sums.close()
@@ -485,6 +505,12 @@ def _open_environment(path: str, map_bytes: int, read_only: bool) -> Any:
         lock=not read_only,
         mode=0o600,
     )
+
+
+def _changed_pages_max(change: TableChange) -> int:
+    """How many pages of LMDB a change can touch. A large value wastes less than half of its pages."""
+    value_bytes = sum(map(len, map(_value_of, change.puts)))
+    return _PAGES_PER_RECORD * (len(change.puts) + len(change.deletes)) + 2 * value_bytes // _PAGE_BYTES_MIN
 
 
 def _write(transaction: Any, table: Any, change: TableChange) -> None:

@@ -134,7 +134,9 @@ class PageSums:
 
         def read(number: int) -> bytes:
             data = self._read(number, 1)
-            if (zlib.crc32(data) or 1) != (self._replaced.get(number) or self._sums[number]):
+            # A commit may replace the page at any moment. It fills `_replaced` before it clears `_sums`, so in this order one
+            # of the two has the checksum. LMDB does not use the page again while it is read.
+            if (zlib.crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
                 raise self.damage(number)
             return data
 
@@ -266,7 +268,7 @@ class PageSums:
             for number, checksum in zip(replaced, checksums, strict=True):
                 if checksum != self._sums[number]:
                     raise self.damage(number)
-            self._replaced = dict(zip(replaced, checksums, strict=True))
+            self._replaced = dict(zip(replaced, checksums, strict=True))  # before `_apply`: see `check_between`
             sums = self._compute(numbers)
         except (IndexError, ValueError, TypeError, struct.error) as error:
             raise damage(self._path, f"its pages do not form a tree: {error}") from error
