@@ -28,7 +28,7 @@ from raftkv.store.members import Cluster
 from raftkv.store.meta import StoredState, load_cluster, load_state
 from raftkv.store.mvcc.compaction import Compaction
 from raftkv.store.mvcc.creation_ranges import CreationCursor, open_range
-from raftkv.store.mvcc.hashing import ContentHash, hash_piece
+from raftkv.store.mvcc.hashing import ContentHash, behind_new_keys, hash_piece
 from raftkv.store.mvcc.mvcc import Mvcc
 from raftkv.store.mvcc.overlay import Overlay
 from raftkv.store.mvcc.ranges import RangeCursor
@@ -409,8 +409,12 @@ class Store:
         return ContentHash(self._mvcc, revision)
 
     def hash_piece(self, revision: Revision, place: bytes) -> tuple[int, bytes]:
-        """The checksum of a small piece: see mvcc/hashing.py. Raises FutureRevision, Compacted."""
+        """The checksum of a small piece: see mvcc/hashing.py. Raises FutureRevision, Compacted, Overloaded."""
         return hash_piece(self._mvcc, revision, place)
+
+    def behind_new_keys(self, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:
+        """The place of a piece with older keys: see mvcc/hashing.py. Raises FutureRevision, Compacted."""
+        return behind_new_keys(self._mvcc, revision, place, created_after)
 
     # Commit.
 

@@ -250,12 +250,17 @@ class Mvcc:
         return self._superseded(key, revision)
 
     def scan(
-        self, start: bytes, end: bytes | None, revision: Revision | None, items_max: int
+        self,
+        start: bytes,
+        end: bytes | None,
+        revision: Revision | None,
+        items_max: int,
+        deleted: Sequence[bytes] | None = None,
     ) -> tuple[list[bytes], bytes | None]:
         """One step of a scan over the keys that exist at `revision` (None: now, including changes in progress).
 
         Returns their records in key order, and the key to continue at (None at the end). A step reads about `items_max`
-        keys.
+        keys. `deleted`: the keys that were deleted after `revision`, in order. With them, PAST need not be searched.
         """
         at_head = revision is None or (revision == self.revision and not self.sub)
         if at_head and self.indexes is not None:
@@ -271,7 +276,10 @@ class Mvcc:
                 following = key_of(records[0]) if records else cut or window.resume
                 self._indexes().gaps.add(start, following or newest[-1][0] + b"\0")
         else:
-            older, cut = ([], None) if self.is_recent(revision) else self._past_keys(start, stop, items_max)
+            if deleted is not None:
+                older, cut = _between(deleted, start, stop, items_max)
+            else:
+                older, cut = ([], None) if self.is_recent(revision) else self._past_keys(start, stop, items_max)
             newest, cut = self._overlaid(
                 {**dict.fromkeys(older), **dict(window.items)}, start, stop if cut is None else cut, items_max, cut
             )
@@ -438,3 +446,11 @@ class Mvcc:
             assert version_index.is_long(encoded), "only long keys are stored under a truncated prefix"
             group.append(key)
             position = encoded + version_index.LAST_POSITION
+
+
+def _between(keys: Sequence[bytes], start: bytes, end: bytes | None, keys_max: int) -> tuple[list[bytes], bytes | None]:
+    """The first of these sorted keys in a range, and the first one of the range that was left out."""
+    low, high = bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end)
+    if high - low <= keys_max:
+        return list(keys[low:high]), None
+    return list(keys[low : low + keys_max]), keys[low + keys_max]

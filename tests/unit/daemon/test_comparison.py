@@ -117,3 +117,55 @@ def test_history_is_compared(run: Run) -> None:
         assert await members.compare(40) == {2}
 
     run(scenario())
+
+
+def created(second: int, size_bytes: int = 100, count: int = 700) -> list[Any]:
+    return [put(b"m/%04d/%04d" % (second, number), b"x" * size_bytes) for number in range(count)]
+
+
+LOADS = {
+    "overwrites": lambda second: [put(b"m/%d" % (number % 50)) for number in range(700)],
+    "a growing prefix": created,
+    "a queue": lambda second: [*created(second), delete(b"m/", b"m/%04d" % (second - 1))],
+    "a queue of large values": lambda second: [*created(second, 30_000, 4), delete(b"m/", b"m/%04d" % (second - 1))],
+}
+"""What clients write in one second. Each is more than a piece."""
+
+
+@pytest.mark.parametrize("key", [b"a", b"z"], ids=["before the load", "behind the load"])
+@pytest.mark.parametrize("load", LOADS)
+def test_keys_are_compared_again_at_any_write_rate(run: Run, load: str, key: bytes) -> None:
+    """The key is changed after it could be compared once. All stores commit between the choice of a revision and its comparison."""
+
+    async def scenario() -> None:
+        members = Members(3)
+        store = members.drivers[1].store
+        for driver in members.drivers:
+            driver.apply(put(b"a"), put(b"z"))
+        with pytest.raises(Diverged):  # noqa: PT012
+            for second in range(1, 30):
+                revision = store.revision
+                for driver in members.drivers:
+                    driver.apply(*LOADS[load](second))
+                    driver.commit()
+                await members.comparisons[1].step(revision)
+                if second == 4:
+                    store.keyspace.commit([TableChange(HEAD, [(key, store.keyspace.get(HEAD, key)[:-1] + b"x")])])
+                    store.keyspace.renew()
+        assert second > 4
+
+    run(scenario())
+
+
+def test_history_is_compared_while_compaction_overtakes_the_walk(run: Run) -> None:
+    async def scenario() -> None:
+        members = Members(3)
+        store = members.drivers[1].store
+        with pytest.raises(Diverged):  # noqa: PT012
+            for _ in range(3):
+                for driver in members.drivers:
+                    value = b"other" if driver.store is store else b"right"
+                    driver.apply([COMPACT, 0, driver.store.revision], put(b"key", value), put(b"key"))
+                await members.comparisons[1].step(store.revision)
+
+    run(scenario())

@@ -1,10 +1,11 @@
 """HashKV: equal for equal data, however far compaction has come, and different for different data."""
 
+import struct
 from pathlib import Path
 
 import pytest
 
-from raftkv.errors import Compacted, FutureRevision
+from raftkv.errors import Compacted, FutureRevision, Overloaded
 from raftkv.store.memory_keyspace import MemoryKeyspace
 from raftkv.store.mvcc.hashing import ContentHash
 from raftkv.wire.commands import COMPACT, LEASE_GRANT
@@ -90,3 +91,38 @@ def test_the_hash_is_computed_in_steps_and_restarts_after_a_compaction() -> None
     driver.apply([COMPACT, 0, 500])
     with pytest.raises(Compacted):
         late.step()
+
+
+def pieces(driver: Driver, revision: int) -> list[tuple[int, bytes]]:
+    found = [driver.store.hash_piece(revision, b"")]
+    while found[-1][1]:
+        found.append(driver.store.hash_piece(revision, found[-1][1]))
+    return found
+
+
+def test_pieces_are_those_of_version_0_3_whatever_was_deleted_since() -> None:
+    """A member with other pieces than a quorum of older ones would give up its store."""
+    events = [b"e" + struct.pack(">QI", *position) for position in ((0, 0), (513, 1), (1002, 1), (1003, 100))]
+    checksums = (0x936BE013, 0xFA559AB9, 0x328BE53E, 0x7A8AE21D, 0xA42298D7, 0xA46065A5, 0x51306238, 0)
+    expected = list(zip(checksums, (b"kk0499\0", b"kk0500\0", b"kk0922\0", *events, b""), strict=True))
+    driver = Driver(MemoryKeyspace())
+    driver.apply(*(put(b"k%04d" % number, b"v" * (number % 90)) for number in range(1000)))
+    driver.apply(put(b"k0500", b"x" * 70_000), delete(b"k0100", b"k0200"))
+    revision = driver.store.revision
+    assert pieces(driver, revision) == expected
+    for command in (delete(b"k0000"), put(b"k0150"), delete(b"k0140", b"k0923"), put(b"k0600"), delete(b"k", b"l")):
+        driver.apply(command)
+        assert pieces(driver, revision) == expected
+        driver.commit()
+        assert pieces(driver, revision) == expected
+
+
+def test_a_piece_is_refused_if_too_much_was_deleted_since(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.store.mvcc.hashing.LATER_EVENTS_MAX", 100)
+    driver = Driver(MemoryKeyspace())
+    fill(driver)
+    revision = driver.store.revision
+    driver.apply(delete(b"k", b"l"))
+    driver.commit()
+    with pytest.raises(Overloaded):
+        driver.store.hash_piece(revision, b"")
