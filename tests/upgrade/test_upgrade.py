@@ -109,6 +109,8 @@ def wait_agreed(cluster):
         seen=cluster.statuses,
     )
     assert all(node.running for node in cluster.nodes)
+    # One that finds other content than its own in the others repairs itself, and runs on.
+    assert not any(status.get("damage_found") for status in cluster.statuses().values())
 
 
 @pytest.fixture
