@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import wraps
 from itertools import islice
 from operator import itemgetter
+from pathlib import Path
 from threading import Lock
 from time import perf_counter
 from typing import Any, Callable, Iterable, ParamSpec, Sequence, TypeVar
@@ -29,10 +30,11 @@ from raftkv.errors import Corruption, DiskFailure, NoSpace
 from raftkv.limits import Limits
 from raftkv.repairs import DISK_FULL, with_repair
 from raftkv.store.keyspace import SHARED_KEY_BYTES, TABLE_NAMES, Item, TableChange, Window
-from raftkv.store.lmdb_pages import Trees
-from raftkv.store.lock_file import prepare_lock_file, release_lock_file
+from raftkv.store.lmdb_formats import LMDB_0_9, LMDB_1_0, Format, engine_options, format_of
+from raftkv.store.lmdb_pages import PAGE_SIZES, Trees
+from raftkv.store.lock_file import prepare_lock_file, release_lock_file, remove_lock_file
 from raftkv.store.long_keys import change_bucket, find_in_bucket, split_long, unpack_bucket
-from raftkv.store.page_sums import PageSums, damage
+from raftkv.store.page_sums import PageSums, damage, remove_sums
 
 log = logging.getLogger("raftkv.storage")
 
@@ -53,7 +55,7 @@ _FROM_MEMORY_SECONDS_MAX = 5e-6  # for a get; an NVMe disk needs twice as long
 _FIRST_KEYS = 32  # read by `keys` at first: most ranges are small
 _UNWRITTEN_PAGES_MAX = 120_000  # LMDB writes pages before the commit when a transaction has changed 131,071
 _PAGES_PER_RECORD = 4  # at most, on average: its leaf, a neighbour of that, and as many branches
-_PAGE_BYTES_MIN = 4096
+_CONVERTED_BYTES = 16 * 1024 * 1024  # in one transaction
 
 
 P = ParamSpec("P")
@@ -86,7 +88,7 @@ class _Rest:
 
 
 class LmdbKeyspace:
-    """An open store file. Raises Corruption, NoSpace or DiskFailure when it cannot be opened.
+    """An open store file. Raises Corruption, Unsupported (its format), NoSpace or DiskFailure when it cannot be opened.
 
     `read_only`: without locks and reader table, for a file that never changes, such as a snapshot.
     """
@@ -111,11 +113,18 @@ class LmdbKeyspace:
         if not read_only and open_keyspace(path) is not None:  # old versions of py-lmdb do not check this
             raise DiskFailure(f"{path} is already open in this process", details={"file": path})
         try:
+            file_format = format_of(path)
+            engine_options(
+                path, file_format
+            )  # an unknown format is refused before its pages are taken for damaged ones
             if not read_only:
+                if file_format == LMDB_1_0:
+                    _convert(path)
+                    file_format = LMDB_0_9
                 if existed and os.path.getsize(path):
                     self._sums = PageSums(path)  # before LMDB, which ends the process at some damaged pages
                 prepare_lock_file(path)
-            self._env: Any = _open_environment(path, map_bytes, read_only)
+            self._env: Any = _open_environment(path, file_format, map_bytes, read_only)
         except OSError as error:
             raise disk_error(error, path) from error
         except lmdb.Error as error:
@@ -465,7 +474,7 @@ class LmdbKeyspace:
 
     def _has_data(self, transaction: Any) -> bool:
         """Version 0.1.0 created the tables one by one, so a store without data may lack some."""
-        names = set(transaction.cursor().iternext(values=False))
+        names = _table_names(transaction)
         return any(transaction.stat(self._env.open_db(name, transaction, create=False))["entries"] for name in names)
 
     def _add_missing_pages(self) -> int:
@@ -493,7 +502,7 @@ class LmdbKeyspace:
         return cursor
 
 
-def _open_environment(path: str, map_bytes: int, read_only: bool) -> Any:
+def _open_environment(path: str, file_format: Format, map_bytes: int, read_only: bool, *, lock: bool = True) -> Any:
     return lmdb.open(
         path,
         subdir=False,
@@ -502,15 +511,72 @@ def _open_environment(path: str, map_bytes: int, read_only: bool) -> Any:
         max_readers=_READERS_MAX,
         readahead=False,  # reads are random, so read-ahead would only evict hot pages
         readonly=read_only,
-        lock=not read_only,
+        lock=lock and not read_only,
         mode=0o600,
+        **engine_options(path, file_format),
     )
+
+
+def _table_names(transaction: Any) -> list[bytes]:
+    """LMDB 1.0 stores each with a zero byte at its end."""
+    return [name.removesuffix(b"\0") for name in transaction.cursor().iternext(values=False)]
+
+
+def _convert(path: str) -> None:
+    """Replace a file of LMDB 1.0, which no process uses, by one of LMDB 0.9 with the same records. All releases open that.
+
+    One rename switches between the two, so after a crash or an error the conversion starts again. Raises Corruption,
+    Unsupported, OSError, lmdb.Error.
+    """
+    size_bytes = os.path.getsize(path)
+    log.warning("%s has the format of LMDB 1.0: converting it to 0.9, which needs room for a copy of its data", path)
+    check_whole(path, size_bytes)
+    copy_path = path + ".tmp"
+    Path(copy_path).unlink(missing_ok=True)
+    try:
+        # The copy's pages are full, but some values that fitted into a leaf or a page may not do so in the other format.
+        copy_map_bytes = 2 * size_bytes + _CONVERTED_BYTES
+        with (
+            _open_environment(path, LMDB_1_0, size_bytes, read_only=True) as source,
+            _open_environment(copy_path, LMDB_0_9, copy_map_bytes, read_only=False, lock=False) as target,
+            source.begin() as reading,
+        ):
+            for name in _table_names(reading):
+                if name not in TABLE_NAMES:
+                    raise damage(path, "it has an unknown table")
+                table = source.open_db(name, reading, create=False)
+                if _copy_table(reading.cursor(table), target, name) != reading.stat(table)["entries"]:
+                    raise damage(path, f"records of the table {name.decode()} are missing or out of order")
+        remove_lock_file(path)  # that of LMDB 1.0 has another format, too
+        remove_sums(path)
+        os.rename(copy_path, path)
+    finally:
+        Path(copy_path).unlink(missing_ok=True)
+    sync_directory(os.path.dirname(path))
+
+
+def _copy_table(cursor: Any, target: Any, name: bytes) -> int:
+    """Append the records of a cursor to a new table, durably. Returns how many it has then."""
+    table, records, count = target.open_db(name), cursor.iternext(), 0
+    while True:
+        piece: list[Item] = []
+        size_bytes = 0
+        for record in records:
+            piece.append(record)
+            size_bytes += len(record[0]) + len(record[1]) + 200  # with its objects in memory
+            if size_bytes >= _CONVERTED_BYTES:
+                break
+        if not piece:
+            return count
+        with target.begin(write=True) as writing:
+            _, added = writing.cursor(table).putmulti(piece, append=True)  # it leaves out what is not in order
+            count += int(added)
 
 
 def _changed_pages_max(change: TableChange) -> int:
     """How many pages of LMDB a change can touch. A large value wastes less than half of its pages."""
     value_bytes = sum(map(len, map(_value_of, change.puts)))
-    return _PAGES_PER_RECORD * (len(change.puts) + len(change.deletes)) + 2 * value_bytes // _PAGE_BYTES_MIN
+    return _PAGES_PER_RECORD * (len(change.puts) + len(change.deletes)) + 2 * value_bytes // min(PAGE_SIZES)
 
 
 def _write(transaction: Any, table: Any, change: TableChange) -> None:
@@ -554,8 +620,9 @@ def read_whole(path: str, map_bytes: int) -> None:
     """For `check_whole`. Ends the process if a page is damaged."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     try:
-        with _open_environment(path, map_bytes, read_only=True) as environment, environment.begin() as transaction:
-            names = [name for name in transaction.cursor().iternext(values=False) if name in TABLE_NAMES]
+        environment = _open_environment(path, format_of(path), map_bytes, read_only=True)
+        with environment, environment.begin() as transaction:
+            names = [name for name in _table_names(transaction) if name in TABLE_NAMES]
             for name in names:
                 for _ in transaction.cursor(environment.open_db(name, transaction, create=False)):
                     pass

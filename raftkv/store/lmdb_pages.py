@@ -15,7 +15,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Callable, Final, TypeAlias
 
-_MAGIC: Final = 0xBEEFC0DE
+MAGIC: Final = 0xBEEFC0DE
+PAGE_SIZES: Final = tuple(
+    2**power for power in range(12, 17)
+)  # LMDB takes that of the machine on which it makes a file
 
 # Page: number, padding, flags, end of the pointers, start of the nodes. Meta: magic, version, address, size of the map, two
 # trees, last page, transaction. Tree: padding, flags, depth, branch, leaf and overflow pages, entries, root.
@@ -63,7 +66,7 @@ def read_meta(page: bytes) -> Meta | None:
     if len(page) < META_BYTES:
         return None
     magic, _, free, main, last_page, transaction = _META.unpack_from(page, _PAGE.size)
-    if magic != _MAGIC:
+    if magic != MAGIC:
         return None
     return Meta(_TREE.unpack(free)[0], transaction, last_page, _tree(free), _tree(main))
 

@@ -29,7 +29,7 @@ from typing import Final
 from raftkv.errors import Corruption
 from raftkv.flipped_bits import find, flip
 from raftkv.repairs import REPLACE_MEMBER
-from raftkv.store.lmdb_pages import META_BYTES, Trees, all_trees, changed_pages, read_between, read_meta
+from raftkv.store.lmdb_pages import META_BYTES, PAGE_SIZES, Trees, all_trees, changed_pages, read_between, read_meta
 
 log = logging.getLogger("raftkv.storage")
 
@@ -152,7 +152,7 @@ class PageSums:
     def _find_page_bytes(self) -> int:
         """LMDB takes the page size of the machine on which it made the file. Both meta pages have it."""
         size = mmap.PAGESIZE
-        for candidate in (size, *(2**power for power in range(12, 17))):
+        for candidate in (size, *PAGE_SIZES):
             meta = read_meta(os.pread(self.file, META_BYTES, candidate))
             if meta is not None and meta.page_bytes == candidate:
                 return candidate
