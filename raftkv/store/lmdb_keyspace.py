@@ -54,7 +54,7 @@ _key_of, _value_of = itemgetter(0), itemgetter(1)
 _FROM_MEMORY_SECONDS_MAX = 5e-6  # for a get; an NVMe disk needs twice as long
 _FIRST_KEYS = 32  # read by `keys` at first: most ranges are small
 _UNWRITTEN_PAGES_MAX = 120_000  # LMDB writes pages before the commit when a transaction has changed 131,071
-_PAGES_PER_RECORD = 4  # at most, on average: its leaf, a neighbour of that, and as many branches
+_PAGES_PER_RECORD = 4  # its leaf, a neighbour that is split or merged, and at most as many branches
 _CONVERTED_BYTES = 16 * 1024 * 1024  # in one transaction
 
 
@@ -81,7 +81,7 @@ def _reading(method: Callable[P, T]) -> Callable[P, T]:
 
 
 @dataclass(slots=True)
-class _Rest:
+class _IdlePeriod:
     """The time between two commits, in which this process does not write to the file. Each has an object of its own."""
 
     written_ns: int  # the file's time of modification, as it was seen last
@@ -105,7 +105,7 @@ class LmdbKeyspace:
         self._trees: Trees = {}  # of the transaction that reads
         self._disk_reads = 0  # major page faults of the thread that reads, when it last compared something
         self._file = -1  # to see when it was last written
-        self._rest: _Rest | None = None  # None while a commit writes, and if the file is not open for writing
+        self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
         self._foreign_writes = self._compared_writes = 0  # seen; and those after which all pages were compared
         self._writes_before_round = 0  # of the scrub
         self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
@@ -114,9 +114,8 @@ class LmdbKeyspace:
             raise DiskFailure(f"{path} is already open in this process", details={"file": path})
         try:
             file_format = format_of(path)
-            engine_options(
-                path, file_format
-            )  # an unknown format is refused before its pages are taken for damaged ones
+            # This refuses an unknown format before the checksums take its pages for damaged ones.
+            engine_options(path, file_format)
             if not read_only:
                 if file_format == LMDB_1_0:
                     _convert(path)
@@ -146,7 +145,7 @@ class LmdbKeyspace:
             self._sums.on_commit()
             self._trees = self._sums.trees
             self._file = self._sums.file
-            self._rest = _Rest(os.fstat(self._file).st_mtime_ns)
+            self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)
         if not existed:
             sync_directory(os.path.dirname(path))
         if not read_only:
@@ -177,19 +176,19 @@ class LmdbKeyspace:
         Then no page in memory can be trusted until the scrub has compared all of them. What is written at the same time as a
         commit is left to the scrub.
         """
-        rest = self._rest
-        if rest is None:
+        idle = self._idle
+        if idle is None:
             return
         try:
             written_ns = os.fstat(self._file).st_mtime_ns
         except OSError:
             return  # closed just now, because another store takes its place
-        # The commit thread ends a rest before it writes. So if this one still lasts, the time is not that of a later commit.
-        if written_ns == rest.written_ns or self._rest is not rest:
+        # The commit thread ends an idle period before it writes. So if this one still lasts, the time is not that of a later commit.
+        if written_ns == idle.written_ns or self._idle is not idle:
             return
         if self._foreign_writes == self._compared_writes:
             log.warning("another program has written to %s: its pages are compared with their checksums", self.path)
-        rest.written_ns = written_ns
+        idle.written_ns = written_ns
         self._foreign_writes += 1
 
     def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
@@ -305,22 +304,22 @@ class LmdbKeyspace:
                     for change in changes:
                         pages += _changed_pages_max(change)
                         if pages > _UNWRITTEN_PAGES_MAX:
-                            self._end_rest()
+                            self._begin_writing()
                         _write(transaction, self._tables[change.table], change)
-                    self._end_rest()
+                    self._begin_writing()
             except _DAMAGED as error:
                 raise damage(self.path, str(error)) from error
             except (lmdb.Error, MemoryError) as error:
                 raise disk_error(error, self.path) from error
             finally:
-                if self._rest is None:
-                    self._rest = _Rest(os.fstat(self._file).st_mtime_ns)
+                if self._idle is None:
+                    self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)
             self._sums.on_commit()
 
-    def _end_rest(self) -> None:
+    def _begin_writing(self) -> None:
         """LMDB may write to the file from now on. As late as possible, because that hides the writes of other programs."""
         self._notice_foreign_writes()
-        self._rest = None
+        self._idle = None
 
     def stop_commits(self) -> None:
         """For good, once a running one has ended: the file is about to be repaired, and this process to end."""
@@ -457,7 +456,7 @@ class LmdbKeyspace:
                 del _OPEN[os.path.abspath(self.path)]
             self._cursors.clear()
             self._transaction.abort()
-            self._rest = None
+            self._idle = None
             self._env.close()
             if self._sums is not None:
                 self._sums.close()
@@ -570,7 +569,7 @@ def _copy_table(cursor: Any, target: Any, name: bytes) -> int:
             return count
         with target.begin(write=True) as writing:
             _, added = writing.cursor(table).putmulti(piece, append=True)  # it leaves out what is not in order
-            count += int(added)
+            count += added
 
 
 def _changed_pages_max(change: TableChange) -> int:

@@ -16,9 +16,8 @@ from functools import partial
 from typing import Callable, Final, TypeAlias
 
 MAGIC: Final = 0xBEEFC0DE
-PAGE_SIZES: Final = tuple(
-    2**power for power in range(12, 17)
-)  # LMDB takes that of the machine on which it makes a file
+# LMDB takes that of the machine on which it makes a file.
+PAGE_SIZES: Final = (4096, 8192, 16384, 32768, 65536)
 
 # Page: number, padding, flags, end of the pointers, start of the nodes. Meta: magic, version, address, size of the map, two
 # trees, last page, transaction. Tree: padding, flags, depth, branch, leaf and overflow pages, entries, root.
