@@ -14,9 +14,11 @@ import signal
 import subprocess
 import sys
 from bisect import bisect_left
+from dataclasses import dataclass
 from functools import wraps
 from itertools import islice
 from operator import itemgetter
+from pathlib import Path
 from threading import Lock
 from time import perf_counter
 from typing import Any, Callable, Iterable, ParamSpec, Sequence, TypeVar
@@ -28,10 +30,11 @@ from raftkv.errors import Corruption, DiskFailure, NoSpace
 from raftkv.limits import Limits
 from raftkv.repairs import DISK_FULL, with_repair
 from raftkv.store.keyspace import SHARED_KEY_BYTES, TABLE_NAMES, Item, TableChange, Window
-from raftkv.store.lmdb_pages import Trees
-from raftkv.store.lock_file import prepare_lock_file, release_lock_file
+from raftkv.store.lmdb_formats import LMDB_0_9, LMDB_1_0, Format, engine_options, format_of
+from raftkv.store.lmdb_pages import PAGE_SIZES, Trees
+from raftkv.store.lock_file import prepare_lock_file, release_lock_file, remove_lock_file
 from raftkv.store.long_keys import change_bucket, find_in_bucket, split_long, unpack_bucket
-from raftkv.store.page_sums import PageSums, damage
+from raftkv.store.page_sums import PageSums, damage, remove_sums
 
 log = logging.getLogger("raftkv.storage")
 
@@ -47,9 +50,12 @@ _STOP_SECONDS = 10
 _PROBE_BYTES = 1024 * 1024  # a disk that cannot reserve this much counts as full
 _EXHAUSTED = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READERS_MAX = 126  # the event loop's transaction, copies, and processes that inspect the file
-_key_of = itemgetter(0)
+_key_of, _value_of = itemgetter(0), itemgetter(1)
 _FROM_MEMORY_SECONDS_MAX = 5e-6  # for a get; an NVMe disk needs twice as long
 _FIRST_KEYS = 32  # read by `keys` at first: most ranges are small
+_UNWRITTEN_PAGES_MAX = 120_000  # LMDB writes pages before the commit when a transaction has changed 131,071
+_PAGES_PER_RECORD = 4  # its leaf, a neighbour that is split or merged, and at most as many branches
+_CONVERTED_BYTES = 16 * 1024 * 1024  # in one transaction
 
 
 P = ParamSpec("P")
@@ -74,8 +80,15 @@ def _reading(method: Callable[P, T]) -> Callable[P, T]:
     return read
 
 
+@dataclass(slots=True)
+class _IdlePeriod:
+    """The time between two commits, in which this process does not write to the file. Each has an object of its own."""
+
+    written_ns: int  # the file's time of modification, as it was seen last
+
+
 class LmdbKeyspace:
-    """An open store file. Raises Corruption, NoSpace or DiskFailure when it cannot be opened.
+    """An open store file. Raises Corruption, Unsupported (its format), NoSpace or DiskFailure when it cannot be opened.
 
     `read_only`: without locks and reader table, for a file that never changes, such as a snapshot.
     """
@@ -92,8 +105,7 @@ class LmdbKeyspace:
         self._trees: Trees = {}  # of the transaction that reads
         self._disk_reads = 0  # major page faults of the thread that reads, when it last compared something
         self._file = -1  # to see when it was last written
-        self._written_ns = 0  # by the last commit
-        self._is_writing = False  # a commit
+        self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
         self._foreign_writes = self._compared_writes = 0  # seen; and those after which all pages were compared
         self._writes_before_round = 0  # of the scrub
         self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
@@ -101,11 +113,17 @@ class LmdbKeyspace:
         if not read_only and open_keyspace(path) is not None:  # old versions of py-lmdb do not check this
             raise DiskFailure(f"{path} is already open in this process", details={"file": path})
         try:
+            file_format = format_of(path)
+            # This refuses an unknown format before the checksums take its pages for damaged ones.
+            engine_options(path, file_format)
             if not read_only:
+                if file_format == LMDB_1_0:
+                    _convert(path)
+                    file_format = LMDB_0_9
                 if existed and os.path.getsize(path):
                     self._sums = PageSums(path)  # before LMDB, which ends the process at some damaged pages
                 prepare_lock_file(path)
-            self._env: Any = _open_environment(path, map_bytes, read_only)
+            self._env: Any = _open_environment(path, file_format, map_bytes, read_only)
         except OSError as error:
             raise disk_error(error, path) from error
         except lmdb.Error as error:
@@ -127,7 +145,7 @@ class LmdbKeyspace:
             self._sums.on_commit()
             self._trees = self._sums.trees
             self._file = self._sums.file
-            self._written_ns = os.fstat(self._file).st_mtime_ns
+            self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)
         if not existed:
             sync_directory(os.path.dirname(path))
         if not read_only:
@@ -158,17 +176,19 @@ class LmdbKeyspace:
         Then no page in memory can be trusted until the scrub has compared all of them. What is written at the same time as a
         commit is left to the scrub.
         """
-        if self._file < 0:
+        idle = self._idle
+        if idle is None:
             return
         try:
             written_ns = os.fstat(self._file).st_mtime_ns
         except OSError:
             return  # closed just now, because another store takes its place
-        if written_ns == self._written_ns or self._is_writing:
+        # The commit thread ends an idle period before it writes. So if this one still lasts, the time is not that of a later commit.
+        if written_ns == idle.written_ns or self._idle is not idle:
             return
         if self._foreign_writes == self._compared_writes:
             log.warning("another program has written to %s: its pages are compared with their checksums", self.path)
-        self._written_ns = written_ns
+        idle.written_ns = written_ns
         self._foreign_writes += 1
 
     def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
@@ -280,18 +300,26 @@ class LmdbKeyspace:
                 # A process that was killed while it read the store would keep free pages from being reused.
                 self._env.reader_check()
                 with self._env.begin(write=True) as transaction:
+                    pages = 0
                     for change in changes:
+                        pages += _changed_pages_max(change)
+                        if pages > _UNWRITTEN_PAGES_MAX:
+                            self._begin_writing()
                         _write(transaction, self._tables[change.table], change)
-                    self._notice_foreign_writes()  # the commit would hide them
-                    self._is_writing = True
+                    self._begin_writing()
             except _DAMAGED as error:
                 raise damage(self.path, str(error)) from error
             except (lmdb.Error, MemoryError) as error:
                 raise disk_error(error, self.path) from error
             finally:
-                self._written_ns = os.fstat(self._file).st_mtime_ns
-                self._is_writing = False
+                if self._idle is None:
+                    self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)
             self._sums.on_commit()
+
+    def _begin_writing(self) -> None:
+        """LMDB may write to the file from now on. As late as possible, because that hides the writes of other programs."""
+        self._notice_foreign_writes()
+        self._idle = None
 
     def stop_commits(self) -> None:
         """For good, once a running one has ended: the file is about to be repaired, and this process to end."""
@@ -428,7 +456,7 @@ class LmdbKeyspace:
                 del _OPEN[os.path.abspath(self.path)]
             self._cursors.clear()
             self._transaction.abort()
-            self._file = -1
+            self._idle = None
             self._env.close()
             if self._sums is not None:
                 self._sums.close()
@@ -445,7 +473,7 @@ class LmdbKeyspace:
 
     def _has_data(self, transaction: Any) -> bool:
         """Version 0.1.0 created the tables one by one, so a store without data may lack some."""
-        names = set(transaction.cursor().iternext(values=False))
+        names = _table_names(transaction)
         return any(transaction.stat(self._env.open_db(name, transaction, create=False))["entries"] for name in names)
 
     def _add_missing_pages(self) -> int:
@@ -473,7 +501,7 @@ class LmdbKeyspace:
         return cursor
 
 
-def _open_environment(path: str, map_bytes: int, read_only: bool) -> Any:
+def _open_environment(path: str, file_format: Format, map_bytes: int, read_only: bool, *, lock: bool = True) -> Any:
     return lmdb.open(
         path,
         subdir=False,
@@ -482,9 +510,72 @@ def _open_environment(path: str, map_bytes: int, read_only: bool) -> Any:
         max_readers=_READERS_MAX,
         readahead=False,  # reads are random, so read-ahead would only evict hot pages
         readonly=read_only,
-        lock=not read_only,
+        lock=lock and not read_only,
         mode=0o600,
+        **engine_options(path, file_format),
     )
+
+
+def _table_names(transaction: Any) -> list[bytes]:
+    """LMDB 1.0 stores each with a zero byte at its end."""
+    return [name.removesuffix(b"\0") for name in transaction.cursor().iternext(values=False)]
+
+
+def _convert(path: str) -> None:
+    """Replace a file of LMDB 1.0, which no process uses, by one of LMDB 0.9 with the same records. All releases open that.
+
+    One rename switches between the two, so after a crash or an error the conversion starts again. Raises Corruption,
+    Unsupported, OSError, lmdb.Error.
+    """
+    size_bytes = os.path.getsize(path)
+    log.warning("%s has the format of LMDB 1.0: converting it to 0.9, which needs room for a copy of its data", path)
+    check_whole(path, size_bytes)
+    copy_path = path + ".tmp"
+    Path(copy_path).unlink(missing_ok=True)
+    try:
+        # The copy's pages are full, but some values that fitted into a leaf or a page may not do so in the other format.
+        copy_map_bytes = 2 * size_bytes + _CONVERTED_BYTES
+        with (
+            _open_environment(path, LMDB_1_0, size_bytes, read_only=True) as source,
+            _open_environment(copy_path, LMDB_0_9, copy_map_bytes, read_only=False, lock=False) as target,
+            source.begin() as reading,
+        ):
+            for name in _table_names(reading):
+                if name not in TABLE_NAMES:
+                    raise damage(path, "it has an unknown table")
+                table = source.open_db(name, reading, create=False)
+                if _copy_table(reading.cursor(table), target, name) != reading.stat(table)["entries"]:
+                    raise damage(path, f"records of the table {name.decode()} are missing or out of order")
+        remove_lock_file(path)  # that of LMDB 1.0 has another format, too
+        remove_sums(path)
+        os.rename(copy_path, path)
+    finally:
+        Path(copy_path).unlink(missing_ok=True)
+    sync_directory(os.path.dirname(path))
+
+
+def _copy_table(cursor: Any, target: Any, name: bytes) -> int:
+    """Append the records of a cursor to a new table, durably. Returns how many it has then."""
+    table, records, count = target.open_db(name), cursor.iternext(), 0
+    while True:
+        piece: list[Item] = []
+        size_bytes = 0
+        for record in records:
+            piece.append(record)
+            size_bytes += len(record[0]) + len(record[1]) + 200  # with its objects in memory
+            if size_bytes >= _CONVERTED_BYTES:
+                break
+        if not piece:
+            return count
+        with target.begin(write=True) as writing:
+            _, added = writing.cursor(table).putmulti(piece, append=True)  # it leaves out what is not in order
+            count += added
+
+
+def _changed_pages_max(change: TableChange) -> int:
+    """How many pages of LMDB a change can touch. A large value wastes less than half of its pages."""
+    value_bytes = sum(map(len, map(_value_of, change.puts)))
+    return _PAGES_PER_RECORD * (len(change.puts) + len(change.deletes)) + 2 * value_bytes // min(PAGE_SIZES)
 
 
 def _write(transaction: Any, table: Any, change: TableChange) -> None:
@@ -528,8 +619,9 @@ def read_whole(path: str, map_bytes: int) -> None:
     """For `check_whole`. Ends the process if a page is damaged."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     try:
-        with _open_environment(path, map_bytes, read_only=True) as environment, environment.begin() as transaction:
-            names = [name for name in transaction.cursor().iternext(values=False) if name in TABLE_NAMES]
+        environment = _open_environment(path, format_of(path), map_bytes, read_only=True)
+        with environment, environment.begin() as transaction:
+            names = [name for name in _table_names(transaction) if name in TABLE_NAMES]
             for name in names:
                 for _ in transaction.cursor(environment.open_db(name, transaction, create=False)):
                     pass

@@ -29,7 +29,7 @@ from typing import Final
 from raftkv.errors import Corruption
 from raftkv.flipped_bits import find, flip
 from raftkv.repairs import REPLACE_MEMBER
-from raftkv.store.lmdb_pages import META_BYTES, Trees, all_trees, changed_pages, read_between, read_meta
+from raftkv.store.lmdb_pages import META_BYTES, PAGE_SIZES, Trees, all_trees, changed_pages, read_between, read_meta
 
 log = logging.getLogger("raftkv.storage")
 
@@ -134,7 +134,9 @@ class PageSums:
 
         def read(number: int) -> bytes:
             data = self._read(number, 1)
-            if (zlib.crc32(data) or 1) != (self._replaced.get(number) or self._sums[number]):
+            # A commit may replace the page at any moment. It fills `_replaced` before it clears `_sums`, so in this order one
+            # of the two has the checksum. LMDB does not use the page again while it is read.
+            if (zlib.crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
                 raise self.damage(number)
             return data
 
@@ -150,7 +152,7 @@ class PageSums:
     def _find_page_bytes(self) -> int:
         """LMDB takes the page size of the machine on which it made the file. Both meta pages have it."""
         size = mmap.PAGESIZE
-        for candidate in (size, *(2**power for power in range(12, 17))):
+        for candidate in (size, *PAGE_SIZES):
             meta = read_meta(os.pread(self.file, META_BYTES, candidate))
             if meta is not None and meta.page_bytes == candidate:
                 return candidate
@@ -266,7 +268,7 @@ class PageSums:
             for number, checksum in zip(replaced, checksums, strict=True):
                 if checksum != self._sums[number]:
                     raise self.damage(number)
-            self._replaced = dict(zip(replaced, checksums, strict=True))
+            self._replaced = dict(zip(replaced, checksums, strict=True))  # before `_apply`: see `check_between`
             sums = self._compute(numbers)
         except (IndexError, ValueError, TypeError, struct.error) as error:
             raise damage(self._path, f"its pages do not form a tree: {error}") from error

@@ -109,6 +109,8 @@ def wait_agreed(cluster):
         seen=cluster.statuses,
     )
     assert all(node.running for node in cluster.nodes)
+    # One that finds other content than its own in the others repairs itself, and runs on.
+    assert not any(status.get("damage_found") for status in cluster.statuses().values())
 
 
 @pytest.fixture
@@ -225,7 +227,7 @@ def test_a_member_that_was_removed_while_it_was_down_is_told_by_the_other_versio
 
 
 def test_the_console_shows_members_of_both_versions(cluster, new):
-    """Members of the old version refuse the question for their figures, and nothing happens to them."""
+    """Members of version 0.1 refuse the question for their figures, and nothing happens to them."""
     leader = cluster.leader()
     upgraded = cluster.others(leader)[0]
     new.replace(upgraded)
