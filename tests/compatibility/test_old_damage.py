@@ -61,6 +61,15 @@ def test_a_member_that_has_caught_up_votes(data, repaired):
     assert_all_keys(data, whole, behind)
 
 
+def test_the_mark_of_a_finished_repair_does_not_excuse_a_missing_log(repaired):
+    _, behind, _ = repaired.nodes
+    for segment in behind.data_directory.glob("wal/*.wal"):
+        segment.unlink()
+    process = behind.start()
+    assert process.wait_exit(60) == 1
+    assert "no log" in process.log_text()
+
+
 def test_a_page_that_was_damaged_before_the_upgrade_is_noticed(data, repaired):
     """Only the stored checksums show it: new ones would be computed from the damaged page."""
     whole, behind, _ = repaired.nodes
