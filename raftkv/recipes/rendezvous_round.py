@@ -157,7 +157,8 @@ async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
     round's ttl.
     """
     life = await kv.get_kv(prefix + b"life")
-    if life is None:
+    # A key of this name on another lease belongs to another program, whose lease must not be revoked.
+    if life is None or life.lease != shared_lease_id(prefix):
         return False
     granted = await kv.lease_grant(CLOSED_TTL_S)
     await kv.put(closed_key(prefix), b"%d %s" % (life.create_revision, reason.encode()), lease=granted.id)

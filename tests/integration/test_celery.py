@@ -197,6 +197,34 @@ def test_queues_take_turns_and_a_rejected_message_keeps_its_place(healthy):
     assert received.index("b0") < received.index("a2")
 
 
+def test_only_the_messages_of_failed_holders_are_moved_back(healthy, kv):
+    """Another program has keys that look like those of a holder."""
+    import kombu
+
+    import raftkv.integrations.celery.alias
+
+    theirs = {
+        "rescue/o/alice": "host:1",
+        "rescue/o/1f": "an order",
+        "rescue/u/1f/name": "x",
+        "rescue/u/alice/name": "x",
+    }
+    for key, value in {**theirs, "rescue/o/2e": "host:1", "rescue/u/2e/left/1": ".message"}.items():
+        kv.put(key, value)
+    with (
+        kombu.Connection(f"raftkv://{healthy.endpoints}/rescue") as connection,
+        connection.Consumer([kombu.Queue("a")]),
+    ):
+        kv.wait("rescue/o/2e", until="deleted", timeout=20)
+        # Holders that fail later are rescued after all that were there at the start.
+        lease = kv.lease_grant(60)
+        kv.txn().then(raftkv.Put("rescue/w/3d", "host:1", lease=lease), raftkv.Put("rescue/o/3d", "host:1")).commit()
+        kv.lease_revoke(lease)
+        kv.wait("rescue/o/3d", until="deleted", timeout=20)
+    assert kv.get("rescue/q/left/1") == b"+message"
+    assert {key: kv.get(key, b"").decode() for key in theirs} == theirs
+
+
 def test_a_task_runs_once_unless_its_worker_fails(tasks, kv, start):
     """A task that takes longer than the lease is not given to another worker. That of a killed worker is."""
     second = worker(start, "second", "-Q", "doomed").wait_ready()

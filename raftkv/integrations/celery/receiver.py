@@ -16,6 +16,7 @@ still there, whatever happens to the others.
 """
 
 import asyncio
+import re
 from collections import deque
 from concurrent.futures import Future
 from contextlib import suppress
@@ -52,6 +53,9 @@ END_S: Final = 10.0
 FRESH: Final = b"."
 DELIVERED_AGAIN: Final = b"+"
 """In front of each message: whether it was taken before."""
+
+_HOLDER: Final = re.compile(rb"[0-9a-f]{1,16} [^ ]*:\d+")
+"""The lease in the name of a holder's key, and the value of that key."""
 
 
 def part(name: str) -> bytes:
@@ -231,7 +235,8 @@ class Receiver:
     async def _restore(self, number: bytes) -> None:
         """Move everything back that the lease with this number had taken."""
         owner, held = self.prefix + b"o/" + number, self.prefix + b"u/" + number + b"/"
-        while await self.kv.get(owner) is not None:
+        # A key with another name or value belongs to another program.
+        while _HOLDER.fullmatch(number + b" " + await self.kv.get(owner, b"")):
             page = await self.kv.range(prefix=held, limit=MOVES_MAX, counted=False)
             moves, size = list[BranchItem](), 0
             for pair in page.kvs:
