@@ -4,6 +4,9 @@ Each claim of a job, each time limit and each delay is a key on a lease (recipes
 and the end of a lease tells which job to look at. Nothing is read periodically, and without jobs there is nothing to do.
 What has to be done is decided by the code that workers use, too (recipes/job_upkeep.py).
 
+Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a prefix that is
+not known to be a queue (recipes/queue_mark.py), and there only what it has decoded.
+
 Followers remember such keys for a while, because a leader may fail before it has looked. A new leader also looks once at each
 queue that has such keys now. That finds what an older version has left over.
 """
@@ -11,11 +14,12 @@ queue that has such keys now. That finds what an older version has left over.
 import asyncio
 import logging
 import re
+from contextlib import contextmanager
 from importlib import import_module
 from itertools import islice
 from typing import TYPE_CHECKING, Callable, Final, Iterator
 
-from raftkv.errors import InvalidRequest, RaftKVError, RequestTooLarge, ValueTooLarge
+from raftkv.errors import InvalidRequest, NotANumber, RaftKVError, RequestTooLarge
 from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
@@ -35,7 +39,7 @@ PAUSE_S: Final = 0.01
 
 # The claim of a job or an item, or a job's time limit, progress limit or delay, or itself. Other keys may look the same.
 _KEY: Final = re.compile(rb".+/(?:c/[^/]+|[tpdj])/[^/]+", re.DOTALL)
-_LASTING: Final = (InvalidRequest, ValueTooLarge, RequestTooLarge)
+_LASTING: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 
 
 class JobUpkeep:
@@ -96,23 +100,33 @@ class JobUpkeep:
     async def _look_at(self, key: bytes) -> bool:
         """Do what has to be done because this key was lost. False: try it again later."""
         since = self._lost.pop(key, 0.0)  # it can be lost again meanwhile
-        has_key = self._server.view.has_key
         try:
             for prefix, name in jobs_of(key):
-                is_removed = key == prefix + b"j/" + name and await has_key(prefix + b"n")
-                if is_removed or await has_key(prefix + b"j/" + name):
-                    await (await self._upkeep_of(prefix)).settle(name.decode())
-                elif await has_key(prefix + b"i" + key[len(prefix) + 1 :]):
-                    await (await self._upkeep_of(prefix)).tell_workers()
+                with _logging_lasting_errors(key):
+                    await self._look_in(prefix, name, key)
         except asyncio.CancelledError:
             self._lost.setdefault(key, since)  # for the next leader, which may be this member
             raise
-        except Exception as error:
-            if isinstance(error, RaftKVError) and not isinstance(error, _LASTING):
-                self._lost.setdefault(key, since)
-                return False
-            logger.exception("the upkeep of the job of %r has failed", key)
+        except RaftKVError:
+            self._lost.setdefault(key, since)
+            return False
         return True
+
+    async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
+        """As `_look_at`, for one queue and one job that the key may belong to."""
+        has_key, job, item = self._server.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
+        is_of_job = key == job or await has_key(job)
+        is_of_item = key.startswith(prefix + b"c/") and await has_key(item)
+        upkeep = await self._upkeep_of(prefix) if is_of_job or is_of_item else None
+        if upkeep is None:
+            return
+        from raftkv.recipes.job_model import as_id
+        from raftkv.recipes.queue import item_number
+
+        if is_of_job and (job_id := as_id(name)):
+            await upkeep.settle(job_id)
+        if is_of_item and item_number(item[len(prefix) + 2 :]):
+            await upkeep.announce(item)
 
     async def _look_at_queues(self) -> None:
         """Look at everything in the queues that have workers, time limits or delays now."""
@@ -125,14 +139,19 @@ class JobUpkeep:
             found.update((prefix, None) for key in keys for prefix, _ in jobs_of(key))
             await asyncio.sleep(PAUSE_S)
         for prefix in found:
-            if await self._server.view.has_key(prefix + b"n"):
-                await (await self._upkeep_of(prefix)).look_at_all()
-                await asyncio.sleep(PAUSE_S)
+            with _logging_lasting_errors(prefix):
+                if (upkeep := await self._upkeep_of(prefix)) is not None:
+                    await upkeep.look_at_all()
+                    await asyncio.sleep(PAUSE_S)
 
-    async def _upkeep_of(self, prefix: bytes) -> "Upkeep":
-        """That of one queue. Members without jobs never load the recipes, which takes long enough to need a thread."""
+    async def _upkeep_of(self, prefix: bytes) -> "Upkeep | None":
+        """That of one queue. None if the prefix is not known to be a queue."""
+        # Each queue has a counter. So members without queues never load the recipes, which takes long enough to need a thread.
+        if not await self._server.view.has_key(prefix + b"n"):
+            return None
         if self._client is None:
             await asyncio.to_thread(import_module, "raftkv.recipes.job_upkeep")
+            await asyncio.to_thread(import_module, "raftkv.recipes.queue_mark")
             await asyncio.to_thread(import_module, "raftkv.daemon.member_client")
             from raftkv.daemon.member_client import MemberClient
 
@@ -140,8 +159,20 @@ class JobUpkeep:
             self._client = MemberClient(self._server, MEMBER, reads_here=True)
         from raftkv.recipes.job_table import JobTable
         from raftkv.recipes.job_upkeep import Upkeep
+        from raftkv.recipes.queue_mark import is_queue
 
-        return Upkeep(JobTable(self._client, prefix))
+        return Upkeep(JobTable(self._client, prefix)) if await is_queue(self._client, prefix) else None
+
+
+@contextmanager
+def _logging_lasting_errors(key: bytes) -> Iterator[None]:
+    """Log an error that another attempt would meet again, so that one damaged queue does not hold up the others."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, RaftKVError) and not isinstance(error, _LASTING):
+            raise
+        logger.exception("the upkeep of jobs has failed at %r", key)
 
 
 def jobs_of(key: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -7,8 +7,10 @@ adds work. The lookout wakes as many others as there is work for, and works itse
 An idle worker also looks for work by itself every IDLE_S seconds. So nothing stays undone if the lookout fails.
 """
 
+import re
 from typing import Container, Final
 
+from raftkv.client.results import KeyValue
 from raftkv.client.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, Value, exists, missing
 from raftkv.errors import RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
@@ -23,6 +25,10 @@ CARE_S: Final = 2.0
 FEW: Final = 8
 """So few idle workers all watch the lookout, and replace it at once."""
 WOKEN_MAX: Final = 64
+MARK: Final = b"raftkv queue"
+"""The value of `NAME/bell`. It registers the queue for the upkeep by the leader (queue_mark.py)."""
+
+_IDLE_NAME: Final = re.compile(rb"idle/\d{20}/[0-9a-f]{8}")
 
 
 def bell(prefix: bytes) -> Put:
@@ -30,7 +36,7 @@ def bell(prefix: bytes) -> Put:
 
     It belongs to each transaction that queues a job: while this key is unchanged, workers do not read the queue again.
     """
-    return Put(prefix + b"bell", "")
+    return Put(prefix + b"bell", MARK)
 
 
 class IdleWorker:
@@ -90,7 +96,7 @@ class IdleWorker:
             return False
         rung, found, idle = ranges_of(done)
         if not rung.kvs:
-            await self._kv.put_if_absent(bell_key, "")
+            await self._kv.put_if_absent(bell_key, MARK)
             return False
         self._entered = done.revision
         self._watched = [self._key, lookout] if len(idle.kvs) <= FEW else [self._key]
@@ -109,10 +115,14 @@ class IdleWorker:
         count = min(count, WOKEN_MAX)
         (idle,) = await read(self._kv, page(self._prefix + b"idle/", limit=count + WOKEN_MAX))
         # A woken worker still counts as one (worker_counts), so its key stays. It ends with its lease, too.
-        sleeping = [kv for kv in idle.kvs if not kv.value and (leases is None or kv.lease in leases)][:count]
+        sleeping = [kv for kv in idle.kvs if self._is_sleeping(kv) and (leases is None or kv.lease in leases)][:count]
         if sleeping:
             await self._kv.txn().then(*(_wake_up(self._kv, kv.key) for kv in sleeping)).commit()
         return len(sleeping)
+
+    def _is_sleeping(self, entry: KeyValue) -> bool:
+        """Whether a key below `idle/` is that of a worker that waits, and not one of another program."""
+        return not entry.value and entry.lease != 0 and _IDLE_NAME.fullmatch(entry.key, len(self._prefix)) is not None
 
     async def leave(self) -> None:
         """Stop waiting. A lookout wakes another worker, which takes its place."""

@@ -12,7 +12,7 @@ from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import Get, Operation
 from raftkv.recipes import job_model
 from raftkv.recipes.entry_choice import EntryChoice, random_below
-from raftkv.recipes.job_model import QUEUED, Job, find_job, job_in
+from raftkv.recipes.job_model import QUEUED, Job
 from raftkv.recipes.job_resources import NO_RESOURCES, has_all
 from raftkv.recipes.job_table import JobTable
 from raftkv.recipes.paging import PAGE_KEYS, after, page, ranges_of, read
@@ -170,7 +170,7 @@ class JobChoice(EntryChoice):
         """Pass an entry that stands for no queued job, as after damage: otherwise it would be tried without end."""
         job_key = self._table.job_key(self.id_of(entry.key))
         entries, documents = await read(self._table.kv, Get(entry.key), Get(job_key))
-        job = job_in(documents)
+        job = self._table.job_in(documents)
         if entries.kvs and (job is None or job.state != QUEUED):
             passed.leave_out(entry.key)
 
@@ -218,7 +218,7 @@ class JobChoice(EntryChoice):
 
     def _next_queued(self) -> Job | None:
         while self._documents:
-            job = find_job(self._documents.pop(0))
+            job = self._table.job_of(self._documents.pop(0))
             if job is not None and job.state == QUEUED:
                 return job
         return None

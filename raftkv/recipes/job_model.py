@@ -14,7 +14,7 @@ from dataclasses import MISSING, dataclass, field, fields, replace
 from time import time
 from typing import Any, Final, Mapping, Sequence
 
-from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.results import KeyValue
 from raftkv.errors import InvalidRequest, JobState
 from raftkv.limits import DEFAULT_LIMITS, KIB
 from raftkv.recipes.entry_choice import PRIORITY_MAX
@@ -368,13 +368,8 @@ def find_job(kv: KeyValue) -> Job | None:
     """The job in a document, or None if the key holds something else."""
     try:
         return unpack_job(kv)
-    except (ValueError, TypeError, LookupError, AttributeError):
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
         return None
-
-
-def job_in(document: RangeResult) -> Job | None:
-    """As `find_job`, for the answer to a read of one key."""
-    return find_job(document.kvs[0]) if document.kvs else None
 
 
 def as_labels(labels: Mapping[str, object] | None) -> dict[str, str]:
@@ -392,6 +387,14 @@ def check_id(job_id: str) -> None:
         job_id.encode()
     except UnicodeEncodeError:
         raise InvalidRequest("the id of a job must be UTF-8") from None
+
+
+def as_id(name: bytes) -> str:
+    """The id of a job that a part of a key stands for; "" if no job can have it."""
+    try:
+        return "" if b"/" in name else name.decode()
+    except UnicodeDecodeError:
+        return ""
 
 
 def run_id(job: Job) -> str:
@@ -457,13 +460,9 @@ def delay_name(job: Job) -> bytes:
     return b"%015d/%s" % (round(job.starts * 1000), job.id.encode())
 
 
-def is_delay_name(name: bytes) -> bool:
-    """Whether it is one of that index."""
-    return _DELAY_NAME.match(name) is not None
-
-
 def id_of_delay_name(name: bytes) -> str:
-    return name.split(b"/", 1)[1].decode()
+    """The id of the job that a name in that index stands for; "" if it is not such a name."""
+    return as_id(name.partition(b"/")[2]) if _DELAY_NAME.match(name) else ""
 
 
 def is_filtered(job: Job, state: str | None, labels: Mapping[str, str] | None) -> bool:

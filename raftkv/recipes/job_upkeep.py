@@ -5,6 +5,9 @@ The leader does it (daemon/upkeep.py): the end of a lease tells it which job to 
 one of them every few seconds, because the cluster may be one of etcd, or have a leader of version 0.1. `NAME/tended` says
 when a worker did it last. That is a wall-clock time: a wrong clock only causes a look too many. What has to be done is decided
 by keys alone.
+
+Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys that
+belong to them (job_table.py).
 """
 
 import json
@@ -12,21 +15,41 @@ import os
 from collections import Counter
 from dataclasses import replace
 from time import monotonic, time
-from typing import Final, Sequence
+from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.results import KeyValue
-from raftkv.client.txn import Get, ModRevision, Put, Range, missing
+from raftkv.client.txn import Get, ModRevision, Put, Range, exists, missing
 from raftkv.recipes import job_model
 from raftkv.recipes.idle_workers import CARE_S, bell
 from raftkv.recipes.job_model import RUNNING, SUBMITTED, TIMED_OUT, Job
-from raftkv.recipes.job_table import NO_WORKER, JobTable
+from raftkv.recipes.job_table import NO_WORKER, JobTable, is_own_entry
 from raftkv.recipes.job_workers import WorkerTable
-from raftkv.recipes.paging import page, pages, ranges_of, read
+from raftkv.recipes.paging import after, page, pages, ranges_of, read
 from raftkv.units import Revision
 
 DUE_MAX: Final = 64
 NEEDED_MAX: Final = 8
 """So many needed jobs are looked at each time, in turn: usually the worker that completes a job tells those that wait."""
+WAITS_READ: Final = 16
+
+
+class Tended(NamedTuple):
+    """The value of `NAME/tended`."""
+
+    time_s: float
+    cursor: str
+    """The needed job that was looked at last."""
+
+
+def unpack_tended(entry: KeyValue) -> Tended | None:
+    """None if the key holds something else."""
+    try:
+        match json.loads(entry.value):
+            case [float(time_s), str(cursor)] if cursor == job_model.as_id(cursor.encode()):
+                return Tended(time_s, cursor)
+    except (ValueError, RecursionError):
+        pass
+    return None
 
 
 class Upkeep:
@@ -39,6 +62,7 @@ class Upkeep:
         """That of `tended` when this client saw it last, and since when."""
         self._seen_at = 0.0
         self._is_new = True
+        self._cursor = ""
         self.has_cares = True
         """Whether there was something to look after the last time."""
 
@@ -54,12 +78,12 @@ class Upkeep:
             return False
         # Not all workers should see at the same moment that it is time.
         chance = os.urandom(1)[0] / 256
-        if tended is None:
+        if tended is None or (last := unpack_tended(tended)) is None:
             return chance < CARE_S / care_s
         patience = CARE_S + care_s * chance
         if tended.mod_revision != self._seen:
             self._seen, self._seen_at = tended.mod_revision, now
-            return bool(abs(time() - json.loads(tended.value)[0]) > patience)
+            return abs(time() - last.time_s) > patience
         return now - self._seen_at > patience
 
     async def run(self, tended: KeyValue | None) -> bool:
@@ -71,18 +95,28 @@ class Upkeep:
         self.has_cares = running or delayed or waiting
         if not self.has_cares:
             return False
-        key = table.prefix + b"tended"
-        cursor = json.loads(tended.value)[1] if tended is not None else ""
-        same = missing(key) if tended is None else ModRevision(key) == tended.mod_revision
-        put = Put(key, json.dumps([round(time(), 3), cursor]))
-        if not (await table.kv.txn().if_(same).then(put).commit()).succeeded:
-            return False
+        last = Tended(0.0, "") if tended is None else unpack_tended(tended)
+        noted: Revision = 0
+        # If another program has a key of this name, the workers cannot take turns, and each has a cursor of its own.
+        if last is not None:
+            self._cursor = last.cursor
+            noted = await self._note(0 if tended is None else tended.mod_revision)
+            if not noted:
+                return False
         ended = await self.end_lost() if running else []
         begun = await self.queue_due() if delayed else 0
         if waiting:
-            cursor = await self._tell_some(cursor)
-            await table.kv.put(key, json.dumps([round(time(), 3), cursor]))
+            self._cursor = await self._tell_some(self._cursor)
+            if noted:
+                await self._note(noted)
         return bool(ended or begun)
+
+    async def _note(self, revision: Revision) -> Revision:
+        """Write `tended` if it is still of this revision (0: missing). Returns its new revision, or else 0."""
+        key = self._table.prefix + b"tended"
+        put = Put(key, json.dumps([round(float(time()), 3), self._cursor]))
+        done = await self._table.kv.txn().if_(ModRevision(key) == revision).then(put).commit()
+        return done.revision if done.succeeded else 0
 
     async def look_at_all(self) -> Sequence[str]:
         """Do everything that is due in this queue, whatever its size. Returns the ids of the jobs whose attempts ended."""
@@ -93,9 +127,9 @@ class Upkeep:
             cursor = await self._tell_some(cursor)
         return ended
 
-    async def tell_workers(self) -> None:
-        """Tell the idle workers that there may be work."""
-        await self._table.kv.txn().then(bell(self._table.prefix)).commit()
+    async def announce(self, item: bytes) -> None:
+        """Tell the idle workers of a queue of items that the item with this key is free, unless it was removed."""
+        await self._table.kv.txn().if_(exists(item)).then(bell(self._table.prefix)).commit()
 
     async def settle(self, job_id: str) -> Job | None:
         """Change a job whose worker is lost, or whose time limit or delay has passed. None: nothing has to be done.
@@ -117,18 +151,19 @@ class Upkeep:
             if not documents.kvs:
                 await table.tell_waiting(job_id, None)
                 return None
-            job = job_model.find_job(documents.kvs[0])
+            job = table.job_in(documents)
             if job is None:
                 return None
             if job.state == RUNNING and running.kvs:
                 workers, is_limited = job_model.unpack_needs(running.kvs[0])
-                missing_workers = workers - len(await table.all_claims(job_id, claims, done.revision))
+                alive = await table.all_claims(job_id, claims, done.revision)
                 if is_limited and not timers.kvs:
                     changed = await table.time_out(job, NO_WORKER)
                 elif job.progress_limit and not progress.kvs:
                     changed = await table.end_stalled(job, NO_WORKER)
-                elif missing_workers > 0:
-                    changed = await table.write(job, job.given_up(NO_WORKER, lost_workers(missing_workers, job)))
+                elif len(alive) < workers:
+                    error = lost_workers(workers - len(alive), job)
+                    changed = await table.write(job, job.given_up(NO_WORKER, error), claims=alive)
                 else:
                     return None
             elif job.state == SUBMITTED and job.starts and not delays.kvs:
@@ -149,7 +184,7 @@ class Upkeep:
             return []
         prefix, revision = table.prefix + b"c/", running.revision
         claims = await kv.range(prefix=prefix, revision=revision, keys_only=True)
-        alive = Counter(claim.key[len(prefix) :].split(b"/")[0] for claim in claims.kvs)
+        alive = Counter(claim.key[len(prefix) :].split(b"/")[0] for claim in table.claims_among(claims.kvs))
         timers = await kv.range(prefix=table.prefix + b"t/", revision=revision, keys_only=True)
         in_time = {timer.key[len(prefix) :] for timer in timers.kvs}
         reporting = await kv.range(prefix=table.prefix + b"h/", revision=revision, keys_only=True)
@@ -161,7 +196,7 @@ class Upkeep:
             workers, is_limited = job_model.unpack_needs(entry)
             if alive[name] >= workers and (name in in_time or not is_limited) and name not in stalled:
                 continue
-            changed = await self.settle(name.decode())
+            changed = await self.settle(job_id) if (job_id := job_model.as_id(name)) else None
             if changed is not None:
                 ended.append(changed.id)
         return ended
@@ -177,26 +212,27 @@ class Upkeep:
             return 0
         # In most cases they come first. Those of a client whose clock is wrong can be anywhere.
         async for entries in pages(table.kv, prefix, limit=DUE_MAX, keys_only=True):
-            names = list(filter(job_model.is_delay_name, (kv.key[len(prefix) :] for kv in entries)))
-            timers = [Get(table.delay_key(job_model.id_of_delay_name(name))) for name in names]
+            ids = {kv.key: job_id for kv in entries if (job_id := job_model.id_of_delay_name(kv.key[len(prefix) :]))}
+            timers = [Get(table.delay_key(job_id)) for job_id in ids.values()]
             found = await read(table.kv, *timers) if timers else []
-            for name, timer in zip(names, found, strict=True):
+            for (key, job_id), timer in zip(ids.items(), found, strict=True):
                 if not timer.kvs:
-                    begun += await self._queue(name)
+                    begun += await self._queue(key, job_id)
                     due_left -= 1
             if due_left <= 0:
                 break
         return begun
 
-    async def _queue(self, name: bytes) -> bool:
-        """Queue a job by its name in the index."""
+    async def _queue(self, key: bytes, job_id: str) -> bool:
+        """Queue a job by its key in the index."""
         table = self._table
-        job_id = job_model.id_of_delay_name(name)
         if await self.settle(job_id) is not None:
             return True
-        job = await table.find(job_id)
-        if job is None or not job.starts or job_model.delay_name(job) != name:
-            await table.kv.delete(table.prefix + b"s/" + name)  # a client of version 0.1 has released it
+        entries, documents = await read(table.kv, Get(key), Get(table.job_key(job_id)))
+        job = table.job_in(documents)
+        is_current = job is not None and job.starts and key == table.prefix + b"s/" + job_model.delay_name(job)
+        if entries.kvs and not is_current and is_own_entry(entries.kvs[0], is_named_by_job=job is not None):
+            await table.delete_unchanged(entries.kvs[0])  # a client of version 0.1 has released the job
         return False
 
     async def _start(self, job: Job) -> Job | None:
@@ -208,11 +244,11 @@ class Upkeep:
     async def _repeat(self, job: Job) -> Job | None:
         """Make the next job of one with `every`, unless the last one has not ended yet. None if it has changed meanwhile."""
         table = self._table
-        last = await table.find(job_model.run_id(job)) if job.runs else None
+        last = (await table.find_all([job_model.run_id(job)]))[0] if job.runs else None
         if last is not None and not last.has_ended:
             return await table.write(job, replace(job, starts=next_start(job)))
         runs = job.runs
-        if await table.find(job_model.run_id(replace(job, runs=runs + 1))) is not None:
+        if await table.kv.get_kv(table.job_key(job_model.run_id(replace(job, runs=runs + 1)))) is not None:
             runs = await self._last_run(job)  # an earlier job of the same id has made it
         order = await table.kv.increment(table.prefix + b"n")
         made = replace(job_model.run_of(replace(job, runs=runs), NO_WORKER), order=order)
@@ -234,15 +270,25 @@ class Upkeep:
         Begins behind `cursor`, and returns the next one, or "" at the end.
         """
         table = self._table
-        prefix = table.prefix + b"w/"
         for _ in range(NEEDED_MAX):
-            start = table.need_prefix(cursor)[:-1] + b"0" if cursor else b""  # behind all keys of `cursor`
-            (found,) = await read(table.kv, page(prefix, start=start, limit=1, keys_only=True))
-            if not found.kvs:
-                return ""
-            cursor = found.kvs[0].key[len(prefix) :].split(b"/")[0].decode()
+            cursor = await self._needed_behind(cursor)
+            if not cursor:
+                break
             await table.tell_waiting(cursor, (await table.states([cursor]))[cursor])
         return cursor
+
+    async def _needed_behind(self, cursor: str) -> str:
+        """The id of the next job in the index of needed jobs; "" at its end."""
+        table = self._table
+        start = table.need_prefix(cursor)[:-1] + b"0" if cursor else b""  # behind all keys of `cursor`
+        while True:
+            (found,) = await read(table.kv, page(table.prefix + b"w/", start=start, limit=WAITS_READ, keys_only=True))
+            for entry in found.kvs:
+                if (ids := table.wait_of(entry)) is not None:
+                    return ids[0]
+            if not found.more:
+                return ""
+            start = after(found.kvs[-1])
 
 
 def lost_workers(count: int, job: Job) -> str:

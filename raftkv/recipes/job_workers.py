@@ -15,12 +15,13 @@ from time import time
 from typing import Any, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import KeyValue
-from raftkv.client.txn import Delete, ModRevision, Put, missing
+from raftkv.client.txn import Compare, Delete, Get, ModRevision, Put
 from raftkv.errors import RaftKVError
 from raftkv.recipes.client_protocol import LeaseHandle
 from raftkv.recipes.job_model import Job, machine_of
 from raftkv.recipes.job_resources import checked_resources, has_all
 from raftkv.recipes.job_table import JobTable
+from raftkv.recipes.paging import read
 
 FAILURES_MAX: Final = 3
 """After so many failed attempts in a row, a machine is set aside."""
@@ -51,6 +52,13 @@ class Wanted(NamedTuple):
 
     resources: Mapping[str, Any]
     failed_on: Sequence[str] = ()
+
+
+class _Failures(NamedTuple):
+    """What the keys of a machine say."""
+
+    in_a_row: int
+    unchanged: Sequence[Compare]
 
 
 class WorkerTable:
@@ -128,22 +136,35 @@ class WorkerTable:
 
     async def on_failure(self, worker: str) -> None:
         """An attempt has failed on its machine."""
-        table, key = self._table, self.failures_key(worker)
+        kv, leases = self._table.kv, self._table.expiry_leases
         try:
-            found = await table.kv.get_kv(key)
-            count = 1 + (0 if found is None else _number(found))
-            puts = [Put(key, str(count), lease=await table.expiry_lease(ASIDE_S_MAX))]
+            if (found := await self._read_failures(worker)) is None:
+                return
+            count = found.in_a_row + 1
+            puts = [Put(self.failures_key(worker), str(count), lease=await leases.get(ASIDE_S_MAX))]
             if count >= FAILURES_MAX:
                 seconds = min(ASIDE_S * 2.0 ** min(count - FAILURES_MAX, 30), ASIDE_S_MAX)
-                puts.append(Put(self._aside_key(worker), "", lease=await table.expiry_lease(seconds)))
-            same = missing(key) if found is None else ModRevision(key) == found.mod_revision
-            await table.kv.txn().if_(same).then(*puts).commit()
+                puts.append(Put(self._aside_key(worker), "", lease=await leases.get(seconds)))
+            await kv.txn().if_(*found.unchanged).then(*puts).commit()
         except RaftKVError:
             pass  # the next failure counts
 
     async def reinstate(self, worker: str) -> None:
         """Forget the failures of a machine."""
-        await self._table.kv.txn().then(Delete(self.failures_key(worker)), Delete(self._aside_key(worker))).commit()
+        deletes = Delete(self.failures_key(worker)), Delete(self._aside_key(worker))
+        while (found := await self._read_failures(worker)) is not None:
+            if (await self._table.kv.txn().if_(*found.unchanged).then(*deletes).commit()).succeeded:
+                return
+
+    async def _read_failures(self, worker: str) -> "_Failures | None":
+        """None if another program has one of the two keys of the machine. Then its failures are not counted."""
+        keys = self.failures_key(worker), self._aside_key(worker)
+        count, aside = (found.kvs[0] if found.kvs else None for found in await read(self._table.kv, *map(Get, keys)))
+        if (count and not (count.lease and _number(count))) or (aside and (aside.value or not aside.lease)):
+            return None
+        revisions = [0 if entry is None else entry.mod_revision for entry in (count, aside)]
+        unchanged = [ModRevision(key) == revision for key, revision in zip(keys, revisions, strict=True)]
+        return _Failures(0 if count is None else _number(count), unchanged)
 
     async def count(self, resources: Mapping[str, Any]) -> int:
         """How many workers with these resources there are: those with a claim, and those that wait."""
@@ -172,9 +193,9 @@ def _unpack(entry: KeyValue) -> tuple[str, Mapping[str, Any]] | None:
     try:
         about = json.loads(entry.value)
         return about["name"], about["resources"]
-    except (ValueError, TypeError, LookupError):
+    except (ValueError, TypeError, LookupError, RecursionError):
         return None
 
 
 def _number(entry: KeyValue) -> int:
-    return int(entry.value) if entry.value.isdigit() else 0
+    return int(entry.value) if entry.value.isdigit() and len(entry.value) < 20 else 0

@@ -36,7 +36,7 @@ from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
 from raftkv.recipes.entry_choice import checked_priority
 from raftkv.recipes.idle_workers import CARE_S, IdleWorker, bell, worker_counts
 from raftkv.recipes.job_choice import JobChoice, Look, Passed
-from raftkv.recipes.job_model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, find_job, unpack_job
+from raftkv.recipes.job_model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, unpack_job
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.job_reason import reason
 from raftkv.recipes.job_reports import as_text, failure, is_interrupt, is_success
@@ -438,7 +438,7 @@ class AsyncJobs(AsyncWorkQueue):
         if not job_id:
             async with self.kv.watch(prefix=self._prefix + b"j/", only="put") as watch:
                 async for event in watch:
-                    if (job := find_job(event.kv)) is not None:
+                    if (job := self._table.job_of(event.kv)) is not None:
                         yield job
             return
         job = await self.show(job_id)
@@ -607,15 +607,16 @@ class AsyncJobs(AsyncWorkQueue):
                 left = Put(self._table.running_key(job_id), job_model.pack_needs(unfinished - 1, job.run_limit))
                 also = [Delete(claim.key), left]
             documents: dict[str, KeyValue | None] = dict.fromkeys(following)
+            claims = [claim] if job.workers == 1 else None
             try:
-                written = await self._table.write(job, changed, *conditions, also=also, reads=documents, claim=claim)
+                written = await self._table.write(job, changed, *conditions, also=also, reads=documents, claims=claims)
             except (ValueTooLarge, RequestTooLarge):  # the cluster can have a lower limit than this client knows
                 if changed.result != job.result:
                     raise
                 brief = replace(
                     changed, history=[], progress="", error=job_model.shortened(changed.error, BRIEF_BYTES_MAX)
                 )
-                written = await self._table.write(job, brief, *conditions, also=also, claim=claim)
+                written = await self._table.write(job, brief, *conditions, also=also, claims=claims)
             if written is not None:
                 self._session.tokens.discard(token)
                 self._choice.on_documents(documents.values())
@@ -856,7 +857,7 @@ class AsyncJobs(AsyncWorkQueue):
         """All jobs, or only those in `state` if that has an index."""
         if state not in (QUEUED, RUNNING):
             async for documents in pages(self.kv, self._prefix + b"j/"):
-                yield map(find_job, documents)
+                yield map(self._table.job_of, documents)
             return
         prefix = self._prefix + (b"q/" if state == QUEUED else b"r/")
         revision = (await self.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision

@@ -6,9 +6,11 @@ acknowledges it: it deletes the item and the claim if the claim is still the one
 lost when a worker fails, and a worker that is too late gets an error instead of acknowledging an item that another
 one works on. Each claim also writes the item, so the item's version counts its claims. An item that was claimed too
 often is moved to `NAME/x/` with the same rest, and `NAME/n/` keeps the number of its claims. idle_workers.py says which
-worker wakes up for a new item, and entry_choice.py which one it claims.
+worker wakes up for a new item, and entry_choice.py which one it claims. Keys with other names are no items: they belong to
+another program, or to a queue below this one.
 """
 
+import re
 from contextlib import suppress
 from typing import Any, AsyncIterator, Container, Iterator, NamedTuple, Sequence
 
@@ -33,6 +35,8 @@ ITEMS_READ_MAX = 2_000
 CLAIMS_BEFORE_LAST = 3
 """An item that was claimed more often comes after the others of its priority, so that it does not hold them up."""
 
+_ITEM_ID = re.compile(rb"\d{10}/(\d{20})")
+
 
 class Item(NamedTuple):
     """An item in the queue, as `items` lists it."""
@@ -54,6 +58,12 @@ class Unclaimed(NamedTuple):
     revision: Revision
     is_quiet: bool
     """Nothing was queued since this worker has read the queue before."""
+
+
+def item_number(name: bytes) -> int:
+    """The number that the queue's counter has given the item with this id; 0 if no item can have this id."""
+    found = _ITEM_ID.fullmatch(name)
+    return 0 if found is None else int(found[1])
 
 
 def in_order(items: Sequence[KeyValue], prefix: bytes) -> list[KeyValue]:
@@ -212,19 +222,22 @@ class AsyncQueue(AsyncWorkQueue):
         found = await self.kv.range(prefix=self._prefix + b"i/")
         claims = await self.kv.range(prefix=self._prefix + b"c/", keys_only=True, revision=found.revision)
         taken = {claim.key[len(self._prefix) + 2 :] for claim in claims.kvs}
-        return [self._item(kv, taken) for kv in found.kvs]
+        return [self._item(kv, taken) for kv in found.kvs if self._is_item(kv)]
 
     async def failed(self) -> list[Item]:
         """The items that were claimed `attempts` times without success. No worker gets them."""
         found = await self.kv.range(prefix=self._prefix + b"x/")
         counts = await self.kv.range(prefix=self._prefix + b"n/", revision=found.revision)
         attempts = {count.key[len(self._prefix) + 2 :]: count.value for count in counts.kvs}
-        items = [self._item(kv, ()) for kv in found.kvs]
+        items = [self._item(kv, ()) for kv in found.kvs if self._is_item(kv)]
         return [item._replace(attempts=int(attempts.get(item.id, 0))) for item in items]
 
     async def retry(self, item: bytes) -> bool:
         """Return a failed item to the queue by its id. Returns whether it existed."""
-        return await self._move(b"x/", b"i/", item)
+        return item_number(item) > 0 and await self._move(b"x/", b"i/", item)
+
+    def _is_item(self, kv: KeyValue) -> bool:
+        return item_number(kv.key[len(self._prefix) + 2 :]) > 0
 
     def _item(self, kv: KeyValue, taken: Container[bytes]) -> Item:
         name = kv.key[len(self._prefix) + 2 :]
@@ -255,6 +268,8 @@ class AsyncQueue(AsyncWorkQueue):
 
     async def remove(self, item: bytes) -> bool:
         """Remove an item by its id, also when it is claimed: its worker loses the claim. Returns whether it existed."""
+        if not item_number(item):
+            return False
         for table, other in ((b"i/", b"c/"), (b"x/", b"n/")):
             key = self._prefix + table + item
             done = await self.kv.txn().if_(exists(key)).then(Delete(key), Delete(self._prefix + other + item)).commit()
@@ -312,7 +327,7 @@ class AsyncQueue(AsyncWorkQueue):
             is_any_claimed = is_any_claimed or bool(taken)
             known_to = claims.kvs[-1].key[length:] if claims.more else None
             seen = [item for item in items.kvs if known_to is None or item.key[length:] <= known_to]
-            free = [item for item in seen if item.key[length:] not in taken]
+            free = [item for item in seen if item.key[length:] not in taken and self._is_item(item)]
             poisoned = [item for item in free if self._attempts and item.version > self._attempts]
             for item in poisoned:
                 await self._move(b"i/", b"x/", item.key[length:])

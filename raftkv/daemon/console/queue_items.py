@@ -8,7 +8,7 @@ from raftkv.client.txn import Get
 from raftkv.daemon.console.call import PAGE_S, Call, Json, page, readable, text_or_none, to_id
 from raftkv.errors import InvalidRequest, JobNotFound, JobState
 from raftkv.recipes.paging import ranges_of
-from raftkv.recipes.queue import PRIORITY_MAX, AsyncQueue
+from raftkv.recipes.queue import PRIORITY_MAX, AsyncQueue, item_number
 from raftkv.wire.commands import prefix_range_end
 
 WAITING: Final = "waiting"
@@ -54,7 +54,7 @@ async def _read(call: Call, name: bytes, item: bytes) -> tuple[KeyValue, str, Ke
 async def _row(call: Call, name: bytes, item: bytes) -> Json | None:
     found = await _read(call, name, item)
     priority = item.partition(b"/")[0]
-    if found is None or not priority.isdigit():
+    if found is None or not item_number(item):
         return None
     kv, state, claim, attempts = found
     return {

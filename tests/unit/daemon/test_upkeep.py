@@ -9,6 +9,9 @@ import pytest
 from raftkv.daemon import upkeep
 from raftkv.daemon.upkeep import JobUpkeep, jobs_of
 from raftkv.errors import Overloaded
+from raftkv.recipes.idle_workers import MARK
+from raftkv.recipes.job_leases import grant_for
+from raftkv.recipes.job_table import INDEXED
 from raftkv.recipes.jobs import AsyncJobs
 from raftkv.recipes.queue import AsyncQueue
 from raftkv.wire.commands import GET, error_of
@@ -48,8 +51,24 @@ def cluster(monkeypatch):
     return cluster
 
 
+def write_as_last_release(cluster):
+    """Clients up to version 0.3.0 write no mark, and leave the entries of indexes empty."""
+    answer = cluster.answer
+
+    def unmarked(part):
+        return [*map(unmarked, part)] if isinstance(part, list) else b"" if part in (MARK, INDEXED) else part
+
+    cluster.answer = lambda command: answer(unmarked(command))
+
+
+@pytest.fixture(params=["marked", "of the last release"])
+def either_client(request, cluster):
+    if request.param != "marked":
+        write_as_last_release(cluster)
+
+
 @pytest.fixture
-def jobs(cluster):
+def jobs(cluster, either_client):
     return AsyncJobs(cluster.connect(), "team/c/train", worker="w")
 
 
@@ -122,7 +141,7 @@ async def test_a_delay_and_an_interval(cluster, jobs):
     assert len(await jobs.list()) == 5
 
 
-async def test_an_item_of_a_queue_is_announced_to_idle_workers(cluster):
+async def test_an_item_of_a_queue_is_announced_to_idle_workers(cluster, either_client):
     kv = cluster.connect()
     queue = AsyncQueue(kv, "items")
     await queue.put("x")
@@ -193,7 +212,8 @@ async def test_without_jobs_it_asks_for_nothing(cluster):
     assert not member._lost
 
 
-async def test_the_cost_does_not_grow_with_the_queue(cluster, jobs):
+async def test_the_cost_does_not_grow_with_the_queue(cluster):
+    jobs = AsyncJobs(cluster.connect(), "team/c/train", worker="w")
     member = leader(cluster)
     await quiet(member)
     costs = []
@@ -208,6 +228,102 @@ async def test_the_cost_does_not_grow_with_the_queue(cluster, jobs):
         for number in range(150):
             await jobs.submit("x", after=100 * (number % 2))
     assert costs[1] == costs[2] < 7
+
+
+async def test_a_damaged_queue_does_not_hold_up_others(cluster):
+    kv = cluster.connect()
+    damaged, jobs = AsyncJobs(kv, "damaged"), AsyncJobs(kv, "intact")
+    await damaged.submit("x", every=60)
+    await damaged.submit("x", after=1000)
+    await kv.put("damaged/n", "no number")
+    await jobs.submit("x", job_id="a", after=60)
+    await jobs.submit("x", after=1000)
+    cluster.advance(61)
+    cluster.store.leases.lost_keys.clear()
+    await until(is_in(jobs, "a", "queued"), leader(cluster))
+
+
+async def test_a_job_that_waits_for_a_removed_one_fails_although_nothing_was_ever_queued(cluster, jobs):
+    await jobs.submit("x", job_id="a", hold=True, keep=10)
+    await jobs.submit("x", job_id="b", needs=["a"])
+    await jobs.cancel("a")
+    cluster.advance(20)
+    await until(is_in(jobs, "b", "failed"), leader(cluster))
+
+
+async def test_a_copy_of_a_job_is_no_queue(cluster, jobs):
+    """A user who may write only `team/j/` must not make the leader write elsewhere below `team/`."""
+    kv = cluster.connect()
+    await jobs.submit("x", job_id="a", after=1000)
+    document = await kv.get("team/c/train/j/a")
+    await kv.delete_prefix("team/")
+    for others in ({}, {"team/n": "many"}, {"team/n": "0"}, {"team/n": "4", "team/bell": "ring twice"}):
+        for key, value in others.items():
+            await kv.put(key, value)
+        lease = await kv.lease_grant(60)
+        await kv.put("team/j/a", "", lease=lease)
+        await kv.lease_revoke(lease)
+        written = await kv.put("team/j/a", document)
+        await quiet(leader(cluster))
+        assert cluster.store.revision == written.revision
+
+
+async def test_a_deleted_queue_stays_deleted(cluster, jobs):
+    kv, queue = cluster.connect(), AsyncQueue(cluster.connect(), "team/items")
+    await queue.put("x")
+    await jobs.submit("x", run_limit=60)
+    held = [await queue.claim(0), await jobs.claim(0)]
+    for claim in held:
+        cluster.end_lease(claim._lease.id)
+    await kv.delete_prefix("team/")
+    await quiet(leader(cluster))
+    assert await kv.count("team/") == 0
+
+
+async def name_in_a_value(kv, lease):
+    await kv.put("team/c/train/k/60", str(lease), lease=await kv.lease_grant(600))
+
+
+async def name_in_every_key(kv, lease):
+    for key in ("k/60/raftkv.lease", "k/60/raftkv.window", "k/3600/raftkv.lease", "k/3600/raftkv.window"):
+        await kv.put(f"team/c/train/{key}", str(lease), lease=lease)
+
+
+async def attach_a_timer(kv, lease):
+    await kv.put("team/c/train/t/a", await kv.get("team/c/train/t/a"), lease=lease)
+
+
+async def attach_a_copy_of_a_proof(kv, lease):
+    proof = await grant_for(kv, b"team/c/train/k/60/raftkv.lease", 600)
+    await kv.put(*proof.put.command[2:4], lease=lease)
+    await kv.put("team/c/train/k/60/raftkv.window", "")
+
+
+@pytest.mark.parametrize("by_leader", [True, False], ids=["leader", "worker"])
+@pytest.mark.parametrize("claim_it", [name_in_a_value, name_in_every_key, attach_a_timer, attach_a_copy_of_a_proof])
+async def test_the_lease_of_another_user_is_neither_used_nor_revoked(cluster, jobs, claim_it, by_leader):
+    kv = cluster.connect()
+    theirs = (await kv.lease_grant(600)).id
+    await jobs.submit("x", job_id="a", attempts=1, run_limit=300, keep_failed=60)
+    await jobs.claim(0)
+    await claim_it(kv, theirs)
+    await kv.put("bob/lock", "", lease=theirs)
+    before = set(cluster.store.leases.get(theirs).keys)
+    await jobs.close()
+    await (quiet(leader(cluster)) if by_leader else jobs.reap())
+    assert await is_in(jobs, "a", "failed")()
+    assert b"bob/lock" in cluster.store.leases.get(theirs).keys <= before
+    cluster.advance(70)
+    assert await jobs.list() == [], "the job is kept on a lease of the queue"
+
+
+async def test_the_leases_of_its_own_timers_are_revoked(cluster, jobs):
+    await jobs.submit("x", job_id="a", run_limit=300, progress_limit=300)
+    await jobs.claim(0)
+    timers = {(await jobs.kv.get_kv(f"team/c/train/{table}/a")).lease for table in "tp"}
+    await jobs.close()
+    await quiet(leader(cluster))
+    assert not timers & set(cluster.store.leases)
 
 
 def test_queues_can_have_any_name():
