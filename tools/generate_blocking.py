@@ -18,6 +18,7 @@ PROJECT = Path(__file__).resolve().parent.parent
 SOURCES = (
     "raftkv/client/verbs.py",
     "raftkv/client/guarded.py",
+    "raftkv/client/take.py",
     "raftkv/client/kept_lease.py",
     "raftkv/recipes/clients.py",
 )

@@ -10,7 +10,7 @@ client_blocking.py is the same for threads, and written by hand: its calls, watc
 import asyncio
 from _thread import get_ident
 from collections import deque
-from typing import TYPE_CHECKING, Any, Awaitable, Coroutine, Final, Mapping, Self, Sequence, cast
+from typing import TYPE_CHECKING, Any, Awaitable, Callable, Coroutine, Final, Mapping, Self, Sequence, cast
 
 import raftkv.client.at_exit  # noqa: F401  # before a program adds handlers of its own
 from raftkv.client.connection import Call, Connection
@@ -19,6 +19,7 @@ from raftkv.client.denial import with_subject
 from raftkv.client.endpoints import ClusterView, parse_endpoints
 from raftkv.client.fork import after_fork
 from raftkv.client.home_loop import PARENTS, check_loop, is_over, require_loop
+from raftkv.client.lanes import LANE_WINDOW, Lane, Lanes, lane_busy_error
 from raftkv.client.links import Link
 from raftkv.client.options import (
     DEFAULT_ENDPOINTS,
@@ -32,6 +33,7 @@ from raftkv.client.options import (
 )
 from raftkv.client.protocol import ClientProtocol, failure_of
 from raftkv.client.requests import check_number, draw
+from raftkv.client.results import KeyValue
 from raftkv.client.retry import (
     LONG_READ,
     STALE_LOGINS,
@@ -48,7 +50,7 @@ from raftkv.client.retry import (
     limit_attempt_s,
     window_full_error,
 )
-from raftkv.client.session import Session, Sessions, draw_session_id
+from raftkv.client.session import WINDOW, Session, Sessions, draw_session_id
 from raftkv.client.tls import Tls
 from raftkv.client.verbs import AsyncVerbs
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
@@ -91,6 +93,8 @@ class AsyncClient(AsyncVerbs):
         self._closed = False
         self._renewer: AsyncLeaseRenewer | None = None
         self._watches: Watches | None = None
+        self._lanes: Lanes[Awaitable[Answer]] = Lanes()
+        self._lane_dispatchers: list[Dispatcher] = []
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -121,6 +125,8 @@ class AsyncClient(AsyncVerbs):
             await self._watches.close()
         if self._dispatcher is not None:
             await self._dispatcher.close()
+        for dispatcher in self._lane_dispatchers:
+            await dispatcher.close()
 
     # How commands reach the cluster.
 
@@ -151,9 +157,33 @@ class AsyncClient(AsyncVerbs):
         """The event loop is closed, or belongs to the parent process. The sockets close with the objects that are dropped here."""
         self._submit = self._first_submit
         self._dispatcher = self._renewer = self._watches = None
+        self._lanes, self._lane_dispatchers = Lanes(), []
 
     def _new_dispatcher(self) -> "Dispatcher":
         return Dispatcher(self._cluster_view, self._options)
+
+    async def _in_lane(
+        self, prefix: bytes, timeout_s: float, take: Callable[[Lane[Awaitable[Answer]]], Awaitable[list[KeyValue]]]
+    ) -> list[KeyValue]:
+        self._bind()
+        lane = self._lanes.of(prefix, self._new_lane)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await lane.lock.acquire()
+        except TimeoutError:
+            raise lane_busy_error(timeout_s) from None
+        try:
+            return await take(lane)
+        finally:
+            lane.lock.release()
+
+    def _new_lane(self) -> Lane[Awaitable[Answer]]:
+        dispatcher = self._bind()
+        # Without a session, on etcd and in memory, there are no answers that could be pushed out.
+        if self._options.session and isinstance(dispatcher, Dispatcher):
+            dispatcher = Dispatcher(self._cluster_view, self._options, window=LANE_WINDOW)
+            self._lane_dispatchers.append(dispatcher)
+        return Lane(dispatcher.submit, asyncio.Lock())
 
     async def _ask(self, address: str | None, command: Command, timeout: float | None) -> Answer:
         return await self._bind().ask(address or self.endpoints[0], command, timeout, LONG_READ)
@@ -223,7 +253,8 @@ CLOSE_TIMEOUT_S: Final = 1.0
 class Dispatcher:
     """All calls of one asyncio client, in one event loop."""
 
-    def __init__(self, cluster_view: ClusterView, options: Options) -> None:
+    def __init__(self, cluster_view: ClusterView, options: Options, *, window: int = WINDOW) -> None:
+        """`window`: how many writes can be under way."""
         self.cluster_view = cluster_view
         self.loop = require_loop()
         self.home: object = self.loop
@@ -231,7 +262,7 @@ class Dispatcher:
         self._thread_id = get_ident()
         self._is_running = self.loop.is_running
         self._options = options
-        self._sessions = Sessions(draw_session_id) if options.session else None
+        self._sessions = Sessions(draw_session_id, window=window) if options.session else None
         self._time = self.loop.time
         self._create_future = self.loop.create_future
         self._links: dict[str, Link] = {}

@@ -13,9 +13,10 @@ long as it runs (`Borrower`), and what it could not give back is free again for 
 import threading
 from _weakref import ref  # `weakref` would be one more import for the command line
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, Coroutine, Mapping, Self, Sequence, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Callable, Coroutine, Mapping, Self, Sequence, TypeVar, cast
 
 import raftkv.client.at_exit  # noqa: F401  # before a program adds handlers of its own
+from raftkv.client import fork
 from raftkv.client.connection_blocking import (
     CONNECTIONS_MAX,
     RECHECK_S,
@@ -28,6 +29,7 @@ from raftkv.client.debug_log import debug
 from raftkv.client.denial import with_subject
 from raftkv.client.endpoints import ClusterView, parse_endpoints
 from raftkv.client.fork import after_fork
+from raftkv.client.lanes import LANE_WINDOW, Lane, Lanes, lane_busy_error
 from raftkv.client.options import (
     DEFAULT_ENDPOINTS,
     DEFAULT_IDLE_S,
@@ -40,6 +42,7 @@ from raftkv.client.options import (
 )
 from raftkv.client.protocol import failure_of
 from raftkv.client.requests import check_number, draw
+from raftkv.client.results import KeyValue
 from raftkv.client.retry import (
     LONG_READ,
     STALE_LOGINS,
@@ -57,7 +60,7 @@ from raftkv.client.retry import (
     limit_attempt_s,
     window_full_error,
 )
-from raftkv.client.session import Session, Sessions, draw_session_id
+from raftkv.client.session import WINDOW, Session, Sessions, draw_session_id
 from raftkv.client.signal_safe_lock import SignalSafeLock
 from raftkv.client.tls import Tls
 from raftkv.client.verbs_blocking import Verbs
@@ -115,6 +118,9 @@ class Client(Verbs):
         self._submit = self._dispatcher.call
         self._renewer: LeaseRenewer | None = None
         self._waits: BlockingDispatcher | None = None
+        self._lanes: dict[int, Lanes[Answer]] = {}
+        """By the number of forks: a thread of the parent may have held one."""
+        self._lane_dispatchers: list[BlockingDispatcher] = []
         self._watches: set[ref[Watch]] = set()  # one that its program has dropped ends
 
     @property
@@ -137,6 +143,8 @@ class Client(Verbs):
                 watch.abandon(ClientClosed())
         if self._waits is not None:
             self._waits.close()
+        for dispatcher in self._lane_dispatchers:
+            dispatcher.close()
 
     # How commands reach the cluster.
 
@@ -146,6 +154,35 @@ class Client(Verbs):
 
     def _new_dispatcher(self, connections_max: int) -> "BlockingDispatcher":
         return BlockingDispatcher(self._cluster_view, self._options, connections_max)
+
+    def _in_lane(
+        self, prefix: bytes, timeout_s: float, take: Callable[[Lane[Answer]], list[KeyValue]]
+    ) -> list[KeyValue]:
+        with self._dispatcher.lock:
+            self._dispatcher.check_open()
+            if fork.generation not in self._lanes:
+                self._lanes = {fork.generation: Lanes()}
+            lane = self._lanes[fork.generation].of(prefix, self._new_lane)
+        try:
+            if not lane.lock.acquire(timeout=min(max(timeout_s, 0.0), threading.TIMEOUT_MAX)):
+                raise lane_busy_error(timeout_s)
+            return take(lane)
+        finally:
+            # After an exception out of a signal handler, only the lock knows whether this thread has acquired it.
+            try:  # `suppress` runs Python code first, which another handler could interrupt
+                lane.lock.release()
+            except RuntimeError:
+                pass
+
+    def _new_lane(self) -> Lane[Answer]:
+        dispatcher = self._dispatcher
+        # Without a session, on etcd and in memory, there are no answers that could be pushed out.
+        if self._options.session and isinstance(dispatcher, BlockingDispatcher):
+            dispatcher = BlockingDispatcher(
+                self._cluster_view, self._options, 1, window=LANE_WINDOW, lock=dispatcher.lock
+            )
+            self._lane_dispatchers.append(dispatcher)
+        return Lane(dispatcher.call, threading.RLock())
 
     def _ask(self, address: str | None, command: Command, timeout: float | None) -> Answer:
         return self._dispatcher.ask(address or self.endpoints[0], command, timeout, LONG_READ)
@@ -244,20 +281,29 @@ class _Call(Borrower):
 class BlockingDispatcher:
     """All calls of one blocking client, from any thread."""
 
-    def __init__(self, cluster_view: ClusterView, options: Options, connections_max: int) -> None:
+    def __init__(
+        self,
+        cluster_view: ClusterView,
+        options: Options,
+        connections_max: int,
+        *,
+        window: int = WINDOW,
+        lock: SignalSafeLock | None = None,
+    ) -> None:
+        """`window`: how many writes can be under way. `lock`: that of another dispatcher with the same cluster view."""
         self.cluster_view = cluster_view
         self._options = options
         self._connections_max = connections_max
         self._attempt_timeout_s = min(options.attempt_timeout_s, options.timeout_s / 3)
         """Of calls without a `timeout`."""
-        self._sessions = Sessions(draw_session_id) if options.session else None
+        self._sessions = Sessions(draw_session_id, window=window) if options.session else None
         self._closed = False
-        self._start_process()
+        self._start_process(lock or SignalSafeLock())
         after_fork.add(self)
 
-    def _start_process(self) -> None:
+    def _start_process(self, lock: SignalSafeLock) -> None:
         # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it.
-        self._lock = SignalSafeLock()
+        self._lock = lock
         self._write_ended = threading.Condition(self._lock)
         self._is_waited_for = False
         """A write has had to wait for the end of others, so from now on they tell it."""
@@ -525,4 +571,4 @@ class BlockingDispatcher:
         self._pool.abandon()
         if self._sessions is not None:
             self._sessions.renew()
-        self._start_process()
+        self._start_process(SignalSafeLock())

@@ -4,12 +4,14 @@ The cluster checks the guards in the same command as the write, so there is no m
 `guarded_blocking.py` is generated from this file.
 """
 
-from typing import Awaitable
+from typing import Awaitable, Callable
 
 from raftkv.client import requests
+from raftkv.client.lanes import Lane
+from raftkv.client.results import KeyValue
 from raftkv.client.verbs import AsyncWrites
 from raftkv.units import Revision
-from raftkv.wire.commands import RANGE, TAKE, Answer, Command
+from raftkv.wire.commands import RANGE, Answer, Command
 
 
 class AsyncGuarded(AsyncWrites):
@@ -28,7 +30,12 @@ class AsyncGuarded(AsyncWrites):
     def _timeout_s(self) -> float:
         return self._client._timeout_s
 
+    async def _in_lane(
+        self, prefix: bytes, timeout_s: float, take: Callable[[Lane[Awaitable[Answer]]], Awaitable[list[KeyValue]]]
+    ) -> list[KeyValue]:
+        return await self._client._in_lane(prefix, timeout_s, take)
+
     def _submit(self, command: Command, kind: int, timeout_s: float | None) -> Awaitable[Answer]:
-        if command[0] not in (RANGE, TAKE):  # reads need no guards, and TAKE carries its own
+        if command[0] != RANGE:  # reads need no guards
             command = requests.guarded(self._guards, command)
         return self._client._submit(command, kind, timeout_s)

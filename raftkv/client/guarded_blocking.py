@@ -1,9 +1,13 @@
 """The blocking twin of guarded.py, generated from it by `make blocking-client`: do not edit."""
 
+from typing import Callable
+
 from raftkv.client import requests
+from raftkv.client.lanes import Lane
+from raftkv.client.results import KeyValue
 from raftkv.client.verbs_blocking import Writes
 from raftkv.units import Revision
-from raftkv.wire.commands import RANGE, TAKE, Answer, Command
+from raftkv.wire.commands import RANGE, Answer, Command
 
 
 class Guarded(Writes):
@@ -22,7 +26,12 @@ class Guarded(Writes):
     def _timeout_s(self) -> float:
         return self._client._timeout_s
 
+    def _in_lane(
+        self, prefix: bytes, timeout_s: float, take: Callable[[Lane[Answer]], list[KeyValue]]
+    ) -> list[KeyValue]:
+        return self._client._in_lane(prefix, timeout_s, take)
+
     def _submit(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
-        if command[0] not in (RANGE, TAKE):  # reads need no guards, and TAKE carries its own
+        if command[0] != RANGE:  # reads need no guards
             command = requests.guarded(self._guards, command)
         return self._client._submit(command, kind, timeout_s)

@@ -53,7 +53,7 @@ from raftkv.client.results import (
     wait_result,
 )
 from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ
-from raftkv.errors import Corruption, DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
+from raftkv.errors import Corruption, DeadlineExceeded, InvalidRequest, RaftKVError
 from raftkv.units import Revision
 from raftkv.wire.commands import DELETE_RANGE, GET, PREV_KV, PUT, READ_TXN, SERIALIZABLE, Answer, Command, as_read
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
@@ -77,6 +77,7 @@ from raftkv.wire.users import (
 if TYPE_CHECKING:
     from raftkv.client.guarded_blocking import Guarded
     from raftkv.client.kept_lease_blocking import KeptLease
+    from raftkv.client.lanes import Lane
     from raftkv.client.lease_keepalive_blocking import LeaseRenewer
     from raftkv.client.lease_schedule import Renewal
     from raftkv.client.txn import Txn
@@ -85,8 +86,6 @@ if TYPE_CHECKING:
 Default = TypeVar("Default")
 
 
-TAKEN_KEYS_MAX: Final = 32  # by one transaction, with three of its 128 operations for each
-TAKEN_BYTES_MAX: Final = 256 * 1024
 BACKUP_PIECE_BYTES: Final = 1 << 20
 
 
@@ -166,39 +165,28 @@ class Writes:
         """Delete the first keys with a prefix, at most `limit` (up to 1,000), and return them. No other client gets the same ones.
 
         With `move_to`, they get this prefix instead, and are returned as they are there: without a lease, and in place of keys of the same name.
-        Large values are returned in smaller numbers, so only an empty list means that no key is left. Raises InvalidRequest.
+        Large values are returned in smaller numbers, so only an empty list means that no key is left. The takes of one prefix by one client run one
+        after the other. Raises InvalidRequest. After an error without `may_have_happened`, nothing was taken.
         """
-        command = requests.take(self._guards, prefix, limit, move_to)
-        try:
-            return [KeyValue(*items) for items in self._write(command, timeout)[2]]
-        except Unsupported:  # by etcd, and until all members have version 0.3
-            start, limit, new_prefix = command[3:]
-        return self._take_by_txn(start, min(limit, TAKEN_KEYS_MAX), new_prefix, timeout)
+        return self._take(requests.take(self._guards, prefix, limit, move_to), timeout, reads_first=True)
 
-    def _take_by_txn(self, prefix: bytes, limit: int, new_prefix: bytes, timeout: float | None) -> list[KeyValue]:
-        """Read the first keys, and take them unless one has changed meanwhile."""
-        from raftkv.client.txn import Delete, Get, ModRevision, Put
+    def _take(self, command: Command, timeout: float | None, *, reads_first: bool) -> list[KeyValue]:
+        from raftkv.client.take_blocking import Take
 
+        requests.check_number(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
-        while (left_s := ends_at - monotonic()) > 0:
-            page = range_result(self._read(requests.range_(prefix=prefix, limit=limit, counted=False), False, left_s))
-            txn, pairs, size = self.txn(), list[KeyValue](), 0
-            for pair in page.kvs:
-                size += len(pair.key) + len(pair.value)
-                if pairs and size > TAKEN_BYTES_MAX:
-                    break
-                pairs.append(pair)
-                txn.if_(ModRevision(pair.key) == pair.mod_revision).then(Delete(pair.key))
-                if new_prefix:
-                    new_key = new_prefix + pair.key[len(prefix) :]
-                    txn.then(Put(new_key, pair.value), Get(new_key))
-            if not pairs and not self._guards:
-                return []
-            result = txn.commit(timeout=max(ends_at - monotonic(), timeout_s / 4))
-            if result.succeeded:
-                return [cast(RangeResult, got).kvs[0] for got in result.responses[2::3]] if new_prefix else pairs
-        raise DeadlineExceeded(f"nothing was taken within {timeout_s:.3g} s: other clients were faster each time")
+        return self._in_lane(
+            command[3],
+            timeout_s,
+            lambda lane: Take(self, lane, command, timeout_s, ends_at).run(reads_first=reads_first),
+        )
+
+    def _in_lane(
+        self, prefix: bytes, timeout_s: float, take: "Callable[[Lane[Answer]], list[KeyValue]]"
+    ) -> list[KeyValue]:
+        """Run a take when the lane of its prefix is free. Raises DeadlineExceeded when that takes longer than `timeout_s`."""
+        raise NotImplementedError
 
     # Conditional writes.
 

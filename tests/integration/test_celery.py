@@ -225,6 +225,35 @@ def test_only_the_messages_of_failed_holders_are_moved_back(healthy, kv):
     assert {key: kv.get(key, b"").decode() for key in theirs} == theirs
 
 
+def test_a_message_whose_take_has_lost_its_answer_is_delivered_again(healthy, monkeypatch):
+    """As with a message that is too large for a session to keep its answer."""
+    import kombu
+
+    import raftkv.integrations.celery.alias
+    from raftkv.client.take import AsyncTake
+
+    send_take, received = AsyncTake._send_take, []
+
+    async def lose_answer(take, guards):
+        if await send_take(take, guards):
+            raise raftkv.errors.AnswerDropped()
+        return []
+
+    def consume(connection):
+        with connection.Consumer([kombu.Queue("a")], callbacks=[lambda body, message: received.append(body)]):
+            connection.drain_events(timeout=20)
+
+    url = f"raftkv://{healthy.endpoints}/dropped"
+    with monkeypatch.context() as patch, kombu.Connection(url) as connection:
+        patch.setattr(AsyncTake, "_send_take", lose_answer)
+        connection.Producer().publish(["large"], routing_key="a")
+        with pytest.raises(connection.connection_errors):
+            consume(connection)
+    with kombu.Connection(url) as connection:
+        consume(connection)
+    assert received == [["large"]]
+
+
 def test_a_task_runs_once_unless_its_worker_fails(tasks, kv, start):
     """A task that takes longer than the lease is not given to another worker. That of a killed worker is."""
     second = worker(start, "second", "-Q", "doomed").wait_ready()

@@ -28,7 +28,8 @@ from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, NamedTuple, T
 from urllib.parse import quote
 
 from raftkv import Delete, FencingTokenStale, KeyValue, LockLost, Put, Range, RangeResult, WatchCompacted, exists
-from raftkv.client import fork
+from raftkv.client import fork, requests
+from raftkv.client.lanes import LANES_MAX
 from raftkv.client.txn import BranchItem
 from raftkv.errors import LeaseNotFound, RaftKVError
 
@@ -210,8 +211,10 @@ class Receiver:
         """The first messages of a queue. Raises LockLost."""
         name = part(queue) + b"/"
         held = None if no_ack else self.held_prefix + name
+        command = requests.take(self._alive._guards, self.prefix + b"q/" + name, limit, held)
         try:
-            return await self._alive.take(self.prefix + b"q/" + name, limit, move_to=held, timeout=OUTAGE_S)
+            # A held message needs no read first. If it was so large that its answer is lost, the connection ends and gives it back.
+            return await self._alive._take(command, OUTAGE_S, reads_first=no_ack)
         except FencingTokenStale:
             raise lost_error() from None
 
@@ -370,10 +373,12 @@ class Puller:
                     await self._wake.wait()
 
     async def _turn(self) -> bool:
-        """Do what there is to do. The requests go together, and so into one entry of the log. Returns whether there was anything."""
+        """Do what there is to do. The requests are sent together, so that they can share an entry of the log. Returns whether there was anything."""
         requests = [self._settle()] if self._done or self._returned else []
         room = 0 if self._returned else (self._prefetch_count or UNLIMITED) - len(self.held)
-        sources = [source for source in self._sources.values() if source.may_have_messages][: max(room, 0)]
+        # More takes than the client has lanes would wait for each other. The other queues come first in the next turn.
+        takes_max = min(max(room, 0), LANES_MAX)
+        sources = [source for source in self._sources.values() if source.may_have_messages][:takes_max]
         for source in sources:
             self._sources[source.queue] = self._sources.pop(source.queue)  # the others are first next time
             requests.append(self._take(source, min(room // len(sources), KEYS_MAX)))

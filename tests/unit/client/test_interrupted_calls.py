@@ -164,6 +164,20 @@ def test_other_threads_have_leases_after_an_interrupted_one(cluster, kept):
     assert place > 30
 
 
+def test_other_threads_take_after_an_interrupted_take(cluster, kept):
+    with raftkv.Client(cluster.endpoints, timeout=5.0) as kv, ThreadPoolExecutor(1) as other_thread:
+        kv.put("in/first", "v")
+        kv.take("in/")
+        for place in itertools.count(1):
+            kv.put("in/a", "v")
+            interrupted = interrupt(AtSignalChecks, place, partial(kv.take, "in/"), kept)
+            kv.put("in/b", "v")
+            assert other_thread.submit(kv.take, "in/", 2).result(timeout=30), place
+            if not interrupted:
+                break
+    assert place > 30
+
+
 LEASE_HOLDERS = {
     "lease": lambda kv, name: kv.lease(10),
     "lock": lambda kv, name: kv.lock(name),

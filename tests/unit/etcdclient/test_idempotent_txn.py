@@ -5,6 +5,10 @@ from typing import Any
 import pytest
 
 from raftkv.client import requests
+from raftkv.client.lanes import Lane
+from raftkv.client.retry import WRITE
+from raftkv.client.take_blocking import Take
+from raftkv.client.verbs_blocking import Writes
 from raftkv.errors import (
     AnswerDropped,
     DeadlineExceeded,
@@ -14,15 +18,16 @@ from raftkv.errors import (
     OutcomeUnknown,
     RaftKVError,
     SessionExpired,
+    Unsupported,
 )
 from raftkv.etcd.statuses import Status
 from raftkv.etcdclient.idempotency import TTL_S
 from raftkv.etcdclient.retry import EtcdRetry, Send
-from raftkv.etcdclient.rpcs import LEASE_REVOKE, Rpc
+from raftkv.etcdclient.rpcs import COMPACT, LEASE_REVOKE, Rpc
 from raftkv.etcdclient.rpcs import TXN as TXN_PATH
 from raftkv.etcdclient.wait_emulation import WaitEmulation
 from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.wire.commands import OK, PREV_KV, PUT, RANGE, TXN
+from raftkv.wire.commands import OK, PREV_KV, PUT, RANGE, TAKE, TXN
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_EXISTS
 from tests.unit.seeds import seeds
@@ -154,6 +159,32 @@ def test_reads_of_a_lost_answer_are_restored_at_its_revision() -> None:
     lose_answer_once(client, call)
     with pytest.raises(AnswerDropped):
         raise finish(client, call)
+
+
+@pytest.mark.parametrize(("move_to", "is_compacted"), [(None, False), (None, True), ("out/", False)])
+def test_a_take_returns_its_keys_although_its_answer_is_lost(move_to, is_compacted) -> None:
+    client = quiet()
+
+    def submit(command, kind, timeout_s):
+        if command[0] == TAKE:
+            raise Unsupported()
+        if command[0] == RANGE:
+            return client.etcd.twin.store.read(command)
+        call = client.begin(command)
+        lose_answer_once(client, call)
+        if is_compacted:
+            client.etcd.do(Rpc(COMPACT, rpc.CompactionRequest(revision=client.etcd.twin.store.revision), safe=True))
+        if isinstance(outcome := finish(client, call), Exception):
+            raise outcome
+        return outcome
+
+    for name in "abc":
+        client.run(requests.put(f"in/{name}", name))
+    writes = Writes()
+    writes._submit, writes._write_kind = submit, WRITE
+    command = requests.take((), "in/", 5, move_to)
+    taken = Take(writes, Lane(submit, None), command, 60.0, float("inf")).run(reads_first=True)
+    assert [(pair.key.decode(), pair.text) for pair in taken] == [((move_to or "in/") + name, name) for name in "abc"]
 
 
 def test_a_late_attempt_cannot_apply_a_refused_write() -> None:
