@@ -62,6 +62,7 @@ COMPUTING = (
     simulator("--leases"),
     tests("properties", "-m", "hypothesis", "tests/unit", "tests/properties"),
     simulator("--pools"),
+    simulator("--takes"),
     tests("random walks", "tests/properties/test_raft_safety.py"),
     simulator("--users"),
     simulator("--leases", "--data", "--pools", "--users"),

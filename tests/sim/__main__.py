@@ -26,6 +26,7 @@ def main() -> int:
     )
     parser.add_argument("--pools", action="store_true", help="worlds with workers that share pools")
     parser.add_argument("--users", action="store_true", help="worlds in which everybody has to log in")
+    parser.add_argument("--takes", action="store_true", help="worlds with clients that take keys")
     parser.add_argument("--trace", action="store_true", help="tell the story of each seed (or planted bug)")
     parser.add_argument(
         "--bugs",
@@ -44,7 +45,7 @@ def main() -> int:
     first = random.SystemRandom().randrange(1_000_000_000) if arguments.seed is None else arguments.seed
     seeds = arguments.seeds if arguments.seeds is not None else (1 << 40 if arguments.minutes else 1)
     ends_at = time.monotonic() + arguments.minutes * 60 if arguments.minutes else float("inf")
-    extras = {name: getattr(arguments, name) for name in ("leases", "data", "pools", "users")}
+    extras = {name: getattr(arguments, name) for name in ("leases", "data", "pools", "users", "takes")}
     return run_seeds(first, seeds, ends_at, trace=arguments.trace, **extras)
 
 

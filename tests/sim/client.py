@@ -102,7 +102,8 @@ class Link:
 class SimClient:
     """A client of the library, as far as it is sans-IO."""
 
-    def __init__(self, world: "World", place: "Place") -> None:
+    def __init__(self, world: "World", place: "Place", *, window: int = 0) -> None:
+        """`window`: how many writes can be under way; 0: as many as the cluster allows."""
         knobs = world.knobs
         self.world = world
         self.place = place
@@ -112,7 +113,7 @@ class SimClient:
         self._random.shuffle(endpoints)
         self.directory = ClusterView(endpoints)
         self._sessions = Sessions(
-            lambda: self._random.randbytes(16), window=knobs.limits.session_window, ttl_s=DEFAULT_TTL_S
+            lambda: self._random.randbytes(16), window=window or knobs.limits.session_window, ttl_s=DEFAULT_TTL_S
         )
         self._links: dict[str, Link] = {}
         self._window_queue: list[Call] = []
@@ -136,6 +137,11 @@ class SimClient:
         self.gone = True
         for link in self._all_links():
             link.connection.close()
+
+    def break_connections(self) -> None:
+        """The network resets them: answers that are still to come are lost."""
+        for link in self._all_links():
+            link.connection.reset()
 
     def _now(self) -> float:
         return self.world.now_us / 1e6

@@ -55,6 +55,8 @@ class Knobs:
     leases: bool = False  # owners of leases come to the clients (leases.py)
     pools: bool = False  # workers that share pools do (pools.py)
     data: bool = False  # watches, transactions, waits and compactions do (data.py)
+    takes: bool = False  # clients that take keys do (takes.py)
+    version: str = "sim"  # that members publish; this one counts as older than all releases
     users: bool = False  # all clients have to log in (users.py)
     history_events_per_step: int = 512  # of watches that catch up
     watch_leave: float = 0.02  # chance that a client of watches leaves its member for no reason, each time it looks

@@ -114,7 +114,8 @@ class Process:
 
     def _new_service(self) -> Service:
         world, machine = self.world, self.machine
-        record = [machine.node_id, machine.name, machine.incarnation, machine.address, machine.peer_address, "sim"]
+        record = [machine.node_id, machine.name, machine.incarnation, machine.address, machine.peer_address]
+        record.append(self.knobs.version)
         record.append(machine.node_id % 3 if self.knobs.priorities else 0)
         return Service(
             raft=self.raft,

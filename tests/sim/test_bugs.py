@@ -30,6 +30,7 @@ DEMANDED = (
     "lease read after clock jump",
     "pre-vote that raises terms",
     "snapshot that drops the membership",
+    "takes share a session",
 )
 
 

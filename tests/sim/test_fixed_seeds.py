@@ -14,6 +14,7 @@ import pytest
 from raftkv.wire.commands import RANGE, TXN
 
 from .__main__ import replay_of
+from .takes import LARGE_BYTES
 from .world import World
 
 
@@ -46,6 +47,12 @@ def test_five_seeds_with_the_whole_data_model():
 
 def test_five_seeds_with_pools():
     assert sum(len(run(seed, pools=True).pool_checks.granted) for seed in range(5)) > 50, "shares were given"
+
+
+def test_three_seeds_with_takes():
+    calls = [call for seed in range(3) for taker in run(seed, takes=True).takers for call in taker.calls]
+    sizes = [len(pair.value) for call in calls for pair in call.keys or ()]
+    assert len(sizes) > 100 and sizes.count(LARGE_BYTES) > 10
 
 
 def test_five_seeds_with_users():

@@ -17,6 +17,7 @@ from raftkv.wire.identity import ANONYMOUS, Caller
 from . import data as data_module
 from . import leases as leases_module
 from . import pools as pools_module
+from . import takes as takes_module
 from . import users as users_module
 from .checks import Checks
 from .client import SimClient
@@ -51,6 +52,7 @@ class World:
         data: bool = False,
         pools: bool = False,
         users: bool = False,
+        takes: bool = False,
     ) -> None:
         self.seed = seed
         self.knobs = draw_knobs(self.stream("knobs")) if knobs is None else knobs
@@ -63,6 +65,9 @@ class World:
         if data:
             data_module.adapt(self.knobs, self.stream("data"))
         self.knobs.users = self.knobs.users or users
+        self.knobs.takes = self.knobs.takes or takes
+        if self.knobs.takes:
+            takes_module.adapt(self.knobs, self.stream("takes"))
         self.story = tell
         self.now_us = 0
         self.events = 0
@@ -88,6 +93,7 @@ class World:
         self.pool_workers = [pools_module.PoolWorker(self, CLIENT_PLACES + 4000 + number) for number in range(workers)]
         self.data = data_module.DataWork(self) if self.knobs.data else None
         self.users = users_module.UserWork(self) if self.knobs.users else None
+        self.takers = takes_module.takers(self)
         self._next_place = CLIENT_PLACES
         self.nemesis = Nemesis(self)
 
@@ -189,7 +195,7 @@ class World:
             self.add_client()
         for owner in self.owners:
             owner.start()
-        for worker in self.pool_workers:
+        for worker in (*self.pool_workers, *self.takers):
             worker.start()
         if self.data is not None:
             self.data.start()
@@ -219,6 +225,7 @@ class World:
             *self.workloads,
             *self.owners,
             *self.pool_workers,
+            *self.takers,
             *(self.data.callers if self.data is not None else ()),
         ]
         if self.knobs.spares:
@@ -239,7 +246,7 @@ class World:
 
     def rest_and_compare(self) -> None:
         """Clients rest; every member that can be reached comes to the same state."""
-        everything: list[Any] = [*self.workloads, *self.owners, *self.pool_workers]
+        everything: list[Any] = [*self.workloads, *self.owners, *self.pool_workers, *self.takers]
         for workload in everything:
             workload.resting = True
         if self.data is not None:
@@ -289,7 +296,7 @@ class World:
 
     def judge(self) -> None:
         """What can be said only at the end."""
-        ledger = Ledger() if self.data is not None else None
+        ledger = Ledger() if self.data is not None or self.takers else None
         store, _ = self.checks.replay(ledger)
         if store._state.pools.requests:
             self.checks.violate(f"requests of ended sessions are left: {sorted(store._state.pools.requests)}")
@@ -297,6 +304,8 @@ class World:
         self.history.judge_once(_contents(store))
         if self.data is not None and ledger is not None:
             self.data.judge(ledger)
+        if self.takers and ledger is not None:
+            takes_module.judge(self, ledger)
 
     def state(self) -> str:
         """One line about all members, for a violation's message."""
