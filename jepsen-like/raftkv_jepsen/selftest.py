@@ -34,6 +34,7 @@ CASES: Final = (
     Case("stale-reads", ("partition-deaf", "pause"), ("register",), "register: linearizable"),
     Case("early-acknowledgement", ("kill-all",), ("register", "sets"), "", time_s=14.0, small_log=False, rate=300.0),
     Case("retries-applied-twice", ("partition-answers",), ("counter",), "counter: "),
+    Case("retries-applied-twice", ("partition-answers",), ("takes",), "takes: "),
     Case("guards-ignored", ("none",), ("locks",), "locks: fencing"),
     Case("watch-skips-events", ("kill", "pause"), ("watch",), "watch: watches"),
     Case("leases-not-renewed", ("none",), ("leases",), "leases: leases"),

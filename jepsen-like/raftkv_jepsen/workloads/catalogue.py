@@ -19,6 +19,7 @@ from raftkv_jepsen.workloads.queue import Gangs, Jobs, Queues
 from raftkv_jepsen.workloads.register import Register
 from raftkv_jepsen.workloads.rendezvous import Rendezvous
 from raftkv_jepsen.workloads.sets import Sets
+from raftkv_jepsen.workloads.takes import Takes
 from raftkv_jepsen.workloads.transactions import Transactions
 from raftkv_jepsen.workloads.watch import Watch
 
@@ -28,6 +29,7 @@ WORKLOAD_CLASSES: Final[tuple[type[Workload], ...]] = (
     Counter,
     Appends,
     Sets,
+    Takes,
     Watch,
     Leases,
     Locks,

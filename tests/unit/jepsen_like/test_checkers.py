@@ -13,6 +13,7 @@ from raftkv_jepsen.checkers.members import check_agreement, check_crashes, check
 from raftkv_jepsen.checkers.queues import ACKNOWLEDGE, CANCEL, CLAIM, PUT, WRITE, check_queue
 from raftkv_jepsen.checkers.revisions import check_revisions
 from raftkv_jepsen.checkers.sets import ADD, check_sets
+from raftkv_jepsen.checkers.takes import check_takes
 from raftkv_jepsen.checkers.verdict import INVALID, UNKNOWN, VALID
 from raftkv_jepsen.checkers.watches import RECEIVE, check_watches
 from raftkv_jepsen.history import FAIL, INFO, NEVER_NS, OK, Operation
@@ -26,6 +27,38 @@ def op(
     """Times in seconds."""
     completed_ns = NEVER_NS if outcome == INFO else int(at[1] * S)
     return Operation(process, function, key, argument, outcome, result, int(at[0] * S), completed_ns)
+
+
+# Takes.
+
+
+def take(limit, result, outcome=OK, error=""):
+    operation = op("take", "t", limit, result, (2, 3), outcome)
+    operation.error = error
+    return operation
+
+
+@pytest.mark.parametrize(
+    ("takes", "left", "word"),
+    [
+        ([take(2, [1, 2])], [3], VALID),
+        ([take(9, [1, 2, 3, 4])], [], VALID),
+        ([take(2, None, INFO, "deadline_exceeded")], [3], VALID),
+        ([take(1, None, INFO, "deadline_exceeded")], [3], INVALID),
+        ([take(2, None, FAIL)], [3], INVALID),
+        ([take(2, None, INFO, "answer_dropped")], [3], INVALID),
+        ([take(2, [1, 2]), take(2, [2, 3])], [], INVALID),
+        ([take(2, [1, 2])], [2, 3], INVALID),
+        ([take(9, [1, 2, 3, 5])], [], INVALID),
+        ([take(9, [1, 2, 3, 6])], [], INVALID),
+        ([take(2, [1, 2])], None, UNKNOWN),
+    ],
+)
+def test_each_key_is_taken_once_or_is_left(takes, left, word):
+    outcomes = {1: OK, 2: OK, 3: OK, 4: INFO, 5: FAIL}
+    puts = [op("put", "t", number, None, (0, 1), outcome) for number, outcome in outcomes.items()]
+    read = op("read", "t", None, left, (4, 5), FAIL if left is None else OK)
+    assert check_takes([*puts, *takes, read]).word == word
 
 
 # Counters.
