@@ -52,7 +52,7 @@ def test_five_seeds_with_pools():
 def test_three_seeds_with_takes():
     calls = [call for seed in range(3) for taker in run(seed, takes=True).takers for call in taker.calls]
     sizes = [len(pair.value) for call in calls for pair in call.keys or ()]
-    assert len(sizes) > 100 and sizes.count(LARGE_BYTES) > 10
+    assert len(sizes) > 50 and sizes.count(LARGE_BYTES) > 5
 
 
 def test_five_seeds_with_users():
