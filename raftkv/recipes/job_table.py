@@ -30,7 +30,7 @@ from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.recipes.idle_workers import bell
 from raftkv.recipes.job_leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.recipes.job_model import ENDED, QUEUED, RUNNING, SUCCEEDED, Job
-from raftkv.recipes.paging import after, page, pages, ranges_of, read
+from raftkv.recipes.paging import page, pages, ranges_of, read
 from raftkv.recipes.queue_entry import printable
 from raftkv.units import Revision
 
@@ -372,7 +372,7 @@ class JobTable:
             return [], [Delete(run[0].key) for run in runs]
         # A job can have more workers than a transaction has operations. No other key may get into these ranges meanwhile.
         no_new_key = CreateRevision(prefix, prefix=True) < found.revision + 1
-        return [no_new_key], [Delete(run[0].key, after(run[-1])) for run in runs]
+        return [no_new_key], [Delete(run[0].key, run[-1].key + b"\0") for run in runs]
 
     def _new_timers(self, old: Job | None, new: Job) -> dict[bytes, float]:
         """The keys that measure how long an attempt may take, or how long a job waits, and their seconds."""
