@@ -31,6 +31,7 @@ DEMANDED = (
     "pre-vote that raises terms",
     "snapshot that drops the membership",
     "silence taken for an empty member",
+    "takes share a session",
 )
 
 
