@@ -175,13 +175,17 @@ class ClientProtocol:
             )
 
     def _on_logged_in(self, request_id: int, answer: Answer) -> bool:
-        """A member without authentication refuses the login, and serves the connection without one."""
+        """A member without authentication refuses the login, and serves the connection without one.
+
+        So does a member without a store, which has no users: it still tells its status. Once it has a store, it answers
+        `user_empty`, and the client logs in on a new connection.
+        """
         if request_id != LOGIN_ID:
             self.broken = self.broken or ProtocolError("the member answered before the login was complete")
             return False
         if answer[0] != OK:
             error = failure_of(answer)
-            if error.code != "auth_not_enabled":
+            if error.code != "auth_not_enabled" and error.details.get("lacks") != "store":
                 self.broken = error
                 return False
         self.handshake = self._greeted

@@ -34,12 +34,12 @@ from raftkv.daemon.storage.self_repair import free_space, has_others, on_whole
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
-from raftkv.errors import ClusterMismatch, ConfigError, NoSpace, Overloaded, ShuttingDown, TransferRefused
+from raftkv.errors import ClusterMismatch, ConfigError, NoSpace, ShuttingDown, TransferRefused
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.node import Raft
 from raftkv.replica.reconfiguration import name_of
 from raftkv.replica.replica import Replica
-from raftkv.replica.service import LACKS_STORE, LEADER, Service
+from raftkv.replica.service import LEADER, Service
 from raftkv.replica.system_proposals import BootstrapRecord
 from raftkv.transport.handshake import FOUNDED, UNKNOWN, Refused
 from raftkv.transport.handshake import Identity as PeerIdentity
@@ -210,8 +210,6 @@ class Member:
             can_repair = config.self_repair and has_others(directory.path, membership)
             initial = membership.initial_configuration()
             saved = reconcile(wal, recovered, self.storage.store, initial, can_repair=can_repair)
-            if saved.lacks_store:
-                self.storage.refusal = Overloaded(LACKS_STORE)
             on_error.pop_all()
         return wal, saved
 

@@ -19,6 +19,7 @@ from raftkv.errors import (
     Overloaded,
     RaftKVError,
     ShuttingDown,
+    Unreachable,
     Unsupported,
     UserEmpty,
 )
@@ -31,6 +32,7 @@ from raftkv.replica.forwarding import Forwarder, Forwarding
 from raftkv.replica.groups import LEADER_ONLY, Group
 from raftkv.replica.leader_wait import LeaderWait
 from raftkv.replica.lessor import Lessor
+from raftkv.replica.no_store import NoStore, StoreCheck
 from raftkv.replica.ports import StateMachine
 from raftkv.replica.reads import PendingReads, ReadExecutor
 from raftkv.replica.reconfiguration import Reconfiguration, Request
@@ -145,7 +147,6 @@ class VersionGate:
 
 
 LEADER = "leader"
-LACKS_STORE = "the store of this member was damaged: it waits for a snapshot from the leader"
 NO_WHOLE_STORE = (
     "no member that runs has a whole store: start the others, or restore a backup; this member has the log, and its damaged"
     " store in the folder `damaged`"
@@ -186,6 +187,7 @@ class Service:
         self._state_machine = state_machine
         self._limits = limits
         self._redirects = Redirects(raft, state_machine, bootstrap.names)
+        self._store_check: StoreCheck | None = StoreCheck(raft, state_machine)  # None once there is a store
         self._version_gate = VersionGate(state_machine)
         self._proposed_writes = ProposedWrites()
         self._pending_reads = PendingReads(first_read_context)
@@ -222,6 +224,30 @@ class Service:
 
     # Called by the protocol handlers.
 
+    @property
+    def no_store(self) -> NoStore | None:
+        """Why this member has no store (no_store.py); None if it has one."""
+        if self._store_check is None:
+            return None
+        why = self._store_check.why_missing()
+        if why is None:
+            self._store_check = None
+        return why
+
+    def refusal_without_store(self) -> RaftKVError | None:
+        """The error for every request, administration included, while this member has no store; None if it has one."""
+        why = self.no_store
+        if why is None:
+            return None
+        details: dict[str, Any] = {"lacks": "store"}
+        if why is NoStore.FOUNDING and self._raft.leader == NO_NODE:
+            # By the empty list of members, clients know that the cluster is just starting, and wait longer.
+            error = self.not_leader_error()
+            error.details.update(details)
+            return error
+        # Clients of all releases ask another member after this code. After `overloaded` they would stay.
+        return Unreachable(why.value, details=details)
+
     def submit_writes(self, group: Group) -> None:
         """Queue the group for the next log entry, or refuse it."""
         refusal = self._refusal_of_writes(group)
@@ -243,10 +269,10 @@ class Service:
         refusal: RaftKVError | None = None
         if self.is_closing:
             refusal = self._redirects.shutting_down()
+        elif self.no_store is not None:
+            refusal = self.refusal_without_store()
         elif raft.leader == NO_NODE:
             refusal = self.not_leader_error()
-        elif raft.lacks_store:
-            refusal = Overloaded(LACKS_STORE)
         refusal = refusal or self._overload_of_reads(group)
         if refusal is not None:
             group.refuse(refusal)
@@ -256,7 +282,7 @@ class Service:
 
     def read_now(self, group: Group) -> None:
         """Answer the group from this member's applied state, which may be old (serializable reads)."""
-        refusal = self._overload_of_reads(group)
+        refusal = self.refusal_without_store() or self._overload_of_reads(group)
         if refusal is not None:
             group.refuse(refusal)
             return
@@ -293,11 +319,13 @@ class Service:
     def _submit_forwarded(self, group: Group) -> None:
         if group.commands[0][0] in LEADER_ONLY:
             self.submit_lease_request(group)
-        elif group.commands[0][0] == CHANGE_MEMBERS:
+        elif group.commands[0][0] != CHANGE_MEMBERS:
+            self.submit_writes(group)
+        elif (refusal := self.refusal_without_store()) is not None:
+            group.refuse(refusal)
+        else:
             self._reconfiguration.change_for_group(group, self.access, self.now_ms)
             self.run_queue.schedule()
-        else:
-            self.submit_writes(group)
 
     def ask_member(self, group: Group, member: NodeId) -> None:
         """Send a REPORT to another member. One of an older version refuses it."""
@@ -524,8 +552,8 @@ class Service:
         return self._redirects.leader()
 
     def member_hints(self) -> list[dict[str, Any]]:
-        """All members as {id, name, address}, so that a client can try another one."""
-        return self._redirects.members()
+        """All members as {id, name, address}, so that a client can try another one. Empty without a store."""
+        return self._redirects.members() if self.no_store is None else []
 
     def not_leader_error(self) -> RaftKVError:
         """The error for a request that only the leader can serve; see Redirects."""
@@ -537,7 +565,7 @@ class Service:
             return self._redirects.shutting_down()
         if self._raft.role != LEADER:
             return self.not_leader_error()
-        return Overloaded(LACKS_STORE) if self._raft.lacks_store else None
+        return self.refusal_without_store()
 
     def _refusal_of_writes(self, group: Group) -> RaftKVError | None:
         raft, limits = self._raft, self._limits
@@ -545,6 +573,8 @@ class Service:
             return self._refusal_on_follower()
         if self.write_block is not None or group.commands[0][0] in SYSTEM_WRITES:
             return self.write_block  # members' own writes are few, and must get through when clients send too much
+        if self.no_store is not None:
+            return self.refusal_without_store()  # only now, because the write that founds the cluster needs no store
         queue, proposals = self._write_queue, self._proposed_writes
         commands = proposals.pending_commands + queue.pending_commands + len(group.commands)
         size_bytes = proposals.pending_bytes + queue.size_bytes + group.size_bytes

@@ -34,8 +34,9 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
     require_raftkv(call.settings, "doctor", "`etcdctl endpoint status`")
     rows = call.client.status()
     answered = any(row["role"] != UNREACHABLE for row in rows)
+    has_store = any(row["role"] != UNREACHABLE and row.get("lacks") != "store" for row in rows)
     try:
-        members = call.client.members() if answered else []
+        members = call.client.members() if has_store else []
     except RaftKVError:
         members = []  # no leader, or not allowed: the status says enough
     names = ", ".join(str(row["name"]) for row in rows if row["name"])

@@ -57,14 +57,17 @@ def run(call: Call) -> int:
 
 
 def complete(member: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns all FIELDS, null where an unreachable member cannot report them, followed by the other fields of the
-    member.
+    """Returns all FIELDS, followed by the other fields of the member.
+
+    A field is null if the member cannot report it, because it is unreachable or has no store.
     """
     document = {field: member.get(field) for field in FIELDS}
     document["role"] = document["role"] or UNREACHABLE
     document["errors"] = document["errors"] or []
     if document["role"] == UNREACHABLE:
         document.update((field, None) for field in FIELDS if field not in ALWAYS_KNOWN)
+    elif member.get("lacks") == "store":
+        document.update(revision=None, db_size_bytes=None)
     document["id_text"] = None if document["id"] is None else str(document["id"])
     return {**document, **{name: value for name, value in member.items() if name not in document}}
 

@@ -57,7 +57,9 @@ def handle_admin_request(
     member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done, caller: Caller = ANONYMOUS
 ) -> None:
     """Carry out one command of HANDLERS if the caller has the permission. Raises ProtocolError for a malformed command."""
-    if service.access.is_on and command[0] != PING:  # reveals nothing
+    # A ping reveals nothing. Without a store nobody can log in, and the status has only what is public.
+    is_public = command[0] == PING or (command[0] == STATUS and service.no_store is not None)
+    if service.access.is_on and not is_public:
         try:
             service.access.check(command, *caller)
         except RaftKVError as error:

@@ -54,8 +54,10 @@ from raftkv.wire.protocol import (
     AUTHENTICATE,
     FORWARD,
     HELLO,
+    PING,
     PREFACE,
     PROTOCOL_VERSION,
+    STATUS,
     check_keep_alive,
     check_session,
     new_packer,
@@ -90,6 +92,9 @@ CLOSE_TIMEOUT_S = 1.0  # then a connection ends whose client does not read its l
 _DECODED_MAX: Final = 1024  # requests that are decoded at once: they take more memory than their bytes
 _SINGLES_PER_CHECK: Final = 16  # requests until it is checked whether the next ones have to wait
 _LARGE_READ_BYTES: Final = 32 * 1024
+
+WITHOUT_STORE: Final = frozenset({ACK, PING, STATUS})
+"""What a member without a store takes after the HELLO (replica/no_store.py). It refuses all other operations."""
 
 UNREADABLE: Final = (
     ValueError,
@@ -325,7 +330,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         Returns the number of messages that were taken. Others have to wait, because these took long or want much.
         """
         count, start = len(messages), 0
-        if count <= 2:
+        if count <= 2 or self._service.no_store is not None:
             for message in messages:
                 self._receive(message)
             return count
@@ -381,12 +386,22 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if operation != HELLO:
                 raise ProtocolError("the first request of a connection must be HELLO")
             self._greet(request_id, command)
+        elif self._service.no_store is not None and operation not in WITHOUT_STORE:
+            self._refuse_without_store(request_id, operation)
         elif operation in CLIENT_WRITES:
             self._receive_write(request_id, timeout_ms, command)
         elif operation in READS:
             self._receive_read(request_id, timeout_ms, command)
         else:
             self._receive_other(request_id, timeout_ms, command)
+
+    def _refuse_without_store(self, request_id: int, operation: int) -> None:
+        refusal = self._service.refusal_without_store()
+        assert refusal is not None, "this member has no store"
+        if operation == AUTHENTICATE:
+            # The client keeps the connection, to ask for the status. It must not act as the user of its certificate later.
+            self._caller = ANONYMOUS
+        self._answer_now(request_id, failure(refusal))
 
     def _receive_write(self, request_id: int, timeout_ms: int, command: Command) -> None:
         if not count_plain_puts((command,), 0, self._key_bytes_max, self._plain_value_bytes_max):

@@ -12,12 +12,13 @@ from raftkv.daemon.etcd.keepalive import KeepAliveBatcher
 from raftkv.daemon.etcd.rpc_stats import CallCounts
 from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.observe.member_status import MemberStatusView
-from raftkv.errors import DeadlineExceeded, NotLeader, Overloaded, RaftKVError, ShuttingDown
+from raftkv.errors import NotLeader, Overloaded, RaftKVError, ShuttingDown
 from raftkv.etcd.responses import HeaderIds, header
 from raftkv.etcd.statuses import Status, status_of
 from raftkv.etcdpb.rpc_pb2 import ResponseHeader
 from raftkv.limits import Limits
 from raftkv.replica.groups import LEADER_ONLY, Group
+from raftkv.replica.no_store import NoStore
 from raftkv.replica.reconfiguration import read_request
 from raftkv.replica.service import Service
 from raftkv.units import Milliseconds, Revision
@@ -29,8 +30,8 @@ from raftkv.wire.validate import validate
 log = logging.getLogger("raftkv.etcd")
 
 TOKEN_NAMES: Final = ("token", "authorization")  # of gRPC clients, and of the JSON gateway
-FOUNDING_POLL_S: Final = 0.025
-FOUNDING_S_MAX: Final = 5.0
+START_POLL_S: Final = 0.025
+START_S_MAX: Final = 5.0
 
 _NO_ENTRY: Final = LEADER_ONLY | {CHANGE_MEMBERS}  # the leader carries these out without a log entry for the command
 
@@ -100,15 +101,20 @@ class EtcdServer:
     def authenticate(
         self, metadata: Mapping[str, str], certificate_name: str, found: OnCaller, deadline: float = 0.0
     ) -> None:
-        """Find the user of a call, by its token or its certificate. `found` is called once, usually before this returns."""
-        if not self.view.is_founded:
-            # As in etcd, calls wait for the founding of the cluster, because each response has its id.
+        """Find the user of a call, by its token or its certificate. `found` is called once, usually before this returns.
+
+        Every call of gRPC and of the JSON gateway starts here, except gRPC's health checks. So this is where a member
+        without a store refuses them (replica/no_store.py).
+        """
+        if (refusal := self.service.refusal_without_store()) is not None:
+            # As in etcd, calls wait for a member that is just starting. A snapshot takes longer than they should wait.
+            is_starting = self.service.no_store in (NoStore.FOUNDING, NoStore.REPLAYING)
             loop = asyncio.get_running_loop()
-            deadline = deadline or loop.time() + FOUNDING_S_MAX
-            if loop.time() < deadline:
-                loop.call_later(FOUNDING_POLL_S, self.authenticate, metadata, certificate_name, found, deadline)
+            deadline = deadline or loop.time() + START_S_MAX
+            if is_starting and loop.time() < deadline:
+                loop.call_later(START_POLL_S, self.authenticate, metadata, certificate_name, found, deadline)
             else:
-                found(DeadlineExceeded("the cluster has had no leader yet", may_have_happened=False))
+                found(refusal)
         elif (token := token_of(metadata)) is None:
             found(self.member.authenticator.caller_of_certificate(certificate_name))
         else:

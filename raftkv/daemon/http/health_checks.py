@@ -35,6 +35,11 @@ async def _read(view: MemberStatusView, *, serializable: bool, may_be_overloaded
     return ""
 
 
+async def _is_alive(view: MemberStatusView) -> str:
+    # No read is answered while this member waits for a snapshot or installs one, and a restart would only delay that.
+    return "" if view.refusal_without_store() else await _read(view, serializable=True, may_be_overloaded=True)
+
+
 async def _data_corruption(view: MemberStatusView) -> str:
     return "alarm activated: CORRUPT" if any(kind == CORRUPT for _, kind in view.facts().alarms) else ""
 
@@ -48,8 +53,7 @@ async def _non_learner(view: MemberStatusView) -> str:
     return "this member has no vote" if view.facts().is_learner else ""
 
 
-# While a snapshot replaces the store no read is answered, and a restart would start the transfer again.
-LIVENESS: Final[Mapping[str, Check]] = {"serializable_read": partial(_read, serializable=True, may_be_overloaded=True)}
+LIVENESS: Final[Mapping[str, Check]] = {"serializable_read": _is_alive}
 READINESS: Final[Mapping[str, Check]] = {
     "data_corruption": _data_corruption,
     "serializable_read": partial(_read, serializable=True),

@@ -82,10 +82,13 @@ def build_http_server(
         if is_preflight(request):
             return with_cors(request, web.Response())
         try:
-            if load_console is not None and is_for_console(request):
-                answer: web.StreamResponse = await (await load_console()).handle(request)
-            elif gateway is not None and gateway.serves(request.path):
-                answer = await gateway.handle(request)
+            no_store = view.refusal_without_store()
+            if gateway is not None and gateway.serves(request.path):
+                answer = await gateway.handle(request)  # it refuses in etcd's format (EtcdServer.authenticate)
+            elif no_store is not None and request.path not in WITHOUT_STORE and single_check(request.path) is None:
+                answer = _refusal(no_store, 503)
+            elif no_store is None and load_console is not None and is_for_console(request):
+                answer = await (await load_console()).handle(request)
             else:
                 answer = await handle_page(request)
             if view.is_closing and not answer.prepared:
@@ -106,7 +109,8 @@ def build_http_server(
         allowed = (*ALLOWED_METHODS, "POST") if page is members else ALLOWED_METHODS
         if request.method not in allowed:
             return _wrong_method(request, allowed)
-        if page in AUTHORIZED_AS:
+        # Without a store nobody can log in, and the status has only what is public.
+        if page in AUTHORIZED_AS and view.refusal_without_store() is None:
             command = [CHANGE_MEMBERS, {}] if request.method == "POST" else AUTHORIZED_AS[page]
             certificate_name = common_name_of(request.transport)
             refusal = await authorize(command, request.headers.get("Authorization"), certificate_name)
@@ -226,7 +230,7 @@ def _refusal(error: RaftKVError, status_code: int) -> web.Response:
 
 
 async def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
-    """The status as a table, for programs, and for browsers where the console is not installed."""
+    """The status as a table, for programs, and for browsers where the console is not installed or has no store to show."""
     ready, reason = view.readiness()
     rows = "".join(
         f"<tr><th>{_escape(name)}</th><td>{_escape(value)}</td></tr>" for name, value in view.status().items()
@@ -250,6 +254,9 @@ PAGES: Final[dict[str, Page]] = {
 }
 
 OPEN_PATHS: Final = ("/livez", "/readyz", "/health", "/metrics", "/version")
+
+# What a member without a store answers, besides single health checks (replica/no_store.py). It refuses all other paths.
+WITHOUT_STORE: Final = (*OPEN_PATHS, "/", "/status")
 
 # Pages that need permission while authentication is enabled, each with the request whose permission it needs.
 AUTHORIZED_AS: Final[dict[Page, Command]] = {index: [STATUS], status: [STATUS], members: [MEMBERS]}

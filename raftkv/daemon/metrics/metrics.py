@@ -154,12 +154,21 @@ def _add_consensus(scrape: Scrape, member: "Member") -> None:
 
 def _add_store(scrape: Scrape, member: "Member") -> None:
     gauge, store, watches, timings = scrape.gauge, member.storage.store, member.storage.watches, member.counters.timings
-    gauge("raftkv_revision", "Revision of the store", store.revision)
-    gauge("raftkv_compact_revision", "Older revisions were compacted", store.compact_revision)
-    gauge("raftkv_db_size_bytes", "Size of the store's file", store.db_size_bytes)
-    gauge("raftkv_db_size_in_use_bytes", "Bytes of the store's pages that are in use", store.db_size_in_use_bytes)
+    has_store = member.service.no_store is None
+    gauge(
+        "raftkv_has_store",
+        "0 while this member waits for its data; the figures of the store are left out then",
+        has_store,
+    )
+    if has_store:
+        gauge("raftkv_revision", "Revision of the store", store.revision)
+        gauge("raftkv_compact_revision", "Older revisions were compacted", store.compact_revision)
+        gauge("raftkv_db_size_bytes", "Size of the store's file", store.db_size_bytes)
+        gauge("raftkv_db_size_in_use_bytes", "Bytes of the store's pages that are in use", store.db_size_in_use_bytes)
+        gauge("raftkv_leases", "Active leases", len(store.leases))
+        gauge("raftkv_tokens", "Tokens known to this member", len(member.authenticator.tokens))
+        gauge("raftkv_auth_revision", "Revision of users and roles", member.authenticator.auth_revision)
     gauge("raftkv_quota_bytes", "Size of the store above which writes are refused", member.config.limits.quota_bytes)
-    gauge("raftkv_leases", "Active leases", len(store.leases))
     gauge("raftkv_waits", "Pending server-side waits", len(watches.waits))
     gauge("raftkv_watchers", "Active watches", watches.count)
     gauge(
@@ -231,8 +240,6 @@ def _add_clients(scrape: Scrape, member: "Member") -> None:
         {("ok",): auth.logins, ("refused",): auth.logins_refused, ("turned_away",): auth.logins_turned_away},
         "outcome",
     )
-    gauge("raftkv_tokens", "Tokens known to this member", len(auth.tokens))
-    gauge("raftkv_auth_revision", "Revision of users and roles", auth.auth_revision)
     ends: dict[tuple[str, ...], float] = {}
     reloads: dict[tuple[str, ...], float] = {}
     for name, contexts in member.tls.items():

@@ -142,6 +142,8 @@ class MemberReports:
     def _answer(self, command: Command) -> Answer:
         """Answer another member. A bug in a report is no reason for this one to stop."""
         try:
+            if command[1] != FIGURES and (refusal := self._service.refusal_without_store()) is not None:
+                return failure(refusal)
             if command[1] == PIECE:
                 return [OK, list(self._member.comparison.answer(*command[2:]))]
             return [OK, self._revision_times.rows() if TIMES in command else self._figures()]

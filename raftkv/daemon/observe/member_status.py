@@ -10,8 +10,10 @@ from raftkv.daemon.build import BUILD
 from raftkv.daemon.metrics.metrics import Metrics
 from raftkv.daemon.storage import damage_notes
 from raftkv.daemon.storage.hashing import Hashing
+from raftkv.errors import RaftKVError
 from raftkv.raft.state import LEARNER
-from raftkv.replica.service import LACKS_ENTRIES, LACKS_STORE, LEADER, NO_WHOLE_STORE
+from raftkv.replica.no_store import NoStore
+from raftkv.replica.service import LACKS_ENTRIES, LEADER, NO_WHOLE_STORE
 from raftkv.store.leases.leases import Leases
 from raftkv.store.mvcc.hashing import ContentHash
 from raftkv.store.store import Store
@@ -68,6 +70,21 @@ READ_TIMEOUT_MS = 5_000
 KEYS_LISTED_MAX = 2_048
 READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return outdated data
 
+# The fields of the status that the greeting and /metrics tell without a login, and that do not describe the store.
+PUBLIC_FIELDS = frozenset(
+    {
+        *("name", "id", "endpoint", "role", "term", "leader", "leader_id", "version", "cluster_id", "cluster_name"),
+        *("commit_index", "applied_index", "last_index", "lacks", "quota_bytes"),
+        *("disk_free_bytes", "disk_size_bytes", "certificate_days_left", "fsync_ms"),
+    }
+)
+
+
+def _without_details(error: str) -> str:
+    """An error of the status for anybody. /metrics has its code, but its text may name files and addresses."""
+    code, _, text = error.partition(": ")
+    return error if not text or code == "repairing" else f"{code}: the log of this member has the details"
+
 
 class MemberStatusView:
     """Read-only. Every call is answered from memory, except those that read the store."""
@@ -99,6 +116,15 @@ class MemberStatusView:
     def is_founded(self) -> bool:
         """Whether this member has applied the founding of its cluster, and so has the cluster's id."""
         return self._storage.store.cluster_id != 0
+
+    @property
+    def _cluster_id(self) -> int:
+        """Also known without a store, unless the cluster is new to this member: then 0."""
+        return self._storage.store.cluster_id or self._member.membership.cluster_id
+
+    def refusal_without_store(self) -> RaftKVError | None:
+        """The error for requests while this member has no store; None if it has one."""
+        return self._service.refusal_without_store()
 
     @property
     def revision(self) -> Revision:
@@ -138,7 +164,20 @@ class MemberStatusView:
         return self._raft.leader != NO_NODE
 
     def status(self) -> dict[str, Any]:
-        """This member's row of `raftkv status`. Indexes are of the log, `db_size_bytes` is what the store holds."""
+        """This member's row of `raftkv status`. Indexes are of the log, `db_size_bytes` is what the store holds.
+
+        A member without a store cannot check logins. So it tells only what is public, and no figure of its store.
+        """
+        status, no_store = self._full_status(), self._service.no_store
+        if no_store is None:
+            return status
+        errors = status["errors"]
+        # Before the first leader there are no users, and the errors are all that says why there is no leader.
+        if no_store is not NoStore.FOUNDING or self.knows_leader:
+            errors = list(dict.fromkeys(map(_without_details, errors)))
+        return {name: value for name, value in status.items() if name in PUBLIC_FIELDS} | {"errors": errors}
+
+    def _full_status(self) -> dict[str, Any]:
         raft, store = self._raft, self._storage.store
         hint = self._service.leader_hint()
         return {
@@ -152,7 +191,7 @@ class MemberStatusView:
             "commit_index": raft.commit_index,
             "applied_index": store.applied_index,
             "last_index": raft.log.last_index,
-            "lacks": "store" if raft.lacks_store else "entries" if raft.lacks_before else "",
+            "lacks": "store" if self._service.no_store else "entries" if raft.lacks_before else "",
             "revision": store.revision,
             "digest": store.digest,
             "digest_agreed_index": self._member.replica.digests.agreed_index,
@@ -163,7 +202,7 @@ class MemberStatusView:
             "version": raftkv.__version__,
             "build": BUILD,
             "priority": self._member.config.priority,
-            "cluster_id": f"{store.cluster_id:x}",
+            "cluster_id": f"{self._cluster_id:x}",
             "cluster_name": self._member.cluster_name,
             "errors": self.errors(),
         }
@@ -229,9 +268,10 @@ class MemberStatusView:
         """Problems that an operator should look at; empty if there are none."""
         found = self._own_errors()
         cluster = self._storage.store.cluster
-        if over := sorted(map(cluster.name_of, cluster.over_quota())):
+        has_store = self._service.no_store is None
+        if has_store and (over := sorted(map(cluster.name_of, cluster.over_quota()))):
             found.append(f"no_space: over the quota: {', '.join(over)}")
-        if alarms := cluster.operator_alarms():
+        if has_store and (alarms := cluster.operator_alarms()):
             raised = [f"{'corrupt' if kind == CORRUPT else 'no_space'} of {number:x}" for number, kind in alarms]
             found.append(f"alarm: raised by an operator: {', '.join(sorted(raised))}")
         if self._raft.leader == NO_NODE:
@@ -241,8 +281,11 @@ class MemberStatusView:
     def _own_errors(self) -> list[str]:
         """Errors of this member itself, without alarms and the lack of a leader."""
         found = self._member.replica_loop.errors() + self._member.peer_registry.conflicts(self._member.peers)
-        if self._raft.lacks_store:
-            found.append(f"repairing: {NO_WHOLE_STORE if self._raft.is_leader else LACKS_STORE}")
+        no_store = self._service.no_store
+        if no_store is NoStore.LOST and self._raft.is_leader:
+            found.append(f"repairing: {NO_WHOLE_STORE}")
+        elif no_store is NoStore.LOST or no_store is NoStore.REPLAYING:
+            found.append(f"repairing: {no_store.value}")
         if self._raft.lacks_before:
             found.append(f"repairing: {LACKS_ENTRIES}")
         for refusal in (self._service.write_block, self._storage.full):
@@ -266,8 +309,8 @@ class MemberStatusView:
             return False, "no leader" if raft.has_quorum_contact() else "no quorum"
         if raft.role == LEADER and not raft.committed_in_term:
             return False, "the new leader has not committed an entry yet"
-        if raft.lacks_store:
-            return False, LACKS_STORE
+        if (no_store := self._service.no_store) is not None:
+            return False, no_store.value
         if raft.lacks_before:
             return False, LACKS_ENTRIES
         lag = raft.commit_index - self._storage.store.applied_index
@@ -283,7 +326,7 @@ class MemberStatusView:
         return {
             "protocol": PROTOCOL_VERSION,
             "version": raftkv.__version__,
-            "cluster_id": self._storage.store.cluster_id,
+            "cluster_id": self._cluster_id,
             "cluster_name": self._member.cluster_name,
             "member_id": self._raft.node_id,
             "member_name": self._member.membership.name,

@@ -305,8 +305,6 @@ class StoreDriver:
             self._replacing = False
             if self.refusal is installing:
                 self.refusal = None
-        if isinstance(self.refusal, Overloaded):
-            self.refusal = None  # of a member whose store was lost
         self._schedule_compaction()
         self.snapshots_installed += 1
         log.info("installed a snapshot at index %d, %d bytes", meta.index, meta.size_bytes)

@@ -42,7 +42,6 @@ class RigView:
         return self._member.raft.leader != 0
 
     client_scheme = peer_scheme = "http"
-    is_founded = True
 
     def facts(self) -> MemberStatus:
         raft, store = self._member.raft, self._member.storage.store

@@ -48,6 +48,8 @@ class MemberStatusView:
     def status(self) -> dict[str, Any]:
         return {"name": "<n1>", "id": 7, "role": "leader", "errors": ["a & b"]}
 
+    def refusal_without_store(self) -> None: ...
+
     def readiness(self) -> tuple[bool, str]:
         return self.ready
 

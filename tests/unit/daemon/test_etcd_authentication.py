@@ -3,22 +3,25 @@
 import asyncio
 from typing import Any
 
+from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.limits import Limits
 from raftkv.wire.identity import ANONYMOUS
 from tests.unit.conftest import Run
-from tests.unit.daemon.etcd_calls import ServerRig
+from tests.unit.daemon.etcd_calls import RigAdmin, RigView
+from tests.unit.replica.minicluster import MiniCluster
 
 
 def test_calls_wait_for_the_id_of_the_cluster(run: Run) -> None:
     async def scenario() -> None:
-        server = ServerRig().server
-        state, authenticate = server.view, server.authenticate
-        state.is_founded = False
+        cluster = MiniCluster(size=1)
+        member = cluster.members[1]
+        authenticate = EtcdServer(member.service, RigAdmin(cluster), RigView(member), Limits(), 7_000).authenticate
         found: list[Any] = []
         authenticate({}, "", found.append)
         authenticate({"token": "t"}, "", found.append)
         await asyncio.sleep(0)
         assert not found
-        state.is_founded = True
+        cluster.elect()
         while len(found) < 2:
             await asyncio.sleep(0.005)
         authenticate({}, "", found.append)

@@ -72,7 +72,7 @@ class Here:
             raise
 
     async def __aenter__(self) -> "Here":
-        view: Any = SimpleNamespace(is_closing=False)
+        view: Any = SimpleNamespace(is_closing=False, refusal_without_store=lambda: None)
 
         async def change_members(wanted: Any) -> Any:
             raise AssertionError("not asked")

@@ -244,7 +244,8 @@ class MiniCluster:
         for _ in range(400):
             self.pass_time(TICK_MS)
             leaders = [m for m in self.members.values() if m.raft.role == "leader" and m.node_id not in self.cut]
-            if leaders and leaders[-1].raft.committed_in_term:
+            is_founded = not any(m.service.no_store for m in self.members.values() if m.node_id not in self.cut)
+            if leaders and leaders[-1].raft.committed_in_term and is_founded:
                 return leaders[-1]
         raise AssertionError("no leader within ten seconds")
 
