@@ -17,6 +17,7 @@ from pathlib import Path
 PROJECT = Path(__file__).resolve().parent.parent
 SOURCES = (
     "raftkv/client/verbs.py",
+    "raftkv/client/backup.py",
     "raftkv/client/guarded.py",
     "raftkv/client/kept_lease.py",
     "raftkv/recipes/clients.py",
@@ -49,6 +50,7 @@ RULES = (
     (r"\bawait ", ""),
     (r"\b(?:Awaitable\[|Coroutine\[Any, Any, )((?:[^][]|\[[^][]*\])*)\]", r"\1"),
     (r"\basyncio\.Event", "threading.Event"),
+    (r"\bfrom asyncio import sleep\b", "from time import sleep"),
     (r"\basynccontextmanager", "contextmanager"),
     (r"\bAsync(?=[A-Z])", ""),
     (r"\b__a(enter|exit|iter)__", r"__\1__"),

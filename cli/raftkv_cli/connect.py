@@ -18,8 +18,8 @@ SILENT_SECONDS = 1.0
 
 
 @contextmanager
-def open_client(settings: Settings) -> "Iterator[Client]":
-    """Opens a client for the configured endpoints. It connects on the first request.
+def open_client(settings: Settings, **options: Any) -> "Iterator[Client]":
+    """Opens a client for the configured endpoints. It connects on the first request. `options`: further arguments of Client.
 
     Closing it revokes its leases. That matters at Ctrl-C or SIGTERM: a lock may have been acquired just before the signal,
     and the verb that would release it does not know it yet.
@@ -29,7 +29,7 @@ def open_client(settings: Settings) -> "Iterator[Client]":
     if is_etcd(settings):
         # Some verbs fork to run a command. gRPC's fork handlers, on by default, sometimes abort the child before exec.
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    client = Client(**client_arguments(settings))
+    client = Client(**client_arguments(settings), **options)
     with client, silence_reported(client, settings) if is_terminal() else nullcontext():
         yield client
 

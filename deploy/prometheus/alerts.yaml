@@ -121,12 +121,16 @@ groups:
           description: "Write the new certificate and key over the old files with `mv`; the member reads them without a restart."
 
       - alert: RaftkvBackupOld
-        # Of clusters from which a backup was saved once. Any member can have the newest one.
-        expr: time() - max without (instance, pod) (raftkv_last_backup_timestamp_seconds != 0) > 2 * 86400
+        # Any member can have the newest one. 0 means never: a new cluster gets two hours for its first hourly backup.
+        expr: |
+          time() - max without (instance, pod) (raftkv_last_backup_timestamp_seconds != 0) > 2 * 86400
+          or
+          max without (instance, pod) (raftkv_last_backup_timestamp_seconds) == 0
+            and max without (instance, pod) (raftkv_last_backup_timestamp_seconds offset 2h)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
+          summary: "{{ if $value }}The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old{{ else }}No backup of {{ $labels.job }} has been saved{{ end }}"
           description: "Look at the output of the job that runs `raftkv snapshot save`."
 
       - alert: RaftkvClientsRefused

@@ -155,8 +155,8 @@ class AsyncClient(AsyncVerbs):
     def _new_dispatcher(self) -> "Dispatcher":
         return Dispatcher(self._cluster_view, self._options)
 
-    async def _ask(self, address: str | None, command: Command, timeout: float | None) -> Answer:
-        return await self._bind().ask(address or self.endpoints[0], command, timeout, LONG_READ)
+    async def _ask(self, address: str, command: Command, timeout: float | None) -> Answer:
+        return await self._bind().ask(address, command, timeout, LONG_READ)
 
     async def _ask_status(
         self, addresses: Sequence[str], timeout: float | None

@@ -147,8 +147,8 @@ class Client(Verbs):
     def _new_dispatcher(self, connections_max: int) -> "BlockingDispatcher":
         return BlockingDispatcher(self._cluster_view, self._options, connections_max)
 
-    def _ask(self, address: str | None, command: Command, timeout: float | None) -> Answer:
-        return self._dispatcher.ask(address or self.endpoints[0], command, timeout, LONG_READ)
+    def _ask(self, address: str, command: Command, timeout: float | None) -> Answer:
+        return self._dispatcher.ask(address, command, timeout, LONG_READ)
 
     def _ask_status(self, addresses: Sequence[str], timeout: float | None) -> list[Mapping[str, Any] | RaftKVError]:
         replies: list[Mapping[str, Any] | RaftKVError] = []

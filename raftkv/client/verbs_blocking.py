@@ -53,10 +53,10 @@ from raftkv.client.results import (
     wait_result,
 )
 from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ
-from raftkv.errors import Corruption, DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
+from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
 from raftkv.units import Revision
 from raftkv.wire.commands import DELETE_RANGE, GET, PREV_KV, PUT, READ_TXN, SERIALIZABLE, Answer, Command, as_read
-from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
+from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
 from raftkv.wire.users import (
     AUTH_DISABLE,
     AUTH_ENABLE,
@@ -87,7 +87,6 @@ Default = TypeVar("Default")
 
 TAKEN_KEYS_MAX: Final = 32  # by one transaction, with three of its 128 operations for each
 TAKEN_BYTES_MAX: Final = 256 * 1024
-BACKUP_PIECE_BYTES: Final = 1 << 20
 
 
 class Writes:
@@ -268,8 +267,8 @@ class Verbs(Writes):
     _idle_leases: "dict[tuple[int, float], list[Renewal]]"
     """By the number of forks and the TTL: see kept_lease.py."""
 
-    def _ask(self, address: str | None, command: Command, timeout: float | None) -> Answer:
-        """Send a command to this member only (None: the first endpoint), and wait for as long as it shows that it is alive."""
+    def _ask(self, address: str, command: Command, timeout: float | None) -> Answer:
+        """Send a command to this member only, and wait for as long as it shows that it is alive."""
         raise NotImplementedError
 
     def _ask_status(self, addresses: Sequence[str], timeout: float | None) -> list[Mapping[str, Any] | RaftKVError]:
@@ -588,27 +587,38 @@ class Verbs(Writes):
         answer = self._ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
         return cast(Mapping[str, Any], answer[1])
 
-    def backup(self, write: Callable[[bytes], object], *, timeout: float | None = None) -> Mapping[str, Any]:
-        """Fetch the current data of the member at the client's first endpoint, and pass it to `write` piece by piece.
+    def backup(
+        self,
+        write: Callable[[bytes], object],
+        *,
+        stale: bool = False,
+        restart: Callable[[], object] | None = None,
+        progress: Callable[[str, int, int], object] | None = None,
+        timeout: float | None = None,
+    ) -> Mapping[str, Any]:
+        """Fetch all data from the first endpoint whose member is current, and pass it to `write` piece by piece.
 
-        Returns its revision, index, size_bytes, checksum (CRC-32 of all of it), cluster_id and cluster_name. `timeout` is the limit for one piece,
-        and for making the copy. Raises Corruption when size or checksum do not match.
+        A quorum confirms that the member has every write that was acknowledged before the call. `stale`: for emergencies, ask no
+        quorum, and take what the most advanced of the endpoints has. `restart()` discards what `write` has got; with it, a download
+        that fails begins again at the next endpoint. `progress(step, done_bytes, total_bytes)` is called during the steps "copy"
+        (on the member) and "download". `timeout` (seconds) limits the search for a member; copy and download take as long as
+        they make progress.
+
+        Returns revision, index, size_bytes, checksum (CRC-32 of all of it), cluster_id, cluster_name, endpoint and stale. Raises
+        NoQuorum, NotLeader or Unreachable if no member is current, DeadlineExceeded if it is stuck, NoSpace if it has no room for
+        the copy, and Corruption if size or checksum do not match.
         """
-        from zlib import crc32
+        from raftkv.client.backup_blocking import Download
 
-        made: Mapping[str, Any] = self._ask(None, [BACKUP_OPEN], timeout)[1]
-        offset = checksum = 0
-        while offset < made["size_bytes"]:
-            data = self._ask(None, [BACKUP_READ, made["id"], offset, BACKUP_PIECE_BYTES], timeout)[1]
-            if not data:
-                break
-            write(data)
-            offset, checksum = offset + len(data), crc32(data, checksum)
-        self._ask(None, [BACKUP_CLOSE, made["id"]], timeout)
-        if (offset, checksum) != (made["size_bytes"], made["checksum"]):
-            arrived = f"{offset} of {made['size_bytes']} bytes arrived"
-            raise Corruption(f"{arrived}, or the checksum does not match: fetch it again")
-        return made
+        requests.check_number(timeout)
+        addresses = list(self._cluster_view.endpoints)
+        if stale and len(addresses) > 1:
+            replies = zip(addresses, self._ask_status(addresses, timeout), strict=True)
+            applied = {at: 0 if isinstance(row, RaftKVError) else row.get("applied_index", 0) for at, row in replies}
+            addresses.sort(key=applied.__getitem__, reverse=True)
+        timeout_s = self._options.timeout_s if timeout is None else timeout
+        download = Download(self._ask, write, restart, progress, stale=bool(stale), timeout_s=timeout_s)
+        return download.run(addresses)
 
     # Users and roles: docs/auth.md.
 

@@ -38,11 +38,22 @@ from raftkv.replica.reads import PendingReads, ReadExecutor
 from raftkv.replica.reconfiguration import Reconfiguration, Request
 from raftkv.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
 from raftkv.replica.system_proposals import AutoCompaction, BootstrapRecord, SystemProposals
-from raftkv.replica.watch_service import WatchService
+from raftkv.replica.watch_service import BARRIER, WatchService
 from raftkv.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
 from raftkv.store.auth.access import Access
 from raftkv.units import NO_NODE, Milliseconds, NodeId
-from raftkv.wire.commands import READS, SERIALIZABLE, SYSTEM_WRITES, Answer, Command, encode_batch, failure
+from raftkv.wire.commands import (
+    FAILED,
+    READS,
+    SERIALIZABLE,
+    SYSTEM_WRITES,
+    Answer,
+    Command,
+    encode_batch,
+    error_of,
+    failure,
+)
+from raftkv.wire.identity import MEMBER
 from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
 from raftkv.wire.versions import FIRST_RELEASE, SINCE, Version, read_version, show_version
 
@@ -146,6 +157,17 @@ class VersionGate:
         )
 
 
+class _Confirmation:
+    """The sink of a barrier read. It passes on the error, or None."""
+
+    def __init__(self, done: Callable[[RaftKVError | None], None]) -> None:
+        self._done = done
+        self.takes_answers = True
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        self._done(error_of(answers[0]) if answers[0][0] == FAILED else None)
+
+
 LEADER = "leader"
 NO_WHOLE_STORE = (
     "no member that runs has a whole store: start the others, or restore a backup; this member has the log, and its damaged"
@@ -165,6 +187,7 @@ SWEEP_INTERVAL_MS = 500
 PAUSE_MS_MIN = 500
 OLD_LEADER_GRACE_DIVISOR = 4  # of an election timeout: how long answers of the previous leader are still awaited
 READ_ROUND_TIMEOUT_MS = 500  # or the election timeout, if that is longer
+BACKUP_CONFIRMATION_MS_MAX = 10_000  # a member that is further behind leaves the backup to another one
 
 
 class Service:
@@ -336,6 +359,19 @@ class Service:
         """Change the membership; only on the leader. `done` is called once, possibly before this returns."""
         self._reconfiguration.change(request, done, self.now_ms, self.deadline(timeout_ms))
         self.run_queue.schedule()
+
+    def confirm_backup(self, done: Callable[[RaftKVError | None], None], *, stale: bool = False) -> None:
+        """Decide whether this member may give a backup now. `done` is called once, possibly before this returns.
+
+        It gets None once the applied state has every write that was acknowledged before this call (ReadIndex, 6.4), and
+        otherwise the error. With `stale` no quorum is asked, but the member still needs a store that can be read.
+        """
+        deadline_ms = self.deadline(BACKUP_CONFIRMATION_MS_MAX)
+        group = Group(_Confirmation(done), [0], [BARRIER], deadline_ms=deadline_ms, caller=MEMBER)
+        if stale:
+            self.read_now(group)
+        else:
+            self.submit_reads(group)
 
     @property
     def access(self) -> Access:

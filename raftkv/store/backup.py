@@ -8,6 +8,7 @@ pad the file to a multiple of 512 bytes, and the SHA-256 of everything follows t
 """
 
 import contextlib
+import fcntl
 import hashlib
 import os
 import shutil
@@ -15,7 +16,7 @@ import struct
 from dataclasses import dataclass
 from typing import Any, BinaryIO, Final
 
-from raftkv.errors import ConfigError, Corruption
+from raftkv.errors import ConfigError, Corruption, Unsupported
 from raftkv.private_files import private
 from raftkv.store.keyspace import HEAD
 from raftkv.store.lmdb_keyspace import LmdbKeyspace, sync_directory
@@ -26,6 +27,9 @@ from raftkv.wire.settings import Settings
 MAGIC: Final = b"RKVBAK01"
 _TRAILER: Final = struct.Struct(">8sQ32s")
 TRAILER_BYTES: Final = _TRAILER.size
+PART_SUFFIX: Final = ".part"
+_BBOLT_MAGIC: Final = struct.pack("<I", 0xED0CDAED)  # of etcd's database file, behind the header of its first page
+_BBOLT_MAGIC_AT: Final = 16
 _SHA256_BYTES: Final = 32
 _ALIGNMENT: Final = 512  # of a snapshot saved by an etcd client, without its final hash
 _PIECE_BYTES: Final = 1 << 20
@@ -56,17 +60,20 @@ def trailer(size_bytes: int, sha256: bytes) -> bytes:
 
 
 class BackupWriter:
-    """Writes a backup to PATH.part and renames it when it is complete and durable."""
+    """Writes a backup to PATH.part and renames it when it is complete and durable. It never replaces a file.
+
+    PATH.part is locked meanwhile, so that no other process takes it for the leftover of an attempt that was killed.
+    """
 
     def __init__(self, path: str) -> None:
-        """Raises OSError, or ConfigError if the path exists."""
-        if os.path.exists(path):
-            raise ConfigError(f"{path} exists already: choose another name")
+        """Raises OSError, or ConfigError if the path exists or is being written."""
         self._path = path
-        self._partial = f"{path}.part"
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(self._partial)  # of an earlier attempt; it could be readable for others
+        self._partial = path + PART_SUFFIX
+        self._check_free()
+        if not delete_abandoned(self._partial):  # it is not used again, because it could be readable for others
+            raise ConfigError(f"another process is saving {path}: choose another name")
         self._file: Any = open(self._partial, "xb", opener=private)  # noqa: SIM115 - closed by finish or abandon
+        _try_lock(self._file)
         self._hash = hashlib.sha256()
         self._size_bytes = 0
 
@@ -75,27 +82,70 @@ class BackupWriter:
         self._hash.update(data)
         self._size_bytes += len(data)
 
+    def restart(self) -> None:
+        """Discard what was written."""
+        self._file.seek(0)
+        self._file.truncate()
+        self._hash, self._size_bytes = hashlib.sha256(), 0
+
     def finish(self) -> None:
-        """Raises OSError."""
+        """Raises OSError, or ConfigError if the path exists by now."""
         self._file.write(trailer(self._size_bytes, self._hash.digest()))
         self._file.flush()
         os.fsync(self._file.fileno())
-        self._file.close()
+        self._check_free()
         os.rename(self._partial, self._path)
+        self._file.close()  # only now, because it releases the lock
         sync_directory(os.path.dirname(os.path.abspath(self._path)))
 
     def abandon(self) -> None:
-        self._file.close()
-        os.unlink(self._partial)
+        """Delete what was written, unless it is finished."""
+        if self._file.closed:
+            return
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(self._partial)
+        with contextlib.suppress(OSError):  # on a full disk, closing fails to write the buffer
+            self._file.close()
+
+    def _check_free(self) -> None:
+        if os.path.lexists(self._path):
+            raise ConfigError(f"{self._path} exists already: choose another name")
+
+
+def delete_abandoned(partial: str) -> bool:
+    """Delete a PATH.part, if there is one. Returns False if it stays, because a process still writes it. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        # One of another user cannot be opened, but the owner of the folder may delete it.
+        with contextlib.suppress(PermissionError), open(partial, "r+b") as file:
+            if not _try_lock(file):
+                return False
+        os.unlink(partial)
+    return True
+
+
+def _try_lock(file: BinaryIO) -> bool:
+    """Returns False if another process holds the lock."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError:
+        pass  # the file system has no locks, which is no reason to have no backups
+    return True
 
 
 def verify(path: str) -> tuple[int, str]:
-    """Size and SHA-256 of the store's file in a backup. Raises Corruption, OSError."""
+    """Size and SHA-256 of the store's file in a backup. Raises Corruption, OSError, and Unsupported for a file of etcd."""
     with open(path, "rb") as file:
         total_bytes = os.fstat(file.fileno()).st_size
         end = _read_trailer(file, total_bytes)
         magic, size_bytes, stated = _TRAILER.unpack(end[:TRAILER_BYTES].rjust(TRAILER_BYTES, b"\0"))
         if magic != MAGIC:
+            if os.pread(file.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_AT) == _BBOLT_MAGIC:
+                raise Unsupported(
+                    f"{path} is a snapshot of etcd, whose format raftkv does not read: restore it into an etcd with"
+                    " `etcdutl snapshot restore`, and copy the keys from there with `etcdctl make-mirror`"
+                )
             raise Corruption(f"{path} is not a raftkv backup, or is truncated")
         padding_bytes = total_bytes - len(end) - size_bytes
         file.seek(0)
@@ -141,11 +191,13 @@ def _hash_bytes(digest: Any, file: BinaryIO, size_bytes: int) -> bool:
 
 
 def inspect(path: str) -> BackupInfo:
-    """Verify a backup and describe its contents. Raises Corruption, OSError."""
+    """Verify a backup and describe its contents. Raises as `verify`."""
     size_bytes, sha256 = verify(path)
     keyspace = LmdbKeyspace(path, _MAP_BYTES, read_only=True)
     try:
         state, cluster = load_state(keyspace), load_cluster(keyspace, Settings())
+        if not state.applied_index:  # versions up to 0.3.0 saved such files
+            raise Corruption(f"{path} is empty: it was saved from a member that had no store. Use another backup")
         return BackupInfo(
             cluster.cluster_id,
             cluster.cluster_name,
@@ -162,7 +214,7 @@ def inspect(path: str) -> BackupInfo:
 
 
 def extract(path: str, target: str) -> None:
-    """Verify a backup and write its store file to `target`, durably. Raises Corruption, OSError."""
+    """Verify a backup and write its store file to `target`, durably. Raises as `verify`."""
     size_bytes, _ = verify(path)
     with open(path, "rb") as source, open(target, "xb", opener=private) as file:
         shutil.copyfileobj(source, file, _PIECE_BYTES)

@@ -24,7 +24,9 @@ Control commands (everything else is in wire/commands.py):
 | WATCH_PROGRESS | op | revision, once all watches of this connection have received everything up to it |
 | WAIT | op, condition (wire/watching.py), all or any, [key, ...], revision | revision, key-values or None, one per key, once the condition holds; `deadline_exceeded` at the timeout |
 | WAIT_VALUES | op, prefix, names with a zero byte between them | revision, [value, ...], once the keys prefix + name all exist. As WAIT, but cheap when a thousand ranks each ask for a thousand keys. Older members answer `unsupported` |
-| BACKUP_OPEN | op | a mapping: id, size_bytes, checksum (CRC-32), index, revision, cluster_id, cluster_name; of this member's store as of now |
+| BACKUP_OPEN | op | a mapping: id, size_bytes, checksum (CRC-32), index, revision, cluster_id, cluster_name; once a quorum has confirmed that this member is current, and its store is copied |
+| BACKUP_OPEN | op, options: stale (ask no quorum) | as BACKUP_WAIT. Members up to 0.3.0 ignore the options, ask no quorum, and answer when the store is copied |
+| BACKUP_WAIT | op, id | the mapping of BACKUP_OPEN once the store is copied; until then, after half a second, a mapping: id, copied_bytes, expected_bytes |
 | BACKUP_READ | op, id, offset, size | bytes, at most 1 MiB; empty after the end |
 | BACKUP_CLOSE | op, id | nothing |
 | DEFRAGMENT | op | a mapping: before_bytes, after_bytes, seconds; after this member's store was copied to a file without free pages |
@@ -69,6 +71,7 @@ BACKUP_OPEN: Final = 118
 BACKUP_READ: Final = 119
 BACKUP_CLOSE: Final = 120
 DEFRAGMENT: Final = 121
+BACKUP_WAIT: Final = 122
 AUTHENTICATE: Final = 125
 # A question to another member, which is forwarded like a write: op, what is asked (daemon/observe/member_reports.py). Clients
 # cannot send it. Members that do not know it refuse it like any unknown write.

@@ -11,7 +11,8 @@ from subprocess import CompletedProcess
 import pytest
 
 import raftkv
-from raftkv.errors import Compacted
+from raftkv.errors import Compacted, NoQuorum, NotLeader
+from raftkv.wire.protocol import BACKUP_OPEN
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -30,7 +31,7 @@ def test_a_folder_of_backups_keeps_the_last_ones(shared_cluster, tmp_path):
     """Old ones are deleted once a new one is whole, and other files stay."""
     node = shared_cluster.nodes[0]
     old, other = tmp_path / "raftkv-2026-01-01T000000Z.rkv", tmp_path / "mine.rkv"
-    old.touch()
+    assert snapshot("save", str(old), "--endpoints", node.client_endpoint).returncode == 0
     other.touch()
     with socket.socket() as nobody:  # it does not listen
         nobody.bind(("127.0.0.1", 0))
@@ -44,9 +45,7 @@ def test_a_folder_of_backups_keeps_the_last_ones(shared_cluster, tmp_path):
     file = Path(json.loads(saved.stdout)["file"])
     assert sorted(tmp_path.iterdir()) == [other, file]
     assert snapshot("status", str(file)).returncode == 0
-    page = node.http_get("/metrics")[1]
-    last = re.search(r"^raftkv_last_backup_timestamp_seconds (\S+)$", page, re.MULTILINE)
-    assert last is not None and began - 1 <= float(last[1]) <= time.time() + 1
+    assert began - 1 <= last_backup_at(node) <= time.time() + 1
     refused = snapshot("save", str(tmp_path / "one.rkv"), "--keep", "7d", "--endpoints", node.client_endpoint)
     assert "--keep needs a folder" in refused.stderr
 
@@ -105,6 +104,37 @@ def test_a_saved_member_becomes_a_new_cluster(cluster, tmp_path):
     cluster.wait_applied_equal()
 
 
+def test_without_a_quorum_there_is_only_a_stale_backup(cluster, tmp_path):
+    behind, ahead = cluster.followers()
+    leader, folder = cluster.leader(), tmp_path / "backups"
+    folder.mkdir()
+    behind.kill()
+    with raftkv.Client(leader.client_endpoint) as kv:
+        revision = kv.put("missed", "by one").revision
+    old, endpoints = folder / "raftkv-2026-01-01T000000Z.rkv", f"{behind.client_endpoint},{ahead.client_endpoint}"
+    saved = json.loads(snapshot("save", str(old), "--endpoints", endpoints, "-o", "json").stdout)
+    assert (saved["endpoint"], saved["revision"], saved["stale"]) == (ahead.client_endpoint, revision, False)
+    counted = last_backup_at(ahead)
+
+    leader.kill()
+    refused = snapshot("save", str(folder), "--keep", "7d", "--endpoints", endpoints, "--timeout", "3")
+    assert (refused.returncode, list(folder.iterdir())) == (4, [old]), refused.stderr
+    assert "--stale" in refused.stderr
+    with ahead.connect() as connection, pytest.raises((NoQuorum, NotLeader)):
+        connection.call([BACKUP_OPEN])  # as released clients ask
+    stale = snapshot("save", str(folder), "--stale", "--endpoints", endpoints, "-o", "json")
+    saved = json.loads(stale.stdout)
+    assert (saved["revision"], saved["stale"]) == (revision, True) and saved["file"].endswith("-stale.rkv")
+    assert "no quorum has confirmed" in stale.stderr
+    assert snapshot("status", saved["file"]).returncode == 0
+    assert last_backup_at(ahead) == counted
+
+
+def last_backup_at(node):
+    page = node.http_get("/metrics")[1]
+    return float(re.search(r"^raftkv_last_backup_timestamp_seconds (\S+)$", page, re.MULTILINE)[1])
+
+
 def all_vote(node: Node) -> bool:
     with raftkv.Client(node.client_endpoint) as kv:
         return [member.voter for member in kv.members()] == [True, True]
@@ -134,7 +164,7 @@ def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(healthy, tmp_path,
     endpoint = healthy.nodes[0].client_endpoint
     assert snapshot("save", str(file), "--endpoints", endpoint).returncode == 0
     again = snapshot("save", str(file), "--endpoints", endpoint)
-    two = snapshot("save", str(tmp_path / "b"), "--endpoints", healthy.endpoints)
+    both = snapshot("save", str(tmp_path), "--stale", "--keep", "7d", "--endpoints", endpoint)
     nobody = snapshot("save", str(tmp_path / "c"), "--endpoints", closed_address, "--timeout", "1")
     data = bytearray(file.read_bytes())
     data[len(data) // 2] ^= 1
@@ -146,7 +176,7 @@ def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(healthy, tmp_path,
     (full / "something").touch()
     for done, code, text in (
         (again, 2, "exists already"),
-        (two, 2, "needs exactly one endpoint"),
+        (both, 2, "--stale and --keep exclude each other"),
         (nobody, 4, "connection refused"),
         (snapshot("status", str(flipped)), 1, "is damaged"),
         (snapshot("status", str(short)), 1, "truncated"),

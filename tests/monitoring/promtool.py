@@ -30,7 +30,12 @@ def expect(expression: str, scrape: int, samples: dict[str, float]) -> dict[str,
 
 def run_rules(project: Path, directory: Path, trouble: str, expectations: list[dict[str, Any]]) -> None:
     """Evaluate the rules on a recording, then the expressions. Fails with promtool's differences."""
-    series = [{"series": name, "values": values} for name, values in load(trouble)["series"].items()]
+    run_rules_on(project, directory, load(trouble)["series"], expectations)
+
+
+def run_rules_on(project, directory, values_by_series, expectations):
+    """As `run_rules`, on values in the notation of promtool."""
+    series = [{"series": name, "values": values} for name, values in values_by_series.items()]
     tests = {
         "rule_files": [str(project / "deploy" / "prometheus" / "alerts.yaml")],
         "evaluation_interval": "1m",  # Prometheus's default

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from .promtool import expect, load, run_rules
+from .promtool import SCRAPE_SECONDS, expect, load, run_rules, run_rules_on
 
 FIRING = {
     "rolling-restart": set(),
@@ -52,3 +52,16 @@ def test_alerts_fire_in_their_trouble_and_at_no_other_time(project: Path, tmp_pa
 def test_every_alert_has_its_trouble(project: Path) -> None:
     rules = (project / "deploy" / "prometheus" / "alerts.yaml").read_text()
     assert set(re.findall(r"- alert: Raftkv(\w+)", rules)) == set().union(*FIRING.values())
+
+
+@pytest.mark.parametrize("last_of_n2", [0, 60])
+def test_a_cluster_without_any_backup_is_reported_after_two_hours(project, tmp_path, last_of_n2):
+    """A backup of one member is enough."""
+    hour = 3600 // SCRAPE_SECONDS
+    series = {
+        f'raftkv_last_backup_timestamp_seconds{{job="etcd",instance="{name}"}}': f"{last}+0x{3 * hour}"
+        for name, last in (("n1", 0), ("n2", last_of_n2))
+    }
+    firing = {} if last_of_n2 else {'{alertname="RaftkvBackupOld"}': 1.0}
+    expectations = [expect(FIRING_NOW, 2 * hour, {}), expect(f"group by (alertname) ({FIRING_NOW})", 3 * hour, firing)]
+    run_rules_on(project, tmp_path, series, expectations)

@@ -41,6 +41,8 @@ def run(call: Call) -> None:
             f"{error.message.removesuffix(f'; {advice}')}; if no other member has a whole log, add --without-log: the"
             " last writes that were not yet in the store are lost then"
         ) from None
+    if not survivor.has_data:
+        raise recovery.no_data_error(path, keep_log=keep_log)
     refuse_if_running(survivor, given_tls(call))
     if not call.flag("--yes"):
         confirm(survivor, path, keep_users, keep_log)

@@ -5,22 +5,23 @@ raftkv[server].
 """
 
 import hashlib
-import re
 import sys
-import time
-from calendar import timegm
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from time import monotonic
+from typing import Any, Callable, Mapping, Self
 
+from raftkv.errors import NoQuorum, NotLeader
 from raftkv_cli.call import Call
-from raftkv_cli.connect import require_raftkv
+from raftkv_cli.commands.status import size_text
+from raftkv_cli.connect import open_client, require_raftkv
 from raftkv_cli.extras import names_missing_package
-from raftkv_cli.output import write_bytes
+from raftkv_cli.output import is_terminal, write_bytes, write_message
 from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, age
 
-FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ.rkv"
-"""Of a backup in a folder: when it was made, in UTC."""
-FILE_NAMES = re.compile(r"raftkv-\d{4}-\d\d-\d\dT\d{6}Z\.rkv")
+CONNECTION_LIFETIME_SECONDS = 7 * 86_400
+PROGRESS_SECONDS = 0.25
+STEPS = {"copy": "the member copies and verifies its store", "download": "downloading"}
 
 
 def run(call: Call) -> None:
@@ -33,42 +34,78 @@ def run(call: Call) -> None:
 
 def save(call: Call) -> None:
     from raftkv.store.backup import BackupWriter
+    from raftkv_cli import backup_folder
 
-    endpoints = call.settings.endpoints
     require_raftkv(call.settings, "snapshot save", "`etcdctl snapshot save`")
-    if len(endpoints) != 1:
-        raise UsageError(
-            "snapshot save needs exactly one endpoint: the member whose data is saved (--endpoints HOST:PORT)"
-        )
-    path, folder = call.arguments["FILE"], None
-    if Path(path).is_dir():
-        folder = Path(path)
-        path = str(folder / time.strftime(FILE_NAME, time.gmtime()))
+    call.at_most_one("--stale", "--keep")  # a backup that may lack writes must not replace any other
+    path, is_stale = call.arguments["FILE"], call.flag("--stale")
+    folder = Path(path) if path != "-" and Path(path).is_dir() else None
+    if folder is not None:
+        path = str(folder / backup_folder.new_name(is_stale=is_stale))
+        backup_folder.delete_old_parts(folder)  # first, because they may take the room that this backup needs
     elif "--keep" in call.options:
         raise UsageError("--keep needs a folder of backups in the place of FILE")
-    to_output = path == "-"
-    if to_output and sys.stdout.isatty():
+    if path == "-" and sys.stdout.isatty():
         raise UsageError("a backup is not printed on a terminal: redirect the output, or name a file")
-    writer = OutputWriter() if to_output else BackupWriter(path)
+    writer = OutputWriter() if path == "-" else BackupWriter(path)
     try:
-        made = call.client.backup(writer.write)
+        made = fetch(call, writer.write, writer.restart if isinstance(writer, BackupWriter) else None)
+        writer.finish()
     except BaseException:
         writer.abandon()
         raise
-    writer.finish()
-    if to_output:
+    if is_stale:
+        write_message(
+            call.verb,
+            f"no quorum has confirmed this backup: writes after revision {made['revision']} are missing, if there are any",
+        )
+    if path == "-":
         return
-    printable = {key: made[key] for key in ("revision", "index", "size_bytes", "cluster_name")}
-    if folder is not None and "--keep" in call.options:
-        delete_older(folder, call.seconds("--keep"))
+    printable = {key: made[key] for key in ("revision", "index", "size_bytes", "cluster_name", "endpoint", "stale")}
     call.show({"file": path, **printable}, f"{path}: revision {made['revision']}, {made['size_bytes']} bytes")
+    if "--keep" in call.options:
+        kept = backup_folder.delete_expired(Path(path), made["cluster_id"], made["revision"], call.seconds("--keep"))
+        for file, reason in kept.items():
+            write_message(call.verb, f"{file.name} is older than --keep, but stays: {reason}")
 
 
-def delete_older(folder: Path, keep_seconds: float) -> None:
-    """Deletes the backups that are older than that. Files with other names stay."""
-    for path in folder.iterdir():
-        if FILE_NAMES.fullmatch(path.name) and time.time() - timegm(time.strptime(path.name, FILE_NAME)) > keep_seconds:
-            path.unlink()
+def fetch(call: Call, write: Callable[[bytes], None], restart: Callable[[], None] | None) -> Mapping[str, Any]:
+    """Passes a backup to `write`, with its progress on a terminal. Raises RaftKVError."""
+    is_stale = call.flag("--stale")
+    # Behind a load balancer, such as a Service of Kubernetes, a new connection may lead to a member without this backup.
+    with open_client(call.settings, connection_lifetime=CONNECTION_LIFETIME_SECONDS) as client, ProgressLine() as line:
+        try:
+            return client.backup(write, stale=is_stale, restart=restart, progress=line.show)
+        except (NoQuorum, NotLeader) as error:
+            advice = "if the cluster cannot get a quorum, --stale saves what a member has"
+            raise type(error)(f"{error.message}; {advice}") from None
+
+
+class ProgressLine:
+    """One line on standard error that shows the progress and disappears at the end, if that is a terminal."""
+
+    def __init__(self) -> None:
+        self._is_wanted = is_terminal()
+        self._next_at = monotonic() + PROGRESS_SECONDS
+        self._width = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._width:
+            self._replace("")
+
+    def show(self, step: str, done_bytes: int, total_bytes: int) -> None:
+        if self._is_wanted and monotonic() >= self._next_at:
+            self._next_at = monotonic() + PROGRESS_SECONDS
+            self._replace(f"{STEPS[step]}: {size_text(done_bytes)} of {size_text(total_bytes)}")
+
+    def _replace(self, text: str) -> None:
+        with suppress(OSError):  # the backup goes on without its terminal
+            sys.stderr.write(f"\r{text.ljust(self._width)}\r")
+            sys.stderr.flush()
+        self._width = len(text)
 
 
 class OutputWriter:
@@ -158,7 +195,8 @@ ACTIONS = {"save": save, "status": status, "restore": restore}
 
 VERB = Verb(
     description=(
-        "save FILE saves the current data of the member at --endpoints (-: to standard output; a folder: a file named after the time in it). status FILE verifies a saved file and describes its content.\n"
+        "save FILE saves all data (-: to standard output; a folder: a file named after the time in it). It takes the first of --endpoints whose\n"
+        "member a quorum confirms to be current. status FILE verifies a saved file and describes its content.\n"
         "restore FILE creates a data directory for a new cluster with one member; others can then --join it. The revision is raised\n"
         "by 10^9, so that fencing tokens of the old cluster are not valid in the new one."
     ),
@@ -166,13 +204,14 @@ VERB = Verb(
     arguments=(Argument("ACTION", f"one of {', '.join(ACTIONS)}"), Argument("FILE", "the backup file")),
     options=(
         Option("--keep", "save, into a folder: then delete backups that are older", "TIME", convert=age),
+        Option("--stale", "save: in an emergency, take what a member has, although no quorum confirms it"),
         Option("--data-dir", "restore: the new data directory; must be empty or not exist", "DIR"),
         Option("--replace", "restore: the directory may have a member's data; it is kept aside"),
         Option("--name", "restore: name of the member that will use the directory", "NAME"),
         Option("--without-users", "restore: leave out users and roles, and disable authentication"),
     ),
     examples=(
-        ("raftkv snapshot save backup.rkv --endpoints n1:2379", "saves all data of n1"),
+        ("raftkv snapshot save backup.rkv --endpoints n1:2379", "saves all data, from n1"),
         ("raftkv snapshot save /backup --keep 7d", "saves into a folder, and deletes what is older than a week"),
         ("raftkv snapshot save - | gzip > backup.gz", "the same, compressed"),
         ("raftkv snapshot status backup.rkv", "verifies the file"),

@@ -4,20 +4,22 @@ Each handler checks the shape of its command and calls `done` once with the answ
 a row in HANDLERS.
 """
 
-from typing import Any, Callable, Final, Protocol, TypeAlias
+from typing import Any, Callable, Final, NamedTuple, Protocol, TypeAlias
 
 from raftkv.daemon.auth.authenticator import Authenticator
 from raftkv.daemon.storage.backups import PIECE_BYTES_MAX, Backups
 from raftkv.daemon.storage.defrag import Defragmentation
-from raftkv.errors import InvalidRequest, ProtocolError, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, Overloaded, ProtocolError, RaftKVError
 from raftkv.replica.reconfiguration import read_request
 from raftkv.replica.service import Service
+from raftkv.units import Milliseconds
 from raftkv.wire.commands import OK, Answer, Command, failure
-from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.identity import Caller
 from raftkv.wire.protocol import (
     BACKUP_CLOSE,
     BACKUP_OPEN,
     BACKUP_READ,
+    BACKUP_WAIT,
     CHANGE_MEMBERS,
     DEFRAGMENT,
     MEMBERS,
@@ -53,76 +55,139 @@ class MemberAdmin(Protocol):
     def move_leader(self, target: str, done: Done) -> None: ...
 
 
-def handle_admin_request(
-    member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done, caller: Caller = ANONYMOUS
-) -> None:
-    """Carry out one command of HANDLERS if the caller has the permission. Raises ProtocolError for a malformed command."""
+class AdminRequest(NamedTuple):
+    """One command of HANDLERS. `timeout_ms` 0: none. `is_abandoned` says whether its client has gone."""
+
+    command: Command
+    timeout_ms: Milliseconds
+    done: Done
+    caller: Caller
+    is_abandoned: Callable[[], bool]
+
+
+def handle_admin_request(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    """Carry out the request if its caller has the permission. Raises ProtocolError for a malformed command."""
+    operation = request.command[0]
     # A ping reveals nothing. Without a store nobody can log in, and the status has only what is public.
-    is_public = command[0] == PING or (command[0] == STATUS and service.no_store is not None)
+    is_public = operation == PING or (operation == STATUS and service.no_store is not None)
     if service.access.is_on and not is_public:
         try:
-            service.access.check(command, *caller)
+            service.access.check(request.command, *request.caller)
         except RaftKVError as error:
-            done(failure(error))
+            request.done(failure(error))
             return
-    HANDLERS[command[0]](member, service, command, timeout_ms, done)
+    HANDLERS[operation](member, service, request)
 
 
-def _ping(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
-    done([OK])
+def _ping(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    request.done([OK])
 
 
-def _status(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
-    done([OK, member.status()])
+def _status(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    request.done([OK, member.status()])
 
 
-def _members(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
-    done([OK, member.members()])
+def _members(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    request.done([OK, member.members()])
 
 
-def _move_leader(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
+def _move_leader(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    command = request.command
     if len(command) != 2 or type(command[1]) is not str:
         raise ProtocolError("MOVE_LEADER needs the name of a member")
-    member.move_leader(command[1], done)
+    member.move_leader(command[1], request.done)
 
 
-def _change_members(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
+def _change_members(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
     try:
-        request = read_request(command[1] if len(command) == 2 else None)
+        change = read_request(request.command[1] if len(request.command) == 2 else None)
     except InvalidRequest as error:
-        done(failure(error))
+        request.done(failure(error))
         return
-    service.change_members(request, done, timeout_ms)
+    service.change_members(change, request.done, request.timeout_ms)
 
 
-def _open_backup(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
-    member.backups.open(done)
+def _open_backup(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    command = request.command
+    options = command[1] if len(command) == 2 else {}
+    if len(command) > 2 or type(options) is not dict or type(is_stale := options.get("stale", False)) is not bool:
+        raise ProtocolError("BACKUP_OPEN takes a mapping of options, in which `stale` is true or false")
+    deadline_ms = service.deadline(request.timeout_ms)
+
+    def begin(refusal: RaftKVError | None) -> None:
+        if refusal is not None:
+            request.done(failure(refusal))
+            return
+        try:
+            backup_id = member.backups.open(is_stale=is_stale)
+        except Overloaded as error:
+            request.done(failure(error))
+        else:
+            # Clients that send no options expect no reports of progress.
+            _await_copy(member, service, request, backup_id, deadline_ms, reports_progress=len(command) == 2)
+
+    service.confirm_backup(begin, stale=is_stale)
 
 
-def _read_backup(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
+def _wait_for_backup(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    command = request.command
+    if len(command) != 2 or type(command[1]) is not int:
+        raise ProtocolError("BACKUP_WAIT needs an id")
+    _await_copy(member, service, request, command[1], service.deadline(request.timeout_ms), reports_progress=True)
+
+
+def _await_copy(
+    member: MemberAdmin,
+    service: Service,
+    request: AdminRequest,
+    backup_id: int,
+    deadline_ms: Milliseconds,
+    *,
+    reports_progress: bool,
+) -> None:
+    """Answer the request when the store is copied, or with the next report of progress."""
+
+    def on_report(answer: Answer) -> None:
+        if answer[0] != OK:
+            request.done(answer)
+        elif request.is_abandoned() or service.now_ms >= deadline_ms:
+            member.backups.close(backup_id)  # nobody will download it, and the client may not even know its id
+            request.done(failure(DeadlineExceeded("the store was not copied within the timeout of the request")))
+        elif reports_progress or "size_bytes" in answer[1]:
+            request.done(answer)
+        else:
+            member.backups.wait(backup_id, on_report)
+
+    member.backups.wait(backup_id, on_report)
+
+
+def _read_backup(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    command = request.command
     if len(command) != 4 or not all(type(item) is int and item >= 0 for item in command[1:]):
         raise ProtocolError("BACKUP_READ needs id, offset and size")
-    member.backups.read(command[1], command[2], command[3], done)
+    member.backups.read(command[1], command[2], command[3], request.done)
 
 
-def _close_backup(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
+def _close_backup(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    command = request.command
     if len(command) != 2 or type(command[1]) is not int:
         raise ProtocolError("BACKUP_CLOSE needs an id")
     member.backups.close(command[1])
-    done([OK])
+    request.done([OK])
 
 
-def _defragment(member: MemberAdmin, service: Service, command: Command, timeout_ms: int, done: Done) -> None:
-    member.defragmentation.start(done)
+def _defragment(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+    member.defragmentation.start(request.done)
 
 
-HANDLERS: Final[dict[int, Callable[[MemberAdmin, Service, Command, int, Done], None]]] = {
+HANDLERS: Final[dict[int, Callable[[MemberAdmin, Service, AdminRequest], None]]] = {
     PING: _ping,
     STATUS: _status,
     MEMBERS: _members,
     MOVE_LEADER: _move_leader,
     CHANGE_MEMBERS: _change_members,
     BACKUP_OPEN: _open_backup,
+    BACKUP_WAIT: _wait_for_backup,
     BACKUP_READ: _read_backup,
     BACKUP_CLOSE: _close_backup,
     DEFRAGMENT: _defragment,

@@ -12,7 +12,7 @@ from typing import Any, Callable, Final, Sequence, cast
 
 import msgpack
 
-from raftkv.daemon.api.admin import HANDLERS, MemberAdmin, answer_bytes, handle_admin_request
+from raftkv.daemon.api.admin import HANDLERS, AdminRequest, MemberAdmin, answer_bytes, handle_admin_request
 from raftkv.daemon.api.answer_budget import AnswerBudget, AnswerHolder
 from raftkv.daemon.api.buffer_budget import SMALL_BYTES, BufferBudget, BufferingConnection
 from raftkv.daemon.api.native_watch import WATCHING, NativeWatches
@@ -443,7 +443,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._in_flight += 1
             self._in_flight_bytes += size_bytes
             done: Callable[[Answer], None] = partial(self._on_admin_answer, request_id, size_bytes)
-            handle_admin_request(self._member, self._service, command, timeout_ms, done, self._caller)
+            request = AdminRequest(command, timeout_ms, done, self._caller, self._is_lost)
+            handle_admin_request(self._member, self._service, request)
         elif operation == AUTHENTICATE:
             self._receive_login(request_id, command)
         elif operation == FORWARD:
@@ -458,6 +459,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._watches.receive(request_id, timeout_ms, command)
         else:
             self._answer_now(request_id, failure(Unsupported(f"operation {operation} is not known here")))
+
+    def _is_lost(self) -> bool:
+        return self._transport is None
 
     def _on_admin_answer(self, request_id: int, size_bytes: int, answer: Answer) -> None:
         self._in_flight -= 1

@@ -4,7 +4,7 @@ import asyncio
 from typing import Any, Final, Mapping
 
 from raftkv.daemon.answer_waiter import AnswerWaiter
-from raftkv.daemon.api.admin import handle_admin_request
+from raftkv.daemon.api.admin import AdminRequest, handle_admin_request
 from raftkv.daemon.etcd.handlers import Call
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import MembershipBusy, NotLeader, RaftKVError
@@ -17,10 +17,15 @@ from raftkv.wire.protocol import CHANGE_MEMBERS
 RETRY_INTERVAL_S: Final = 0.1
 
 
-async def admin_request(server: EtcdServer, command: Command, caller: Caller) -> Answer:
-    """Have this member carry out a request of daemon/api/admin.py. Raises RaftKVError."""
+async def admin_request(server: EtcdServer, command: Command, caller: Caller, *, is_long: bool = False) -> Answer:
+    """Have this member carry out a request of daemon/api/admin.py. Raises RaftKVError.
+
+    `is_long`: it has no timeout, and goes on until the call is cancelled.
+    """
     waiter = AnswerWaiter()
-    handle_admin_request(server.member, server.service, command, server.request_timeout_ms, waiter.set_answer, caller)
+    timeout_ms = 0 if is_long else server.request_timeout_ms
+    request = AdminRequest(command, timeout_ms, waiter.set_answer, caller, is_abandoned=lambda: waiter.is_done)
+    handle_admin_request(server.member, server.service, request)
     return await waiter.answer()
 
 

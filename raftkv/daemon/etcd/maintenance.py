@@ -163,8 +163,10 @@ async def move_leader(server: EtcdServer, call: Call, request: rpc.MoveLeaderReq
 async def snapshot(
     server: EtcdServer, call: Call, request: rpc.SnapshotRequest
 ) -> AsyncGenerator[rpc.SnapshotResponse, None]:
-    """Stream a backup of this member's current store. Reading pauses while the client does not read."""
-    _, made = await admin_request(server, [BACKUP_OPEN], call.caller)
+    """Stream a backup, once a quorum has confirmed that this member is current. Reading pauses while the client does not read."""
+    authorize(server, [BACKUP_OPEN], call.caller)
+    await barrier(server, call.timeout_ms)  # it waits out an election, during which BACKUP_OPEN would be refused
+    _, made = await admin_request(server, [BACKUP_OPEN], call.caller, is_long=True)
     stream = SnapshotStream(made["size_bytes"], TRAILER_BYTES, trailer)
     try:
         for offset in range(0, made["size_bytes"], PIECE_BYTES):

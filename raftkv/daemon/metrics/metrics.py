@@ -199,7 +199,7 @@ def _add_snapshots(scrape: Scrape, member: "Member") -> None:
     counter("raftkv_snapshot_received_bytes", "Snapshot bytes received, including retransmissions", received_bytes)
     scrape.gauge(
         "raftkv_last_backup_timestamp_seconds",
-        "When the last backup was downloaded from this member, 0 if none was",
+        "When the last backup was downloaded from this member, stale ones not counted; 0 if none was",
         member.backups.last_at,
     )
 

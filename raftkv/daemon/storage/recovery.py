@@ -28,7 +28,10 @@ from raftkv.limits import MIB, Limits
 from raftkv.raft.configurations import decode_configuration
 from raftkv.raft.messages import Configuration, HardState, SnapshotMeta
 from raftkv.store.backup import BackupInfo, extract, inspect
+from raftkv.store.keyspace import Keyspace
 from raftkv.store.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
+from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.store.meta import load_cluster
 from raftkv.store.new_cluster import reset_to_new_cluster
 from raftkv.store.snapshot import write
 from raftkv.store.store import Store
@@ -37,15 +40,19 @@ from raftkv.wal.disk import RealDisk
 from raftkv.wal.frame import Identity
 from raftkv.wal.recovery import Recovered
 from raftkv.wal.wal import Wal
-from raftkv.wire.settings import settings_of
+from raftkv.wire.settings import Settings, settings_of
 
 TERMS_SKIPPED: Final = 1  # the new log begins in a new term
 FIRST_SEGMENT_BYTES: Final = MIB  # the disk may be almost full
+OTHER_SOURCES: Final = "use another member, or restore a backup"
 
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """Summary of a data directory for the operator. `members`: names and client addresses of the others."""
+    """Summary of a data directory for the operator. `members`: names and client addresses of the others.
+
+    `has_data` is False if the member has never received the data of a cluster, or has it only in a log that is left out.
+    """
 
     membership: Membership
     members: list[tuple[str, str]]
@@ -53,6 +60,7 @@ class Survivor:
     last_index: Index
     commit_index: Index
     revision: Revision
+    has_data: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,9 +78,14 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
     """Summarize a data directory that no process uses. Raises ConfigError, DataDirectoryInUse, Corruption."""
     with _opened(path, keep_log) as (membership, directory):
         recovered = _read_log(directory, limits) if keep_log else None
-        if directory.store_file.exists():
-            check_whole(str(directory.store_file), limits.map_bytes)
-        store = Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
+        store = _open_store(directory, limits)
+        stored_index = store.applied_index
+        if recovered and not store.cluster_id:
+            # An empty store names no other members, so nobody would ask them whether the cluster still runs.
+            store.close()
+            in_memory = MemoryKeyspace()
+            _apply_rest(in_memory, recovered, limits)
+            store = Store.open(in_memory, limits)
         try:
             members = [(member["name"], member["address"]) for member in store.members()]
             configuration = decode_configuration(store.configuration) if store.configuration else None
@@ -81,12 +94,21 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
                 membership,
                 [(name, address) for name, address in members if name != membership.name],
                 len(voters),
-                recovered.log_start_index + len(recovered.entries) if recovered else store.applied_index,
-                max(recovered.hard_state.commit, store.applied_index) if recovered else store.applied_index,
+                recovered.log_start_index + len(recovered.entries) if recovered else stored_index,
+                max(recovered.hard_state.commit, stored_index) if recovered else stored_index,
                 store.revision,
+                has_data=store.cluster_id != 0,
             )
         finally:
             store.close()
+
+
+def _open_store(directory: DataDirectory, limits: Limits) -> Store:
+    """The store of a stopped member. If it has none, an empty one in memory, so that no file is created. Raises Corruption."""
+    if not directory.store_file.exists():
+        return Store.open(MemoryKeyspace(), limits)
+    check_whole(str(directory.store_file), limits.map_bytes)
+    return Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
 
 
 def recover(path: Path, limits: Limits, *, keep_users: bool = True, keep_log: bool = True) -> Recovery:
@@ -101,6 +123,12 @@ def recover(path: Path, limits: Limits, *, keep_users: bool = True, keep_log: bo
         with _building(path) as fresh:
             recovery = _build(membership, directory, fresh, limits, keep_users, keep_log)
         return replace(recovery, backup=begin_replacement(path))
+
+
+def no_data_error(path: Path, *, keep_log: bool) -> ConfigError:
+    """The error for a data directory from which only an empty cluster could be made."""
+    found = "has never received the data of a cluster" if keep_log else "has no store, and its log is left out"
+    return ConfigError(f"{path} {found}, so there is nothing to recover: {OTHER_SOURCES}")
 
 
 @contextlib.contextmanager
@@ -128,7 +156,7 @@ def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirect
     with contextlib.closing(DataDirectory(path)) as directory:
         try:
             if not keep_log and not directory.store_file.exists():
-                raise ConfigError(f"{path} has no store: without its log, there is nothing to recover")
+                raise no_data_error(path, keep_log=False)
             if keep_log and directory.is_new():
                 raise ConfigError(f"{path} has no log: there is nothing to recover")
             yield load_membership(path) or membership, directory  # opening it may have finished a recovery
@@ -146,7 +174,8 @@ def _build(
     membership: Membership, old: DataDirectory, fresh: DataDirectory, limits: Limits, keep_users: bool, keep_log: bool
 ) -> Recovery:
     """Build the new directory durably: a copy of the store with the rest of the old log applied."""
-    write(str(old.store_file), str(fresh.store_file))
+    if old.store_file.exists():
+        write(str(old.store_file), str(fresh.store_file))
     sync_directory(str(fresh.store_path))
     recovered = _read_log(old, limits) if keep_log else None
     new = _new_membership(membership)
@@ -154,6 +183,8 @@ def _build(
     try:
         if recovered:
             _apply_rest(keyspace, recovered, limits)
+        if not load_cluster(keyspace, Settings()).cluster_id:
+            raise no_data_error(old.path, keep_log=keep_log)
         _reset_to_new_cluster(keyspace, new, limits, keep_users=keep_users)
         store = Store.open(keyspace, limits)
         index, term, revision = store.applied_index, store.applied_term, store.revision
@@ -179,12 +210,13 @@ def _new_membership(old: Membership) -> Membership:
     )
 
 
-def _apply_rest(keyspace: LmdbKeyspace, recovered: Recovered, limits: Limits) -> None:
+def _apply_rest(keyspace: Keyspace, recovered: Recovered, limits: Limits) -> None:
     """Apply the log entries that the store does not have yet. Raises Corruption, NoSpace."""
     store = Store.open(keyspace, limits)
     if store.applied_index < recovered.log_start_index:
         raise Corruption(
-            f"the store ends at index {store.applied_index}, the log begins after {recovered.log_start_index}"
+            f"this member has lost its store (it ends at index {store.applied_index}, and the log begins after"
+            f" {recovered.log_start_index}), so no cluster can be recovered from it: {OTHER_SOURCES}"
         )
     for entry in recovered.entries:
         if entry.index <= store.applied_index:

@@ -187,8 +187,12 @@ class FileBackups:
         self.data = data
         self.open_ids: set[int] = set()
 
-    def open(self, done: Any) -> None:
+    def open(self, *, is_stale: bool) -> int:
+        assert not is_stale
         self.open_ids.add(9)
+        return 9
+
+    def wait(self, backup_id: int, done: Any) -> None:
         done([OK, {"id": 9, "size_bytes": len(self.data)}])
 
     def read(self, backup_id: int, offset: int, size: int, done: Any) -> None:
@@ -265,6 +269,26 @@ def test_a_snapshot_waits_for_a_slow_client_and_is_closed_with_its_call(run: Run
         while backups.open_ids:
             await asyncio.sleep(0)
         assert not call.ended
+
+    run(scenario())
+
+
+def test_a_snapshot_is_closed_when_its_call_ends_during_the_copy(run: Run) -> None:
+    backups, waiting = FileBackups(b""), []
+    backups.wait = lambda backup_id, done: waiting.append(done)
+
+    async def scenario() -> None:
+        rig = ServerRig()
+        rig.server.member.backups = backups
+        _, receiver = opened(rig.server, f"{SERVICE}Snapshot", rpc.SnapshotRequest())
+        while not waiting:
+            await asyncio.sleep(0)
+        rig.cluster.pass_time(2 * rig.server.request_timeout_ms)
+        waiting.pop()([OK, {"id": 9, "copied_bytes": 1}])
+        assert backups.open_ids, "a copy may take longer than a request"
+        receiver.on_abort()
+        waiting.pop()([OK, {"id": 9, "copied_bytes": 2}])
+        assert not backups.open_ids
 
     run(scenario())
 

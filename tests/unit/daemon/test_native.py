@@ -76,8 +76,11 @@ class FakeDefragmentation:
 
 
 class FakeBackups:
-    def open(self, done):
-        done([0, 1, 10])
+    def open(self, *, is_stale):
+        return 1
+
+    def wait(self, backup_id, done):
+        done([0, {"id": backup_id, "size_bytes": 10}])
 
     def read(self, backup_id, offset, size_bytes, done):
         done([0, b""])

@@ -64,6 +64,7 @@ ROOT_ONLY = [
     [protocol.MOVE_LEADER, "n1"],
     [protocol.CHANGE_MEMBERS, {}],
     [protocol.BACKUP_OPEN],
+    [protocol.BACKUP_WAIT, 1],
     [protocol.BACKUP_READ, 1, 0, 10],
     [protocol.BACKUP_CLOSE, 1],
     [protocol.DEFRAGMENT],

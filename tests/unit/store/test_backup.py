@@ -1,11 +1,13 @@
-"""Backups are files that only their owner may read."""
+"""The file of a backup: who may read it, what it may replace, and files that are none."""
 
 import os
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
 
-from raftkv.store.backup import BackupWriter, extract
+from raftkv.errors import ConfigError, Unsupported
+from raftkv.store.backup import BackupWriter, extract, verify
 from tests.unit.store.test_snapshot import made_snapshot
 
 
@@ -26,3 +28,33 @@ def test_nobody_else_may_read_a_backup_or_its_parts(tmp_path: Path, open_umask: 
     writer.finish()
     extract(str(backup), str(store))
     assert [path.stat().st_mode & 0o777 for path in (backup, store)] == [0o600, 0o600]
+
+
+def test_a_backup_replaces_no_file(tmp_path):
+    """Neither the part of a save that still runs, nor a file that has appeared meanwhile."""
+    backup = tmp_path / "backup.rkv"
+    writer = BackupWriter(str(backup))
+    with pytest.raises(ConfigError, match="another process is saving"):
+        BackupWriter(str(backup))
+    backup.write_text("another one")
+    with pytest.raises(ConfigError, match="exists already"):
+        writer.finish()
+    writer.abandon()
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["another one"]
+
+
+def test_a_restarted_backup_has_nothing_of_the_first_attempt(tmp_path):
+    writer = BackupWriter(str(tmp_path / "backup.rkv"))
+    writer.write(b"the longer start of another copy" * 9)
+    writer.restart()
+    writer.write(b"data")
+    writer.finish()
+    assert verify(str(tmp_path / "backup.rkv")) == (4, sha256(b"data").hexdigest())
+
+
+def test_a_snapshot_of_etcd_is_named_as_such(tmp_path):
+    head = bytes.fromhex("0000000000000000 0400 0000 00000000 edda0ced 02000000 00100000")  # of bbolt's first page
+    pages = head.ljust(16_384, b"\0")
+    (tmp_path / "etcd.db").write_bytes(pages + sha256(pages).digest())
+    with pytest.raises(Unsupported, match="is a snapshot of etcd"):
+        verify(str(tmp_path / "etcd.db"))

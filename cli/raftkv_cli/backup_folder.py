@@ -1,0 +1,70 @@
+"""A folder of backups, as `raftkv snapshot save DIR` keeps it: the names of its files, and which of them are deleted."""
+
+import re
+import time
+from calendar import timegm
+from contextlib import suppress
+from pathlib import Path
+
+from raftkv.errors import RaftKVError
+from raftkv.store.backup import PART_SUFFIX, BackupInfo, delete_abandoned, inspect
+
+FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ.rkv"
+"""When the backup was begun, in UTC."""
+STALE_FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ-stale.rkv"
+"""--keep leaves such files alone, also that of earlier versions."""
+NAMES = re.compile(r"raftkv-\d{4}-\d\d-\d\dT\d{6}Z(-stale)?\.rkv")
+PART_IDLE_SECONDS = 3600
+"""Earlier versions do not lock the file that they write, and some file systems have no locks."""
+
+
+def new_name(*, is_stale: bool) -> str:
+    """The name for a backup that begins now."""
+    return time.strftime(STALE_FILE_NAME if is_stale else FILE_NAME, time.gmtime())
+
+
+def delete_old_parts(folder: Path) -> None:
+    """Deletes what attempts have left that were killed."""
+    for part in folder.glob(f"*{PART_SUFFIX}"):
+        with suppress(OSError):  # it has just been finished, or cannot be deleted: neither must prevent the new backup
+            if NAMES.fullmatch(part.stem) and time.time() - part.stat().st_mtime > PART_IDLE_SECONDS:
+                delete_abandoned(str(part))
+
+
+def delete_expired(new: Path, cluster_id: int, revision: int, keep_seconds: float) -> dict[Path, str]:
+    """Deletes the expired backups beside `new` that a better one of their cluster replaces.
+
+    `cluster_id` and `revision` are those of `new`. Returns the expired files that stay, each with the reason. Only expired
+    files are read, so a run usually verifies one. Raises OSError if a file cannot be deleted.
+    """
+    kept: dict[Path, str] = {}
+    by_cluster: dict[int, dict[Path, BackupInfo]] = {}
+    for file in sorted(new.parent.iterdir()):
+        if file != new and _is_expired(file, keep_seconds):
+            try:
+                info = inspect(str(file))
+            except (RaftKVError, OSError) as error:
+                kept[file] = str(error)
+            else:
+                by_cluster.setdefault(info.cluster_id, {})[file] = info
+    for its_id, backups in by_cluster.items():
+        _, last = max((info.revision, file) for file, info in backups.items())
+        for file, info in backups.items():
+            if its_id == cluster_id and info.revision > revision:
+                kept[file] = f"it has revision {info.revision}, and the new backup only {revision}"
+            elif its_id != cluster_id and file == last:
+                # After a restore, or after members have lost their disks, the cluster of this name has a new id.
+                kept[file] = f"it is the last such backup of another cluster ({info.cluster_name!r}, id {its_id:x})"
+            else:
+                file.unlink(missing_ok=True)
+    return kept
+
+
+def _is_expired(file: Path, keep_seconds: float) -> bool:
+    """False for all files with other names."""
+    try:
+        saved_at = time.strptime(file.name, FILE_NAME)
+    except ValueError:
+        return False
+    # strptime also accepts numbers without their leading zeros.
+    return bool(NAMES.fullmatch(file.name)) and file.is_file() and time.time() - timegm(saved_at) > keep_seconds

@@ -1,0 +1,129 @@
+"""The blocking twin of backup.py, generated from it by `make blocking-client`: do not edit."""
+
+from contextlib import suppress
+from time import monotonic, sleep
+from typing import Any, Callable, Final, Mapping, Sequence
+from zlib import crc32
+
+from raftkv.client.retry import REFUSED_LOGINS, STALE_LOGINS
+from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable, from_code
+from raftkv.wire.commands import Answer, Command
+from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
+from raftkv.wire.users import AUTH_STATUS
+
+PIECE_BYTES: Final = 1 << 20
+ROUND_PAUSE_S: Final = 0.25
+CLOSE_TIMEOUT_S: Final = 1.0
+# A member that stops answering pings is given up within seconds. The limits below are for one whose disk is stuck.
+STALL_S: Final = 60.0
+# The file of a copy does not grow while it waits for another copy, is synced, or is verified. That may take as long as a
+# very slow disk needs for it.
+SLOWEST_BYTES_PER_S: Final = 5_000_000
+OLDER_MEMBER_TIMEOUT_S: Final = 3600.0  # up to version 0.3.0, a member reports no progress
+
+# Every other member would give the same answer.
+_FINAL_CODES: Final = REFUSED_LOGINS | STALE_LOGINS | {"permission_denied", "unsupported", "client_closed"}
+
+
+class Download:
+    """One call of `backup`, whose docstring explains the arguments. `ask` sends a command to one member."""
+
+    def __init__(
+        self,
+        ask: Callable[[str, Command, float], Answer],
+        write: Callable[[bytes], object],
+        restart: Callable[[], object] | None,
+        progress: Callable[[str, int, int], object] | None,
+        *,
+        stale: bool,
+        timeout_s: float,
+    ) -> None:
+        self._ask = ask
+        self._write = write
+        self._restart = restart
+        self._progress = progress or (lambda step, done_bytes, total_bytes: None)
+        self._is_stale = stale
+        self._timeout_s = timeout_s
+        self._written_bytes = 0
+
+    def run(self, addresses: Sequence[str]) -> Mapping[str, Any]:
+        """Ask the members in turn. Within the timeout, ask those again whose refusal may pass, as during an election."""
+        deadline = monotonic() + self._timeout_s
+        errors: dict[str, RaftKVError] = {}
+        while True:
+            for address in addresses:
+                if self._written_bytes and self._restart is not None:
+                    self._restart()
+                    self._written_bytes = 0
+                try:
+                    return {**self._fetch(address), "endpoint": address, "stale": self._is_stale}
+                except RaftKVError as error:
+                    if error.code in _FINAL_CODES or (self._written_bytes and self._restart is None):
+                        raise
+                    errors[address] = error
+            addresses = [address for address in addresses if errors[address].retryable]
+            if not addresses or monotonic() + ROUND_PAUSE_S >= deadline:
+                raise _error_of_all(errors)
+            sleep(ROUND_PAUSE_S)
+
+    def _fetch(self, address: str) -> Mapping[str, Any]:
+        # Up to version 0.3.0, a member copies whatever it has. After a linearizable read it has all acknowledged writes.
+        # This read names no key, and needs the same role as a backup.
+        revision = 0 if self._is_stale else self._ask(address, [AUTH_STATUS, 0], self._timeout_s)[1]
+        command = [BACKUP_OPEN, {"stale": self._is_stale}]
+        opened = self._ask(address, command, max(self._timeout_s, OLDER_MEMBER_TIMEOUT_S))[1]
+        try:
+            made = self._wait_for_copy(address, opened)
+            # Such a member may have lost its store, and since the read the address may lead to another member.
+            if not made["cluster_id"]:
+                raise Unreachable("this member has no store, so its backup would be empty")
+            if made["revision"] < revision:
+                raise Unreachable(f"its copy has revision {made['revision']}, but the cluster is at {revision}")
+            self._download(address, made)
+            return made
+        finally:
+            with suppress(RaftKVError):  # then the member closes it after a while
+                self._ask(address, [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S)
+
+    def _wait_for_copy(self, address: str, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        copied_bytes, grown_at = 0, monotonic()
+        while "size_bytes" not in state:
+            if state["copied_bytes"] > copied_bytes:
+                copied_bytes, grown_at = state["copied_bytes"], monotonic()
+            stalled_s = monotonic() - grown_at
+            if stalled_s > max(self._timeout_s, STALL_S + state["expected_bytes"] / SLOWEST_BYTES_PER_S):
+                raise DeadlineExceeded(
+                    f"its copy of the store has made no progress for {stalled_s:.0f} s: check its disk"
+                )
+            self._progress("copy", copied_bytes, max(copied_bytes, state["expected_bytes"]))
+            state = self._ask(address, [BACKUP_WAIT, state["id"]], max(self._timeout_s, STALL_S))[1]
+        return state
+
+    def _download(self, address: str, made: Mapping[str, Any]) -> None:
+        checksum = 0
+        while self._written_bytes < made["size_bytes"]:
+            command = [BACKUP_READ, made["id"], self._written_bytes, PIECE_BYTES]
+            data = self._ask(address, command, max(self._timeout_s, STALL_S))[1]
+            if not data:
+                break
+            self._written_bytes += len(data)
+            checksum = crc32(data, checksum)
+            self._write(data)
+            self._progress("download", self._written_bytes, made["size_bytes"])
+        if (self._written_bytes, checksum) != (made["size_bytes"], made["checksum"]):
+            arrived = f"{self._written_bytes} of {made['size_bytes']} bytes arrived"
+            raise Corruption(f"{arrived}, or the checksum does not match: fetch it again")
+
+
+def _error_of_all(errors: Mapping[str, RaftKVError]) -> RaftKVError:
+    """One error with the reason of each member. Its code is that of the first member that had more to say than `unreachable`."""
+    chosen = min(errors.values(), key=lambda error: error.code == "unreachable")
+    # A member that knows no leader answers `not_leader`, whose text would send the reader to the leader for a backup.
+    reasons = {
+        address: "no leader confirms that it is current" if error.code == "not_leader" else error.message
+        for address, error in errors.items()
+    }
+    text = ", ".join(f"{address} ({reason})" for address, reason in reasons.items())
+    return from_code(
+        chosen.code, f"no member gave a backup: {text}", may_have_happened=False, details={"endpoints": reasons}
+    )

@@ -1,0 +1,156 @@
+"""A member without a store refuses every request of every protocol, and still says that it repairs itself."""
+
+import http.client
+import json
+import re
+
+import grpc
+import pytest
+
+import raftkv
+from raftkv.daemon.console.server import API, ROUTES, SESSION_ROUTES
+from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES
+from raftkv.daemon.http.server import PAGES
+from raftkv.replica.no_store import NoStore
+from raftkv.wire import commands, protocol
+from raftkv_jepsen.machines.cluster import SMALL_LOG
+from raftkv_jepsen.machines.waiting import wait_until
+
+from .harness.relay import grpc_target
+from .in_process import run_in_process
+from .test_auth import ENVIRONMENT, REQUESTS, ROOT, all_operations, found
+from .test_refusal import damage
+from .test_self_repair import MAGIC_AT, fill, store_of
+
+pytestmark = pytest.mark.integration
+
+# All that is answered. They are named here, so that an addition to the member's own lists fails this test.
+OPERATIONS = {protocol.PING, protocol.STATUS}
+PATHS = {"/": 200, "/status": 200, "/metrics": 200, "/version": 200, "/livez": 200, "/readyz": 503, "/health": 503}
+SERVICE = "/grpc.health.v1.Health/"
+
+
+def request(node, method, path, **headers):
+    connection = http.client.HTTPConnection(node.client_endpoint, timeout=10)
+    try:
+        body = b"{}" if method == "POST" else None
+        connection.request(method, path, body, {"Content-Type": "application/json", **headers})
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+    finally:
+        connection.close()
+
+
+def check_native_protocol(node):
+    unknown = 99_999
+    named = {number for name, number in vars(protocol).items() if name.isupper() and type(number) is int}
+    operations = (all_operations() | named | {unknown}) - OPERATIONS - {protocol.ACK}
+    asked = [REQUESTS.get(operation, [operation]) for operation in operations]
+    asked += [[command[0], commands.SERIALIZABLE, *command[2:]] for command in asked if command[0] in commands.READS]
+    asked += [[protocol.AUTHENTICATE, *ROOT], [protocol.BACKUP_OPEN, {"stale": True}]]
+    asked += [REQUESTS[commands.PUT]] * 3 + [REQUESTS[commands.GET]] * 3  # runs of these take a shorter way
+    with node.connect(login=None) as connection:
+        for command, request_id in zip(asked, connection.send(*asked), strict=True):
+            error = commands.error_of(connection.answer(request_id))
+            assert (error.code, error.message) == ("unreachable", NoStore.LOST.value), command
+        assert connection.call([protocol.PING]) == [commands.OK]
+        assert connection.hello_answer["cluster_id"], "a member that joins must not take the cluster for a new one"
+
+
+def check_etcd_protocols(node):
+    with grpc.insecure_channel(grpc_target(node.client_endpoint), options=[("grpc.enable_retries", 0)]) as channel:
+        for path in PROCEDURES:
+            responses = channel.stream_stream(path)(iter([b""]), timeout=10)
+            if path.startswith(SERVICE):
+                assert next(responses)
+                responses.cancel()
+                continue
+            with pytest.raises(grpc.RpcError) as refused:
+                next(responses)
+            assert refused.value.code() == grpc.StatusCode.UNAVAILABLE, path
+    for path in GATEWAY:
+        status, body = request(node, "POST", f"/v3{path}")
+        assert (status, json.loads(body)["code"]) == (503, grpc.StatusCode.UNAVAILABLE.value[0]), path
+    assert request(node, "GET", "/v3/watch", Upgrade="websocket", Connection="Upgrade")[0] == 503
+
+
+def check_http(node):
+    routes = [(method, API + path) for path, methods in (SESSION_ROUTES | ROUTES).items() for method in methods]
+    routes += [("GET", path) for path in (*PAGES, f"{API}events", "/console", "/console/app.js", "/of-a-later-version")]
+    for method, path in (*routes, ("POST", "/members")):
+        status, body = request(node, method, path, Accept="text/html")
+        if path in PATHS:
+            assert status == PATHS[path], (path, body)
+        else:
+            assert (status, json.loads(body)["message"]) == (503, NoStore.LOST.value), path
+
+
+def check_what_it_tells(node):
+    metrics = request(node, "GET", "/metrics")[1]
+    assert 'raftkv_problems{code="repairing"} 1.0' in metrics and "raftkv_has_store 0.0" in metrics
+    assert not re.search(r"^\w*(_revision|_db_\w*size\w*|_leases) ", metrics, re.MULTILINE)
+    page = request(node, "GET", "/status")[1]
+    assert not {"revision", "digest", "db_size_bytes", "db_size_in_use_bytes"} & json.loads(page).keys()
+    assert str(node.data_directory) not in page
+    assert re.findall(r"127\.0\.0\.1:\d+", page) == [node.client_endpoint]
+    for login in ({}, {"RAFTKV_USER": ROOT[0], "RAFTKV_PASSWORD": ROOT[1]}):
+        environment = {"RAFTKV_ENDPOINTS": node.client_endpoint, **login}
+        (row,) = json.loads(run_in_process("status", "-o", "json", environment=environment).stdout)
+        assert (row["name"], row["lacks"], row["revision"], row["db_size_bytes"]) == (node.name, "store", None, None)
+        assert f"repairing: {NoStore.LOST.value}" in run_in_process("doctor", environment=environment).stdout.decode()
+
+
+def check_recover_refuses(node):
+    before = sorted(node.data_directory.iterdir())
+    for flags, code, text in (((), 1, "has lost its store"), (("--without-log",), 2, "has no store")):
+        done = run_in_process("recover", "--data-dir", str(node.data_directory), "--yes", *flags, environment={})
+        assert (done.returncode, len(done.stderr.splitlines())) == (code, 1), done.stderr
+        assert text in done.stderr.decode() and b"restore a backup" in done.stderr
+    assert sorted(node.data_directory.iterdir()) == before
+
+
+def test_a_member_without_a_store_refuses_everything(make_cluster):
+    cluster = make_cluster(environment=SMALL_LOG | ENVIRONMENT).start()
+    fill(cluster)
+    found(cluster)
+    victim, *others = cluster.nodes
+    for node in cluster.nodes:
+        node.kill()
+    damage(store_of(victim), MAGIC_AT)
+    victim.start()
+    wait_until(lambda: "repairing" in victim.http_get("/metrics")[1], "the member to wait for a snapshot")
+    for check in (check_native_protocol, check_etcd_protocols, check_http, check_what_it_tells):
+        check(victim)
+    victim.kill()
+    check_recover_refuses(victim)
+
+    victim.start()
+    for node in others:
+        node.start()
+    login = {"user": ROOT[0], "password": ROOT[1], "timeout": 60}
+    with raftkv.Client(victim.client_endpoint, **login) as kv:
+        assert kv.get("a/1", stale=True) == b"1", "it logs in once the member has its users again"
+    with raftkv.Client(victim.client_endpoint) as kv, pytest.raises(raftkv.errors.UserEmpty):
+        kv.get("a/1", stale=True)
+
+
+def test_recover_rebuilds_a_lost_store_from_a_complete_log(cluster):
+    """It finds the other members in the log, and so refuses while they run."""
+    victim = cluster.followers()[0]
+    with raftkv.Client(cluster.endpoints) as kv:
+        kv.put("key", "value")
+    cluster.wait_applied_equal()
+    victim.kill()
+    for file in store_of(victim).parent.iterdir():
+        file.unlink()
+    recover = ("recover", "--data-dir", str(victim.data_directory), "--yes")
+    assert b"still running" in run_in_process(*recover, environment={}).stderr
+    assert not store_of(victim).exists()
+    for node in cluster.others(victim):
+        node.kill()
+    done = run_in_process(*recover, environment={})
+    assert done.returncode == 0, done.stderr
+    victim.start()
+    victim.wait_ready()
+    with raftkv.Client(victim.client_endpoint) as kv:
+        assert kv.get("key") == b"value"

@@ -1,0 +1,90 @@
+"""What `raftkv snapshot save` deletes in a folder of backups, and its line of progress."""
+
+import os
+import time
+
+import pytest
+
+from raftkv.limits import MIB, Limits
+from raftkv.store.backup import BackupWriter
+from raftkv.store.keyspace import META, TableChange
+from raftkv.store.lmdb_keyspace import LmdbKeyspace
+from raftkv.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
+from raftkv.wire.settings import Settings
+from raftkv_cli import backup_folder
+from raftkv_cli.commands import snapshot
+
+DAY_S = 86_400
+OURS, OTHER, THIRD = 1, 2, 3
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "backups").mkdir()
+    return tmp_path / "backups"
+
+
+def named(folder, days, pattern=backup_folder.FILE_NAME):
+    return folder / time.strftime(pattern, time.gmtime(time.time() - days * DAY_S))
+
+
+def save(path, cluster_id=OURS, revision=10, index=5):
+    store = path.parent.parent / f"store-{path.name}"
+    keyspace = LmdbKeyspace.open(str(store), Limits(map_bytes=16 * MIB))
+    state, cluster = load_state(keyspace), load_cluster(keyspace, Settings())
+    state.applied_index, state.revision, cluster.cluster_id = index, revision, cluster_id
+    keyspace.commit([TableChange(META, [(CLUSTER_KEY, cluster.pack()), (STATE_KEY, state.pack())], [])])
+    keyspace.close()
+    writer = BackupWriter(str(path))
+    writer.write(store.read_bytes())
+    writer.finish()
+    return path
+
+
+def test_keep_deletes_only_what_a_better_backup_replaces(folder):
+    new = save(named(folder, 8))  # it took longer than --keep
+    replaced = [save(named(folder, 9)), save(named(folder, 10), revision=9), save(named(folder, 11), OTHER, 70)]
+    recent = [save(named(folder, 6)), save(named(folder, -1))]
+    needed = {
+        save(named(folder, 12), revision=11): "revision 11",
+        save(named(folder, 13), revision=12): "revision 12",
+        save(named(folder, 14), OTHER, 80): "another cluster",
+        save(named(folder, 15), THIRD, 2): "another cluster",
+        save(named(folder, 16), cluster_id=0, index=0): "is empty",
+        named(folder, 17): "not a raftkv backup",
+    }
+    named(folder, 17).write_text("notes")
+    foreign = [
+        save(folder / name) for name in ("mine.rkv", "raftkv-2020-13-01T000000Z.rkv", "raftkv-2020-1-1T0000Z.rkv")
+    ]
+    foreign += [save(named(folder, 18, backup_folder.STALE_FILE_NAME)), named(folder, 19)]
+    foreign[-1].mkdir()
+    for _ in range(2):
+        kept = backup_folder.delete_expired(new, OURS, 10, 7 * DAY_S)
+        assert set(folder.iterdir()) == {new, *recent, *needed, *foreign}
+        assert kept.keys() == needed.keys() and all(reason in kept[file] for file, reason in needed.items())
+    assert not any(file.exists() for file in replaced)
+
+
+def test_only_parts_that_nobody_writes_are_deleted(folder):
+    writer = BackupWriter(str(named(folder, 1)))
+    (slow,) = folder.iterdir()
+    old = [named(folder, 2, f"{name}.part") for name in (backup_folder.FILE_NAME, backup_folder.STALE_FILE_NAME)]
+    foreign, recent = folder / "mine.part", named(folder, 0, f"{backup_folder.FILE_NAME}.part")
+    recent.touch()
+    for part in (slow, foreign, *old):
+        part.touch()
+        os.utime(part, (time.time() - DAY_S,) * 2)
+    backup_folder.delete_old_parts(folder)
+    assert set(folder.iterdir()) == {slow, foreign, recent}
+    writer.abandon()
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_progress_is_shown_only_on_a_terminal_and_wiped_at_the_end(monkeypatch, capsys, is_terminal):
+    monkeypatch.setattr(snapshot, "is_terminal", lambda: is_terminal)
+    monkeypatch.setattr(snapshot, "PROGRESS_SECONDS", 0)
+    with snapshot.ProgressLine() as line:
+        line.show("download", 512 * MIB, 3072 * MIB)
+    text = "downloading: 512.0 MiB of 3.0 GiB"
+    assert capsys.readouterr().err == (f"\r{text}\r\r{' ' * len(text)}\r" if is_terminal else "")

@@ -1,0 +1,126 @@
+"""Which member a backup comes from, and how long the client waits for it. The members are scripted, the time is virtual."""
+
+from zlib import crc32
+
+import pytest
+
+from raftkv.client import backup_blocking
+from raftkv.errors import Corruption, DeadlineExceeded, NoQuorum, NoSpace, NotLeader, PermissionDenied, Unreachable
+from raftkv.wire.commands import OK
+from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
+from raftkv.wire.users import AUTH_STATUS
+
+DATA = b"0123456789"
+REVISION = 22
+
+
+class Member:
+    """Without `reports` it is one of version 0.3.0, which copies whatever it has. `errors`: by operation, for its next requests."""
+
+    def __init__(self, *, reports=(), errors=None, **made):
+        self.made = {"id": 1, "size_bytes": len(DATA), "checksum": crc32(DATA), "revision": REVISION, "cluster_id": 5}
+        self.made |= made
+        self.reports, self.errors, self.asked = iter(reports), errors or {}, []
+
+    def answer(self, command):
+        self.asked.append(command[0])
+        if self.errors.get(command[0]) and (error := self.errors[command[0]].pop(0)):
+            raise error
+        if command[0] in (BACKUP_OPEN, BACKUP_WAIT):
+            copied_bytes = next(self.reports, None)
+            progress = {"id": 1, "copied_bytes": copied_bytes, "expected_bytes": 1_000_000_000}
+            return self.made if copied_bytes is None else progress
+        return DATA[command[2] :][:4] if command[0] == BACKUP_READ else REVISION
+
+
+class Run:
+    """Each request takes a second."""
+
+    def __init__(self, monkeypatch):
+        self.now_s, self.written, self.shown = 0.0, bytearray(), []
+        monkeypatch.setattr(backup_blocking, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(backup_blocking, "sleep", self.sleep)
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+
+    def __call__(self, *members, stale=False, can_restart=False):
+        def ask(address, command, timeout_s):
+            self.sleep(1)
+            return [OK, members[int(address)].answer(command)]
+
+        restart = self.written.clear if can_restart else None
+        download = backup_blocking.Download(
+            ask, self.written.extend, restart, lambda *shown: self.shown.append(shown), stale=stale, timeout_s=5
+        )
+        return download.run([str(number) for number in range(len(members))])
+
+
+@pytest.fixture
+def fetch(monkeypatch):
+    return Run(monkeypatch)
+
+
+UNFIT = {
+    "cut off": lambda: Member(errors={AUTH_STATUS: [NoQuorum()] * 9}),
+    "behind": lambda: Member(revision=REVISION - 1),
+    "without a store": lambda: Member(cluster_id=0),
+    "without room": lambda: Member(errors={BACKUP_OPEN: [NoSpace()]}),
+    "gone during the copy": lambda: Member(reports=[0] * 9, errors={BACKUP_WAIT: [Unreachable()] * 9}),
+    "stuck": lambda: Member(reports=[7] * 9_999),
+}
+
+
+@pytest.mark.parametrize("how", UNFIT)
+def test_an_unfit_member_is_passed_over(fetch, how):
+    assert fetch(UNFIT[how](), Member())["endpoint"] == "1"
+    assert fetch.written == DATA
+
+
+def test_the_error_names_every_member_with_its_reason(fetch):
+    with pytest.raises(NoQuorum, match=r"0 \(.*has no store.*\), 1 \(.*revision 21.*22\), 2 \(.*majority"):
+        fetch(UNFIT["without a store"](), UNFIT["behind"](), UNFIT["cut off"]())
+    assert not fetch.written
+
+
+def test_a_stale_backup_needs_no_quorum_but_a_store(fetch):
+    with pytest.raises(Unreachable, match="has no store"):
+        fetch(UNFIT["without a store"](), stale=True)
+    assert fetch(UNFIT["cut off"](), stale=True)["stale"]
+
+
+def test_an_election_is_waited_out(fetch):
+    fetch(Member(errors={AUTH_STATUS: [NotLeader()] * 2}))
+    assert fetch.written == DATA
+
+
+def test_a_missing_permission_ends_the_search(fetch):
+    second = Member()
+    with pytest.raises(PermissionDenied):
+        fetch(Member(errors={AUTH_STATUS: [PermissionDenied()]}), second)
+    assert not second.asked
+
+
+def test_a_copy_may_take_hours_while_it_grows(fetch):
+    fetch(Member(reports=range(10_000)))
+    assert fetch.now_s > 10_000 and fetch.written == DATA
+    assert (fetch.shown[1], fetch.shown[-1]) == (("copy", 1, 1_000_000_000), ("download", 10, 10))
+
+
+def test_a_stuck_copy_is_given_up_and_closed(fetch):
+    member = UNFIT["stuck"]()
+    with pytest.raises(DeadlineExceeded, match="no progress for 261 s"):
+        fetch(member)
+    assert member.asked[-1] == BACKUP_CLOSE
+
+
+@pytest.mark.parametrize("fault", [Unreachable, Corruption])
+def test_a_failed_download_begins_again_only_if_its_start_can_be_discarded(fetch, fault):
+    def failing():
+        return Member(checksum=1) if fault is Corruption else Member(errors={BACKUP_READ: [None, Unreachable()]})
+
+    with pytest.raises(fault):
+        fetch(failing(), Member())
+    fetch.written.clear()
+    assert fetch(failing(), Member(), can_restart=True)["endpoint"] == "1"
+    assert fetch.written == DATA
