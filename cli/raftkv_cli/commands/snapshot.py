@@ -77,6 +77,8 @@ def fetch(call: Call, write: Callable[[bytes], None], restart: Callable[[], None
         try:
             return client.backup(write, stale=is_stale, restart=restart, progress=line.show)
         except (NoQuorum, NotLeader) as error:
+            if is_stale:
+                raise
             advice = "if the cluster cannot get a quorum, --stale saves what a member has"
             raise type(error)(f"{error.message}; {advice}") from None
 

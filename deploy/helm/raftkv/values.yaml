@@ -22,7 +22,7 @@ monitoring: false
 # Every hour.
 backup:
   enabled: false
-  size: 100Gi
+  size: 100Gi  # each backup is as large as the data, and a week has 170
   keep: 7d
   # With `user` and `password` of a user with the role root, while authentication is on.
   loginSecretName: ""

@@ -1,6 +1,7 @@
 {{- if .Values.backup.enabled }}
-# Saves one member an hour and keeps a week. Old backups are deleted only after a new one was saved. Copy them to another
-# place, too: this volume can be lost with the cluster.
+# Saves a backup every hour and keeps a week. Old backups are deleted only after a new one was saved, so the volume needs room
+# for 170 files of the size of the data: 100Gi is enough for 600Mi. Copy them to another place, too: this volume can be lost
+# with the cluster.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -21,7 +22,7 @@ spec:
   successfulJobsHistoryLimit: 1
   jobTemplate:
     spec:
-      backoffLimit: 3
+      backoffLimit: 3  # the Service may lead the next attempt to another member
       activeDeadlineSeconds: 3000
       template:
         spec:
