@@ -107,6 +107,11 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
     """The store of a stopped member. If it has none, an empty one in memory, so that no file is created. Raises Corruption."""
     if not directory.store_file.exists():
         return Store.open(MemoryKeyspace(), limits)
+    # LMDB reads page by page, without read-ahead. From the disk that takes thirty times as long as this pass, which
+    # brings the file into the page cache.
+    with directory.store_file.open("rb") as file:
+        while file.read(MIB):
+            pass
     check_whole(str(directory.store_file), limits.map_bytes)
     return Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
 
