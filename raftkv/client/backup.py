@@ -71,14 +71,14 @@ class AsyncDownload:
             await sleep(ROUND_PAUSE_S)
 
     async def _fetch(self, address: str) -> Mapping[str, Any]:
-        # Up to version 0.3.0, a member copies whatever it has. After a linearizable read it has all acknowledged writes.
-        # This read names no key, and needs the same role as a backup.
-        revision = 0 if self._is_stale else (await self._ask(address, [AUTH_STATUS, 0], self._timeout_s))[1]
+        revision = 0 if self._is_stale else await self._current_revision(address)
         command = [BACKUP_OPEN, {"stale": self._is_stale}]
         opened = (await self._ask(address, command, max(self._timeout_s, OLDER_MEMBER_TIMEOUT_S)))[1]
         try:
+            if isinstance(revision, RaftKVError):
+                raise revision
             made = await self._wait_for_copy(address, opened)
-            # Such a member may have lost its store, and since the read the address may lead to another member.
+            # An older member may have lost its store, and since the read the address may lead to another member.
             if not made["cluster_id"]:
                 raise Unreachable("this member has no store, so its backup would be empty")
             if made["revision"] < revision:
@@ -88,6 +88,19 @@ class AsyncDownload:
         finally:
             with suppress(RaftKVError):  # then the member closes it after a while
                 await self._ask(address, [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S)
+
+    async def _current_revision(self, address: str) -> int | RaftKVError:
+        """The revision of a linearizable read. Up to version 0.3.0, a member copies whatever it has, so it must be asked first.
+
+        Raises the error of a member that is not current. A refusal of the read as such is returned: the request for the
+        backup will be refused as well, with a message that is about backups.
+        """
+        try:
+            return int((await self._ask(address, [AUTH_STATUS, 0], self._timeout_s))[1])  # it needs no key
+        except RaftKVError as error:
+            if error.retryable or error.code in REFUSED_LOGINS:
+                raise
+            return error
 
     async def _wait_for_copy(self, address: str, state: Mapping[str, Any]) -> Mapping[str, Any]:
         copied_bytes, grown_at = 0, monotonic()

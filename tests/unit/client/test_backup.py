@@ -63,6 +63,7 @@ def fetch(monkeypatch):
 
 UNFIT = {
     "cut off": lambda: Member(errors={AUTH_STATUS: [NoQuorum()] * 9}),
+    "unable to read": lambda: Member(errors={AUTH_STATUS: [Corruption()]}),
     "behind": lambda: Member(revision=REVISION - 1),
     "without a store": lambda: Member(cluster_id=0),
     "without room": lambda: Member(errors={BACKUP_OPEN: [NoSpace()]}),
@@ -97,7 +98,7 @@ def test_an_election_is_waited_out(fetch):
 def test_a_missing_permission_ends_the_search(fetch):
     second = Member()
     with pytest.raises(PermissionDenied):
-        fetch(Member(errors={AUTH_STATUS: [PermissionDenied()]}), second)
+        fetch(Member(errors={AUTH_STATUS: [PermissionDenied()], BACKUP_OPEN: [PermissionDenied()]}), second)
     assert not second.asked
 
 
