@@ -17,7 +17,7 @@ class NoStore(Enum):
     """Why a member has no store. The value is the text for clients and operators."""
 
     LOST = "the store of this member was damaged: it waits for a snapshot from the leader"
-    REPLAYING = "this member rebuilds its store from its log"
+    REPLAYING = "this member rebuilds its store from its log, and may need a leader to confirm the last entries"
     JOINING = "this member is new, and has not received the data of the cluster yet"
     FOUNDING = "this member has no data yet: its cluster has had no leader, or this member has not reached it"
 

@@ -66,7 +66,7 @@ def complete(member: Mapping[str, Any]) -> dict[str, Any]:
     document["errors"] = document["errors"] or []
     if document["role"] == UNREACHABLE:
         document.update((field, None) for field in FIELDS if field not in ALWAYS_KNOWN)
-    elif member.get("lacks") == "store":
+    elif member.get("lacks") == "store" or member.get("revision") == 0:  # the revisions of a store begin with 1
         document.update(revision=None, db_size_bytes=None)
     document["id_text"] = None if document["id"] is None else str(document["id"])
     return {**document, **{name: value for name, value in member.items() if name not in document}}

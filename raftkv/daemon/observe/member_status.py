@@ -191,7 +191,7 @@ class MemberStatusView:
             "commit_index": raft.commit_index,
             "applied_index": store.applied_index,
             "last_index": raft.log.last_index,
-            "lacks": "store" if self._service.no_store else "entries" if raft.lacks_before else "",
+            "lacks": self._lacks(),
             "revision": store.revision,
             "digest": store.digest,
             "digest_agreed_index": self._member.replica.digests.agreed_index,
@@ -206,6 +206,12 @@ class MemberStatusView:
             "cluster_name": self._member.cluster_name,
             "errors": self.errors(),
         }
+
+    def _lacks(self) -> str:
+        """What is missing of this member's data. A store that is rebuilt from a damaged log waits for entries."""
+        if self._raft.lacks_before and not self._raft.lacks_store:
+            return "entries"
+        return "" if self._service.no_store is None else "store"
 
     def space_bytes(self) -> tuple[int, int] | None:
         """Free space and size of the disk. None if it does not answer: the log reports that, and the rest is needed all the more."""
