@@ -185,8 +185,8 @@ class AsyncClient(AsyncVerbs):
             self._lane_dispatchers.append(dispatcher)
         return Lane(dispatcher.submit, asyncio.Lock())
 
-    async def _ask(self, address: str | None, command: Command, timeout: float | None) -> Answer:
-        return await self._bind().ask(address or self.endpoints[0], command, timeout, LONG_READ)
+    async def _ask(self, address: str, command: Command, timeout: float | None) -> Answer:
+        return await self._bind().ask(address, command, timeout, LONG_READ)
 
     async def _ask_status(
         self, addresses: Sequence[str], timeout: float | None

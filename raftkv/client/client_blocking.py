@@ -184,8 +184,8 @@ class Client(Verbs):
             self._lane_dispatchers.append(dispatcher)
         return Lane(dispatcher.call, threading.RLock())
 
-    def _ask(self, address: str | None, command: Command, timeout: float | None) -> Answer:
-        return self._dispatcher.ask(address or self.endpoints[0], command, timeout, LONG_READ)
+    def _ask(self, address: str, command: Command, timeout: float | None) -> Answer:
+        return self._dispatcher.ask(address, command, timeout, LONG_READ)
 
     def _ask_status(self, addresses: Sequence[str], timeout: float | None) -> list[Mapping[str, Any] | RaftKVError]:
         replies: list[Mapping[str, Any] | RaftKVError] = []

@@ -38,12 +38,12 @@ from raftkv.daemon.storage.self_repair import free_space, on_whole, put_store_as
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
 from raftkv.daemon.upkeep import JobUpkeep
-from raftkv.errors import ClusterMismatch, ConfigError, DiskFailure, NoSpace, Overloaded, ShuttingDown, TransferRefused
+from raftkv.errors import ClusterMismatch, ConfigError, DiskFailure, NoSpace, ShuttingDown, TransferRefused
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.node import Raft
 from raftkv.replica.reconfiguration import name_of
 from raftkv.replica.replica import Replica
-from raftkv.replica.service import LACKS_STORE, LEADER, Service
+from raftkv.replica.service import LEADER, Service
 from raftkv.replica.system_proposals import BootstrapRecord
 from raftkv.transport.handshake import FOUNDED, UNKNOWN, Refused
 from raftkv.transport.handshake import Identity as PeerIdentity
@@ -245,8 +245,6 @@ class Member:
                 files, identity, store, initial, config.limits, may_repair=config.self_repair, store_damage=store_damage
             )
             report_log(directory.path, recovered)
-            if saved.lacks_store:
-                self.storage.refusal = Overloaded(LACKS_STORE)
             on_error.pop_all()
         return wal, saved
 

@@ -12,7 +12,7 @@ from typing import Any, Callable, Final, Sequence, cast
 
 import msgpack
 
-from raftkv.daemon.api.admin import HANDLERS, MemberAdmin, answer_bytes, handle_admin_request
+from raftkv.daemon.api.admin import HANDLERS, AdminRequest, MemberAdmin, answer_bytes, handle_admin_request
 from raftkv.daemon.api.answer_budget import AnswerBudget, AnswerHolder
 from raftkv.daemon.api.buffer_budget import SMALL_BYTES, BufferBudget, BufferingConnection
 from raftkv.daemon.api.native_watch import WATCHING, NativeWatches
@@ -54,8 +54,10 @@ from raftkv.wire.protocol import (
     AUTHENTICATE,
     FORWARD,
     HELLO,
+    PING,
     PREFACE,
     PROTOCOL_VERSION,
+    STATUS,
     check_keep_alive,
     check_session,
     new_packer,
@@ -90,6 +92,9 @@ CLOSE_TIMEOUT_S = 1.0  # then a connection ends whose client does not read its l
 _DECODED_MAX: Final = 1024  # requests that are decoded at once: they take more memory than their bytes
 _SINGLES_PER_CHECK: Final = 16  # requests until it is checked whether the next ones have to wait
 _LARGE_READ_BYTES: Final = 32 * 1024
+
+WITHOUT_STORE: Final = frozenset({ACK, PING, STATUS})
+"""What a member without a store takes after the HELLO (replica/no_store.py). It refuses all other operations."""
 
 UNREADABLE: Final = (
     ValueError,
@@ -325,7 +330,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         Returns the number of messages that were taken. Others have to wait, because these took long or want much.
         """
         count, start = len(messages), 0
-        if count <= 2:
+        if count <= 2 or self._service.no_store is not None:
             for message in messages:
                 self._receive(message)
             return count
@@ -381,12 +386,22 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if operation != HELLO:
                 raise ProtocolError("the first request of a connection must be HELLO")
             self._greet(request_id, command)
+        elif self._service.no_store is not None and operation not in WITHOUT_STORE:
+            self._refuse_without_store(request_id, operation)
         elif operation in CLIENT_WRITES:
             self._receive_write(request_id, timeout_ms, command)
         elif operation in READS:
             self._receive_read(request_id, timeout_ms, command)
         else:
             self._receive_other(request_id, timeout_ms, command)
+
+    def _refuse_without_store(self, request_id: int, operation: int) -> None:
+        refusal = self._service.refusal_without_store()
+        assert refusal is not None, "this member has no store"
+        if operation == AUTHENTICATE:
+            # The client keeps the connection, to ask for the status. It must not act as the user of its certificate later.
+            self._caller = ANONYMOUS
+        self._answer_now(request_id, failure(refusal))
 
     def _receive_write(self, request_id: int, timeout_ms: int, command: Command) -> None:
         if not count_plain_puts((command,), 0, self._key_bytes_max, self._plain_value_bytes_max):
@@ -428,7 +443,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._in_flight += 1
             self._in_flight_bytes += size_bytes
             done: Callable[[Answer], None] = partial(self._on_admin_answer, request_id, size_bytes)
-            handle_admin_request(self._member, self._service, command, timeout_ms, done, self._caller)
+            request = AdminRequest(command, timeout_ms, done, self._caller, self._is_lost)
+            handle_admin_request(self._member, self._service, request)
         elif operation == AUTHENTICATE:
             self._receive_login(request_id, command)
         elif operation == FORWARD:
@@ -443,6 +459,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._watches.receive(request_id, timeout_ms, command)
         else:
             self._answer_now(request_id, failure(Unsupported(f"operation {operation} is not known here")))
+
+    def _is_lost(self) -> bool:
+        return self._transport is None
 
     def _on_admin_answer(self, request_id: int, size_bytes: int, answer: Answer) -> None:
         self._in_flight -= 1
