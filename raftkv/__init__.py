@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from raftkv.recipes.semaphore import AsyncSemaphore as AsyncSemaphore
     from raftkv.recipes.semaphore import Semaphore as Semaphore
 
-__version__ = "0.3.0"
+__version__ = "0.3.1"
 
 _NAMES = {
     "client.guarded": "AsyncGuarded",

@@ -2,7 +2,7 @@
 
 Each surface-X.Y.json is what a release offers, made by record_surface.py, whose header says how to record the next one. Additions are allowed, and so is
 another name for a class or a function that is reached as before. When this test fails, keep the old name or argument beside the new one.
-Recordings are not edited to make it pass: only a result that was wrong may change, and the commit says why.
+Recordings are not edited to make it pass: only a result that was wrong may change, and CORRECTED says why.
 """
 
 import ast
@@ -12,6 +12,7 @@ import importlib
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 from collections import deque
@@ -24,6 +25,19 @@ from .record_surface import Library, all_members
 
 HERE = Path(__file__).parent
 RECORDINGS = sorted(HERE.glob("surface-*.json"))
+
+CORRECTED = {
+    r'requests / .*take\("k"': "a take reads first: the answer with a value of 1 MiB could not be repeated, and its key was lost",
+    r"served / keys / .+/(bell|[dpt]/[^/]+|[sw]/.+) / value is gone": (
+        "these keys were empty, so the upkeep could not tell them from those of other programs; no release reads their values"
+    ),
+    r"served / keys / .+/k/\d+ is gone": "its value named a lease that could be another user's; older clients still write their own",
+}
+"""Differences from a recording that correct a fault, each with its reason. tests/upgrade shows that old clients work beside them."""
+
+
+def uncorrected(problems):
+    return [problem for problem in problems if not any(re.match(pattern, problem) for pattern in CORRECTED)]
 
 
 def recorded(path):
@@ -45,14 +59,14 @@ def test_nothing_of_a_release_is_gone(path):
     old, new = recorded(path), current("rest")
     problems = LibraryComparison(old["library"], new["library"]).problems()
     for section in sorted(old.keys() - {"release", "library", "served"}):
-        problems += differences(old[section], new[section], section)
+        problems += uncorrected(differences(old[section], new[section], section))
     assert not problems, "\n" + "\n".join(problems)
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
 def test_a_member_serves_what_it_served(path):
-    problems = list(differences(recorded(path)["served"], current("served")["served"], "served"))
+    problems = uncorrected(differences(recorded(path)["served"], current("served")["served"], "served"))
     assert not problems, "\n" + "\n".join(problems)
 
 

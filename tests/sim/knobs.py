@@ -127,7 +127,7 @@ DISASTERS = (
     "client_gone",
 )
 
-REPAIRS = ("old_damage", "copied_twice", "rollback", "unmounted")
+REPAIRS = ("old_damage", "copied_twice", "rollback", "unmounted", "administration")
 
 FATES = ("dead", "cut off", "full disk", "slow disk", "deaf", "mute")
 
@@ -203,6 +203,6 @@ def with_bounds_on_snapshots(knobs: Knobs, random: Random) -> Knobs:
 
 
 def with_repairs(knobs: Knobs, random: Random) -> Knobs:
-    """Members are damaged again and again, and operators copy and roll back meanwhile."""
+    """Members are damaged again and again, and operators copy, roll back, forget volumes and make backups meanwhile."""
     rot = () if knobs.spares else ("bit_rot", "bit_rot")
     return replace(knobs, disasters=(*knobs.disasters, *rot, *random.sample(REPAIRS, random.randint(1, len(REPAIRS)))))

@@ -8,6 +8,7 @@ from functools import partial
 from itertools import combinations
 from typing import TYPE_CHECKING, Callable
 
+from raftkv.errors import RaftKVError
 from raftkv.raft.messages import Configuration
 from raftkv.raft.quorum import has_quorum
 from raftkv.replica.reconfiguration import NewMember, Request
@@ -19,6 +20,7 @@ from .network import CLIENT_PLACES
 
 if TYPE_CHECKING:
     from .machine import Machine
+    from .process import Process
     from .world import World
 
 OUTAGE_US = 2_000_000  # mean length of a disaster that heals
@@ -35,6 +37,7 @@ class Nemesis:
         self._over = False
         self._leaps = 0
         self.newcomer: NodeId = 0  # whose id the cluster is about to draw
+        self.backups = 0  # that were given
         self.struck: dict[str, int] = {}
 
     def start(self) -> None:
@@ -361,6 +364,31 @@ class Nemesis:
                 lists[kind].append(self._world.machines[node_id].name)
         return Request(**{kind: tuple(names) for kind, names in lists.items()})
 
+    def _administer(self, machine: "Machine") -> None:
+        """An operator asks every member for a backup and for administration, whatever state it is in."""
+        for asked in self._machines():
+            if asked.process is not None:
+                asked.input(asked.process, self._ask_for_backup, asked.process, self._random.random() < 0.3)
+
+    def _ask_for_backup(self, process: "Process", stale: bool) -> None:
+        checks, name = self._world.checks, process.machine.name
+        floor = checks.acknowledged_index
+
+        def check_store(what: str) -> None:
+            if process.raft.lacks_store or not process.storage.store.cluster_id:
+                checks.violate(f"{name} {what} without a store")
+
+        def on_confirmed(refusal: RaftKVError | None) -> None:
+            if refusal is None:
+                check_store("gives a backup")
+                checks.on_answered(process, 0 if stale else floor)
+                self.backups += 1
+
+        if process.service.refusal_without_store() is None:
+            check_store("answers an administrator")
+        process.service.confirm_backup(on_confirmed, stale=stale)
+        process.turn()
+
     def _lose_client(self, machine: "Machine") -> None:
         """A client ends in the middle of its calls; another one starts."""
         self._world.replace_client(self._random.randrange(len(self._world.clients)))
@@ -389,6 +417,7 @@ DISASTERS: dict[str, "Callable[[Nemesis, Machine], None]"] = {
     "drift": Nemesis._drift,
     "reset": Nemesis._reset,
     "transfer": Nemesis._transfer,
+    "administration": Nemesis._administer,
     "client_gone": Nemesis._lose_client,
     "membership": Nemesis._change_members,
 }

@@ -32,6 +32,8 @@ DEMANDED = (
     "snapshot that drops the membership",
     "silence taken for an empty member",
     "takes share a session",
+    "backup without a quorum",
+    "empty store taken for true",
 )
 
 

@@ -7,6 +7,7 @@ seed is a whole history.
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 from raftkv.wire.commands import RANGE, TXN
 
 from .__main__ import replay_of
+from .knobs import REPAIRS, draw_knobs
 from .takes import LARGE_BYTES
 from .world import World
 
@@ -61,6 +63,22 @@ def test_five_seeds_with_users():
     managed, refused = sum(each.managed for each in users), sum(each.refused for each in users)
     enabled = sum(each.is_on for each in users)
     assert enabled >= 4 and managed > 50 and refused > 100, (enabled, managed, refused)
+
+
+def test_five_seeds_with_repairs():
+    """Members were repaired more than once, and backups were given in between."""
+    worlds = []
+    for seed in range(5):
+        knobs = draw_knobs(World.stream_of(seed, "knobs"))
+        disasters = ("bit_rot", "bit_rot", "bit_rot", "power_loss", *REPAIRS)
+        knobs = replace(knobs, spares=0, clients=2, think_us=100_000, nemesis_us=300_000, disasters=disasters)
+        worlds.append(World(seed, knobs))
+        worlds[-1].run()
+    machines = [machine for world in worlds for machine in world.machines.values()]
+    assert any(machine.damage.repairs > 1 for machine in machines) and any(
+        machine.observed.lost for machine in machines
+    )
+    assert sum(world.nemesis.backups for world in worlds) > 5
 
 
 def test_three_seeds_with_everything():

@@ -9,6 +9,8 @@ from raftkv.limits import Limits
 from raftkv.raft.config import SavedState
 from raftkv.raft.messages import HardState
 from raftkv.raft.state import State
+from raftkv.replica.no_store import NoStore, StoreCheck
+from raftkv.replica.service import Service
 from raftkv.store.store import Store
 from raftkv.wal import damage, frame, mark, recovery, vote
 from raftkv.wal.disk import Disk, File
@@ -365,4 +367,37 @@ def lost_store_taken_for_a_new_one() -> Iterator[None]:
         original(self, replace(saved, lacks_store=False))
 
     with swapped(State, "_restart_from", restart_from):
+        yield
+
+
+@bug(
+    "backup without a quorum",
+    "a member gives a backup of whatever it has applied",
+    "a backup has every write that was acknowledged before it was asked for",
+    knobs={"disasters": ("administration", "isolate_leader"), "nemesis_us": 150_000},
+)
+def backup_without_a_quorum() -> Iterator[None]:
+    original = Service.confirm_backup
+
+    def confirm_backup(self: Service, done: Any, *, stale: bool = False) -> None:
+        original(self, done, stale=True)
+
+    with swapped(Service, "confirm_backup", confirm_backup):
+        yield
+
+
+@bug(
+    "empty store taken for true",
+    "a member that waits for a snapshot answers administrators from its empty store",
+    "a member without a store refuses everything",
+    knobs={**CRASHES, "spares": 0, "disasters": ("administration", "bit_rot")},
+    limits=SMALL_LOG,
+)
+def empty_store_taken_for_true() -> Iterator[None]:
+    original = StoreCheck.why_missing
+
+    def why_missing(self: StoreCheck) -> NoStore | None:
+        return None if self._raft.lacks_store else original(self)
+
+    with swapped(StoreCheck, "why_missing", why_missing):
         yield
