@@ -95,20 +95,8 @@ class Member:
         if config.join and not self._has_data:
             self._set_founding(FoundingWait(membership, config.found_without, self.peers.statistics, loop.time))
 
-        storage, journal = self.storage, self.journal
-        self.backups = Backups(
-            storage, directory.snapshots_path, loop=loop, journal_durable_index=lambda: journal.durable_index
-        )
-        self.defragmentation = Defragmentation(
-            storage,
-            directory,
-            loop=loop,
-            limits=config.limits,
-            raft=self.raft,
-            journal_durable_index=lambda: journal.durable_index,
-        )
-        self.directory_watch = DirectoryWatch(directory, membership, lambda: wal.segments, self._store_version)
-        journal.check_files = self.directory_watch.check_log
+        self._make_maintenance(wal)
+        storage = self.storage
         self.authenticator = Authenticator(
             storage, self.service, config.limits, loop=loop, allow_insecure_peers=config.allow_insecure_peers
         )
@@ -296,6 +284,23 @@ class Member:
         )
         self.replica_loop.before_first_election = self._check_founding
         self.replica_loop.on_housekeeping = self._on_housekeeping
+
+    def _make_maintenance(self, wal: Wal) -> None:
+        """The parts that copy, rewrite and watch the member's files."""
+        storage, journal, directory = self.storage, self.journal, self.directory
+        self.backups = Backups(
+            storage, directory.snapshots_path, loop=self._loop, journal_durable_index=lambda: journal.durable_index
+        )
+        self.defragmentation = Defragmentation(
+            storage,
+            directory,
+            loop=self._loop,
+            limits=self.config.limits,
+            raft=self.raft,
+            journal_durable_index=lambda: journal.durable_index,
+        )
+        self.directory_watch = DirectoryWatch(directory, self.membership, lambda: wal.segments, self._store_version)
+        journal.check_files = self.directory_watch.check_log
 
     def _new_service(self) -> Service:
         membership, config = self.membership, self.config
