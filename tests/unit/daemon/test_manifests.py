@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import raftkv
 from raftkv.daemon.config import DaemonConfig, load_config
 
 PROJECT = Path(__file__).parents[3]
@@ -72,5 +73,5 @@ def test_kustomize_renders(folder: str) -> None:
         assert {"ServiceMonitor", "CronJob"} <= set(kinds)
         assert "targetLabel: instance" in made.stdout, "alerts name the pod"
         assert made.stdout.count("scheme: HTTPS") == 3
-        assert made.stdout.count("image: registry.example.com/raftkv:0.3.0") == 2
+        assert made.stdout.count(f"image: registry.example.com/raftkv:{raftkv.__version__}") == 2
         assert "storageClassName: local-ssd" in made.stdout
