@@ -9,10 +9,6 @@ REPLACE_MEMBER: Final = (
     "replace this member: run `raftkv member remove NAME`, delete its data directory and start it with --join"
 )
 
-# A process that runs no member begins its refusals with one of these, and `raftkv doctor` recognizes them.
-WAITS_TO_JOIN: Final = "this member has no data, and waits to join the cluster"
-DIRECTORY_LOST: Final = "this member has lost its data directory"
-
 DISK_FULL: Final = "the disk is full: free space on it"
 
 

@@ -3,7 +3,7 @@
 from typing import Any, Container, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
-from raftkv.repairs import DIRECTORY_LOST, WAITS_TO_JOIN
+from raftkv.wire.protocol import DIRECTORY_LOST, WAITS_TO_JOIN
 
 PROBLEM, NOTICE = "problem", "notice"
 UNREACHABLE = "unreachable"

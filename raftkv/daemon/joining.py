@@ -50,10 +50,10 @@ from raftkv.errors import (
     Unsupported,
     UserEmpty,
 )
-from raftkv.repairs import REPLACE_MEMBER, WAITS_TO_JOIN
+from raftkv.repairs import REPLACE_MEMBER
 from raftkv.transport.addresses import split_address
 from raftkv.wire.commands import OK, Answer, Command, error_of
-from raftkv.wire.protocol import AUTHENTICATE, CHANGE_MEMBERS, HELLO, MEMBERS, PREFACE, hello_options
+from raftkv.wire.protocol import AUTHENTICATE, CHANGE_MEMBERS, HELLO, MEMBERS, PREFACE, WAITS_TO_JOIN, hello_options
 
 log = logging.getLogger("raftkv.joining")
 

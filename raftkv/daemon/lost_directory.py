@@ -21,9 +21,9 @@ from raftkv.daemon.standby import Standby
 from raftkv.daemon.storage.data_directory import TEMPORARY_SUFFIX
 from raftkv.daemon.storage.foreign_content import RESCUED_PREFIX
 from raftkv.errors import ConfigError, NoSpace, RaftKVError
-from raftkv.repairs import DIRECTORY_LOST
 from raftkv.store.backup import trailer
 from raftkv.store.lmdb_keyspace import sync_directory
+from raftkv.wire.protocol import DIRECTORY_LOST
 
 log = logging.getLogger("raftkv.directory")
 

@@ -210,7 +210,10 @@ class Service:
         self._state_machine = state_machine
         self._limits = limits
         self._redirects = Redirects(raft, state_machine, bootstrap.names)
-        self._store_check: StoreCheck | None = StoreCheck(raft, state_machine)  # None once there is a store
+        self._store_check = StoreCheck(raft, state_machine)  # None once there is a store
+        self.may_lack_store = (
+            True  # until `no_store` has once been None; the hot path reads it first and saves that call
+        )
         self._version_gate = VersionGate(state_machine)
         self._proposed_writes = ProposedWrites()
         self._pending_reads = PendingReads(first_read_context)
@@ -250,11 +253,8 @@ class Service:
     @property
     def no_store(self) -> NoStore | None:
         """Why this member has no store (no_store.py); None if it has one."""
-        if self._store_check is None:
-            return None
-        why = self._store_check.why_missing()
-        if why is None:
-            self._store_check = None
+        why = self._store_check.why_missing() if self.may_lack_store else None
+        self.may_lack_store = why is not None
         return why
 
     def refusal_without_store(self) -> RaftKVError | None:
@@ -292,7 +292,7 @@ class Service:
         refusal: RaftKVError | None = None
         if self.is_closing:
             refusal = self._redirects.shutting_down()
-        elif self.no_store is not None:
+        elif self.may_lack_store and self.no_store is not None:
             refusal = self.refusal_without_store()
         elif raft.leader == NO_NODE:
             refusal = self.not_leader_error()
@@ -609,7 +609,7 @@ class Service:
             return self._refusal_on_follower()
         if self.write_block is not None or group.commands[0][0] in SYSTEM_WRITES:
             return self.write_block  # members' own writes are few, and must get through when clients send too much
-        if self.no_store is not None:
+        if self.may_lack_store and self.no_store is not None:
             return self.refusal_without_store()  # only now, because the write that founds the cluster needs no store
         queue, proposals = self._write_queue, self._proposed_writes
         commands = proposals.pending_commands + queue.pending_commands + len(group.commands)

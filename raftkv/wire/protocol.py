@@ -139,3 +139,8 @@ def check_keep_alive(command: list[Any], leases_max: int) -> None:
         raise InvalidRequest(f"KEEP_ALIVE needs a list of 1 to {leases_max} lease ids (keep_alive_leases_max)")
     if not all(type(lease_id) is int and -(2**63) <= lease_id < 2**63 for lease_id in ids):
         raise InvalidRequest("the id of a lease must be a 64-bit integer")
+
+
+# A process that runs no member begins its refusals with one of these texts, and `raftkv doctor` recognizes them.
+WAITS_TO_JOIN: Final = "this member has no data, and waits to join the cluster"
+DIRECTORY_LOST: Final = "this member has lost its data directory"

@@ -102,10 +102,10 @@ def check_what_it_tells(node):
 
 def check_recover_refuses(node):
     before = sorted(node.data_directory.iterdir())
-    for flags, code, text in (((), 1, "has lost its store"), (("--without-log",), 2, "has no store")):
+    for flags in ((), ("--without-log",)):
         done = run_in_process("recover", "--data-dir", str(node.data_directory), "--yes", *flags, environment={})
-        assert (done.returncode, len(done.stderr.splitlines())) == (code, 1), done.stderr
-        assert text in done.stderr.decode() and b"restore a backup" in done.stderr
+        assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr
+        assert b"has lost its store" in done.stderr and b"restore a backup" in done.stderr
     assert sorted(node.data_directory.iterdir()) == before
 
 

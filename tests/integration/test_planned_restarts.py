@@ -92,7 +92,10 @@ def test_an_idle_leader_transfers_to_a_member_that_stays(cluster):
     """All followers have the same log, and the one that has just stopped counts as active."""
     leader = cluster.leader()
     ids = {name: status["id"] for name, status in cluster.statuses().items()}
-    for follower in sorted(cluster.others(leader), key=lambda node: ids[node.name])[:2]:
+    for place in range(2):
+        follower = sorted(cluster.others(leader), key=lambda node: ids[node.name])[
+            place
+        ]  # the leader changes each time
         staying = cluster.others(leader, follower)
         with (
             raftkv.Client(",".join(node.client_endpoint for node in staying)) as kv,

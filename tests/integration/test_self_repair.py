@@ -279,7 +279,7 @@ def test_the_only_member_of_a_cluster(make_cluster):
         node.start()
         node.wait_ready()
         assert node.own_dump() == data
-    node.kill()
+    assert node.terminate() == 0  # after a kill, the pages of the last commit may have no checksums yet
     damage(store_of(node), place_in_store(draw, store_of(node)))
     last_words(node.start())
     assert "restore a backup" in node.daemon.log_text()

@@ -330,7 +330,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         Returns the number of messages that were taken. Others have to wait, because these took long or want much.
         """
         count, start = len(messages), 0
-        if count <= 2 or self._service.no_store is not None:
+        if count <= 2 or self._service.may_lack_store:
             for message in messages:
                 self._receive(message)
             return count
@@ -386,7 +386,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if operation != HELLO:
                 raise ProtocolError("the first request of a connection must be HELLO")
             self._greet(request_id, command)
-        elif self._service.no_store is not None and operation not in WITHOUT_STORE:
+        elif self._service.may_lack_store and self._service.no_store is not None and operation not in WITHOUT_STORE:
             self._refuse_without_store(request_id, operation)
         elif operation in CLIENT_WRITES:
             self._receive_write(request_id, timeout_ms, command)

@@ -27,6 +27,7 @@ from raftkv.errors import ConfigError, Corruption, NoSpace
 from raftkv.limits import MIB, Limits
 from raftkv.raft.configurations import decode_configuration
 from raftkv.raft.messages import Configuration, HardState, SnapshotMeta
+from raftkv.repairs import REPLACE_MEMBER
 from raftkv.store.backup import BackupInfo, extract, inspect
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
@@ -117,7 +118,14 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
     with directory.store_file.open("rb") as file:
         while file.read(MIB):
             pass
-    check_whole(str(directory.store_file), limits.map_bytes)
+    try:
+        check_whole(str(directory.store_file), limits.map_bytes)
+    except Corruption as error:
+        # Recovery is for a cluster without a majority, in which this member cannot be replaced.
+        found = error.message.partition(f": {REPLACE_MEMBER}")[0]
+        raise Corruption(
+            f"{found}, so this member has lost its store: {OTHER_SOURCES}", details={"found": found}
+        ) from error
     return Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
 
 
