@@ -82,6 +82,7 @@ class Wal:
         "_vote",
         "_vote_file",
         "_zeroed_until",
+        "active_path",
     )
 
     def __init__(self, disk: Disk, directory: str, identity: Identity, limits: Limits, tail: Tail) -> None:
@@ -91,6 +92,7 @@ class Wal:
         self._segment_bytes = limits.wal_segment_bytes
         self._closed = tail.closed
         self._active = tail.active
+        self.active_path = join(directory, tail.active.name)  # of the file that the last sync has written
         self._file = tail.file
         self._offset = self._zeroed_until = tail.offset
         self._batch_number = tail.batch
@@ -487,6 +489,7 @@ class Wal:
         self._active.last_index = state.last_index
         self._closed.append(self._active)
         self._active, self._file = active, file
+        self.active_path = join(self._directory, active.name)
         self._offset = self._zeroed_until = written
         self._on_synced(batch, checksum)
         return written

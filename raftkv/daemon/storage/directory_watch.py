@@ -1,12 +1,12 @@
 """Notices that the files of a running member were deleted, moved or replaced.
 
 Open files keep working without their path, so such a member would acknowledge writes that its next start does not find.
-The newest file of the log is therefore looked up after every sync, before the sync counts, which costs one `stat`. The
-other files are looked up twice a second. Only a missing or different file counts: an error of the disk proves nothing.
+The journal therefore looks up the newest file of the log after every sync, before the sync counts, which costs one `stat`.
+The other files are looked up twice a second. Only a missing or different file counts: an error of the disk proves nothing.
 """
 
 import os
-import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Callable, Final, TypeAlias
 
@@ -16,7 +16,6 @@ from raftkv.errors import Corruption, DiskFailure
 from raftkv.wal.disk import RealDisk
 from raftkv.wal.recovery import list_segments
 
-LISTING_SECONDS: Final = 0.5
 NO_STORE: Final = object()
 
 _FileId: TypeAlias = tuple[int, int]  # device and inode
@@ -50,8 +49,6 @@ class DirectoryWatch:
         self._store_seen: object = None
         self._store_id: _FileId | None = None
         self._segments: dict[str, _FileId | None] = {}  # by path
-        self._newest = ""
-        self._list_at = 0.0
         self._list_log()
         self.check_others()
 
@@ -63,18 +60,10 @@ class DirectoryWatch:
         except OSError:
             return False
 
-    def check_log(self, thoroughly: bool) -> None:
-        """Check the newest file of the log, and from time to time the others. Nothing may use the log meanwhile."""
-        try:
-            if (
-                thoroughly
-                or self._count_segments() != len(self._segments)
-                or _identify(self._newest) != self._segments[self._newest]
-                or time.monotonic() >= self._list_at
-            ):
-                self._list_log()
-        except OSError:
-            return
+    def check_log(self) -> None:
+        """Check all files of the log. Nothing may use the log meanwhile."""
+        with suppress(OSError):
+            self._list_log()
 
     def _list_log(self) -> None:
         """The log adds and deletes files itself. So only its own count says whether one is missing."""
@@ -87,8 +76,7 @@ class DirectoryWatch:
         is_replaced = any(self._segments.get(path, file_id) != file_id for path, file_id in found.items())
         if is_replaced or len(found) < self._count_segments():
             raise self._lose(f"the log in {folder}")
-        self._segments, self._newest = dict(found), max(found)
-        self._list_at = time.monotonic() + LISTING_SECONDS
+        self._segments = dict(found)
 
     def check_others(self) -> None:
         """Check the directory itself, its store and its member.json. Used by the event loop only."""

@@ -150,7 +150,9 @@ class WalJournal:
         self.on_space: Callable[[NoSpace | None], None] = _unset  # an error: the disk is full; None: it has room again
         self.on_failed: Callable[[BaseException], None] = _unset
         # Raises if the log's files are not in their place (directory_watch.py). Called by whichever thread uses the WAL.
-        self.check_files: Callable[[bool], None] = lambda thoroughly: None
+        self.check_files: Callable[[], None] = lambda: None
+        self._checked = ("", 0, 0)  # path, device and inode of the newest file at the last check
+        self._check_at = 0.0  # by perf_counter
         self._observe_sync_seconds = observe_sync_seconds
         self._queue: queue.SimpleQueue[Save | Compaction | _ThreadCommand] = queue.SimpleQueue()
         # Items handed to the thread and not reported back. While there are any, only the thread uses the WAL.
@@ -218,7 +220,7 @@ class WalJournal:
     def check_files_if_idle(self) -> None:
         """Call `check_files`, unless the thread uses the WAL: it does that after its sync."""
         if not self._in_thread:
-            self.check_files(True)
+            self.check_files()
 
     def oldest_save_seconds(self) -> float:
         """How long the oldest pending save has been waiting for the disk. Call it about twice a second (StallTimer)."""
@@ -273,7 +275,7 @@ class WalJournal:
             self._work()
         except BaseException as error:
             with contextlib.suppress(DiskFailure):
-                self.check_files(True)  # the owner must learn it if this is the cause, and cannot look any more
+                self.check_files()  # the owner must learn it if this is the cause, and cannot look any more
             self._report(self.on_failed, error)
 
     def _work(self) -> None:
@@ -350,7 +352,16 @@ class WalJournal:
                 self._report(self.on_space, error)
             return False
         seconds = time.perf_counter() - started
-        self.check_files(False)  # after the sync and before it counts, so that no deleted file acknowledges a write
+        # After the sync and before it counts, so that no deleted file acknowledges a write.
+        path = self._wal.active_path
+        try:
+            status = os.stat(path)
+            found = (path, status.st_dev, status.st_ino)
+        except OSError:
+            found = (path, 0, 0)
+        if found != self._checked or started >= self._check_at:
+            self.check_files()
+            self._checked, self._check_at = found, started + WATCH_SECONDS
         self._observe_sync_seconds(seconds)
         if seconds > QUICK_SYNC_SECONDS:
             seconds = max(0.0, seconds - (sum([wait.seconds() for wait in waits]) - waited))
@@ -378,7 +389,7 @@ class WalJournal:
             self._wal.compact(last.index, last.term)
         except NoSpace:
             pass  # nothing is lost: the next compaction retries, and `has_space` is False
-        self.check_files(True)  # it may have begun a new file
+        self.check_files()  # it may have begun a new file
 
     def _report(self, callback: Callable[..., None], *arguments: object) -> None:
         try:
