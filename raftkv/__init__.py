@@ -7,10 +7,24 @@ first use, so that the command line starts without asyncio and the server withou
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from raftkv.client.guarded import AsyncGuarded as AsyncGuarded
-    from raftkv.client.guarded_blocking import Guarded as Guarded
+    from raftkv.client.aio.watch import AsyncWatch as AsyncWatch
+    from raftkv.client.blocking.barrier import Barrier as Barrier
+    from raftkv.client.blocking.barrier import DoubleBarrier as DoubleBarrier
+    from raftkv.client.blocking.counter import Counter as Counter
+    from raftkv.client.blocking.election import Election as Election
+    from raftkv.client.blocking.group import Group as Group
+    from raftkv.client.blocking.jobs import JobClaim as JobClaim
+    from raftkv.client.blocking.jobs import Jobs as Jobs
+    from raftkv.client.blocking.kept_lease import KeptLease
+    from raftkv.client.blocking.lock import Lock as Lock
+    from raftkv.client.blocking.pool import Grant as Grant
+    from raftkv.client.blocking.pool import Pool as Pool
+    from raftkv.client.blocking.queue import Claim as Claim
+    from raftkv.client.blocking.queue import Queue as Queue
+    from raftkv.client.blocking.rendezvous import Store as Store
+    from raftkv.client.blocking.semaphore import Semaphore as Semaphore
+    from raftkv.client.blocking.verbs import Guarded as Guarded
     from raftkv.client.kept_lease import AsyncKeptLease
-    from raftkv.client.kept_lease_blocking import KeptLease
     from raftkv.client.results import (
         DeleteResult,
         GrantedLease,
@@ -22,6 +36,7 @@ if TYPE_CHECKING:
         TxnResult,
         WaitResult,
     )
+    from raftkv.client.threads.watch import Watch as Watch
     from raftkv.client.tls import Tls
     from raftkv.client.txn import (
         CreateRevision,
@@ -37,80 +52,72 @@ if TYPE_CHECKING:
         missing,
     )
     from raftkv.client.txn import Txn as Txn
-    from raftkv.client.watch import AsyncWatch as AsyncWatch
-    from raftkv.client.watch_blocking import Watch as Watch
+    from raftkv.client.verbs import AsyncGuarded as AsyncGuarded
     from raftkv.client.watch_state import Event, WatchBatch
     from raftkv.errors import *  # noqa: F403
     from raftkv.errors import FencingTokenStale, LockLost, NotAcquired, NotHeld, RaftKVError, WatchCompacted
     from raftkv.integrations.filelock import FileLock as FileLock
     from raftkv.recipes.barrier import AsyncBarrier as AsyncBarrier
     from raftkv.recipes.barrier import AsyncDoubleBarrier as AsyncDoubleBarrier
-    from raftkv.recipes.barrier import Barrier as Barrier
-    from raftkv.recipes.barrier import DoubleBarrier as DoubleBarrier
     from raftkv.recipes.clients import AsyncClient, connect
-    from raftkv.recipes.clients_blocking import Client
     from raftkv.recipes.counter import AsyncCounter as AsyncCounter
-    from raftkv.recipes.counter import Counter as Counter
     from raftkv.recipes.election import AsyncElection as AsyncElection
-    from raftkv.recipes.election import Election as Election
     from raftkv.recipes.election import Leader as Leader
     from raftkv.recipes.group import AsyncGroup as AsyncGroup
-    from raftkv.recipes.group import Group as Group
     from raftkv.recipes.group import GroupMember as GroupMember
     from raftkv.recipes.job_model import Job as Job
     from raftkv.recipes.job_options import NewJob as NewJob
     from raftkv.recipes.jobs import AsyncJobClaim as AsyncJobClaim
     from raftkv.recipes.jobs import AsyncJobs as AsyncJobs
-    from raftkv.recipes.jobs_blocking import JobClaim as JobClaim
-    from raftkv.recipes.jobs_blocking import Jobs as Jobs
     from raftkv.recipes.lock import AsyncLock as AsyncLock
     from raftkv.recipes.lock import Holder as Holder
-    from raftkv.recipes.lock import Lock as Lock
     from raftkv.recipes.pool import AsyncGrant as AsyncGrant
     from raftkv.recipes.pool import AsyncPool as AsyncPool
-    from raftkv.recipes.pool_blocking import Grant as Grant
-    from raftkv.recipes.pool_blocking import Pool as Pool
     from raftkv.recipes.queue import AsyncClaim as AsyncClaim
     from raftkv.recipes.queue import AsyncQueue as AsyncQueue
-    from raftkv.recipes.queue import Claim as Claim
     from raftkv.recipes.queue import Item as Item
-    from raftkv.recipes.queue import Queue as Queue
     from raftkv.recipes.rendezvous import AsyncStore as AsyncStore
-    from raftkv.recipes.rendezvous_blocking import Store as Store
     from raftkv.recipes.semaphore import AsyncSemaphore as AsyncSemaphore
-    from raftkv.recipes.semaphore import Semaphore as Semaphore
+    from raftkv.recipes.threads_client import Client
 
 __version__ = "0.3.1"
 
 _NAMES = {
-    "client.guarded": "AsyncGuarded",
-    "client.guarded_blocking": "Guarded",
+    "client.blocking.barrier": "Barrier DoubleBarrier",
+    "recipes.threads_client": "Client",
+    "client.blocking.counter": "Counter",
+    "client.blocking.election": "Election",
+    "client.blocking.group": "Group",
+    "client.blocking.verbs": "Guarded",
+    "client.blocking.jobs": "JobClaim Jobs",
+    "client.blocking.kept_lease": "KeptLease",
+    "client.blocking.lock": "Lock",
+    "client.blocking.pool": "Grant Pool",
+    "client.blocking.queue": "Claim Queue",
+    "client.blocking.rendezvous": "Store",
+    "client.blocking.semaphore": "Semaphore",
+    "client.verbs": "AsyncGuarded",
     "client.kept_lease": "AsyncKeptLease",
-    "client.kept_lease_blocking": "KeptLease",
     "client.results": "KeyValue PutResult DeleteResult RangeResult TxnResult WaitResult Member GrantedLease LeaseInfo",
     "client.tls": "Tls",
     "client.txn": "Value Version CreateRevision ModRevision Lease exists missing Put Delete Get Range Txn",
-    "client.watch": "AsyncWatch",
-    "client.watch_blocking": "Watch",
+    "client.aio.watch": "AsyncWatch",
+    "client.threads.watch": "Watch",
     "client.watch_state": "Event WatchBatch",
     "integrations.filelock": "FileLock",
-    "recipes.barrier": "AsyncBarrier AsyncDoubleBarrier Barrier DoubleBarrier",
+    "recipes.barrier": "AsyncBarrier AsyncDoubleBarrier",
     "recipes.clients": "connect AsyncClient",
-    "recipes.clients_blocking": "Client",
-    "recipes.counter": "AsyncCounter Counter",
-    "recipes.election": "AsyncElection Election Leader",
-    "recipes.group": "AsyncGroup Group GroupMember",
+    "recipes.counter": "AsyncCounter",
+    "recipes.election": "AsyncElection Leader",
+    "recipes.group": "AsyncGroup GroupMember",
     "recipes.job_model": "Job",
     "recipes.job_options": "NewJob",
     "recipes.jobs": "AsyncJobClaim AsyncJobs",
-    "recipes.jobs_blocking": "JobClaim Jobs",
-    "recipes.lock": "AsyncLock Lock Holder",
+    "recipes.lock": "AsyncLock Holder",
     "recipes.pool": "AsyncGrant AsyncPool",
-    "recipes.pool_blocking": "Grant Pool",
-    "recipes.queue": "AsyncClaim AsyncQueue Claim Queue Item",
+    "recipes.queue": "AsyncClaim AsyncQueue Item",
     "recipes.rendezvous": "AsyncStore",
-    "recipes.rendezvous_blocking": "Store",
-    "recipes.semaphore": "AsyncSemaphore Semaphore",
+    "recipes.semaphore": "AsyncSemaphore",
 }
 """What this module has, by its home. It also has all errors."""
 _HOME = {name: f"raftkv.{module}" for module, names in _NAMES.items() for name in names.split()}

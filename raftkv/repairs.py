@@ -5,8 +5,10 @@ import os
 import pwd
 from typing import Final
 
+# A member alone cannot know whether its data directory holds the last copy.
 REPLACE_MEMBER: Final = (
-    "replace this member: run `raftkv member remove NAME`, delete its data directory and start it with --join"
+    "keep this data directory unless `raftkv doctor` finds a healthy majority of other members; if it does, replace this"
+    " member: run `raftkv member remove NAME`, delete its data directory and start it with --join"
 )
 
 DISK_FULL: Final = "the disk is full: free space on it"

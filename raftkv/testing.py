@@ -11,30 +11,30 @@ each time.
 """
 
 import asyncio
-import pkgutil
 from collections import deque
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
 from time import monotonic, sleep, time
-from typing import Any, Callable, Final, Iterator
+from typing import Any, Callable, Final, Iterator, Sequence
 
 import pytest
 
-import raftkv.recipes
-from raftkv.client import kept_lease, kept_lease_blocking, lease_keepalive, lease_keepalive_blocking
+from raftkv.client import clock
+from raftkv.client.aio.engine import AsyncBaseEngine
+from raftkv.client.aio.watch import Feed, Watches
+from raftkv.client.endpoints import ClusterView, parse_endpoints
 from raftkv.client.lease_schedule import Renewal
-from raftkv.client.options import Target
-from raftkv.client.pickling import Remade
+from raftkv.client.options import Options, Target
 from raftkv.client.signal_safe_lock import SignalSafeLock
-from raftkv.client.watch import Feed, Watches
-from raftkv.client.watch_blocking import Watch
+from raftkv.client.threads.engine import BaseEngine
+from raftkv.client.threads.watch import Watch
 from raftkv.client.watch_state import WatchState
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError, Unreachable, Unsupported
 from raftkv.limits import MIB, Limits
 from raftkv.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.recipes import engine_choice
 from raftkv.recipes.clients import AsyncClient
-from raftkv.recipes.clients_blocking import Client
+from raftkv.recipes.threads_client import Client
 from raftkv.store.memory_keyspace import MemoryKeyspace
 from raftkv.store.store import Store
 from raftkv.store.watch.delivery import WatchHub
@@ -61,6 +61,7 @@ STEP_S: Final = 0.001
 """How long a request takes."""
 SPEED: Final = 100
 NEVER: Final = float("inf")
+ENDPOINT: Final = "memory"
 MEMBER: Final = {"id": 1, "name": "n1", "address": "127.0.0.1:2379", "peer_address": "127.0.0.1:2380"}
 
 
@@ -79,6 +80,7 @@ class Cluster:
         self.on_write: Callable[[], None] = lambda: None
         """Called after each write."""
         self.is_connected = True
+        self._disconnected: set[engine_choice.Factory] = set()  # each client has a factory of its own
         self._lines: dict[_Line, None] = {}
         self._deadlines: dict[int, float] = {}  # of leases
         self._next_event_s = NEVER  # or earlier
@@ -86,9 +88,11 @@ class Cluster:
 
     def connect(self, **options: Any) -> AsyncClient:
         """An asyncio client of this cluster, with the options of raftkv.connect."""
-        made: AsyncClient = _new(self, AsyncClient, **options)
-        made.__init__(**options)  # type: ignore[misc]
-        return made
+        # The client first gets a native engine, which opens nothing before a call.
+        options.update(endpoints=ENDPOINT, tls=None)
+        kv = AsyncClient(**options)
+        kv._open_engine(_MemoryFactory(self, Target(ENDPOINT, None, None, "", None)), kv._options)
+        return kv
 
     def advance(self, seconds: float) -> None:
         """Let time pass at once. Clients keep their leases alive meanwhile."""
@@ -110,37 +114,24 @@ class Cluster:
         """End a `disconnect`."""
         self._set_connected(kv, True)
 
-    def _set_connected(self, kv: Any, is_connected: bool) -> None:
+    def _set_connected(self, kv: Client | AsyncClient | None, is_connected: bool) -> None:
         with self.lock:
             if kv is None:
                 self.is_connected = is_connected
+            elif is_connected:
+                self._disconnected.discard(kv._engine_factory)
             else:
-                kv._is_connected = is_connected
+                self._disconnected.add(kv._engine_factory)
             self._deliver()
 
     def take_over(self, patch: Callable[[object, str, object], None]) -> None:
         """Use it for all clients that are opened from now on. `patch` is `setattr` of pytest's monkeypatch."""
         self.set_clocks(patch)
-        for cls in KINDS:
-            patch(cls, "__new__", partial(_new, self))
+        patch(engine_choice, "choose_engine", partial(_MemoryFactory, self))
 
     def set_clocks(self, patch: Callable[[object, str, object], None]) -> None:
-        """Make all recipes and leases of this process use its time."""
-
-        def now() -> float:
-            return self.now_s
-
-        for found in pkgutil.iter_modules(raftkv.recipes.__path__, "raftkv.recipes."):
-            if found.name.endswith(("etcd_clients", "etcd_clients_blocking", "worker")):
-                continue  # the first two need gRPC, and the last one waits for threads
-            module = import_module(found.name)
-            clocks = {"monotonic": now, "lease_clock": now, "time": lambda: self.started_at + self.now_s}
-            for name, clock in clocks.items():
-                if hasattr(module, name):
-                    patch(module, name, clock)
-        for module in (kept_lease, kept_lease_blocking, lease_keepalive_blocking):
-            patch(module, "clock", now)
-        patch(lease_keepalive, "_time_of", lambda loop: self.now_s)
+        """Make all verbs, leases and recipes of this process use its time."""
+        patch(clock, "source", _VirtualClock(self))
 
     def close(self) -> None:
         """End the calls that still wait, such as those of other threads."""
@@ -275,17 +266,37 @@ class Cluster:
         return [OK, self.store.revision, remaining_ms, lease.ttl_ms, sorted(lease.keys) if flags & WITH_KEYS else []]
 
 
+class _VirtualClock(clock.Clock):
+    """The time of a cluster in memory."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    def monotonic(self) -> float:
+        return self._cluster.now_s
+
+    def time(self) -> float:
+        return self._cluster.started_at + self._cluster.now_s
+
+    def lease_clock(self) -> float:
+        return self._cluster.now_s
+
+    def lease_clock_of(self, loop: asyncio.AbstractEventLoop) -> float:
+        return self._cluster.now_s
+
+
 class _Line:
-    """The way of one client to the cluster. It takes the place of the client's dispatchers, and renews its leases."""
+    """The way of one engine to the cluster. It is both the engine's dispatcher and its renewer of leases."""
 
     is_of_another_process: Final = False
 
-    def __init__(self, client: "_MemoryClient | _AsyncMemoryClient") -> None:
-        cluster = client._cluster
+    def __init__(self, factory: "_MemoryFactory", timeout_s: float) -> None:
+        cluster = factory.cluster
         self.cluster = cluster
         self.lock = cluster.lock
         self.is_closed = False
-        self._client = client
+        self._factory = factory
+        self._timeout_s = timeout_s
         self._renewals: dict[Renewal, None] = {}
         self.newest_lease: Renewal | None = None
         self._dropped: deque[int] = deque()
@@ -295,7 +306,7 @@ class _Line:
     def is_connected(self) -> bool:
         """Whether calls are answered. Raises ClientClosed."""
         self.check_open()
-        return self._client._is_connected and self.cluster.is_connected
+        return self.cluster.is_connected and self._factory not in self.cluster._disconnected
 
     def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
         """Run one call to its end. Raises RaftKVError."""
@@ -311,7 +322,7 @@ class _Line:
 
     def answers(self, command: Command, timeout_s: float | None) -> Iterator[Answer | None]:
         """Yields None whenever the caller has to let time pass, and then the answer. Raises RaftKVError."""
-        cluster, timeout_s = self.cluster, self._client._timeout_s if timeout_s is None else timeout_s
+        cluster, timeout_s = self.cluster, self._timeout_s if timeout_s is None else timeout_s
         ends_s = cluster.now_s + timeout_s
         while self._dropped:
             cluster.end_lease(self._dropped.popleft())
@@ -399,18 +410,21 @@ class _Line:
 class _AsyncLine(_Line):
     """The same for asyncio."""
 
-    def __init__(self, client: "_AsyncMemoryClient") -> None:
-        super().__init__(client)
+    def __init__(self, factory: "_MemoryFactory", timeout_s: float) -> None:
+        super().__init__(factory, timeout_s)
         self.home: object = asyncio.get_running_loop()
-        self._between = client._between
+
+    async def between(self) -> None:
+        """Between two steps of time, and before each request, other tasks can go on."""
+        await asyncio.sleep(0)
 
     async def submit(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
         """As `call`."""
-        await self._between()
+        await self.between()
         for answer in self.answers(command, timeout_s):
             if answer is not None:
                 return answer
-            await self._between()
+            await self.between()
             self.cluster.advance(STEP_S)
         raise AssertionError("the last one is an answer")
 
@@ -485,7 +499,7 @@ class _MemoryWatches(Watches):
     async def _tick(self) -> None:
         """Let time pass while a task waits for events."""
         while self._cancels:
-            await self._line._between()
+            await self._line.between()
             if any(watch.wake is not None and not watch.wake.done() for watch in self._cancels):
                 self._line.cluster.advance(STEP_S)
             for limit in [limit for limit, ends_s in self._limits.items() if ends_s <= self._line.cluster.now_s]:
@@ -519,58 +533,49 @@ class _MemoryWatches(Watches):
             self._ticking.cancel()
 
 
-class _MemoryClient(Client):
-    _cluster: Cluster
-    _is_connected = True
+class _MemoryEngine(BaseEngine[_Line]):
+    """The engine of a blocking client."""
 
-    def _reach(self, target: Target) -> Target:
-        return target._replace(endpoints="memory", tls=None)
-
-    def _new_dispatcher(self, connections_max: int) -> Any:
-        self._line = _Line(self)
-        return self._line
-
-    def _new_second_dispatcher(self, connections_max: int) -> Any:
-        return self._line
-
-    def _lease_renewer(self) -> Any:
-        return self._line
+    def close(self, idle_leases: Sequence[int]) -> None:
+        self._close_renewer(idle_leases)  # first, because the line revokes leases only while it is open
+        super().close(())
 
     def _new_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> Watch:
-        return _MemoryWatch(self._line, state, self._forget_watch)
+        return _MemoryWatch(self._dispatcher, state, self._forget_watch)
+
+    def _new_renewer(self) -> _Line:
+        return self._dispatcher
 
 
-class _AsyncMemoryClient(AsyncClient):
-    _cluster: Cluster
-    _is_connected = True
+class _AsyncMemoryEngine(AsyncBaseEngine[_AsyncLine]):
+    """The engine of an asyncio client."""
 
-    def _reach(self, target: Target) -> Target:
-        return target._replace(endpoints="memory", tls=None)
+    def __init__(self, factory: "_MemoryFactory", options: Options) -> None:
+        super().__init__(parse_endpoints(ENDPOINT), options)
+        self._factory = factory
 
-    async def _between(self) -> None:
-        """Between two steps of time, and before each request, other tasks can go on."""
-        await asyncio.sleep(0)
+    def _new_dispatcher(self) -> _AsyncLine:
+        return _AsyncLine(self._factory, self.options.timeout_s)
 
-    def _new_dispatcher(self) -> Any:
-        self._line = _AsyncLine(self)
-        return self._line
+    def _new_watches(self, dispatcher: _AsyncLine) -> Watches:
+        return _MemoryWatches(dispatcher)
 
-    def _lease_renewer(self) -> Any:
-        self._bind()
-        return self._line
-
-    def _new_watches(self) -> Watches:
-        return _MemoryWatches(self._line)
+    def _new_renewer(self, dispatcher: _AsyncLine) -> _AsyncLine:
+        return dispatcher
 
 
-KINDS: Final = {Client: _MemoryClient, AsyncClient: _AsyncMemoryClient}
+class _MemoryFactory:
+    """Makes the engines of one client, whatever its endpoints: its own, and that of `kv.start`."""
 
+    def __init__(self, cluster: Cluster, target: Target) -> None:
+        self.cluster = cluster
+        self.target = target._replace(endpoints=ENDPOINT, tls=None)
 
-def _new(cluster: Cluster, cls: Any, *args: Any, **options: Any) -> Any:
-    """What `__new__` of the clients does while a test uses the cluster."""
-    made: Any = Remade.__new__(KINDS.get(cls, cls), *args, **options)
-    made._cluster = cluster
-    return made
+    def open_async(self, options: Options) -> _AsyncMemoryEngine:
+        return _AsyncMemoryEngine(self, options)
+
+    def open(self, options: Options) -> _MemoryEngine:
+        return _MemoryEngine(ClusterView(parse_endpoints(ENDPOINT)), options, _Line(self, options.timeout_s))
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ import time
 from calendar import timegm
 from contextlib import suppress
 from pathlib import Path
+from typing import Callable
 
 from raftkv.errors import RaftKVError
 from raftkv.store.backup import PART_SUFFIX, BackupInfo, delete_abandoned, inspect
@@ -31,7 +32,13 @@ def delete_old_parts(folder: Path) -> None:
                 delete_abandoned(str(part))
 
 
-def delete_expired(new: Path, cluster_id: int, revision: int, keep_seconds: float) -> dict[Path, str]:
+def delete_expired(
+    new: Path,
+    cluster_id: int,
+    revision: int,
+    keep_seconds: float,
+    on_deleted: Callable[[Path], object] = lambda file: None,
+) -> dict[Path, str]:
     """Deletes the expired backups beside `new` that a better one of their cluster replaces.
 
     `cluster_id` and `revision` are those of `new`. Returns the expired files that stay, each with the reason. Only expired
@@ -57,6 +64,7 @@ def delete_expired(new: Path, cluster_id: int, revision: int, keep_seconds: floa
                 kept[file] = f"it is the last such backup of another cluster ({info.cluster_name!r}, id {its_id:x})"
             else:
                 file.unlink(missing_ok=True)
+                on_deleted(file)
     return kept
 
 
@@ -67,4 +75,5 @@ def _is_expired(file: Path, keep_seconds: float) -> bool:
     except ValueError:
         return False
     # strptime also accepts numbers without their leading zeros.
-    return bool(NAMES.fullmatch(file.name)) and file.is_file() and time.time() - timegm(saved_at) > keep_seconds
+    is_ours = bool(NAMES.fullmatch(file.name)) and file.is_file() and not file.is_symlink()
+    return is_ours and time.time() - timegm(saved_at) > keep_seconds

@@ -4,9 +4,9 @@ import os
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Iterator
 
+from raftkv_cli.exit_codes import Failed
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.settings import Settings
-from raftkv_cli.spec import Failed
 
 if TYPE_CHECKING:
     from raftkv import Client
@@ -39,11 +39,11 @@ def silence_reported(client: "Client", settings: Settings) -> Iterator[None]:
     """Says once on stderr that the cluster does not answer, if that takes longer than a second."""
     import threading
 
-    view = getattr(client, "_cluster_view", None)  # a client of etcd has none
+    view = client._engine.cluster_view  # the engine for etcd notes no silence in it
     is_over = threading.Event()
 
     def tell() -> None:
-        while view is not None and not is_over.wait(SILENT_SECONDS):
+        while not is_over.wait(SILENT_SECONDS):
             if view.is_silent:
                 where = ", ".join(settings.endpoints)
                 write_message("", f"{where}: no answer yet, trying for {settings.timeout_seconds:g} s (--timeout)")

@@ -1,6 +1,6 @@
-"""Exit codes, and the mapping from errors to them. Scripts rely on the numbers; docs/cli.md lists them.
+"""Exit codes, the errors by which a verb ends, and the mapping from errors to codes.
 
-A write that may have happened always gives 5, whatever the error is.
+Scripts rely on the numbers; docs/cli.md lists them. A write that may have happened always gives 5, whatever the error.
 """
 
 from raftkv.errors import RaftKVError
@@ -25,6 +25,14 @@ NOT_DONE_CODES = frozenset(
 NOT_FOUND_CODES = frozenset(
     {"key_not_found", "lease_not_found", "job_not_found", "pool_not_found", "pool_request_not_found"}
 )
+
+
+class UsageError(Exception):
+    """The command line is invalid: one line on stderr, exit code 2."""
+
+
+class Failed(Exception):
+    """The verb failed for an expected reason: one line on stderr, exit code 1."""
 
 
 def exit_code_of(error: RaftKVError, *, writes: bool) -> int:

@@ -8,7 +8,7 @@ from raftkv_cli.spec import Option
 
 if TYPE_CHECKING:
     from raftkv import Client
-    from raftkv.client.guarded_blocking import Guarded
+    from raftkv.client.blocking.verbs import Guarded
 
 
 def parse_guard(text: str) -> tuple[bytes, int]:

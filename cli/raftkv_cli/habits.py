@@ -22,9 +22,6 @@ SAME: dict[tuple[str, ...], str] = {
 OPTIONS: dict[str, str] = {"--write-out": "--output", "-w": "-o", "-recurse": "--prefix"}
 """Options with another name here."""
 
-OUTPUTS: dict[str, str] = {"simple": "value"}
-"""Values of --output with another name here."""
-
 INSTEAD: dict[str, str] = {
     "ls": "raftkv get PREFIX --prefix --keys-only",
     "keys": "raftkv get PREFIX --prefix --keys-only",

@@ -14,7 +14,6 @@ import sys
 import tempfile
 import threading
 from contextlib import contextmanager
-from dataclasses import dataclass
 from types import FrameType
 from typing import Callable, Iterator, Mapping, Sequence
 
@@ -23,25 +22,11 @@ from raftkv_cli.call import Call
 from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
+from raftkv_cli.time_limit import TimeLimit
 
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP")
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
-
-
-@dataclass
-class TimeLimit:
-    """A time after which what is held is given to another client, whose command may need the same machine.
-
-    So the command has to end before that. `notice` is set when its end is announced; without an announcement within
-    `run_seconds`, the command gets a signal nevertheless. `seconds_left` says how long it then may go on.
-    """
-
-    notice: threading.Event
-    seconds_left: Callable[[], float]
-    run_seconds: float | None = None
-    was_exceeded: bool = False
-    """The command did not end in time, and was killed."""
 
 
 def run_while_held(

@@ -5,22 +5,18 @@ Ctrl-C reaches the command by itself, because it has the same console. If this p
 
 import signal
 import subprocess
+import threading
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from raftkv_cli import exit_codes
-
-if TYPE_CHECKING:
-    import threading
-
-    from raftkv_cli.held_command import TimeLimit
+from raftkv_cli.time_limit import TimeLimit
 
 CHECK_SECONDS = 0.1
 ENDED_BY_CTRL_C = 0xC000013A  # STATUS_CONTROL_C_EXIT
 
 
 def wait_while_held(
-    child: "subprocess.Popen[bytes]", lost: "threading.Event", limit: "TimeLimit | None", received: list[int]
+    child: "subprocess.Popen[bytes]", lost: threading.Event, limit: TimeLimit | None, received: list[int]
 ) -> int:
     """Returns the exit code of the command. When `lost` is set or its time is over, it is ended, and the result is FAILED."""
     before = signal.signal(signal.SIGINT, lambda number, _: received.append(number))

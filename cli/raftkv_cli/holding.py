@@ -4,12 +4,13 @@ import os
 import threading
 from typing import Callable, Mapping, NamedTuple, Protocol
 
+from raftkv.client.blocking.holding import Held
 from raftkv.errors import LockLost, NotHeld
-from raftkv.recipes.queue_entry import Held
 from raftkv_cli.call import Call
-from raftkv_cli.held_command import TimeLimit, hold_until_signal, run_while_held
+from raftkv_cli.held_command import hold_until_signal, run_while_held
 from raftkv_cli.output import named_bytes
 from raftkv_cli.spec import Failed, Option, positive_seconds
+from raftkv_cli.time_limit import TimeLimit
 from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, acquire_patiently
 
 TTL_SECONDS = 10.0

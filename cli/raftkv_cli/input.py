@@ -8,7 +8,7 @@ import sys
 from typing import IO
 
 from raftkv.input_text import decode_text
-from raftkv_cli.spec import Failed
+from raftkv_cli.exit_codes import Failed
 
 BYTES_MAX = 64 * 1024 * 1024
 LINE_BYTES_MAX = 1024 * 1024

@@ -147,7 +147,7 @@ def listen_for_clients(layout: Layout) -> dict[str, socket.socket]:
     return {place.name: listening["client" + place.name] for place in layout.places}
 
 
-class Member:
+class MemberProcess:
     """One member and its process, if it was started."""
 
     __slots__ = ("expected_to_run", "place", "process")
@@ -180,7 +180,7 @@ class LocalCluster:
 
     def __init__(self, layout: Layout, *, verbose: bool = False, serve_options: Sequence[str] = ()) -> None:
         self.layout = layout
-        self.members = {place.name: Member(place) for place in layout.places}
+        self.members = {place.name: MemberProcess(place) for place in layout.places}
         self._verbose = verbose
         self._serve_options = tuple(serve_options)
 
@@ -198,7 +198,7 @@ class LocalCluster:
         for name in self.members:
             self.start_member(name, listening.get(name))
 
-    def start_member(self, name: str, listening: socket.socket | None = None) -> Member:
+    def start_member(self, name: str, listening: socket.socket | None = None) -> MemberProcess:
         """Starts one member with its existing data, if any. It takes over its client port if that is `listening`."""
         member = self.members[name]
         assert not member.running, f"{name} is already running"
@@ -246,7 +246,7 @@ class LocalCluster:
         if number == signal.SIGKILL:
             member.process.wait()
 
-    def take_deaths(self) -> list[Member]:
+    def take_deaths(self) -> list[MemberProcess]:
         """Returns the members that ended without being stopped. Each is returned once."""
         crashed = [member for member in self.members.values() if member.expected_to_run and not member.running]
         for member in crashed:

@@ -8,12 +8,12 @@ counts.
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv_cli.call import Call
-from raftkv_cli.habits import OPTIONS, SEVERAL
-from raftkv_cli.habits import OUTPUTS as OUTPUT_HABITS
 from raftkv_cli.settings import DEFAULT_ENDPOINTS
 from raftkv_cli.spec import Action, Argument, OneOf, Option, UsageError, Verb, converted, positive_seconds
 
 OUTPUTS = ("value", "table", "json")
+OUTPUT_HABITS = {"simple": "value"}
+"""The names that etcdctl has for these formats."""
 OUTPUT = Option(
     "--output", f"output format: {', '.join(OUTPUTS)}", "FORMAT", "-o", OneOf(*OUTPUTS, habits=OUTPUT_HABITS)
 )
@@ -107,18 +107,25 @@ def find_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | N
         inline = value if equals else None
     else:
         name, inline = word[:2], word[2:].removeprefix("=") or None
-        if name not in table and name not in OPTIONS and len(word) > 2:  # -prefix, as in consul
+        if name not in table and not name_here(name, "") and len(word) > 2:  # -prefix, as in consul
             return find_long_option(word, table)
-    option = table.get(name) or table.get(OPTIONS.get(name, ""))
+    option = table.get(name) or table.get(name_here(name, ""))
     if option is None:
         raise UsageError(f"unknown option {name}{suggestion(name, table)}")
     return option, inline
 
 
+def name_here(name: str, default: str) -> str:
+    """Returns raftkv's name for an option of another tool, or `default`."""
+    from raftkv_cli.habits import OPTIONS
+
+    return OPTIONS.get(name, default)
+
+
 def find_long_option(word: str, table: Mapping[str, Option]) -> tuple[Option, str | None]:
     """As find_option, for a long option with one dash."""
     name, equals, value = word.partition("=")
-    option = table.get(OPTIONS.get(name, f"-{name}"))
+    option = table.get(name_here(name, f"-{name}"))
     if option is None:
         advice = suggestion(f"-{name}", table)
         raise UsageError(f"unknown option {name if advice else name[:2]}{advice}")  # -pSECRET is not repeated
@@ -140,6 +147,8 @@ def bind_arguments(
         if argument.required and argument.name not in bound:
             raise UsageError(f"{argument.name} is missing: {argument.help}")
     if len(words) > len(arguments):
+        from raftkv_cli.habits import SEVERAL
+
         advice = "write -- before a command" if takes_command else SEVERAL.get(name, "quote a value that has spaces")
         raise UsageError(f"unexpected argument {words[len(arguments)]!r} ({advice})")
     return bound

@@ -3,8 +3,8 @@
 import os
 import sys
 
+from raftkv_cli.exit_codes import UsageError
 from raftkv_cli.input import read_line
-from raftkv_cli.spec import UsageError
 
 TERMINAL = "/dev/tty" if os.name == "posix" else "CONIN$"
 

@@ -2,22 +2,27 @@
 
 The parser, the help and the test that compares docs/cli.md with the code use it. The types are named tuples because
 importing `dataclasses` would make `raftkv get` too slow.
+
+This module also exports the converters and the errors of verbs, which are defined below call.py.
 """
 
-from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple
+
+from raftkv_cli.converters import OneOf as OneOf
+from raftkv_cli.converters import age as age
+from raftkv_cli.converters import converted as converted
+from raftkv_cli.converters import fencing_token as fencing_token
+from raftkv_cli.converters import in_seconds as in_seconds
+from raftkv_cli.converters import integer_at_least as integer_at_least
+from raftkv_cli.converters import parse_lease as parse_lease
+from raftkv_cli.converters import positive_seconds as positive_seconds
+from raftkv_cli.converters import split_list as split_list
+from raftkv_cli.converters import waiting_seconds as waiting_seconds
+from raftkv_cli.exit_codes import Failed as Failed
+from raftkv_cli.exit_codes import UsageError as UsageError
 
 if TYPE_CHECKING:
     from raftkv_cli.call import Call
-
-T = TypeVar("T")
-
-
-class UsageError(Exception):
-    """The command line is invalid: one line on stderr, exit code 2."""
-
-
-class Failed(Exception):
-    """The verb failed for an expected reason: one line on stderr, exit code 1."""
 
 
 class Option(NamedTuple):
@@ -82,96 +87,3 @@ class Verb(NamedTuple):
     name: str = ""
     summary: str = ""
     """Both come from the table in verbs.py."""
-
-
-def converted(name: str, text: str, convert: Callable[[str], T]) -> T:
-    """Converts the text of an option or argument. Raises UsageError."""
-    try:
-        return convert(text)
-    except ValueError as error:
-        raise UsageError(f"{name} {text!r} {error}") from None
-
-
-def integer_at_least(minimum: int, maximum: int = 2**63 - 1) -> Callable[[str], int]:
-    """Returns a converter for whole numbers from `minimum` to `maximum`."""
-
-    def convert(text: str) -> int:
-        try:
-            value = int(text)
-        except ValueError:
-            raise ValueError("is not a whole number") from None
-        if not minimum <= value <= maximum:
-            raise ValueError(f"is not between {minimum} and {maximum}")
-        return value
-
-    return convert
-
-
-def split_list(text: str, separator: str = ",") -> list[str]:
-    """The parts of a list, without the blanks around them: `a, b` is `a,b`."""
-    return [part.strip() for part in text.split(separator)]
-
-
-def fencing_token(text: str) -> int:
-    if not text.isdecimal():
-        raise ValueError("is not a whole number")
-    return int(text)
-
-
-def parse_lease(text: str) -> int:
-    """Converts the id of a lease, which is hexadecimal as in etcdctl."""
-    try:
-        lease_id = int(text, 16)
-    except ValueError:
-        raise ValueError("is not a lease id in hexadecimal") from None
-    if not lease_id or not -(2**63) <= lease_id < 2**63:
-        raise ValueError("is not a lease id: it must have at most 16 hexadecimal digits and must not be 0")
-    return lease_id
-
-
-UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-
-
-def in_seconds(text: str) -> float:
-    """Converts seconds, or a number with one of UNITS, as `sleep` and `timeout` take them."""
-    number, unit = (text[:-1], UNITS[text[-1]]) if text[-1:] in UNITS else (text, 1)
-    try:
-        return float(number) * unit
-    except ValueError:
-        raise ValueError("is not a number of seconds, or a duration such as 90s, 10m or 2h") from None
-
-
-def positive_seconds(text: str) -> float:
-    """Converts a duration: above 0 and at most one day."""
-    value = in_seconds(text)
-    if not 0 < value <= 86_400:
-        raise ValueError("is not a number of seconds above 0 and up to 86400, a day")
-    return value
-
-
-def age(text: str) -> float:
-    """Converts a duration above 0."""
-    value = in_seconds(text)
-    if not 0 < value < float("inf"):
-        raise ValueError("is not a duration above 0, such as 12h or 7d")
-    return value
-
-
-def waiting_seconds(text: str) -> float:
-    """Converts the maximum time to wait: 0 means not at all."""
-    return 0.0 if in_seconds(text) == 0 else positive_seconds(text)
-
-
-class OneOf:
-    """A converter that accepts only `choices`. The shell offers them after Tab."""
-
-    def __init__(self, *choices: str, habits: Mapping[str, str] | None = None) -> None:
-        self.choices = choices
-        self._habits = habits or {}
-        """What other tools call them."""
-
-    def __call__(self, text: str) -> str:
-        text = self._habits.get(text, text)
-        if text not in self.choices:
-            raise ValueError(f"is not one of {', '.join(self.choices)}")
-        return text

@@ -8,11 +8,11 @@ from time import monotonic, sleep
 from typing import Callable, Iterator, TypeVar
 
 from raftkv.errors import RaftKVError
+from raftkv.recipes.waiting import OUTAGE_PAUSE_S, is_outage
 from raftkv_cli.call import Call
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.spec import Option, integer_at_least, waiting_seconds
 
-PAUSE_SECONDS = 1.0
 SILENT_SECONDS = 1.0
 WAIT = Option("--wait", "maximum time to wait (0: not at all; default: no limit)", "SECONDS", convert=waiting_seconds)
 VERBOSE = Option(
@@ -52,13 +52,12 @@ def acquire_patiently(call: Call, name: bytes, acquire: Callable[[float | None],
             try:
                 return acquire(remaining)
             except RaftKVError as error:
-                passes = error.retryable or error.code == "lock_lost"  # the place in the queue
-                if not passes or monotonic() >= deadline:
+                if not is_outage(error) or monotonic() >= deadline:
                     raise
                 if not is_told:
                     write_message(call.verb, f"{error.code}: {error.message}; still waiting")
                 is_told = True
-            sleep(min(PAUSE_SECONDS, max(0.0, deadline - monotonic())))
+            sleep(min(OUTAGE_PAUSE_S, max(0.0, deadline - monotonic())))
             remaining = None if seconds is None else max(0.0, deadline - monotonic())
 
 

@@ -1,16 +1,27 @@
 """Fetches a backup for the asyncio client: finds a member that can give a good one, waits for its copy, and downloads it.
 
-backup_blocking.py is generated from this file. The requests are described in wire/protocol.py.
+`blocking/backup.py` is generated from this file. The requests are described in wire/protocol.py.
 """
 
 from asyncio import sleep
 from contextlib import suppress
+from hashlib import sha256
+from inspect import isawaitable
 from time import monotonic
 from typing import Any, Awaitable, Callable, Final, Mapping, Sequence
 from zlib import crc32
 
 from raftkv.client.retry import REFUSED_LOGINS, STALE_LOGINS
-from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable, from_code
+from raftkv.errors import (
+    ClusterMismatch,
+    Corruption,
+    DeadlineExceeded,
+    InvalidRequest,
+    RaftKVError,
+    Unreachable,
+    from_code,
+)
+from raftkv.wire.backup import trailer
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
 from raftkv.wire.users import AUTH_STATUS
@@ -56,11 +67,13 @@ class AsyncDownload:
         errors: dict[str, RaftKVError] = {}
         while True:
             for address in addresses:
-                if self._written_bytes and self._restart is not None:
-                    self._restart()
-                    self._written_bytes = 0
                 try:
+                    if self._written_bytes and self._restart is not None:
+                        await _call(self._restart)
+                        self._written_bytes = 0
                     return {**await self._fetch(address), "endpoint": address, "stale": self._is_stale}
+                except _BadFunction as error:
+                    raise InvalidRequest(str(error)) from None
                 except RaftKVError as error:
                     if error.code in _FINAL_CODES or (self._written_bytes and self._restart is None):
                         raise
@@ -83,8 +96,7 @@ class AsyncDownload:
                 raise Unreachable("this member has no store, so its backup would be empty")
             if made["revision"] < revision:
                 raise Unreachable(f"its copy has revision {made['revision']}, but the cluster is at {revision}")
-            await self._download(address, made)
-            return made
+            return await self._download(address, made)
         finally:
             with suppress(RaftKVError):  # then the member closes it after a while
                 await self._ask(address, [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S)
@@ -112,24 +124,49 @@ class AsyncDownload:
                 raise DeadlineExceeded(
                     f"its copy of the store has made no progress for {stalled_s:.0f} s: check its disk"
                 )
-            self._progress("copy", copied_bytes, max(copied_bytes, state["expected_bytes"]))
+            await _call(self._progress, "copy", copied_bytes, max(copied_bytes, state["expected_bytes"]))
             state = (await self._ask(address, [BACKUP_WAIT, state["id"]], max(self._timeout_s, STALL_S)))[1]
         return state
 
-    async def _download(self, address: str, made: Mapping[str, Any]) -> None:
-        checksum = 0
+    async def _download(self, address: str, made: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Write the store's file and the trailer. Returns `made` with the size and the checksum of both together."""
+        checksum, digest = 0, sha256()
         while self._written_bytes < made["size_bytes"]:
             command = [BACKUP_READ, made["id"], self._written_bytes, PIECE_BYTES]
             data = (await self._ask(address, command, max(self._timeout_s, STALL_S)))[1]
             if not data:
                 break
-            self._written_bytes += len(data)
             checksum = crc32(data, checksum)
-            self._write(data)
-            self._progress("download", self._written_bytes, made["size_bytes"])
+            digest.update(data)
+            await self._pass_on(data)
+            await _call(self._progress, "download", self._written_bytes, made["size_bytes"])
         if (self._written_bytes, checksum) != (made["size_bytes"], made["checksum"]):
             arrived = f"{self._written_bytes} of {made['size_bytes']} bytes arrived"
             raise Corruption(f"{arrived}, or the checksum does not match: fetch it again")
+        end = trailer(self._written_bytes, digest.digest())
+        await self._pass_on(end)
+        return {**made, "size_bytes": self._written_bytes, "checksum": crc32(end, checksum)}
+
+    async def _pass_on(self, data: bytes) -> None:
+        self._written_bytes += len(data)
+        count = await _call(self._write, data)
+        if type(count) is int and 0 < count < len(data):
+            raise _BadFunction(f"`write` took {count} of {len(data)} bytes: it must take all, as `socket.sendall` does")
+
+
+class _BadFunction(Exception):
+    """A function of the caller does not work as it must. No other member would help."""
+
+
+async def _call(function: Callable[..., object], *arguments: object) -> object:
+    """Call a function of the caller. Only a client for asyncio can wait for one that is `async`."""
+    result = function(*arguments)
+    if isawaitable(result):
+        result = await result
+    if isawaitable(result):
+        getattr(result, "close", lambda: None)()  # otherwise Python would warn of it, too
+        raise _BadFunction(f"{function!r} returns an awaitable, which this client cannot wait for")
+    return result
 
 
 def _error_of_all(errors: Mapping[str, RaftKVError]) -> RaftKVError:
@@ -141,6 +178,20 @@ def _error_of_all(errors: Mapping[str, RaftKVError]) -> RaftKVError:
         for address, error in errors.items()
     }
     text = ", ".join(f"{address} ({reason})" for address, reason in reasons.items())
+    if any(map(is_of_another_cluster, errors.values())):
+        return two_clusters_error(text)
     return from_code(
         chosen.code, f"no member gave a backup: {text}", may_have_happened=False, details={"endpoints": reasons}
+    )
+
+
+def is_of_another_cluster(error: RaftKVError) -> bool:
+    """Whether a member was refused because the client has talked to one of another cluster first."""
+    return "belongs to cluster" in error.message
+
+
+def two_clusters_error(reasons: str) -> ClusterMismatch:
+    """Only the operator knows which of the two is the current one. Even a stale backup must not be a guess."""
+    return ClusterMismatch(
+        f"the endpoints belong to different clusters, so name only members of the one to save (see `raftkv doctor`): {reasons}"
     )

@@ -2,11 +2,11 @@
 
 Connection is the hot path of the asyncio client. All requests of one loop turn leave in one write, with one session acknowledgement in front; one that is alone leaves at once. Answers are matched by id in a dict. A call is
 a slotted object and a future, without a task or a timer. A cancelled call stays in the table until its answer arrives or its attempt ends, because
-only then is its session sequence finished. links.py and client.py decide where calls go next.
+only then is its session sequence finished. links.py and dispatcher.py decide where calls go next.
 """
 
 import asyncio
-from typing import TYPE_CHECKING, cast
+from typing import Callable, Protocol, cast
 
 from raftkv.client.endpoints import split_address
 from raftkv.client.home_loop import let_go
@@ -14,16 +14,14 @@ from raftkv.client.name_lookup import note_accepting, resolve_async
 from raftkv.client.options import Options
 from raftkv.client.protocol import LOGIN_TIMEOUT_S, READ_BYTES, TIMEOUT_MS_MAX, ClientProtocol, oversize
 from raftkv.client.retry import Retry, connect_error, connection_lost_error, no_greeting_error
-from raftkv.client.session import Session
+from raftkv.client.session import ClientSession
 from raftkv.client.stall_timeout import StallTolerantTimeout
+from raftkv.client.tracing import RetryListener
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import OK, Answer, Command
 
-if TYPE_CHECKING:
-    from raftkv.client.links import Link
 
-
-class Call:
+class AsyncCall:
     """One call of the application, over all its attempts."""
 
     __slots__ = (
@@ -32,6 +30,7 @@ class Call:
         "deadline",
         "future",
         "kind",
+        "on_retry",
         "retry",
         "sent_at",
         "sequence",
@@ -56,7 +55,8 @@ class Call:
         self.deadline = deadline
         self.attempt_deadline = attempt_deadline
         self.retry: Retry | None = None  # created when the first attempt fails
-        self.session: Session | None = None
+        self.on_retry: RetryListener | None = None
+        self.session: ClientSession | None = None
         self.sequence = 0
 
     def finish(self) -> None:
@@ -166,12 +166,26 @@ class MemberConnection(asyncio.Protocol):
             self._transport.write(data)
 
 
+class ConnectionOwner(Protocol):
+    """What a Connection reports to: its link."""
+
+    @property
+    def on_answers(self) -> Callable[["Connection", list[tuple[AsyncCall, Answer]] | None], None]:
+        """Called when answers have arrived, with the calls whose answer is an error."""
+
+    def on_writable(self, connection: "Connection") -> None:
+        """The connection may take calls again."""
+
+    def on_closed(self, connection: "Connection", calls: list[AsyncCall], error: RaftKVError) -> None:
+        """The connection has ended. These calls had been sent on it."""
+
+
 class Connection(MemberConnection):
     """Carries the calls of a link."""
 
-    def __init__(self, link: "Link", wire: ClientProtocol, options: Options) -> None:
+    def __init__(self, link: ConnectionOwner, wire: ClientProtocol, options: Options) -> None:
         super().__init__(wire, options)
-        self.waiters: dict[int, Call] = {}
+        self.waiters: dict[int, AsyncCall] = {}
         """By request id, in the order in which they were sent."""
         self.usable = False
         """Whether it takes calls: it is greeted, not draining, its write buffer is not full, and it is not suspected to be broken."""
@@ -188,7 +202,7 @@ class Connection(MemberConnection):
 
     # Calls out.
 
-    def send(self, call: Call, now: float) -> None:
+    def send(self, call: AsyncCall, now: float) -> None:
         """Send the call, together with the others of this loop turn. A request that cannot be encoded fails its call."""
         wire = self.wire
         command = call.command
@@ -258,7 +272,7 @@ class Connection(MemberConnection):
             self._update_usable()
             if was_suspect:
                 self._link.on_writable(self)
-        failed: list[tuple[Call, Answer]] | None = None
+        failed: list[tuple[AsyncCall, Answer]] | None = None
         waiters = self.waiters
         for message in messages:
             try:
@@ -285,7 +299,7 @@ class Connection(MemberConnection):
                 failed = [(call, answer)]
             else:
                 failed.append((call, answer))
-        self._link.dispatcher.on_link_answers(self._link, self, failed)
+        self._link.on_answers(self, failed)
         if wire.broken is not None or (self.draining and not waiters):
             self.close()
 

@@ -18,11 +18,11 @@ from typing import Callable, Final
 
 from raftkv.client.endpoints import split_address
 from raftkv.client.name_lookup import note_accepting, resolve
-from raftkv.client.options import Options
+from raftkv.client.options import CONNECTIONS_MAX, Options
 from raftkv.client.protocol import LOGIN_TIMEOUT_S, READ_BYTES, ClientProtocol
 from raftkv.client.requests import draw
 from raftkv.client.retry import connect_error, connection_lost_error, no_greeting_error
-from raftkv.client.session import Session
+from raftkv.client.session import ClientSession
 from raftkv.client.signal_safe_lock import SignalSafeLock
 from raftkv.client.tls import TlsConnector
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
@@ -219,7 +219,6 @@ class BlockingConnection:
         self._socket.sendall(data)
 
 
-CONNECTIONS_MAX: Final = 8
 STACK_FRAMES_MAX: Final = 12
 RECHECK_S: Final = 0.5
 """A waiting thread looks again after this time: a call that was interrupted may not have woken it."""
@@ -264,7 +263,7 @@ class Pool:
     def __init__(
         self,
         options: Options,
-        new_wire: Callable[[Session | None], ClientProtocol],
+        new_wire: Callable[[ClientSession | None], ClientProtocol],
         *,
         connections_max: int = CONNECTIONS_MAX,
         clock: Callable[[], float] = monotonic,
@@ -282,7 +281,7 @@ class Pool:
         """A call has had to wait for a place, so from now on it is woken when one is free."""
         self._closed = False
 
-    def take_ready(self, borrower: Borrower, address: str, session: Session | None) -> Place | None:
+    def take_ready(self, borrower: Borrower, address: str, session: ClientSession | None) -> Place | None:
         """As `borrow`, but only with a connection that was used a moment ago. None: there is none that works."""
         now = self._clock()
         with self._lock:
@@ -311,7 +310,7 @@ class Pool:
         self,
         borrower: Borrower,
         address: str,
-        session: Session | None,
+        session: ClientSession | None,
         *,
         connect_timeout_s: float,
         deadline: float,
@@ -399,7 +398,7 @@ class Pool:
                 self._changed.wait(min(remaining_s, RECHECK_S))
 
     def _open(
-        self, address: str, session: Session | None, connect_timeout_s: float, deadline: float
+        self, address: str, session: ClientSession | None, connect_timeout_s: float, deadline: float
     ) -> BlockingConnection:
         now = self._clock()
         connection = BlockingConnection.open(
@@ -412,7 +411,7 @@ class Pool:
         connection.retire_at = now + self._options.draw_lifetime_s(draw())
         return connection
 
-    def _is_fit(self, connection: BlockingConnection, session: Session | None, connect_timeout_s: float) -> bool:
+    def _is_fit(self, connection: BlockingConnection, session: ClientSession | None, connect_timeout_s: float) -> bool:
         now = self._clock()
         if (
             not connection.is_idle

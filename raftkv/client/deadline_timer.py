@@ -6,7 +6,7 @@ A timer per call would cost as much as the call.
 import asyncio
 from typing import Callable, Final
 
-from raftkv.client.connection import Call
+from raftkv.client.connection import AsyncCall
 
 NEVER: Final = float("inf")
 TICK_S_MIN: Final = 0.001
@@ -68,7 +68,7 @@ class DeadlineTimer:
                 self.arm(now, max(earliest, now + TICK_S_MIN))
 
 
-def split_expired(calls: list[Call], now: float) -> tuple[list[Call], list[Call], float]:
+def split_expired(calls: list[AsyncCall], now: float) -> tuple[list[AsyncCall], list[AsyncCall], float]:
     """The calls that continue, those whose deadline passed or that were cancelled, and the earliest deadline of the former."""
     if not calls:
         return calls, [], NEVER

@@ -3,7 +3,7 @@
 from typing import Any, Container, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import Member
-from raftkv.wire.protocol import DIRECTORY_LOST, WAITS_TO_JOIN
+from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET, WAITS_TO_JOIN
 
 PROBLEM, NOTICE = "problem", "notice"
 UNREACHABLE = "unreachable"
@@ -176,6 +176,10 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
             if has_majority
             else "if its volume is not mounted, mount it and restart the member. Otherwise it joins once the cluster has a leader"
         )
+    elif DIRECTORY_MOVED in reason:
+        repair = "move its directory back, and restart it: nothing is lost then"
+    elif NOT_SAVED_YET in reason:
+        repair = "remove the cause that it names, such as a full disk, and wait until it has saved its data"
     elif DIRECTORY_LOST in reason:
         repair = (
             "the others have the data. If its directory cannot be put back: stop it, move away what is left, start it with"
@@ -203,6 +207,13 @@ def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
         return []
     voters = {member.id for member in members if member.voter}
     present, needed = len(voters & {row["id"] for row in answering}), len(voters) // 2 + 1
+    if lost := [row["name"] or row["endpoint"] for row in rows if DIRECTORY_LOST in "".join(map(str, row["errors"]))]:
+        has = ", ".join(f"{row['name']} has revision {row.get('revision', 'unknown')}" for row in answering)
+        repair = (
+            "put back each directory that was only moved. If no majority has its directory then, go on with the highest"
+            f" revision ({has}; the saved backups are below): restore that backup, or recover that member"
+        )
+        return [Finding(PROBLEM, "cluster", f"has no leader: {', '.join(lost)} lost the data directory", repair)]
     if emptied := [row["name"] or row["endpoint"] for row in rows if WAITS_TO_JOIN in "".join(map(str, row["errors"]))]:
         names = ", ".join(row["name"] for row in answering)
         text = f"has no leader: its data is on {names}, and the data directory is empty on {', '.join(emptied)}"
@@ -240,18 +251,32 @@ def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str,
     texts = [f"{row['name']} has {has[row.get('lacks', '')]}, up to entry {row['last_index']}" for row in answering]
     texts += [f"{row['name'] or row['endpoint']} does not answer" for row in rows if row["role"] == UNREACHABLE]
     with_store = [row for row in answering if row["name"] not in without_store]
-    last_resort = "restore a backup"
-    if with_store:
-        best = max(with_store, key=lambda row: row["last_index"])["name"]
-        last_resort = (
-            f"run `raftkv recover --data-dir DIR` on {best}, which has a store and most of the log, or {last_resort}"
+    best = max(with_store, key=lambda row: row["last_index"], default=None)
+    leader = next((row for row in answering if row["role"] == "leader"), None)
+    if best is not None and leader is not None and best["last_index"] + 1 >= leader.get("first_index", 0):
+        return None  # the leader's log continues that member's, which then takes over
+    choices = ["restore a backup"]
+    if best is not None:
+        # Members with a damaged log may have had more.
+        lost = max(row["last_index"] for row in answering) - best["last_index"]
+        loss = f"loses at least {lost} entries" if lost else "may lose the last writes"
+        choices.append(f"run `raftkv recover --data-dir DIR` on {best['name']}, which has an intact store, and {loss}")
+    if without_store:
+        choices.append(
+            f"delete store/store.lmdb-sums on {max(answering, key=_log_without_store)['name']} and recover that one, which"
+            " keeps its whole log, but gives wrong data where its store is damaged"
         )
-    repair = (
-        "start the members that are missing: nothing is lost then, and the damaged files are unchanged. Only if there are"
-        f" none: stop all members, save their data directories, and {last_resort}"
-    )
+    repair = f"stop all members, save their data directories, and {'; or '.join(choices)}"
+    if any(row["role"] == UNREACHABLE for row in rows):
+        repair = f"start the members that are missing: nothing is lost then. Only if they are gone for good: {repair}"
+    elif leader is None:
+        repair = f"wait a minute for an election. If there is none: {repair}"
     problem = "cannot serve" if _has_leader(answering) else "has no leader"
     return Finding(PROBLEM, "cluster", f"{problem}, because of damaged data: {'; '.join(texts)}", repair)
+
+
+def _log_without_store(row: Mapping[str, Any]) -> tuple[bool, int]:
+    return row.get("lacks") == "store", row["last_index"]
 
 
 def _clusters(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
@@ -341,7 +366,7 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
         repair = "find what else uses the disk with `iotop`, or move the data directory to a faster one"
         found.append(Finding(NOTICE, row["name"], text, repair))
     if damage := row.get("damage_found"):
-        text = f"has found damage in its data, the last at {damage[-1]}"
+        text = f"has found damage in its data, the last at {damage[-1].replace('Z ', 'Z: ', 1)}"
         repair = "it repairs itself; check the disk and the memory of its machine, then delete `damaged` in its data directory"
         found.append(Finding(NOTICE, row["name"], text, repair))
     throttled_percent = row.get("cpu_throttled_percent") or 0

@@ -4,30 +4,48 @@ A program that takes one lock after the other would grant and revoke a lease for
 without renewals, and the client's next lock with that TTL takes it over. No two locks have one lease at the same time: revoking it takes away one lock,
 and a lock whose release has failed still ends with its lease.
 
-`kept_lease_blocking.py` is generated from this file.
+`blocking/kept_lease.py` is generated from this file.
 """
 
 from types import TracebackType
-from typing import TYPE_CHECKING, Callable, Final
+from typing import Awaitable, Callable, Final, Protocol
 
 from raftkv.client import fork
-from raftkv.client.lease_keepalive import ANY_FAILURE, AsyncLeaseRenewer, Event, clock
+from raftkv.client.aio.lease_keepalive import ANY_FAILURE, Event, clock
+from raftkv.client.engine import Renewer
 from raftkv.client.lease_schedule import Renewal
 from raftkv.client.pickling import refuse_pickle
 from raftkv.client.requests import draw, draw_lease_id
+from raftkv.client.results import GrantedLease, TxnResult
 from raftkv.client.shown import shown
-from raftkv.client.txn import CreateRevision, Delete
+from raftkv.client.txn import CreateRevision, Delete, Txn
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError
 from raftkv.units import Revision
-
-if TYPE_CHECKING:
-    from raftkv.client.verbs import AsyncVerbs
 
 WITHDRAW_S: Final = 2.0  # for revoking a lease that is not needed any more; it also expires by itself
 IDLE_MAX: Final = 8  # leases for each TTL, and TTLs
 IDLE_TTL_S_MAX: Final = 60.0  # only `close` revokes an idle lease, so it has to expire soon
 FRESH: Final = 0.9
 """Of its TTL: an idle lease with less time left is renewed first, because holders count on nearly all of it."""
+
+
+class AsyncLeaseClient(Protocol):
+    """What a kept lease uses of its client."""
+
+    _idle_leases: dict[tuple[int, float], list[Renewal]]
+
+    @property
+    def _timeout_s(self) -> float: ...
+
+    def _check_loop(self) -> None: ...
+
+    def txn(self) -> Txn[Awaitable[TxnResult]]: ...
+
+    async def lease_grant(self, ttl: float, *, lease_id: int, timeout: float | None) -> GrantedLease: ...
+
+    async def lease_keep_alive_once(self, lease_id: int, *, timeout: float | None) -> float: ...
+
+    async def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> int: ...
 
 
 class AsyncKeptLease:
@@ -38,8 +56,8 @@ class AsyncKeptLease:
 
     def __init__(
         self,
-        client: "AsyncVerbs",
-        get_renewer: Callable[[], AsyncLeaseRenewer],
+        client: AsyncLeaseClient,
+        get_renewer: Callable[[], Renewer],
         ttl: float,
         timeout: float | None = None,
         shared_id: int = 0,
@@ -58,7 +76,7 @@ class AsyncKeptLease:
         self._shared_id = shared_id
         self._draw_id = draw_id
         self._renewal: Renewal | None = None
-        self._renewer: AsyncLeaseRenewer | None = None
+        self._renewer: Renewer | None = None
         self._idle: list[Renewal] | None = None
         """Where it stays for the next lock; None: it is revoked."""
         self._former: Renewal | None = None

@@ -1,53 +1,56 @@
-"""Which takes of a client share a session. SANS-IO, for both clients.
+"""Which takes of a client share a session. `blocking/lanes.py` is generated from this file.
 
-A session keeps a limited number of bytes of answers, and drops the oldest ones first. So takes do not use the session of the other writes, but that
-of a lane, which has one write under way at a time: nothing can push its answer out before the client has received it.
-
-A lane is a dispatcher with its own connections. A client makes a few of them as it needs them, and the takes of one prefix use the same one.
+A session keeps a limited number of bytes of answers, and drops the oldest ones first. So takes do not use the session
+of the other writes, but that of a lane, which has one write under way at a time: nothing can push its answer out before
+the client has received it. A client makes a few lanes as it needs them, and the takes of one prefix use the same one.
 """
 
-from typing import Any, Callable, Final, Generic, TypeVar
+from typing import Awaitable, Callable, Final
 
+from raftkv.client.aio.lane_lock import AsyncLaneLock
+from raftkv.client.engine import AsyncSubmit
+from raftkv.client.results import KeyValue
 from raftkv.errors import DeadlineExceeded
-from raftkv.wire.commands import Command
 
 LANE_WINDOW: Final = 1
 """How many writes of a lane's session can be under way."""
 LANES_MAX: Final = 4
 PREFIXES_MAX: Final = 1024
 
-Result = TypeVar("Result")
 
+class AsyncLane:
+    """A session for some takes. `submit` sends a command in it."""
 
-class Lane(Generic[Result]):
-    """The way of some takes to the cluster."""
-
-    def __init__(self, submit: Callable[[Command, int, float | None], Result], lock: Any) -> None:
+    def __init__(self, submit: AsyncSubmit) -> None:
         self.submit = submit
-        self.lock = lock
-        """Held from the read of a take to its answer, so that the takes of one client do not compete for the keys that they have read."""
         self.keys_read = 1
         """How many keys the next take reads. It grows while other clients take from the same prefix."""
+        self._lock = AsyncLaneLock()
+
+    async def run(self, take: Callable[[], Awaitable[list[KeyValue]]], timeout_s: float) -> list[KeyValue]:
+        """Run a take when the lane is free. Raises DeadlineExceeded if it is not free within the timeout."""
+        # The lock is held from the read to the answer, so that two takes of a client do not compete for the same keys.
+        taken = await self._lock.run(take, timeout_s)
+        if taken is None:
+            reason = "earlier takes of this client are outstanding; take more keys with each call"
+            raise DeadlineExceeded(f"not sent within {timeout_s:.3g} s: {reason}", may_have_happened=False)
+        return taken
 
 
-class Lanes(Generic[Result]):
-    """The lanes of one client in one process."""
+class AsyncLanes:
+    """The lanes of one client in one process. `new_session` is that of its engine."""
 
-    def __init__(self) -> None:
+    def __init__(self, new_session: Callable[[int], AsyncSubmit]) -> None:
+        self._new_session = new_session
         self._numbers: dict[bytes, int] = {}
-        self._lanes: dict[int, Lane[Result]] = {}
+        self._lanes: dict[int, AsyncLane] = {}
 
-    def of(self, prefix: bytes, new_lane: Callable[[], Lane[Result]]) -> Lane[Result]:
-        """The lane for the takes of a prefix. New prefixes get the lanes in turn, and `new_lane` makes a missing one."""
+    def of(self, prefix: bytes) -> AsyncLane:
+        """The lane for the takes of a prefix. New prefixes get the lanes in turn."""
         if len(self._numbers) > PREFIXES_MAX:
             self._numbers.clear()
         number = self._numbers.setdefault(prefix, len(self._numbers) % LANES_MAX)
         if number not in self._lanes:
-            self._lanes[number] = new_lane()
+            # If two threads come at once, both get the first lane. The session of the other one never connects.
+            self._lanes.setdefault(number, AsyncLane(self._new_session(LANE_WINDOW)))
         return self._lanes[number]
-
-
-def lane_busy_error(timeout_s: float) -> DeadlineExceeded:
-    """A take was never sent."""
-    text = f"not sent within {timeout_s:.3g} s: earlier takes of this client are outstanding; take more keys with each call"
-    return DeadlineExceeded(text, may_have_happened=False)

@@ -6,27 +6,9 @@ the renewals of many clients spread (dynamo#4363). When half of the TTL has pass
 the cluster answers later, because its keys may belong to another client by then.
 """
 
-import time
 from heapq import heappop, heappush
 from itertools import count
-from time import monotonic
 from typing import Callable, Final, Iterable, Sequence, TypeAlias
-
-# The clock also counts the time for which the machine was suspended, because the cluster does. time.monotonic leaves that out on Linux and macOS.
-if hasattr(time, "clock_gettime"):
-    _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS: its CLOCK_MONOTONIC counts that time, too
-
-    def lease_clock() -> float:
-        """Seconds since some moment in the past."""
-        return time.clock_gettime(_CLOCK)
-else:
-    lease_clock = monotonic
-
-
-def suspended_s() -> float:
-    """How much further `lease_clock` is than time.monotonic. It grows while the machine is suspended."""
-    return lease_clock() - monotonic()
-
 
 RENEW_BEFORE_END_MIN: Final = 0.62  # of the TTL
 RENEW_BEFORE_END_MAX: Final = 0.72

@@ -5,29 +5,50 @@ result of connecting. Names are resolved at every connect.
 """
 
 import asyncio
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import Any, Coroutine, Protocol
 
-from raftkv.client.connection import Call, Connection
+from raftkv.client.connection import AsyncCall, Connection
 from raftkv.client.debug_log import debug
 from raftkv.client.options import Options
+from raftkv.client.protocol import ClientProtocol
 from raftkv.client.requests import draw
 from raftkv.errors import RaftKVError
 from raftkv.units import NO_NODE, NodeId
+from raftkv.wire.commands import Answer
 
-if TYPE_CHECKING:
-    from raftkv.client.client import Dispatcher
+
+class LinkOwner(Protocol):
+    """What a Link asks and reports to. AsyncNativeDispatcher describes the methods."""
+
+    def new_wire(self) -> ClientProtocol: ...
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
+
+    def on_link_ready(self, link: "Link", calls: list[AsyncCall]) -> None: ...
+
+    def on_link_writable(self, link: "Link", calls: list[AsyncCall]) -> None: ...
+
+    def on_link_failed(self, calls: list[AsyncCall], error: RaftKVError) -> None: ...
+
+    def on_link_lost(self, link: "Link", calls: list[AsyncCall], error: RaftKVError) -> None: ...
+
+    def on_link_answers(
+        self, link: "Link", connection: Connection, failed: list[tuple[AsyncCall, Answer]] | None
+    ) -> None: ...
 
 
 class Link:
     """One address and its connections."""
 
-    def __init__(self, address: str, dispatcher: "Dispatcher", options: Options) -> None:
+    def __init__(self, address: str, dispatcher: LinkOwner, options: Options) -> None:
         self.address = address
         self.connection: Connection | None = None
         """The connection that takes calls, now or soon."""
         self.draining: set[Connection] = set()
-        self.queue: list[Call] = []
-        self.dispatcher = dispatcher
+        self.queue: list[AsyncCall] = []
+        self.on_answers = partial(dispatcher.on_link_answers, self)  # a method would add a Python call to each put
+        self._dispatcher = dispatcher
         self._options = options
         self._opening: Connection | None = None
         self._task: asyncio.Task[None] | None = None
@@ -52,7 +73,7 @@ class Link:
             if connection.waiters:
                 connection.ping()
 
-    def submit(self, call: Call, now: float) -> None:
+    def submit(self, call: AsyncCall, now: float) -> None:
         """Send the call, or keep it until there is a connection."""
         connection = self.connection
         if connection is not None and connection.usable:
@@ -87,9 +108,9 @@ class Link:
     def on_writable(self, connection: Connection) -> None:
         if connection is not self.connection or not connection.usable:
             return
-        self.dispatcher.on_link_writable(self, self._take_queue())
+        self._dispatcher.on_link_writable(self, self._take_queue())
 
-    def on_closed(self, connection: Connection, calls: list[Call], error: RaftKVError) -> None:
+    def on_closed(self, connection: Connection, calls: list[AsyncCall], error: RaftKVError) -> None:
         self.draining.discard(connection)
         was_current = connection is self.connection
         if was_current:
@@ -97,7 +118,7 @@ class Link:
         if connection.wire.handshake is not None:
             if (was_current or calls) and not self._closed:
                 debug("%s: connection lost with %d calls on it: %s", self.address, len(calls), error)
-            self.dispatcher.on_link_lost(self, calls, error)
+            self._dispatcher.on_link_lost(self, calls, error)
         if was_current:
             self._connect_if_needed()
 
@@ -105,23 +126,23 @@ class Link:
 
     def _connect_if_needed(self) -> None:
         if self.queue and self.connection is None and self._task is None:
-            self._task = self.dispatcher.spawn(self._connect())
+            self._task = self._dispatcher.spawn(self._connect())
 
     async def _connect(self) -> None:
-        connection = self._opening = Connection(self, self.dispatcher.new_wire(), self._options)
+        connection = self._opening = Connection(self, self._dispatcher.new_wire(), self._options)
         try:
             await connection.open(self.address)
         except RaftKVError as error:
             self._task = self._opening = None
-            self.dispatcher.on_link_failed(self._take_queue(), error)
+            self._dispatcher.on_link_failed(self._take_queue(), error)
             return
         self._task = self._opening = None
         self.connection = connection
         lifetime_s = self._options.draw_lifetime_s(draw())
         connection.timers.append(self._loop.call_later(lifetime_s, self.retire, connection))
-        self.dispatcher.on_link_ready(self, self._take_queue())
+        self._dispatcher.on_link_ready(self, self._take_queue())
 
-    def _take_queue(self) -> list[Call]:
+    def _take_queue(self) -> list[AsyncCall]:
         calls, self.queue = self.queue, []
         return calls
 

@@ -6,9 +6,9 @@ from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 from raftkv.client.endpoints import parse_endpoints
 from raftkv.client.protocol import ClientProtocol
 from raftkv.client.retry import default_attempt_timeout_s
-from raftkv.client.session import Session
+from raftkv.client.session import ClientSession
 from raftkv.client.tls import Tls, TlsConnector, connector
-from raftkv.errors import ConfigError, MissingExtra
+from raftkv.errors import ConfigError
 from raftkv.input_text import clean_value
 
 
@@ -22,6 +22,9 @@ DEFAULT_TIMEOUT_S: Final = DefaultTimeout(5.0)
 DEFAULT_LIFETIME_S: Final = 600.0
 DEFAULT_IDLE_S: Final = 30.0
 LIFETIME_JITTER: Final = 0.2
+CONNECTIONS_MAX: Final = 8
+CLIENT_NAME: Final = "raftkv-python"
+ASYNC_CLIENT_NAME: Final = "raftkv-python-async"
 
 
 class DefaultEndpoints(str):
@@ -46,6 +49,8 @@ class Options(NamedTuple):
     login: tuple[str, str] | None = None
     """Name and password of a user."""
     tls: TlsConnector | None = None
+    connections_max: int = CONNECTIONS_MAX
+    """Per member. Only the native engine for threads has several."""
 
     @property
     def user(self) -> str | None:
@@ -64,7 +69,7 @@ class Options(NamedTuple):
         """Arguments for loop.create_connection beside host and port."""
         return {} if self.tls is None else self.tls.arguments(host)
 
-    def new_wire(self, session: Session | None) -> ClientProtocol:
+    def new_wire(self, session: ClientSession | None) -> ClientProtocol:
         """The protocol state of a new connection with this session."""
         return ClientProtocol(
             cluster_name=self.cluster_name, session=session, client_name=self.client_name, login=self.login
@@ -113,18 +118,6 @@ def speaks_etcd(endpoints: Any) -> bool:
     texts = endpoints if isinstance(endpoints, Iterable) else ()  # anything else is refused later
     first = endpoints if isinstance(endpoints, str) else next(iter(texts), "")
     return isinstance(first, str) and first.lstrip().lower().startswith(("etcd://", "etcds://"))
-
-
-def import_for_etcd(name: str) -> Any:
-    """Import a module that needs gRPC. Raises MissingExtra."""
-    from importlib import import_module
-
-    try:
-        return import_module(name)
-    except ImportError as error:
-        if (error.name or "").startswith("raftkv"):
-            raise
-        raise MissingExtra(f"an etcd:// endpoint needs {error.name}: pip install 'raftkv[etcd]'") from None
 
 
 # The variables. The command line reads them by the same functions.

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgpack
 
 from raftkv.client.endpoints import Handshake, peer_or_none
-from raftkv.client.session import DEFAULT_TTL_S, Session
+from raftkv.client.session import DEFAULT_TTL_S, ClientSession
 from raftkv.errors import ClusterMismatch, KeyTooLarge, ProtocolError, RaftKVError, RequestTooLarge, ValueTooLarge
 from raftkv.wire.commands import FAILED, OK, PUT, Answer, Command, error_of
 from raftkv.wire.protocol import (
@@ -58,7 +58,7 @@ class ClientProtocol:
         self,
         *,
         cluster_name: str | None,
-        session: Session | None,
+        session: ClientSession | None,
         client_name: str,
         login: tuple[str, str] | None = None,
     ) -> None:
@@ -101,7 +101,7 @@ class ClientProtocol:
         self.last_id = request_id
         return request_id, frame
 
-    def forward(self, command: Command, session: Session | None) -> Command:
+    def forward(self, command: Command, session: ClientSession | None) -> Command:
         """The command that asks this member to forward `command` to the leader."""
         if session is None:
             return [FORWARD, None, False, 0, command]

@@ -21,6 +21,8 @@ from raftkv.wire.commands import (
     EQUAL,
     GET,
     GUARDED,
+    IGNORE_LEASE,
+    IGNORE_VALUE,
     INCREMENT,
     KEYS_ONLY,
     LEASE_GRANT,
@@ -48,7 +50,7 @@ from raftkv.wire.commands import (
     Command,
     prefix_range_end,
 )
-from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, WAIT
+from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, WAIT, WAIT_VALUES
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UNTIL_EXISTS
 
 T = TypeVar("T")
@@ -151,6 +153,16 @@ def renamed_argument(name: str, value: T, old_name: str, old_value: T) -> T:
 
 def put(key: Bytes, value: Bytes, lease: LeaseId = 0, prev_kv: bool = False) -> Command:
     return [PUT, 0, as_bytes(key), as_bytes(value), as_lease_id(lease) if lease else 0, PREV_KV if prev_kv else 0]
+
+
+def put_keeping_lease(key: Bytes, value: Bytes) -> Command:
+    """A put that leaves the key on its lease. The key must exist."""
+    return [PUT, 0, as_bytes(key), as_bytes(value), 0, IGNORE_LEASE]
+
+
+def put_keeping_value(key: Bytes) -> Command:
+    """A put that raises the key's version without sending its value. The key must exist, and gets no lease."""
+    return [PUT, 0, as_bytes(key), b"", 0, IGNORE_VALUE]
 
 
 def get(key: Bytes, stale: bool = False) -> Command:
@@ -269,8 +281,13 @@ def range_(
     count_only: bool = False,
     stale: bool = False,
     counted: bool = True,
+    min_create: Revision = 0,
+    max_create: Revision = 0,
 ) -> Command:
-    """A range, given as a key, as [key, range_end) or as a prefix. Raises InvalidRequest for a combination of them."""
+    """A range, given as a key, as [key, range_end) or as a prefix. Raises InvalidRequest for a combination of them.
+
+    `min_create` and `max_create` limit the create revisions of its keys, inclusively; 0 is no limit.
+    """
     start, end = bounds(key, range_end, prefix)
     if limit < 0 or revision < 0:
         raise InvalidRequest("limit and revision of a range must not be negative")
@@ -281,7 +298,7 @@ def range_(
         order, target = SORT_DESCEND if descending else SORT_ASCEND, _SORT_TARGETS[sort_by or "key"]
     flags = (SERIALIZABLE if stale else 0) | (KEYS_ONLY if keys_only else 0) | (COUNT_ONLY if count_only else 0)
     flags |= 0 if counted else UNCOUNTED
-    return [RANGE, flags, start, end, limit, revision, order, target, 0, 0, 0, 0]
+    return [RANGE, flags, start, end, limit, revision, order, target, 0, 0, min_create, max_create]
 
 
 def first_written(prefix: Bytes, after: Revision) -> Command:
@@ -328,6 +345,11 @@ def wait(keys: Sequence[Bytes], until: Until, any_of_them: bool, after: Revision
     if isinstance(keys, (str, bytes)) or not keys:
         raise InvalidRequest("wait_for needs a list of at least one key")
     return [WAIT, condition, not any_of_them, [key if type(key) is bytes else as_bytes(key) for key in keys], after]
+
+
+def wait_values(prefix: bytes, joined_names: bytes) -> Command:
+    """Waits until a key exists for each name below `prefix`. The names have a zero byte between them."""
+    return [WAIT_VALUES, prefix, joined_names]
 
 
 def wait_timeout_error(error: DeadlineExceeded, keys: Sequence[Bytes], until: Until) -> DeadlineExceeded:

@@ -14,7 +14,8 @@ from typing import Callable, Final, Mapping, NamedTuple, TypeAlias
 
 from raftkv.client.debug_log import debug
 from raftkv.client.endpoints import ClusterView, hint_of
-from raftkv.client.session import Session
+from raftkv.client.session import ClientSession
+from raftkv.client.tracing import RetryListener
 from raftkv.errors import (
     ClusterMismatch,
     Compacted,
@@ -251,6 +252,7 @@ class Retry:
     """The state of one call. `draw` gives the jitter: a number in [0, 1).
 
     `awaits_start`: the deadline moves while the cluster is just starting. From its start the call has the given time.
+    `listener` is told of each attempt after the first.
     """
 
     __slots__ = (
@@ -261,6 +263,7 @@ class Retry:
         "_errors",
         "_hops",
         "_kind",
+        "_listener",
         "_logins",
         "_mismatches",
         "_rounds",
@@ -282,9 +285,10 @@ class Retry:
         deadline: float,
         attempt_timeout_s: float,
         draw: Callable[[], float],
-        session: Session | None = None,
+        session: ClientSession | None = None,
         *,
         awaits_start: bool = False,
+        listener: RetryListener | None = None,
     ) -> None:
         assert (kind == WRITE) == (session is not None), "a WRITE is a write under a session"
         self.deadline = deadline
@@ -301,6 +305,7 @@ class Retry:
         self._awaits_start = awaits_start
         self._attempt_timeout_s = attempt_timeout_s
         self._draw = draw
+        self._listener = listener
         self._session = session
         self._errors: dict[str, RaftKVError] = {}
         self._visited: set[str] = set()
@@ -319,7 +324,7 @@ class Retry:
         self._visited.add(address)
         self.current = Send(address, False, attempt_deadline, attempt_deadline)
 
-    def move_to_session(self, session: Session) -> None:
+    def move_to_session(self, session: ClientSession) -> None:
         """Continue a write under another session. It must not be uncertain."""
         assert not self.uncertain, "an uncertain write stays in its session"
         self._session = session
@@ -589,6 +594,8 @@ class Retry:
         """Before the next attempt, at `address`."""
         last = self._current_attempt().address
         error = self._errors.get(last)
+        if self._listener is not None:
+            self._listener(last, address, error)
         debug(
             "%s: %s; %s after %.3f s of %.3g s",
             last,

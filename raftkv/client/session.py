@@ -14,7 +14,7 @@ WINDOW: Final = 1024
 DEFAULT_TTL_S: Final = 600.0
 
 
-class Session:
+class ClientSession:
     """One session id and the writes made under it."""
 
     __slots__ = (
@@ -103,7 +103,7 @@ def draw_session_id() -> bytes:
     return urandom(16)
 
 
-class Sessions:
+class ClientSessions:
     """The current session of one client. A new one replaces it after a long idle time, or when the cluster has dropped it."""
 
     __slots__ = ("_draw_id", "_ttl_s", "_window", "current")
@@ -130,11 +130,11 @@ class Sessions:
         """Start a new session in any case, as in a forked child, because the sequences of two processes would collide."""
         self.current = self._begin()
 
-    def expire(self, session: Session) -> None:
+    def expire(self, session: ClientSession) -> None:
         """The cluster does not know this session any more."""
         if session is self.current:
             self.current = self._begin()
         session.gone = True  # last: the current session never is
 
-    def _begin(self) -> Session:
-        return Session(self._draw_id(), window=self._window, ttl_s=self._ttl_s)
+    def _begin(self) -> ClientSession:
+        return ClientSession(self._draw_id(), window=self._window, ttl_s=self._ttl_s)

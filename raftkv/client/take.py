@@ -1,4 +1,4 @@
-"""One call of `take`. `take_blocking.py` is generated from this file.
+"""One call of `take`. `blocking/take.py` is generated from this file.
 
 The keys are gone once the cluster has applied the write, so its answer must survive a broken connection. The session keeps it for the retry, with
 two exceptions. Later answers can push it out: so each take has a session to itself while it runs (lanes.py). And an answer with a value of
@@ -10,19 +10,18 @@ no TAKE, and get the transaction for all keys.
 """
 
 from itertools import takewhile
-from time import monotonic
-from typing import TYPE_CHECKING, Awaitable, Final, Sequence, cast
+from typing import Any, Final, Sequence, cast
 
 from raftkv.client import requests
-from raftkv.client.lanes import Lane
+from raftkv.client.clock import monotonic
+from raftkv.client.engine import AsyncSubmit
+from raftkv.client.lanes import AsyncLane
 from raftkv.client.results import KeyValue, RangeResult, range_result, txn_result
-from raftkv.client.txn import Delete, ModRevision, Put, Range
+from raftkv.client.retry import READ
+from raftkv.client.txn import Delete, ModRevision, Put, Range, Txn
 from raftkv.errors import AnswerDropped, DeadlineExceeded, FencingTokenStale, Unsupported
 from raftkv.units import Revision
 from raftkv.wire.commands import TAKE, Answer, Command
-
-if TYPE_CHECKING:
-    from raftkv.client.verbs import AsyncWrites
 
 TXN_KEYS_MAX: Final = 32  # with three of a transaction's 128 operations for each
 READ_KEYS_MAX: Final = 10_000
@@ -35,12 +34,13 @@ class AsyncTake:
     """Of the keys and values of one take, unless the first is larger: a quarter of what a session keeps by default."""
 
     def __init__(
-        self, writes: "AsyncWrites", lane: Lane[Awaitable[Answer]], command: Command, timeout_s: float, ends_at: float
+        self, read: AsyncSubmit, lane: AsyncLane, command: Command, write_kind: int, timeout_s: float, ends_at: float
     ) -> None:
-        """`command`: a TAKE. `ends_at`: the deadline, `timeout_s` after the call began."""
-        self._writes = writes
+        """`read` sends the reads, and `lane` the writes. `command` is a TAKE. `ends_at` is the end of `timeout_s`."""
+        self._submit_read = read
+        self._write_kind = write_kind
         self._lane = lane
-        self._guards: list[list[bytes | Revision]] = command[2]
+        self._guards: list[list[Any]] = command[2]  # each is a key and its create revision
         self._prefix: bytes = command[3]
         self._limit: int = command[4]
         self._new_prefix: bytes = command[5]
@@ -101,14 +101,13 @@ class AsyncTake:
                 break
             pairs.append(pair)
         new_keys = [self._new_prefix + pair.key[len(self._prefix) :] for pair in pairs if self._new_prefix]
-        txn = self._writes.txn().if_(*(ModRevision(pair.key) == pair.mod_revision for pair in pairs))
+        txn = Txn(self._commit).if_(*(ModRevision(pair.key) == pair.mod_revision for pair in pairs))
         txn.then(*(Delete(pair.key) for pair in pairs))
         txn.then(*(Put(key, pair.value) for key, pair in zip(new_keys, pairs, strict=False)))
         # The reads come last, because only then can the etcd engine restore a lost answer from the history.
         txn.then(*(Range(key, keys_only=True) for key in new_keys))
-        guards = self._writes._guards
         try:
-            done = txn_result(await self._write(requests.guarded(guards, txn.command) if guards else txn.command))
+            done = txn_result(await txn.commit())
         except AnswerDropped:
             if new_keys:
                 raise
@@ -118,13 +117,17 @@ class AsyncTake:
         moved = cast(Sequence[RangeResult], done.responses[2 * len(pairs) :])
         return [new.kvs[0]._replace(value=pair.value) for new, pair in zip(moved, pairs, strict=False)] or pairs
 
+    async def _commit(self, command: Command, timeout: float | None) -> Answer:
+        guards = [(key, revision) for key, revision in self._guards]
+        return await self._write(requests.guarded(guards, command) if guards else command)
+
     async def _read(self, limit: int) -> RangeResult:
         command = requests.range_(prefix=self._prefix, limit=limit, counted=False)
-        return range_result(await self._writes._read(command, False, self._left_s))
+        return range_result(await self._submit_read(command, READ, self._left_s))
 
     async def _write(self, command: Command) -> Answer:
         # A write that begins late still gets some time: if it ran out, nobody would know whether keys were taken.
-        return await self._lane.submit(command, self._writes._write_kind, max(self._left_s, self._timeout_s / 4))
+        return await self._lane.submit(command, self._write_kind, max(self._left_s, self._timeout_s / 4))
 
     @property
     def _left_s(self) -> float:

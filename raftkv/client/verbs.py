@@ -1,10 +1,11 @@
-"""The verbs of the asyncio client. `client.py` adds how calls reach the cluster; docs/client.md is the page for users.
+"""The verbs of the asyncio client, and its guarded writes. An engine (engine.py) carries their commands.
 
-Each verb builds a command (requests.py), awaits one answer, and gives it a name (results.py). `verbs_blocking.py` is generated from this file
-by tools/generate_blocking.py. Imports are few, and what most programs do not use is imported by its verb: the command line waits for all of them.
+Each verb builds a command (requests.py), awaits one answer, and gives it a name (results.py). Imports are few, and what
+most programs do not use is imported by its verb: the command line waits for all of them.
+
+docs/client.md is the page for users. `blocking/verbs.py` is generated from this file.
 """
 
-from time import monotonic
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -19,9 +20,9 @@ from typing import (
     overload,
 )
 
-from raftkv.client import auth_requests, fork, requests
+from raftkv.client import auth_requests, fork, requests, tracing
 from raftkv.client.auth_requests import AuthStatus, Kind, Permission
-from raftkv.client.endpoints import ClusterView
+from raftkv.client.clock import monotonic
 from raftkv.client.options import Options
 from raftkv.client.requests import (
     DEFRAGMENT_TIMEOUT_S,
@@ -56,10 +57,21 @@ from raftkv.client.results import (
     txn_result,
     wait_result,
 )
-from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ
+from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
 from raftkv.units import Revision
-from raftkv.wire.commands import DELETE_RANGE, GET, PREV_KV, PUT, READ_TXN, SERIALIZABLE, Answer, Command, as_read
+from raftkv.wire.commands import (
+    DELETE_RANGE,
+    GET,
+    PREV_KV,
+    PUT,
+    RANGE,
+    READ_TXN,
+    SERIALIZABLE,
+    Answer,
+    Command,
+    as_read,
+)
 from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
 from raftkv.wire.users import (
     AUTH_DISABLE,
@@ -79,13 +91,12 @@ from raftkv.wire.users import (
 )
 
 if TYPE_CHECKING:
-    from raftkv.client.guarded import AsyncGuarded
+    from raftkv.client.aio.watch import AsyncWatch
+    from raftkv.client.engine import AsyncEngine, AsyncSubmit
     from raftkv.client.kept_lease import AsyncKeptLease
-    from raftkv.client.lanes import Lane
-    from raftkv.client.lease_keepalive import AsyncLeaseRenewer
+    from raftkv.client.lanes import AsyncLane, AsyncLanes
     from raftkv.client.lease_schedule import Renewal
     from raftkv.client.txn import Txn
-    from raftkv.client.watch import AsyncWatch
 
 Default = TypeVar("Default")
 
@@ -94,7 +105,7 @@ class AsyncWrites:
     """The verbs that change keys: those of the asyncio client that can be guarded."""
 
     _options: Options
-    _submit: Callable[[Command, int, float | None], Awaitable[Answer]]
+    _submit: "AsyncSubmit"
     """Sends a command, of a kind of retry.py, within a timeout in seconds (None: the client's)."""
     _write_kind: int
     _guards: tuple[tuple[bytes, Revision], ...] = ()
@@ -177,16 +188,12 @@ class AsyncWrites:
         requests.check_number(timeout)
         timeout_s = self._timeout_s if timeout is None else timeout
         ends_at = monotonic() + timeout_s
-        return await self._in_lane(
-            command[3],
-            timeout_s,
-            lambda lane: AsyncTake(self, lane, command, timeout_s, ends_at).run(reads_first=reads_first),
-        )
+        lane = self._lane(command[3])
+        take = AsyncTake(self._submit, lane, command, self._write_kind, timeout_s, ends_at)
+        return await lane.run(lambda: take.run(reads_first=reads_first), timeout_s)
 
-    async def _in_lane(
-        self, prefix: bytes, timeout_s: float, take: "Callable[[Lane[Awaitable[Answer]]], Awaitable[list[KeyValue]]]"
-    ) -> list[KeyValue]:
-        """Run a take when the lane of its prefix is free. Raises DeadlineExceeded when that takes longer than `timeout_s`."""
+    def _lane(self, prefix: bytes) -> "AsyncLane":
+        """The lane for the takes of this prefix. Raises ClientClosed."""
         raise NotImplementedError
 
     # Conditional writes.
@@ -224,8 +231,6 @@ class AsyncWrites:
         The pair is a fencing token: a client that has lost a lock can no longer write, however late it notices the loss. A refused write raises
         FencingTokenStale and has changed nothing. With several guards, all have to hold.
         """
-        from raftkv.client.guarded import AsyncGuarded
-
         return AsyncGuarded(self, (as_bytes(key), create_revision))
 
     @property
@@ -243,54 +248,75 @@ class AsyncWrites:
         # Only a write can be guarded. Most transactions need no closer look.
         if not self._guards and not any(operation[0] in (PUT, DELETE_RANGE) for operation in command[3]):
             command = as_read(command)
-        if command[0] == READ_TXN:
-            return txn_result(await self._read(command, False, timeout))
-        return txn_result(await self._write(command, timeout))
+        kind = READ if command[0] == READ_TXN else self._write_kind
+        if tracing.tracer is None:
+            return txn_result(await self._submit(command, kind, timeout))
+        with tracing.tracer.call("txn"):
+            return txn_result(await self._submit(command, kind, timeout))
+
+
+class AsyncGuarded(AsyncWrites):
+    """The guarded writes of an asyncio client. `guarded` adds a guard. Reads need no guard: use the client for them.
+
+    A write is done only if every guard key still exists with the create_revision given for it. The cluster checks the
+    guards in the same command as the write, so there is no moment between the check and the write.
+    """
+
+    def __init__(self, writes: AsyncWrites, guard: tuple[bytes, Revision]) -> None:
+        self._client: AsyncWrites = writes._client if isinstance(writes, AsyncGuarded) else writes
+        self._guards = (*writes._guards, guard)
+        self._write_kind = writes._write_kind
+
+    def __repr__(self) -> str:
+        guards = ", ".join(f"{key.decode(errors='replace')!r} with token {token}" for key, token in self._guards)
+        return f"<{type(self).__name__} by {guards}>"
+
+    @property
+    def _timeout_s(self) -> float:
+        return self._client._timeout_s
+
+    def _lane(self, prefix: bytes) -> "AsyncLane":
+        return self._client._lane(prefix)
+
+    def _submit(self, command: Command, kind: int, timeout_s: float | None) -> Awaitable[Answer]:
+        if command[0] != RANGE:  # reads need no guards
+            command = requests.guarded(self._guards, command)
+        return self._client._submit(command, kind, timeout_s)
 
 
 class AsyncVerbs(AsyncWrites):
-    """Every verb of the asyncio client."""
+    """Every verb of the asyncio client, on an engine."""
 
-    # What the client provides.
+    def _use_engine(self, engine: "AsyncEngine[AsyncWatch]") -> None:
+        """Send everything through this engine from now on. All state that depends on the engine is set here."""
+        self._engine = engine
+        self._options = engine.options
+        self._submit = self._first_submit
+        self._write_kind = WRITE if engine.options.session else WRITE_WITHOUT_SESSION
+        self._idle_leases: dict[tuple[int, float], list[Renewal]] = {}
+        """By the number of forks and the TTL: see kept_lease.py."""
+        self._lanes: dict[int, AsyncLanes] = {}
+        """By the number of forks, because a thread of the parent may have held one."""
 
-    _cluster_view: ClusterView
-    _idle_leases: "dict[tuple[int, float], list[Renewal]]"
-    """By the number of forks and the TTL: see kept_lease.py."""
+    def _first_submit(self, command: Command, kind: int, timeout_s: float | None) -> Awaitable[Answer]:
+        """Replaces itself by the engine's function, so that later calls take no detour."""
+        self._submit = self._engine.bind()
+        return self._submit(command, kind, timeout_s)
 
-    def _ask(self, address: str, command: Command, timeout: float | None) -> Awaitable[Answer]:
-        """Send a command to this member only, and wait for as long as it shows that it is alive."""
-        raise NotImplementedError
+    def _lane(self, prefix: bytes) -> "AsyncLane":
+        from raftkv.client.lanes import AsyncLanes
 
-    async def _ask_status(
-        self, addresses: Sequence[str], timeout: float | None
-    ) -> list[Mapping[str, Any] | RaftKVError]:
-        """The status of the members at these addresses, or why there is none."""
-        raise NotImplementedError
-
-    def _wait(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
-        """Send a command that the member answers when a condition holds."""
-        raise NotImplementedError
-
-    def _open_watch(
-        self, command: Command, progress: bool, timeout: float | None, reconnect_timeout: float | None
-    ) -> "AsyncWatch":
-        raise NotImplementedError
-
-    def _lease_renewer(self) -> "AsyncLeaseRenewer":
-        """What keeps the leases of this client alive, on a connection of its own; made with the first lease."""
-        raise NotImplementedError
-
-    async def _hash(self, password: str) -> str:
-        """What is sent instead of a password. Takes tens of milliseconds."""
-        raise NotImplementedError
+        self._engine.bind()  # a take that cannot be sent must not wait for its lane first
+        return self._lanes.setdefault(fork.generation, AsyncLanes(self._engine.new_session)).of(prefix)
 
     def _check_loop(self) -> None:
         """Raise InvalidRequest where this client cannot be used: in another event loop than its own."""
+        self._engine.check_loop()
 
-    def _take_idle_leases(self) -> list[int]:
-        """The ids of those of this process, for `close` to revoke."""
-        by_ttl, self._idle_leases = self._idle_leases, {}
-        return [each.lease_id for kind, idle in [*by_ttl.items()] if kind[0] == fork.generation for each in idle]
+    def _idle_lease_ids(self) -> list[int]:
+        """The idle leases of this process, for `close` to revoke."""
+        by_kind = [*self._idle_leases.items()]  # other threads may change it
+        return [each.lease_id for kind, idle in by_kind if kind[0] == fork.generation for each in idle]
 
     # Reads.
 
@@ -422,9 +448,14 @@ class AsyncVerbs(AsyncWrites):
         raises the last error (None: no limit). `patience` is the older name of `reconnect_timeout`.
         Raises WatchCompacted when the next events are compacted: read the keys again, then watch from the revision of that read.
         """
+        from raftkv.client.watch_state import WatchState
+
         command = requests.watch(key, range_end, prefix, start_revision, prev_kv, only)
         reconnect_timeout = requests.renamed_argument("reconnect_timeout", reconnect_timeout, "patience", patience)
-        return self._open_watch(command, progress, timeout, reconnect_timeout)
+        requests.check_number(timeout)
+        requests.check_number(reconnect_timeout, "reconnect_timeout")
+        timeout_s = self._timeout_s if timeout is None else timeout
+        return self._engine.open_watch(WatchState(command, progress=progress), timeout_s, reconnect_timeout)
 
     async def wait(
         self, key: Bytes, *, until: Until = "exists", after: Revision = 0, timeout: float | None = None
@@ -485,7 +516,7 @@ class AsyncVerbs(AsyncWrites):
 
         requests.check_number(ttl, "ttl")
         requests.check_number(timeout)
-        return AsyncKeptLease(self, self._lease_renewer, ttl, timeout, shared_id)
+        return AsyncKeptLease(self, self._engine.lease_renewer, ttl, timeout, shared_id)
 
     async def lease_grant(self, ttl: float, *, lease_id: int = 0, timeout: float | None = None) -> GrantedLease:
         """Grant a lease that expires after `ttl` seconds unless it is kept alive. Its keys are deleted when it expires.
@@ -522,9 +553,9 @@ class AsyncVerbs(AsyncWrites):
         from raftkv.client.status_collector import StatusCollector
 
         requests.check_number(timeout)  # an InvalidRequest of a member would be part of its status
-        collector = StatusCollector(self._cluster_view)
+        collector = StatusCollector(self._engine.cluster_view)
         while addresses := collector.next_addresses():
-            for address, reply in zip(addresses, await self._ask_status(addresses, timeout), strict=True):
+            for address, reply in zip(addresses, await self._engine.ask_status(addresses, timeout), strict=True):
                 collector.add(address, reply)
         return collector.rows()
 
@@ -581,7 +612,7 @@ class AsyncVerbs(AsyncWrites):
         Returns before_bytes, after_bytes and seconds. `timeout` is an hour by default. Raises NoSpace when a second copy does not fit on the disk,
         Overloaded when writes are faster than the copy or a snapshot is being installed; then the database file is unchanged.
         """
-        answer = await self._ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
+        answer = await self._engine.ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
         return cast(Mapping[str, Any], answer[1])
 
     async def backup(
@@ -595,6 +626,9 @@ class AsyncVerbs(AsyncWrites):
     ) -> Mapping[str, Any]:
         """Fetch all data from the first endpoint whose member is current, and pass it to `write` piece by piece.
 
+        Together the pieces are a file for `raftkv snapshot restore`. `write` must take each piece whole; with asyncio,
+        it and the other functions may be `async`.
+
         A quorum confirms that the member has every write that was acknowledged before the call. `stale`: for emergencies, ask no
         quorum, and take what the most advanced of the endpoints has. `restart()` discards what `write` has got; with it, a download
         that fails begins again at the next endpoint. `progress(step, done_bytes, total_bytes)` is called during the steps "copy"
@@ -605,16 +639,19 @@ class AsyncVerbs(AsyncWrites):
         NoQuorum, NotLeader or Unreachable if no member is current, DeadlineExceeded if it is stuck, NoSpace if it has no room for
         the copy, and Corruption if size or checksum do not match.
         """
-        from raftkv.client.backup import AsyncDownload
+        from raftkv.client.backup import AsyncDownload, is_of_another_cluster, two_clusters_error
 
         requests.check_number(timeout)
-        addresses = list(self._cluster_view.endpoints)
+        addresses = list(self._engine.cluster_view.endpoints)
         if stale and len(addresses) > 1:
-            replies = zip(addresses, await self._ask_status(addresses, timeout), strict=True)
+            replies = list(zip(addresses, await self._engine.ask_status(addresses, timeout), strict=True))
+            for _, row in replies:
+                if isinstance(row, RaftKVError) and is_of_another_cluster(row):
+                    raise two_clusters_error(row.message)
             applied = {at: 0 if isinstance(row, RaftKVError) else row.get("applied_index", 0) for at, row in replies}
             addresses.sort(key=applied.__getitem__, reverse=True)
         timeout_s = self._options.timeout_s if timeout is None else timeout
-        download = AsyncDownload(self._ask, write, restart, progress, stale=bool(stale), timeout_s=timeout_s)
+        download = AsyncDownload(self._engine.ask, write, restart, progress, stale=bool(stale), timeout_s=timeout_s)
         return await download.run(addresses)
 
     # Users and roles: docs/auth.md.
@@ -633,7 +670,7 @@ class AsyncVerbs(AsyncWrites):
 
     async def user_add(self, name: str, password: str | None, *, timeout: float | None = None) -> None:
         """Add a user; `password` None: one that can never have a password. Only a hash of the password leaves this process. Raises UserExists."""
-        password_hash = None if password is None else await self._hash(password)
+        password_hash = None if password is None else await self._engine.hash(password)
         await self._write(auth_requests.user_add(name, password_hash), timeout)
 
     async def user_delete(self, name: str, *, timeout: float | None = None) -> None:
@@ -642,7 +679,7 @@ class AsyncVerbs(AsyncWrites):
 
     async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
         """Change a user's password and end its logins. Raises UserNotFound."""
-        await self._write([USER_CHANGE_PASSWORD, 0, name, await self._hash(password)], timeout)
+        await self._write([USER_CHANGE_PASSWORD, 0, name, await self._engine.hash(password)], timeout)
 
     async def user_get(self, name: str, *, timeout: float | None = None) -> list[str]:
         """The roles of a user. Raises UserNotFound."""
@@ -703,6 +740,9 @@ class AsyncVerbs(AsyncWrites):
         await self._write(auth_requests.revoke_permission(role, key, range_end, prefix), timeout)
 
     # Commands by kind.
+
+    def _wait(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
+        return self._engine.wait(command, timeout)
 
     def _ask_leader(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
         return self._submit(command, LEADER_READ, timeout)

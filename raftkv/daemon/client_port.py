@@ -13,44 +13,27 @@ import asyncio
 import logging
 from dataclasses import replace
 from http import HTTPMethod
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Callable, Final, cast
 
-from raftkv.daemon.answer_waiter import AnswerWaiter
-from raftkv.daemon.api.answer_budget import AnswerBudget
 from raftkv.daemon.api.buffer_budget import SMALL_BYTES, BufferBudget, BufferingConnection
-from raftkv.daemon.api.native import NativeConnection, RequestBuffers
-from raftkv.daemon.host.memory_limits import answer_bytes_max
-from raftkv.daemon.http.auth import make_authorizer
-from raftkv.daemon.http.server import (
-    HttpServer,
-    LoadConsole,
-    build_health_server,
-    build_http_server,
-    refusal_bytes,
-)
+from raftkv.daemon.http.server import HttpServer, build_health_server, refusal_bytes
 from raftkv.daemon.observe.logs import LogLimiter
-from raftkv.daemon.observe.member_reports import MemberReports
 from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
 from raftkv.http2 import frames
-from raftkv.limits import MIB, Limits
-from raftkv.replica.reconfiguration import read_request
+from raftkv.limits import Limits
 from raftkv.transport.addresses import remote_host
 from raftkv.transport.listening import accept_all, inherited_socket, listen
 from raftkv.transport.tls import TlsContexts, TlsHandshakes
 from raftkv.units import Milliseconds
-from raftkv.wire.commands import Answer, failure
+from raftkv.wire.commands import failure
 from raftkv.wire.protocol import PREFACE, new_packer
 
 if TYPE_CHECKING:
-    from raftkv.daemon.console.server import Console
     from raftkv.daemon.etcd.grpc.server import GrpcServer
-    from raftkv.daemon.etcd.server import EtcdServer
-    from raftkv.daemon.member import Member
 
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.daemon.client_port")
 
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"
 TLS_HANDSHAKE: Final = b"\x16\x03"
@@ -66,9 +49,6 @@ HEALTH_PATHS: Final = (b"/livez", b"/readyz", b"/health", b"/metrics")
 HEALTH_CONNECTIONS_MAX: Final = 64  # on the port for health checks alone
 STALL_S: Final = 1.0  # a client that sends nothing for so long in the middle of a request must make room for others
 _SWEEP_MIN: Final = 64
-CHANGE_TIMEOUT_MS: Final = 10_000  # of a membership change over HTTP
-LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3  # then streams that require a leader end, as in etcd
-ETCD_REQUEST_TIMEOUT_MS: Final = 5_000  # plus two election timeouts, as in etcd
 _NO_HTTP2: Final = frames.settings({}) + frames.goaway(
     0, frames.HTTP_1_1_REQUIRED, b"HTTP/2 (gRPC, the etcd v3 API) is not served by this member"
 )
@@ -148,7 +128,7 @@ class ClientPort:
             await self._http2_server.begin_shutdown()
 
     async def finish_calls(self) -> None:
-        """Answer the calls in progress, and end those that wait for an event. Then end HTTP connections."""
+        """Answer the calls in progress. Then end HTTP connections."""
         if self._http2_server is not None:
             await self._http2_server.finish_calls()
         await self._http_server.finish_requests()
@@ -358,80 +338,8 @@ def refuse(protocol: str, error: RaftKVError) -> Refusal:
     return Refusal(refusal_bytes(error))
 
 
-def build_client_port(member: "Member") -> ClientPort:
-    """The client port with the handlers of all protocols. It does not listen yet."""
-    config, service, server = member.config, member.service, member.etcd_server
-    answer_budget = AnswerBudget(answer_bytes_max()) if server is None else server.answer_budget
-    answer_budget.shortage = lambda: member.memory.shortage
-    service.hold_back_large_answers(answer_budget.has_room)
-    buffers = RequestBuffers(config.limits, answer_budget=answer_budget)
-    gateway = console = grpc_server = None
-    if server is not None:
-        from raftkv.daemon.etcd.gateway.gateway import Gateway
-        from raftkv.daemon.etcd.grpc.keepalive import KeepaliveParams
-        from raftkv.daemon.etcd.grpc.server import GrpcServer
-        from raftkv.daemon.etcd.services import GATEWAY
-
-        gateway, console = Gateway(server, GATEWAY), _console_loader(server, member.reports)
-        keepalive = KeepaliveParams(
-            config.grpc_keepalive_interval_ms, config.grpc_keepalive_timeout_ms, config.grpc_keepalive_ms_min
-        )
-        leader_wait_ms = LEADER_WAIT_ELECTION_TIMEOUTS * config.election_timeout_ms
-        grpc_server = GrpcServer(server, leader_wait_ms, keepalive, buffers.budget, buffers.turns)
-
-    async def change_members(wanted: Any) -> Answer:
-        waiter = AnswerWaiter()
-        service.change_members(read_request(wanted), waiter.set_answer, CHANGE_TIMEOUT_MS)
-        return await waiter.answer_or_failure()
-
-    authorizer = make_authorizer(member.authenticator, service)
-    body_bytes_max = 2 * (config.limits.request_bytes_max + MIB)  # in JSON, base64 turns three bytes into four
-    http = build_http_server(member.view, change_members, authorizer, gateway, console, buffers.budget, body_bytes_max)
-    port = ClientPort(
-        lambda: NativeConnection(service, member, config.limits, buffers),
-        http,
-        config.limits,
-        http2_server=grpc_server,
-        tls=member.tls.get("client"),
-        budget=buffers.budget,
-    )
-    port.shortage = answer_budget.shortage
-    return port
-
-
-def build_health_port(view: MemberStatusView, limits: Limits) -> ClientPort:
+def build_health_port(view: MemberStatusView, metrics_text: Callable[[], bytes], limits: Limits) -> ClientPort:
     """The port for health checks and metrics alone: plain HTTP without a login."""
     refusal = InvalidRequest("this port serves only health checks and metrics over HTTP")
     few = replace(limits, client_connections_max=HEALTH_CONNECTIONS_MAX)
-    return ClientPort(lambda: refuse(NATIVE, refusal), build_health_server(view), few)
-
-
-def build_etcd_server(member: "Member") -> "EtcdServer | None":
-    """What the handlers of the etcd API call; None if a package of raftkv[server] is missing."""
-    try:
-        import hpack  # noqa: F401 - gRPC needs it
-
-        from raftkv.daemon.etcd.rpc_stats import CallCounts
-        from raftkv.daemon.etcd.server import EtcdServer
-        from raftkv.daemon.etcd.services import KINDS
-    except ModuleNotFoundError as error:
-        if (error.name or "").startswith("raftkv"):
-            raise
-        logger.warning("etcd's API is not served: %s is not installed; pip install 'raftkv[server]'", error.name)
-        return None
-    timeout_ms = ETCD_REQUEST_TIMEOUT_MS + 2 * member.config.election_timeout_ms
-    limits, answer_budget = member.config.limits.with_etcd_values(), AnswerBudget(answer_bytes_max())
-    return EtcdServer(member.service, member, member.view, limits, timeout_ms, CallCounts(KINDS), answer_budget)
-
-
-def _console_loader(server: "EtcdServer", reports: MemberReports) -> LoadConsole:
-    """The pages for a browser, and their JSON routes. Most members are never asked for them, so they are loaded then."""
-    loaded: list[Console] = []
-
-    async def load() -> "Console":
-        if not loaded:
-            module = await asyncio.to_thread(import_module, "raftkv.daemon.console.server")
-            loaded[:] = loaded or [module.Console(server, reports)]
-        return loaded[0]
-
-    return load
+    return ClientPort(lambda: refuse(NATIVE, refusal), build_health_server(view, metrics_text), few)

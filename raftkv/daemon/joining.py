@@ -18,6 +18,7 @@ The incarnation is saved before it is sent, so that a crash and restart add one 
 
 import asyncio
 import contextlib
+import enum
 import logging
 import secrets
 import shutil
@@ -28,7 +29,6 @@ from typing import Any, Callable, Final
 import msgpack
 
 from raftkv.daemon.config import DaemonConfig
-from raftkv.daemon.standby import Standby
 from raftkv.daemon.storage import json_files
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import Membership, load_membership, save_membership
@@ -52,8 +52,9 @@ from raftkv.errors import (
 )
 from raftkv.repairs import REPLACE_MEMBER
 from raftkv.transport.addresses import split_address
+from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, error_of
-from raftkv.wire.protocol import AUTHENTICATE, CHANGE_MEMBERS, HELLO, MEMBERS, PREFACE, WAITS_TO_JOIN, hello_options
+from raftkv.wire.protocol import AUTHENTICATE, MEMBERS, PREFACE, hello_options
 
 log = logging.getLogger("raftkv.joining")
 
@@ -66,16 +67,20 @@ FILE_NAME: Final = "joining.json"
 
 _NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
 # Errors that a retry does not change.
-_FINAL = (
-    *(ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported),
-    *(AuthFailed, PermissionDenied, UserEmpty),
-)
+_FINAL = (ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported)
 
 
-async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> Membership | None:
-    """The membership of this data directory: the saved one, that of a founding member, or that of a joined one.
+class NoMembership(enum.Enum):
+    """Why no member can run on a data directory as it is."""
 
-    None: this member was removed from the cluster, and has not been added again. Raises RaftKVError.
+    REMOVED = enum.auto()  # it was removed from the cluster, and has not been added again
+    HAS_TO_JOIN = enum.auto()  # it has no data, and gets its membership from `join`
+
+
+async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> Membership | NoMembership:
+    """The membership of this data directory: the saved one, or that of a founding member. Raises RaftKVError.
+
+    The data of a member that was removed and added again is deleted here.
     """
     path = directory.path
     membership, joining = load_membership(path), _load_joining(path)
@@ -86,7 +91,7 @@ async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> 
         if not membership.removed:
             return membership
         if not await _is_announced(config, membership):
-            return None
+            return NoMembership.REMOVED
         log.warning("this member was removed and added again: it deletes its old data")
         forget_membership(directory, membership)
     elif not directory.is_new():
@@ -95,8 +100,7 @@ async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> 
         membership = found(config)
         save_membership(path, membership)
         return membership
-    async with Standby(config, client_tls(config), WAITS_TO_JOIN) as standby:
-        return await join(config, path, lambda reason: standby.say(f"{WAITS_TO_JOIN}: {reason}"))
+    return NoMembership.HAS_TO_JOIN
 
 
 def found(config: DaemonConfig) -> Membership:
@@ -148,7 +152,8 @@ async def join(
     if incarnation is None:
         incarnation = secrets.randbits(62) or 1
         json_files.write(directory / FILE_NAME, {"incarnation": incarnation})
-    command = [CHANGE_MEMBERS, {"add": [[config.name, config.advertise_peer, None, incarnation]]}]
+    new_member = builders.new_member(config.name, config.advertise_peer, incarnation=incarnation)
+    command = builders.change_members({"add": [new_member]})
     others = [address for address in config.join if address != config.advertise]
     addresses, leaders, said = cycle(others or config.join), list[str](), set[str]()
     refused_by = ""  # the address of the last refusal
@@ -165,6 +170,11 @@ async def join(
             if answer[0] == OK:
                 return _save(config, directory, incarnation, answer[1])
             refusal = error_of(answer)
+            if isinstance(refusal, UserEmpty | AuthFailed | PermissionDenied):
+                raise type(refusal)(
+                    f"{address} does not let this member join ({refusal.code}): the cluster has users, so set join_user"
+                    " (--join-user, RAFTKV_JOIN_USER) to NAME:PASSWORD of a user with the role root"
+                )
             if _is_final(refusal, config):
                 raise refusal
             leader = refusal.details.get("leader")
@@ -260,11 +270,11 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
         reader, writer = await asyncio.open_connection(host, port, ssl=None if tls is None else tls.client())
         try:
             hello = hello_options(cluster_name=config.cluster_name, session=None, client="a member that joins")
-            commands: list[Command] = [[HELLO, hello]]
+            commands: list[Command] = [builders.hello(hello)]
             if command is not None:
                 if config.join_user is not None:
                     name, _, password = config.join_user.partition(":")
-                    commands.append([AUTHENTICATE, name, password])
+                    commands.append(builders.authenticate(name, password))
                 commands.append(command)
             writer.write(PREFACE)
             unpacker = msgpack.Unpacker(raw=False, strict_map_key=False, max_buffer_size=ANSWER_BYTES_MAX)

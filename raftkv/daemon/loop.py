@@ -16,7 +16,7 @@ import lmdb
 from raftkv.daemon.founding import FoundingWait
 from raftkv.daemon.host.memory_limits import MemoryCheck
 from raftkv.daemon.leadership import Leadership
-from raftkv.daemon.metrics.metrics import Counters
+from raftkv.daemon.metrics.histograms import Counters
 from raftkv.daemon.observe.divergence_report import DivergenceReporter
 from raftkv.daemon.observe.logs import LogLimiter
 from raftkv.daemon.storage.journal import WalJournal

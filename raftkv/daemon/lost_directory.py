@@ -21,9 +21,9 @@ from raftkv.daemon.standby import Standby
 from raftkv.daemon.storage.data_directory import TEMPORARY_SUFFIX
 from raftkv.daemon.storage.foreign_content import RESCUED_PREFIX
 from raftkv.errors import ConfigError, NoSpace, RaftKVError
-from raftkv.store.backup import trailer
 from raftkv.store.lmdb_keyspace import sync_directory
-from raftkv.wire.protocol import DIRECTORY_LOST
+from raftkv.wire.backup import trailer
+from raftkv.wire.protocol import DIRECTORY_LOST, DIRECTORY_MOVED, NOT_SAVED_YET
 
 log = logging.getLogger("raftkv.directory")
 
@@ -44,36 +44,35 @@ async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
         except ConfigError as error:
             log.error("%s", error.message)  # the data has to be saved all the same
         await asyncio.sleep(PAUSE_SECONDS)
-        said, is_final = "", False
-        while not is_final:
+        said, saved = "", None
+        while True:
             is_last_attempt = stopped.done()
-            outcome, is_final = await _try_to_save(member)
-            if outcome != said:
-                said = outcome
-                log.error("%s. %s. `raftkv doctor` says how to go on", lost, outcome)
-                standby.say(f"{lost}. {outcome}")
+            # Whatever has deleted the directory may run again, and delete the saved file, too.
+            if saved is None or not saved.exists():
+                outcome, saved = await _try_to_save(member)
+                if outcome != said:
+                    said = outcome
+                    log.error("%s. %s. `raftkv doctor` says how to go on", lost, outcome)
+                    standby.say(f"{lost}. {outcome}")
             if is_last_attempt:
                 return
-            await asyncio.wait([stopped], timeout=None if is_final else RETRY_SECONDS)
+            await asyncio.wait([stopped], timeout=RETRY_SECONDS)
 
 
-async def _try_to_save(member: Member) -> tuple[str, bool]:
-    """Returns the outcome for the operator, and whether nothing is left to try."""
+async def _try_to_save(member: Member) -> tuple[str, Path | None]:
+    """Returns the outcome for the operator, and the file if one was saved."""
     if member.directory_watch.is_moved:
         # A new directory at the old path would be in the way. If the moved one is deleted later, the data is saved then.
-        return "Its files still exist: move the directory back, or set data_dir, and restart the member", False
+        return f"{DIRECTORY_MOVED}: move the directory back, or set data_dir, and restart the member", None
     storage = member.storage
     if not storage.store.cluster_id or member.raft.lacks_store or storage.is_replacing:
-        return "It has no store that could be saved", True
+        return "It has no store that could be saved", None
     try:
         await _commit(member)
         target, revision = await _write_backup(member)
     except (OSError, RaftKVError) as error:
-        return (
-            f"Do not stop this process: it may hold the only copy of the data, and cannot save it yet ({error})",
-            False,
-        )
-    return f"Its data up to revision {revision} is saved in the backup {target}", True
+        return f"{NOT_SAVED_YET}: it may hold the only copy of the data, and cannot save it yet ({error})", None
+    return f"Its data up to revision {revision} is saved in the backup {target}", target
 
 
 async def _commit(member: Member) -> None:

@@ -32,16 +32,19 @@ from raftkv.daemon.host.memory_limits import with_fitting_buffers
 from raftkv.daemon.host.preflight import run_preflight
 from raftkv.daemon.host.systemd import notify
 from raftkv.daemon.host.time_slice import shorten_time_slice
-from raftkv.daemon.joining import forget_membership, found, prepare_membership
+from raftkv.daemon.joining import NoMembership, forget_membership, found, join, prepare_membership
 from raftkv.daemon.lost_directory import hold_data
-from raftkv.daemon.member import Member
 from raftkv.daemon.observe.logs import cycle_level, set_up_logging
+from raftkv.daemon.server import Server
+from raftkv.daemon.standby import Standby
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.foreign_content import check_no_foreign_content
 from raftkv.daemon.storage.member_file import Membership, load_membership
 from raftkv.daemon.storage.self_repair import repair, take_store_damage
+from raftkv.daemon.tls_config import client_tls
 from raftkv.errors import Corruption, Diverged, NoSpace, RaftKVError
 from raftkv.repairs import with_repair
+from raftkv.wire.protocol import WAITS_TO_JOIN
 
 log = logging.getLogger("raftkv")
 
@@ -128,7 +131,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
     await loop.getaddrinfo("127.0.0.1", 0, flags=socket.AI_NUMERICHOST)
     while True:
         membership = await prepare_membership(config, directory)
-        if membership is None:
+        if membership is NoMembership.REMOVED:
             log.warning(
                 "member %s was removed from the cluster. To use it again, run `raftkv member add %s %s` and start it with"
                 " --join; otherwise stop it for good and delete %s",
@@ -136,16 +139,15 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
             )
             notify("READY=1")  # without it, systemd takes this end for a failure
             return 0
+        if membership is NoMembership.HAS_TO_JOIN:
+            membership = await _join(config, directory)
         if config.found_without and membership.cluster_id:
             log.warning("the cluster exists: remove found_without, or lost disks could lead to a new, empty cluster")
-        member = await _open(config, membership, directory)
+        server = await _open(config, membership, directory)
+        member = server.member
         stopped = _on_stop_signals(loop)
-        # Objects loaded so far stay alive: exclude them from garbage collection, and collect the rest less often than
-        # by default.
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS)
-        await member.start()
+        _tune_garbage_collection()
+        await server.start()
         notify("READY=1")
         ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -163,7 +165,7 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
             os._exit(1)
         if stopped.done() or member.removed.done():
             notify("STOPPING=1")
-        await member.shut_down(loop.time() + SHUTDOWN_SECONDS)
+        await server.shut_down(loop.time() + SHUTDOWN_SECONDS)
         if member.directory_watch.loss:
             await hold_data(member, stopped)
             logging.shutdown()
@@ -179,17 +181,20 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
         forget_membership(directory, membership)
 
 
-async def _open(config: DaemonConfig, membership: Membership, directory: DataDirectory) -> Member:
+async def _join(config: DaemonConfig, directory: DataDirectory) -> Membership:
+    """Have this member added to the cluster. Meanwhile its ports say why it waits. Raises RaftKVError."""
+    async with Standby(config, client_tls(config), WAITS_TO_JOIN) as standby:
+        return await join(config, directory.path, lambda reason: standby.say(f"{WAITS_TO_JOIN}: {reason}"))
+
+
+async def _open(config: DaemonConfig, membership: Membership, directory: DataDirectory) -> Server:
     """Open the member. If it has data, wait for space on a disk that is too full to open it."""
     # Seeded by the system, because members whose election timeouts are the same would split their votes.
     source = random.Random(secrets.randbits(128))
-    loop = asyncio.get_running_loop()
     said, store_damage = "", take_store_damage()
     while True:
         try:
-            return Member(
-                config, membership, directory, loop=loop, draw_ticks=source.randint, store_damage=store_damage
-            )
+            return Server(config, membership, directory, draw_ticks=source.randint, store_damage=store_damage)
         except NoSpace as error:
             if directory.is_new():
                 raise
@@ -197,6 +202,13 @@ async def _open(config: DaemonConfig, membership: Membership, directory: DataDir
                 log.error("cannot start yet: %s", error.message)
             said = error.message
         await asyncio.sleep(FULL_DISK_RETRY_SECONDS)
+
+
+def _tune_garbage_collection() -> None:
+    """Objects loaded so far stay alive: exclude them from collection, and collect the rest less often than usual."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
 def _on_stop_signals(loop: asyncio.AbstractEventLoop) -> "asyncio.Future[None]":

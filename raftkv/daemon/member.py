@@ -1,34 +1,31 @@
-"""Creates, starts and stops the parts of one member: log, store, consensus core, service, peers and client port."""
+"""The parts of one member: log, store, consensus core, service, peers, logins, backups and defragmentation.
+
+They know nothing of client protocols. The Server (daemon/server.py) adds those, and starts and stops all parts.
+"""
 
 import asyncio
 import contextlib
 import logging
 import secrets
-import time
 from dataclasses import replace
 from functools import partial
-from typing import Any, Callable
+from typing import Callable
 
 import raftkv
 from raftkv.daemon.auth.authenticator import Authenticator
-from raftkv.daemon.client_port import build_client_port, build_etcd_server, build_health_port
 from raftkv.daemon.config import DaemonConfig
 from raftkv.daemon.founding import Action, FoundingWait
 from raftkv.daemon.host.control_group import CpuQuota
-from raftkv.daemon.host.memory import MemoryTrimmer, find_trim
 from raftkv.daemon.host.memory_limits import MemoryCheck
 from raftkv.daemon.joining import wait_for_cluster
 from raftkv.daemon.loop import PeerNetwork, ReplicaLoop, monotonic_ms
-from raftkv.daemon.metrics.metrics import Counters
+from raftkv.daemon.metrics.histograms import Counters
 from raftkv.daemon.metrics.recent import RecentSamples
-from raftkv.daemon.observe.member_reports import MemberReports
-from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.daemon.observe.quorum_report import QuorumReporter
 from raftkv.daemon.observe.raft_trace import log_decisions
 from raftkv.daemon.peer_registry import PeerRegistry
 from raftkv.daemon.startup import open_state
 from raftkv.daemon.storage.backups import Backups
-from raftkv.daemon.storage.comparison import Comparison
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.defrag import Defragmentation
 from raftkv.daemon.storage.directory_watch import NO_STORE, DirectoryWatch
@@ -37,13 +34,12 @@ from raftkv.daemon.storage.member_file import Membership, save_membership
 from raftkv.daemon.storage.self_repair import free_space, on_whole, put_store_aside, report_log
 from raftkv.daemon.storage.storage import StoreDriver
 from raftkv.daemon.tls_config import client_tls, peer_tls
-from raftkv.daemon.upkeep import JobUpkeep
-from raftkv.errors import ClusterMismatch, ConfigError, DiskFailure, NoSpace, ShuttingDown, TransferRefused
+from raftkv.errors import ClusterMismatch, DiskFailure, NoSpace
 from raftkv.raft.config import RaftConfig, SavedState
 from raftkv.raft.node import Raft
 from raftkv.replica.reconfiguration import name_of
 from raftkv.replica.replica import Replica
-from raftkv.replica.service import LEADER, Service
+from raftkv.replica.service import Service
 from raftkv.replica.system_proposals import BootstrapRecord
 from raftkv.transport.handshake import FOUNDED, UNKNOWN, Refused
 from raftkv.transport.handshake import Identity as PeerIdentity
@@ -51,7 +47,6 @@ from raftkv.transport.peer_tls import PeerTls
 from raftkv.transport.peers import PeerTransport
 from raftkv.wal.frame import Identity
 from raftkv.wal.wal import Wal
-from raftkv.wire.commands import Answer, failure
 from raftkv.wire.settings import settings_of
 
 log = logging.getLogger("raftkv")
@@ -60,7 +55,7 @@ TICK_MS = 25
 
 
 class Member:
-    """A running member. Its parts are public: status, metrics and the client protocols read them.
+    """The parts of a member, connected to each other. They are public: server, status and metrics use them.
 
     `removed` is resolved when it was removed from the cluster. `rejected`: it was about to found a cluster that exists
     already, has no data of it, and could join it.
@@ -101,78 +96,34 @@ class Member:
             storage, self.service, config.limits, loop=loop, allow_insecure_peers=config.allow_insecure_peers
         )
         self.authenticator.peers_are_secure = lambda: peer_port_tls is not None and peer_port_tls.is_mutual
-        self._trimmer = MemoryTrimmer(time.monotonic, find_trim(), storage.chunk_thread)
-
-        self.view = MemberStatusView(self)
         self.recent = RecentSamples(self.counters, storage.watches.stats)
-        self.reports = MemberReports(self)
-        self.comparison = Comparison(
-            storage, membership.node_id, lambda: self.raft.configuration, self.reports.read_piece
-        )
         self._quorum = QuorumReporter(self.raft, self.peer_registry.names, loop.time)
 
-        self.etcd_server = build_etcd_server(self)
-        self.client_port = build_client_port(self)
-        self._health_port = build_health_port(self.view, config.limits)
-        # Without the packages of raftkv[server], only workers look after jobs.
-        self._upkeep = None if self.etcd_server is None else JobUpkeep(self.etcd_server, self._is_leading)
-
-    async def start(self) -> None:
-        """Listen and join the others. Raises ConfigError if an address cannot be used."""
-        try:
-            await self.peers.start(self.config.listen_peer)
-            await self.client_port.start(self.config.listen)
-            if self.config.listen_metrics is not None:
-                await self._health_port.start(self.config.listen_metrics)
-        except OSError as error:
-            raise ConfigError(f"cannot listen: {error}") from error
+    def connect_to_peers(self) -> None:
+        """Open the links to the other members. Call it when the peer port listens, before the replica loop starts."""
         self._network.transport = self.peers
         self.peer_registry.sync_links(self.peers)
         if self.founding is not None:
             self._cluster_search = self._loop.create_task(wait_for_cluster(self.config, self.founding.on_cluster_found))
             self._check_founding()  # it may have no other member to wait for
-        self.replica_loop.start()
-        self.comparison.start(self.replica_loop.fail)
-        self.authenticator.start()
-        log.info(
-            "member %s of cluster %r serves clients on %s, peers on %s",
-            self.membership.name,
-            self.cluster_name,
-            self.config.listen,
-            self.config.listen_peer,
-        )
 
-    async def shut_down(self, deadline: float) -> None:
-        """Transfer leadership, finish requests, close, sync. `deadline` (loop time) limits the first two.
-
-        If the member has lost its files, its store stays open, because it may be the last copy (lost_directory.py).
-        """
-        self.view.closing.set()
+    def stop_cluster_search(self) -> None:
+        """Stop asking the `join` addresses for a cluster, as a member does while it waits for the other founders."""
         if self._cluster_search is not None:
             self._cluster_search.cancel()
-        if self._upkeep is not None:
-            self._upkeep.stop()
-        self.peers.announce_stop()
-        self.raft.begin_shutdown()
-        await self.client_port.begin_shutdown()
-        # Clients of etcd move to other members while there is still a leader, so that they wait only once.
-        await self.client_port.finish_calls()
-        await self.defragmentation.close(ShuttingDown())
-        await self.replica_loop.leadership.transfer_before_stop(deadline)
-        await self.replica_loop.leadership.drain(deadline)
-        self.replica_loop.stop()
-        self.authenticator.close()
-        self.backups.close_all()
-        self.comparison.stop()
-        await self.reports.close()
-        await self.client_port.close()
-        await self._health_port.close()
-        await self.peers.close()
-        if self.has_lost_files():
-            return
-        await self.journal.stop()
-        await self.storage.close(self.journal.durable_index)
-        log.info("stopped")
+
+    def housekeeping(self, is_ready: Callable[[], bool]) -> None:
+        """The periodic work of the parts. `is_ready`: whether clients may use this member. Raises DiskFailure."""
+        self._check_files()
+        if self.founding is None:
+            self._quorum.report_changes()
+        else:
+            self._check_founding()
+        self._care_for_data(is_ready)
+        self.cpu_quota.tick()
+        for port in self.tls.values():
+            port.reload_if_changed()
+        self.peer_registry.sync_links(self.peers)
 
     def has_lost_files(self) -> bool:
         """Look now whether its files were deleted, moved or replaced. `directory_watch.loss` then says which."""
@@ -184,31 +135,6 @@ class Member:
     def founding(self) -> FoundingWait | None:
         """None unless this member waits for the others before it founds a cluster."""
         return self.peer_registry.founding
-
-    # For the client protocols (daemon/api/native.py).
-
-    def hello(self) -> dict[str, Any]:
-        """The Hello of the native protocol."""
-        return self.view.hello()
-
-    def status(self) -> dict[str, Any]:
-        """This member's row of the status."""
-        return self.view.status()
-
-    def members(self) -> list[dict[str, Any]]:
-        """The member table."""
-        return self.view.members()
-
-    def move_leader(self, target: str, done: Callable[[Answer], None]) -> None:
-        """Transfer leadership to a member, given by name or id. An empty `target` lets the core choose."""
-        if not target:
-            self.replica_loop.leadership.transfer(None, done)
-            return
-        for member in self.storage.store.members():
-            if target in (member["name"], str(member["id"])):
-                self.replica_loop.leadership.transfer(member["id"], done)
-                return
-        done(failure(TransferRefused(f"there is no member {target!r}")))
 
     # Construction.
 
@@ -229,6 +155,7 @@ class Member:
             )
             on_error.callback(self.storage.store.close)
             store, initial = self.storage.store, membership.initial_configuration()
+            directory.check_parts(membership, files.replay.identity, store.cluster_id)
             wal, recovered, saved = open_state(
                 files, identity, store, initial, config.limits, may_repair=config.self_repair, store_damage=store_damage
             )
@@ -283,7 +210,6 @@ class Member:
             memory=self.memory,
         )
         self.replica_loop.before_first_election = self._check_founding
-        self.replica_loop.on_housekeeping = self._on_housekeeping
 
     def _make_maintenance(self, wal: Wal) -> None:
         """The parts that copy, rewrite and watch the member's files."""
@@ -380,8 +306,7 @@ class Member:
         elif action is Action.JOIN:
             self._on_refused(Refused(FOUNDED, f"The cluster exists already, according to {', '.join(members)}"))
         else:
-            if self._cluster_search is not None:
-                self._cluster_search.cancel()
+            self.stop_cluster_search()
             self._set_founding(None)
 
     def _on_refused(self, refused: Refused) -> None:
@@ -395,11 +320,6 @@ class Member:
             log.warning("%s. This member has no data of the cluster: it joins as a new one", refused.message)
             self.rejected.set_result(None)
 
-    def _is_leading(self) -> bool:
-        """Whether this member leads, and has applied everything of earlier leaders."""
-        raft = self.raft
-        return raft.role == LEADER and raft.committed_in_term and not self.view.is_closing
-
     def _store_version(self) -> object:
         """For DirectoryWatch: a snapshot and a defragmentation each bring a new file and a new store."""
         if self.raft.lacks_store:
@@ -411,27 +331,7 @@ class Member:
         self.directory_watch.check_others()
         self.journal.check_files_if_idle()
 
-    def _on_housekeeping(self) -> None:
-        self._check_files()
-        if self.founding is None:
-            self._quorum.report_changes()
-        else:
-            self._check_founding()
-        self._care_for_data()
-        self.reports.tick(time.time())
-        if self._upkeep is not None:
-            self._upkeep.tick()
-        self.cpu_quota.tick()
-        for port in self.tls.values():
-            port.reload_if_changed()
-        self.peer_registry.sync_links(self.peers)
-        self._trimmer.tick(
-            self.client_port.connections_open,
-            self.storage.store.overlay_bytes,
-            is_short=self.memory.shortage is not None,
-        )
-
-    def _care_for_data(self) -> None:
+    def _care_for_data(self, is_ready: Callable[[], bool]) -> None:
         """What a later repair needs to know, and what an earlier one has left."""
         cluster_id, path = self.storage.store.cluster_id, self.directory.path
         if cluster_id and not self.membership.cluster_id:
@@ -439,7 +339,7 @@ class Member:
             self.membership = replace(self.membership, cluster_id=cluster_id)
             with contextlib.suppress(OSError):  # the next start tries again
                 save_membership(path, self.membership)
-        if not self._is_whole and self.view.readiness()[0]:
+        if not self._is_whole and is_ready():
             self._is_whole = True
             self.storage.snapshot_thread.submit(on_whole, path)
         if self.storage.lacks_room_for_snapshot:  # so the leader has a store, and the damaged one is not the last copy

@@ -104,7 +104,8 @@ class PeerRegistry:
     def explain_foreign(self, hello: Hello) -> str:
         """What to add to the refusal of a member of another cluster with the same name."""
         if not self._has_older_data(hello):
-            return ""
+            is_restored = self._is_restored
+            return f". The cluster of {self._membership.name} began with a backup or a recovery" if is_restored else ""
         if hello.node_id in self.known_members():
             # It ends when it is refused, and the warning has to outlast it.
             self._older[hello.node_id] = hello

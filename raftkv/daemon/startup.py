@@ -30,8 +30,8 @@ log = logging.getLogger("raftkv")
 UNKNOWN: Final = Configuration(frozenset())
 
 _NO_OTHER_LOG: Final = (
-    "no other member votes, so none can send the missing entries: restore a backup, or run `raftkv recover --without-log` to go"
-    " on with what the store has"
+    "no other member votes, so none can send the missing entries: restore a backup, or run `raftkv recover` to go"
+    " on with what is left"
 )
 _NO_OTHER_STORE: Final = "no other member votes, so none can send a store: restore a backup"
 

@@ -19,15 +19,15 @@ from importlib import import_module
 from itertools import islice
 from typing import TYPE_CHECKING, Callable, Final, Iterator
 
+from raftkv.daemon.api.local import LocalApi
 from raftkv.errors import InvalidRequest, NotANumber, RaftKVError, RequestTooLarge
 from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
-    from raftkv.daemon.etcd.server import EtcdServer
     from raftkv.daemon.member_client import MemberClient
     from raftkv.recipes.job_upkeep import Upkeep
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.daemon.upkeep")
 
 REMEMBERED_S: Final = 60.0
 KEYS_MAX: Final = 100_000
@@ -45,8 +45,8 @@ _LASTING: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 class JobUpkeep:
     """The upkeep by one member."""
 
-    def __init__(self, server: "EtcdServer", is_leading: Callable[[], bool]) -> None:
-        self._server = server
+    def __init__(self, api: LocalApi, is_leading: Callable[[], bool]) -> None:
+        self._api = api
         self._is_leading = is_leading
         self._lost: dict[bytes, float] = {}  # keys that have ended with their leases, and since when; the oldest first
         self._has_looked = False  # at all queues, since this member leads
@@ -58,7 +58,7 @@ class JobUpkeep:
         """Take the keys that were lost. The leader begins to look at them. Call it several times a second."""
         loop = asyncio.get_running_loop()
         now, is_leading = loop.time(), self._is_leading()
-        lost_keys = self._server.view.leases.lost_keys
+        lost_keys = self._api.view.leases.lost_keys
         while lost_keys:
             key = lost_keys.popleft()
             if _KEY.fullmatch(key):
@@ -114,10 +114,10 @@ class JobUpkeep:
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
         """As `_look_at`, for one queue and one job that the key may belong to."""
-        has_key, job, item = self._server.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
+        has_key, job, item = self._api.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
         is_of_job = key == job or await has_key(job)
         is_of_item = key.startswith(prefix + b"c/") and await has_key(item)
-        upkeep = await self._upkeep_of(prefix) if is_of_job or is_of_item else None
+        upkeep = await self._upkeep_of(prefix, name) if is_of_job or is_of_item else None
         if upkeep is None:
             return
         from raftkv.recipes.job_model import as_id
@@ -130,24 +130,24 @@ class JobUpkeep:
 
     async def _look_at_queues(self) -> None:
         """Look at everything in the queues that have workers, time limits or delays now."""
-        found: dict[bytes, None] = {}
-        leases = self._server.view.leases
+        found: dict[bytes, bytes] = {}  # the id of one job by the prefix
+        leases = self._api.view.leases
         ids = list(leases)
         for first in range(0, len(ids), LEASES_PER_STEP):
             held = [lease for lease_id in ids[first : first + LEASES_PER_STEP] if (lease := leases.get(lease_id))]
             keys = [key for lease in held for key in lease.keys if _KEY.fullmatch(key)]
-            found.update((prefix, None) for key in keys for prefix, _ in jobs_of(key))
+            found.update(pair for key in keys for pair in jobs_of(key))
             await asyncio.sleep(PAUSE_S)
-        for prefix in found:
+        for prefix, name in found.items():
             with _logging_lasting_errors(prefix):
-                if (upkeep := await self._upkeep_of(prefix)) is not None:
+                if (upkeep := await self._upkeep_of(prefix, name)) is not None:
                     await upkeep.look_at_all()
                     await asyncio.sleep(PAUSE_S)
 
-    async def _upkeep_of(self, prefix: bytes) -> "Upkeep | None":
+    async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
         """That of one queue. None if the prefix is not known to be a queue."""
         # Each queue has a counter. So members without queues never load the recipes, which takes long enough to need a thread.
-        if not await self._server.view.has_key(prefix + b"n"):
+        if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:
             await asyncio.to_thread(import_module, "raftkv.recipes.job_upkeep")
@@ -156,12 +156,12 @@ class JobUpkeep:
             from raftkv.daemon.member_client import MemberClient
 
             # Each change is conditional, so reads of what is applied here are enough.
-            self._client = MemberClient(self._server, MEMBER, reads_here=True)
+            self._client = MemberClient(self._api, MEMBER, reads_here=True)
         from raftkv.recipes.job_table import JobTable
         from raftkv.recipes.job_upkeep import Upkeep
         from raftkv.recipes.queue_mark import is_queue
 
-        return Upkeep(JobTable(self._client, prefix)) if await is_queue(self._client, prefix) else None
+        return Upkeep(JobTable(self._client, prefix)) if await is_queue(self._client, prefix, name) else None
 
 
 @contextmanager

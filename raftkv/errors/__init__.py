@@ -5,42 +5,12 @@ outcome is unknown. Protocols carry the code, not the class; `from_code` returns
 code fail at import. The first line of a class's docstring is its default message.
 """
 
-from typing import Any, ClassVar, Mapping
-
-_BY_CODE: dict[str, type["RaftKVError"]] = {}
-
-
-class RaftKVError(Exception):
-    """Base of all errors of raftkv.
-
-    `details` is a mapping of plain values (str, int, bytes, list, dict, None) that is sent with the error, for example
-    the known leader in `not_leader`.
-    """
-
-    code: ClassVar[str] = "error"
-    may_have_happened: bool = False
-    retryable: ClassVar[bool] = False
-    """The cause passes by itself, so the same call can succeed later. If it may have happened, first look whether it did."""
-
-    def __init__(
-        self, message: str = "", *, details: Mapping[str, Any] | None = None, may_have_happened: bool | None = None
-    ) -> None:
-        super().__init__(message or (self.__doc__ or self.code).strip().splitlines()[0])
-        self.details: dict[str, Any] = dict(details or {})
-        if may_have_happened is not None:
-            self.may_have_happened = may_have_happened
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        super().__init_subclass__(**kwargs)
-        assert "code" in cls.__dict__, f"{cls.__name__} must define its own code"
-        assert cls.code not in _BY_CODE, f"error code {cls.code} is already used by {_BY_CODE[cls.code].__name__}"
-        _BY_CODE[cls.code] = cls
-
-    @property
-    def message(self) -> str:
-        """The text without code and details."""
-        return str(self.args[0])
-
+from raftkv.errors.auth import *  # noqa: F403
+from raftkv.errors.base import InvalidRequest as InvalidRequest
+from raftkv.errors.base import RaftKVError as RaftKVError
+from raftkv.errors.base import all_codes as all_codes
+from raftkv.errors.base import from_code as from_code
+from raftkv.errors.coordination import *  # noqa: F403
 
 # The member cannot serve the request: nothing changed, and another member may be able to.
 
@@ -128,12 +98,6 @@ class TooManySessions(RaftKVError):
     """The maximum number of client sessions (sessions_max) is reached."""
 
     code = "too_many_sessions"
-
-
-class InvalidRequest(RaftKVError):
-    """The request is malformed."""
-
-    code = "invalid_request"
 
 
 class KeyEmpty(InvalidRequest):
@@ -288,6 +252,36 @@ class MembershipRefused(RaftKVError):
     code = "membership_refused"
 
 
+class MemberNotFound(MembershipRefused):
+    """There is no member with this name or id."""
+
+    code = "member_not_found"
+
+
+class PeerAddressTaken(MembershipRefused):
+    """Another member has this peer address."""
+
+    code = "peer_address_taken"
+
+
+class NotALearner(MembershipRefused):
+    """The member is already a voter."""
+
+    code = "not_a_learner"
+
+
+class LearnerNotReady(MembershipRefused):
+    """The learner cannot be promoted yet: it has not caught up with the leader."""
+
+    code = "learner_not_ready"
+
+
+class QuorumWouldBeLost(MembershipRefused):
+    """The change would leave too few reachable voters for a quorum."""
+
+    code = "quorum_would_be_lost"
+
+
 class MembershipBusy(RaftKVError):
     """Another membership change is in progress; try again in a moment."""
 
@@ -381,21 +375,3 @@ class Internal(RaftKVError):
 
     code = "internal"
     may_have_happened = True
-
-
-def from_code(
-    code: str, message: str, *, may_have_happened: bool, details: Mapping[str, Any] | None = None
-) -> RaftKVError:
-    """An instance of the class with this code. An unknown code, from a newer server, gives a plain RaftKVError."""
-    cls = _BY_CODE.get(code, RaftKVError)
-    return cls(message, details=details, may_have_happened=may_have_happened)
-
-
-def all_codes() -> Mapping[str, type[RaftKVError]]:
-    """Every code with its class. Tests compare it with the tables of HTTP and gRPC statuses."""
-    return dict(_BY_CODE)
-
-
-from raftkv.errors.auth import *  # noqa: E402,F403 - the base classes are above
-from raftkv.errors.coordination import *  # noqa: E402,F403 - the base classes are above
-from raftkv.errors.membership import *  # noqa: E402,F403 - the base classes are above

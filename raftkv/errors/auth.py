@@ -4,7 +4,7 @@ The codes correspond to etcd's error texts; raftkv/etcd/statuses.py lists both. 
 changed.
 """
 
-from raftkv.errors import InvalidRequest, RaftKVError
+from raftkv.errors.base import InvalidRequest, RaftKVError
 
 
 class PermissionDenied(RaftKVError):

@@ -1,6 +1,6 @@
 """Errors of the recipes: locks, pools, jobs, rendezvous. Import them from raftkv.errors."""
 
-from raftkv.errors import InvalidRequest, RaftKVError
+from raftkv.errors.base import InvalidRequest, RaftKVError
 
 
 class NotAcquired(RaftKVError):

@@ -10,16 +10,26 @@ from typing import Any, Callable, Final, Sequence, TypeAlias
 from raftkv.errors import RequestTooLarge
 from raftkv.etcd.responses import HeaderIds, fill_key_value, stamp
 from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.wire.commands import SORT_ASCEND, SORT_DESCEND, SORT_KEY, SORT_NONE, UNCOUNTED, Answer, Command
+from raftkv.wire.commands import (
+    SERIALIZABLE,
+    SORT_ASCEND,
+    SORT_DESCEND,
+    SORT_KEY,
+    SORT_NONE,
+    UNCOUNTED,
+    Answer,
+    Command,
+)
 
 KEYS_PER_TURN: Final = 500  # one or two milliseconds
 
 EncodePart: TypeAlias = Callable[[Sequence[Any]], bytes]  # encodes some key-values of an answer
 
 
-def next_page(command: Command, answer: Answer) -> Command | None:
+def next_page(command: Command, answer: Answer, *, serializable: bool = False) -> Command | None:
     """The RANGE that continues where `answer` was cut; None if it is complete, or cut at the limit of the request.
 
+    `serializable`: this page needs no confirmation by the leader, even if the first one did.
     Raises RequestTooLarge if the order is not by key, because then the next key is unknown.
     """
     _, flags, key, range_end, limit, revision, order, target, *bounds = command
@@ -38,7 +48,7 @@ def next_page(command: Command, answer: Answer) -> Command | None:
     rest = limit - len(key_values) if limit > 0 else limit
     return [
         command[0],
-        flags | UNCOUNTED,  # the first page has the count
+        flags | UNCOUNTED | (SERIALIZABLE if serializable else 0),  # the first page has the count
         key,
         range_end,
         rest,

@@ -4,23 +4,16 @@ The key is the name, a slash and the lease in hexadecimal, so that a repeated re
 waits only for the entry directly ahead of it. The waiting itself is in daemon/etcd/lock.py.
 """
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.etcd.responses import HeaderIds, fill_key_value, header
 from raftkv.etcd.statuses import UNKNOWN, Status
 from raftkv.etcdpb import election_pb2 as election
+from raftkv.wire import builders
 from raftkv.wire.commands import (
-    COMPARE_CREATE,
-    DELETE_RANGE,
-    EQUAL,
-    LEASE_GRANT,
-    PUT,
-    RANGE,
     SORT_ASCEND,
     SORT_CREATE,
     SORT_DESCEND,
-    TXN,
-    UNCOUNTED,
     Answer,
     Command,
     KeyValueItems,
@@ -45,7 +38,7 @@ def key_of(name: bytes, lease: int) -> bytes:
 
 
 def grant_command() -> Command:
-    return [LEASE_GRANT, 0, 0, OWN_LEASE_TTL_MS]
+    return builders.lease_grant(OWN_LEASE_TTL_MS)
 
 
 class QueueEntry(NamedTuple):
@@ -61,7 +54,8 @@ class QueueEntry(NamedTuple):
 def enter_command(name: bytes, lease: int, value: bytes) -> Command:
     """Create the queue entry of this lease, or read the existing one. Idempotent."""
     key, oldest = key_of(name, lease), oldest_command(name)
-    return [TXN, 0, [_created(key, 0)], [[PUT, 0, key, value, lease, 0], oldest], [own_command(key), oldest]]
+    create = builders.put(key, value, lease=lease)
+    return builders.txn([builders.created_at(key, 0)], [create, oldest], [own_command(key), oldest])
 
 
 def entered(name: bytes, lease: int, value: bytes, answer: Answer) -> QueueEntry:
@@ -76,40 +70,41 @@ def entered(name: bytes, lease: int, value: bytes, answer: Answer) -> QueueEntry
 
 def leave_command(key: bytes, revision: int) -> Command:
     """Delete an entry, unless its key was created again since. The answer tells whether it was deleted."""
-    return [TXN, 0, [_created(key, revision)], [[DELETE_RANGE, 0, key, b"", 0]], []]
+    return builders.txn([builders.created_at(key, revision)], [builders.delete(key)])
 
 
 def proclaim_command(key: bytes, revision: int, value: bytes, lease: int) -> Command:
     """Change the value of an entry that still exists. The answer tells whether it did."""
-    return [TXN, 0, [_created(key, revision)], [[PUT, 0, key, value, lease, 0]], []]
+    return builders.txn([builders.created_at(key, revision)], [builders.put(key, value, lease=lease)])
 
 
 def ahead_command(name: bytes, revision: int) -> Command:
     """Read the entry directly ahead of the one created at `revision`."""
-    prefix = prefix_of(name)
-    bounds = [0, 0, 0, revision - 1]
-    return [RANGE, UNCOUNTED, prefix, prefix_range_end(prefix), 1, 0, SORT_DESCEND, SORT_CREATE, *bounds]
+    return _first_by_creation(name, SORT_DESCEND, max_create=revision - 1)
 
 
 def oldest_command(name: bytes) -> Command:
     """Read the first entry of the queue, which holds the lock or is the elected leader."""
-    prefix = prefix_of(name)
-    return [RANGE, UNCOUNTED, prefix, prefix_range_end(prefix), 1, 0, SORT_ASCEND, SORT_CREATE, 0, 0, 0, 0]
+    return _first_by_creation(name, SORT_ASCEND)
+
+
+def _first_by_creation(name: bytes, order: int, *, max_create: int = 0) -> Command:
+    start = prefix_of(name)
+    end = prefix_range_end(start)
+    return builders.range_(
+        start, end, limit=1, sort_order=order, sort_target=SORT_CREATE, max_create=max_create, counted=False
+    )
 
 
 def own_command(key: bytes) -> Command:
     """Read an entry by its key."""
-    return [RANGE, 0, key, b"", 0, 0, 0, 0, 0, 0, 0, 0]
+    return builders.range_(key)
 
 
 def first_of(answer: Answer) -> KeyValueItems | None:
     """The first key-value of an answer, if any."""
     found: list[KeyValueItems] = answer[2]
     return found[0] if found else None
-
-
-def _created(key: bytes, revision: int) -> list[Any]:
-    return [EQUAL, COMPARE_CREATE, key, revision, b""]
 
 
 def leader_response(items: KeyValueItems, ids: HeaderIds, revision: int) -> election.LeaderResponse:

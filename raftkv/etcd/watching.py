@@ -10,8 +10,8 @@ from raftkv.etcd.responses import HeaderIds, fill_key_value, header
 from raftkv.etcd.statuses import INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED, status_of
 from raftkv.etcdpb import kv_pb2 as kv
 from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire import builders
 from raftkv.wire.commands import Command
-from raftkv.wire.protocol import WATCH_CREATE
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV
 
 NO_WATCH: Final = -1  # the id in the response to a watch that did not start
@@ -32,7 +32,7 @@ def watch_command(request: rpc.WatchCreateRequest) -> Command:
         flags |= WATCH_PREV_KV
     for unwanted in request.filters:  # unknown filters are ignored
         flags |= _FILTERS.get(unwanted, 0)
-    return [WATCH_CREATE, request.key, request.range_end, request.start_revision, flags]
+    return builders.watch(request.key, request.range_end, start_revision=request.start_revision, flags=flags)
 
 
 def event(items: Sequence[Any]) -> kv.Event:

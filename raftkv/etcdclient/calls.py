@@ -16,7 +16,7 @@ from raftkv.errors import (
     Unsupported,
 )
 from raftkv.etcdclient import rpcs, users
-from raftkv.etcdclient.idempotency import Sessions, draw_lease_id, is_session
+from raftkv.etcdclient.idempotency import EtcdSessions, draw_lease_id, is_session
 from raftkv.etcdclient.messages import kv_items, range_items, range_request, read
 from raftkv.etcdclient.retry import Uncertain
 from raftkv.etcdclient.rpcs import Program, Rpc, Steps
@@ -52,7 +52,7 @@ from raftkv.wire.protocol import (
 NO_POOLS: Final = "pools are scheduled inside raftkv's own state machine, by its replicated clock: an etcd cluster has neither; use a raftkv cluster"
 
 
-def program(sessions: Sessions | None, command: Command, address: str, draw: Callable[[], float]) -> Program:
+def program(sessions: EtcdSessions | None, command: Command, address: str, draw: Callable[[], float]) -> Program:
     """The program of a command. `address` is for commands to one particular member. Raises Unsupported."""
     if is_write_of_keys(command):
         return write(sessions, command, draw)

@@ -1,4 +1,4 @@
-"""The asyncio client's calls on an etcd cluster, by grpc.aio: see dispatcher.py. It takes the place of client/client.py."""
+"""The calls of the asyncio engine for etcd, by grpc.aio: see dispatcher.py."""
 
 import asyncio
 from typing import Any, AsyncGenerator
@@ -7,13 +7,13 @@ import grpc.aio
 
 from raftkv.client.home_loop import PARENTS, check_loop
 from raftkv.client.options import Options
-from raftkv.etcdclient.dispatcher import CLOSE_S_MAX, Dispatcher
+from raftkv.etcdclient.dispatcher import CLOSE_S_MAX, BaseEtcdDispatcher
 from raftkv.etcdclient.retry import Send
 from raftkv.etcdclient.url import EtcdTarget
 from raftkv.wire.commands import Answer, Command
 
 
-class EtcdDispatcher(Dispatcher):
+class AsyncEtcdDispatcher(BaseEtcdDispatcher):
     """All calls of one asyncio client, in one event loop."""
 
     def __init__(self, target: EtcdTarget, options_: Options) -> None:

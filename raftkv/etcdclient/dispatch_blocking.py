@@ -1,4 +1,4 @@
-"""The blocking client's calls on an etcd cluster: see dispatcher.py. It takes the place of client/client_blocking.py.
+"""The calls of the blocking engine for etcd: see dispatcher.py.
 
 It has no threads besides those of gRPC. Those do not exist in a forked child, which is refused.
 """
@@ -9,10 +9,10 @@ from typing import Any, AsyncGenerator, Iterator
 
 import grpc
 
-from raftkv.client.client_blocking import run
 from raftkv.client.options import Options
+from raftkv.client.threads.dispatcher import run
 from raftkv.errors import InvalidRequest
-from raftkv.etcdclient.dispatcher import Dispatcher
+from raftkv.etcdclient.dispatcher import BaseEtcdDispatcher
 from raftkv.etcdclient.retry import Send
 from raftkv.etcdclient.url import EtcdTarget
 from raftkv.wire.commands import Answer, Command
@@ -33,7 +33,7 @@ class StreamRequests:
         self._ended.set()
 
 
-class BlockingEtcdDispatcher(Dispatcher):
+class EtcdDispatcher(BaseEtcdDispatcher):
     """All calls of one blocking client, from any thread."""
 
     def __init__(self, target: EtcdTarget, options_: Options) -> None:

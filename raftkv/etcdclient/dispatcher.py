@@ -20,7 +20,7 @@ from raftkv.etcdclient.answers import parser
 from raftkv.etcdclient.calls import program
 from raftkv.etcdclient.channel import credentials, metadata, options, serialize
 from raftkv.etcdclient.endpoints import EndpointRotation
-from raftkv.etcdclient.idempotency import Sessions, draw_session_id
+from raftkv.etcdclient.idempotency import EtcdSessions, draw_session_id
 from raftkv.etcdclient.retry import Done, EtcdRetry, Outcome, Send, Sleep, classify, status_of
 from raftkv.etcdclient.rpcs import Program, Rpc
 from raftkv.etcdclient.url import EtcdTarget, without_scheme
@@ -34,7 +34,7 @@ CLOSE_S_MAX: Final = 1.0
 LATE_S: Final = 0.01  # gRPC has its own clock: a stream that ended before its deadline would count as a failure
 
 
-class Dispatcher(ABC):
+class BaseEtcdDispatcher(ABC):
     """All calls of one client. `api` is the module grpc or grpc.aio, and `new_lock` makes a lock of its kind."""
 
     def __init__(
@@ -48,7 +48,7 @@ class Dispatcher(ABC):
         self._new_lock = new_lock
         self._tls = target.tls
         self._credentials = None if target.tls is None else credentials(target.tls)
-        self._sessions = Sessions(draw_session_id) if options_.session else None
+        self._sessions = EtcdSessions(draw_session_id) if options_.session else None
         self._opening = new_lock()
         self._channels: dict[str, Any] = {}
         self._closed = False

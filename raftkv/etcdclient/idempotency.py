@@ -12,7 +12,7 @@ import os
 from itertools import count
 from typing import Callable, Final
 
-from raftkv.client.lease_schedule import lease_clock
+from raftkv.client.clock import MACHINE
 
 IDEMPOTENCY_PREFIX: Final = b"raftkv-sessions/"
 TTL_S: Final = 60
@@ -31,7 +31,7 @@ class IdempotencyKey:
         self.version = 0
 
 
-class Session:
+class EtcdSession:
     """A lease and its idempotency keys. Threads share it."""
 
     __slots__ = ("_doubtful", "_free", "_numbers", "gone", "lease_id", "renew_at", "valid_until")
@@ -73,13 +73,13 @@ class Session:
             self._doubtful.pop(idempotency_key, None)
 
 
-class Sessions:
+class EtcdSessions:
     """The session of one client. The dispatcher lets one call at a time open it."""
 
     __slots__ = ("_clock", "_draw_id", "current")
 
-    def __init__(self, draw_id: Callable[[], int], clock: Callable[[], float] = lease_clock) -> None:
-        self.current: Session | None = None
+    def __init__(self, draw_id: Callable[[], int], clock: Callable[[], float] = MACHINE.lease_clock) -> None:
+        self.current: EtcdSession | None = None
         self._clock = clock
         self._draw_id = draw_id
 

@@ -16,7 +16,7 @@ from raftkv.errors import (
     SessionExpired,
 )
 from raftkv.etcdclient import rpcs
-from raftkv.etcdclient.idempotency import IDEMPOTENCY_PREFIX, IdempotencyKey, Session
+from raftkv.etcdclient.idempotency import IDEMPOTENCY_PREFIX, EtcdSession, IdempotencyKey
 from raftkv.etcdclient.messages import branch_items, equals, kv_items, operation, read, writes
 from raftkv.etcdclient.retry import Uncertain
 from raftkv.etcdclient.rpcs import Rpc, Steps
@@ -68,7 +68,7 @@ class SessionGone(Exception):
     """The lease of the idempotency keys has ended; nothing was done."""
 
 
-def attempt(session: Session | None, idempotency_key: IdempotencyKey | None, request: Request) -> Steps:
+def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request) -> Steps:
     """Applied or Changed. Raises FencingTokenStale, SessionGone, SessionExpired; Uncertain only without an idempotency key."""
     again = False
     while True:
@@ -106,7 +106,7 @@ def attempt(session: Session | None, idempotency_key: IdempotencyKey | None, req
         return _refused(request, response.responses[0 if idempotency_key is None else 1 :])
 
 
-def finish_abandoned(session: Session) -> Steps:
+def finish_abandoned(session: EtcdSession) -> Steps:
     """Make sure that abandoned writes are either applied by now, or never will be. Raises SessionGone, PermissionDenied."""
     while idempotency_keys := session.doubtful()[:OPERATIONS_MAX]:
         puts = [
@@ -123,7 +123,7 @@ def finish_abandoned(session: Session) -> Steps:
         session.settle(idempotency_keys)
 
 
-def _outer(session: Session | None, idempotency_key: IdempotencyKey | None, request: Request, again: bool) -> Any:
+def _outer(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request, again: bool) -> Any:
     if _is_plain(idempotency_key, request):
         branches = [operation(one) for one in request.success], [operation(one) for one in request.failure]
         return rpc.TxnRequest(compare=request.compares, success=branches[0], failure=branches[1])
@@ -154,7 +154,7 @@ def _outer(session: Session | None, idempotency_key: IdempotencyKey | None, requ
 
 
 def _put_idempotency_key(
-    session: Session | None, idempotency_key: IdempotencyKey | None, value: bytes, is_needed: bool
+    session: EtcdSession | None, idempotency_key: IdempotencyKey | None, value: bytes, is_needed: bool
 ) -> list[Any]:
     """A branch that changes nothing needs no idempotency key, unless an earlier attempt may still arrive: it must find a higher version."""
     if idempotency_key is None or session is None or not is_needed:
@@ -209,7 +209,7 @@ def _refused(request: Request, responses: Sequence[Any]) -> Changed:
     return Changed(kv_items(kvs[0]) if kvs else None)
 
 
-def _check_session(session: Session, again: bool) -> Steps:
+def _check_session(session: EtcdSession, again: bool) -> Steps:
     """Find out which lease does not exist: that of the session, or the user's."""
     response = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=session.lease_id), safe=True)
     if response.TTL < 0:

@@ -8,10 +8,10 @@ from typing import NoReturn
 
 import grpc
 
-from raftkv.client.watch import Feed, Watches
+from raftkv.client.aio.watch import Feed, Watches
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 from raftkv.etcdclient.answers import watch_answer, watch_request
-from raftkv.etcdclient.dispatch import EtcdDispatcher, kept_open
+from raftkv.etcdclient.dispatch import AsyncEtcdDispatcher, kept_open
 from raftkv.etcdclient.retry import WatchRetry
 from raftkv.etcdclient.rpcs import log_in
 
@@ -19,7 +19,7 @@ from raftkv.etcdclient.rpcs import log_in
 class EtcdWatches(Watches):
     """All watches of one client on etcd."""
 
-    def __init__(self, dispatcher: EtcdDispatcher) -> None:
+    def __init__(self, dispatcher: AsyncEtcdDispatcher) -> None:
         self._dispatcher = dispatcher
         self.home = dispatcher.home
         self._tasks: dict[Feed, asyncio.Task[None]] = {}

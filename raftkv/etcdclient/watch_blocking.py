@@ -10,12 +10,12 @@ from typing import Any, Callable
 
 import grpc
 
-from raftkv.client.client_blocking import run
-from raftkv.client.watch_blocking import Watch
+from raftkv.client.threads.dispatcher import run
+from raftkv.client.threads.watch import Watch
 from raftkv.client.watch_state import WatchState
 from raftkv.errors import ClientClosed, RaftKVError, Unreachable
 from raftkv.etcdclient.answers import watch_answer, watch_request
-from raftkv.etcdclient.dispatch_blocking import BlockingEtcdDispatcher, StreamRequests
+from raftkv.etcdclient.dispatch_blocking import EtcdDispatcher, StreamRequests
 from raftkv.etcdclient.retry import WatchRetry
 from raftkv.etcdclient.rpcs import log_in
 
@@ -23,7 +23,7 @@ from raftkv.etcdclient.rpcs import log_in
 class _Stream:
     """The stream of one watch at one member."""
 
-    def __init__(self, dispatcher: BlockingEtcdDispatcher, address: str, request: Any) -> None:
+    def __init__(self, dispatcher: EtcdDispatcher, address: str, request: Any) -> None:
         self.responses: SimpleQueue[Any] = SimpleQueue()
         """The last one is an exception."""
         self.room = threading.Semaphore(0)
@@ -53,7 +53,7 @@ class EtcdWatch(Watch):
 
     def __init__(
         self,
-        dispatcher: BlockingEtcdDispatcher,
+        dispatcher: EtcdDispatcher,
         state: WatchState,
         timeout_s: float,
         reconnect_timeout_s: float | None,

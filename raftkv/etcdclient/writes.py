@@ -19,9 +19,9 @@ from raftkv.etcdclient import rpcs
 from raftkv.etcdclient.idempotency import (
     IDEMPOTENCY_PREFIX,
     TTL_S,
+    EtcdSession,
+    EtcdSessions,
     IdempotencyKey,
-    Session,
-    Sessions,
     covers_idempotency_keys,
 )
 from raftkv.etcdclient.idempotent_txn import OPERATIONS_MAX, Applied, Request, SessionGone, attempt, finish_abandoned
@@ -48,7 +48,7 @@ _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}\Z")
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
 
-def write(sessions: Sessions | None, command: Command, draw: Callable[[], float]) -> Program:
+def write(sessions: EtcdSessions | None, command: Command, draw: Callable[[], float]) -> Program:
     """A write of keys. Without a session, or without room for an idempotency key, it ends at the first attempt without an answer.
 
     With a session, abandoned writes are finished first in any case.
@@ -73,7 +73,7 @@ def write(sessions: Sessions | None, command: Command, draw: Callable[[], float]
 
 
 def _write_once(
-    session: Session, guards: Sequence[tuple[bytes, Revision]], command: Command, draw: Callable[[], float]
+    session: EtcdSession, guards: Sequence[tuple[bytes, Revision]], command: Command, draw: Callable[[], float]
 ) -> Program:
     """Raises SessionGone."""
     idempotency_key = session.take()
@@ -89,7 +89,7 @@ def _write_once(
     return answer
 
 
-def open_session(sessions: Sessions) -> Steps:
+def open_session(sessions: EtcdSessions) -> Steps:
     """The session, renewed or new.
 
     It is replaced only when etcd says that it has ended: until then its abandoned writes may still be executed.
@@ -107,12 +107,12 @@ def open_session(sessions: Sessions) -> Steps:
         ttl_s = (yield Rpc(rpcs.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease_id, TTL=TTL_S), safe=True)).TTL
     except LeaseExists:
         pass  # granted by an attempt that was not answered: the id is random
-    sessions.current = Session(lease_id, sent_at, ttl_s)
+    sessions.current = EtcdSession(lease_id, sent_at, ttl_s)
     return sessions.current
 
 
 def _do(
-    session: Session | None,
+    session: EtcdSession | None,
     idempotency_key: IdempotencyKey | None,
     guards: Sequence[tuple[bytes, Revision]],
     command: Command,
@@ -131,7 +131,7 @@ def _do(
 
 
 def _change(
-    session: Session | None,
+    session: EtcdSession | None,
     idempotency_key: IdempotencyKey | None,
     guards: Sequence[tuple[bytes, Revision]],
     command: Command,

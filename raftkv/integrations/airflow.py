@@ -16,7 +16,8 @@ from typing import Any, AsyncIterator, Callable, Final, Mapping, Sequence
 
 import raftkv
 from raftkv.errors import InvalidRequest, LockLost, MissingExtra, NotAcquired, RaftKVError
-from raftkv.integrations.waiting import RETRY_S, is_outage, new_request_id, report
+from raftkv.integrations.waiting import new_request_id, report
+from raftkv.recipes.waiting import OUTAGE_PAUSE_S, is_outage
 
 try:
     from airflow.providers.standard.operators.python import PythonOperator
@@ -61,7 +62,7 @@ class GrantTrigger(BaseTrigger):
                     await asyncio.sleep(earliest_at - monotonic())
                     break
                 self.log.warning("the request is made again: %s", error)
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(OUTAGE_PAUSE_S)
         yield TriggerEvent(event)
 
     async def _wait(self, earliest_at: float) -> None:

@@ -1,25 +1,24 @@
 """Spans of OpenTelemetry for calls, retries and waiting, and for jobs, which continue the trace of their submitter.
 
-`instrument` replaces methods of the clients and recipes, so a program without it pays nothing. The blocking recipes run
-the asyncio ones, so those are enough. Spans have no keys, values or messages: these may be confidential.
+`instrument` wraps public methods of the clients and recipes, so a program without it pays nothing. The blocking recipes
+run the asyncio ones, so those are enough. Transactions, retries and work in the background are reported through
+client/tracing.py. Spans have no keys, values or messages: these may be confidential.
 """
 
-from asyncio import Future
 from contextlib import contextmanager
-from contextvars import ContextVar, Token
+from contextvars import Context, ContextVar, Token, copy_context
 from dataclasses import replace
 from functools import wraps
 from inspect import iscoroutinefunction
-from typing import Any, Callable, ClassVar, Final, Iterator
-from weakref import WeakKeyDictionary
+from typing import Any, Callable, ClassVar, ContextManager, Final, Iterator
 
 import raftkv
-from raftkv.client import client, client_blocking, verbs, verbs_blocking
-from raftkv.client.retry import Retry
+from raftkv.client import tracing
+from raftkv.client.blocking.verbs import Verbs, Writes
+from raftkv.client.verbs import AsyncVerbs, AsyncWrites
 from raftkv.errors import MissingExtra, NotAcquired, RaftKVError
 from raftkv.recipes.block import Block
-from raftkv.recipes.claim_watch import ClaimWatch
-from raftkv.recipes.queue_entry import printable
+from raftkv.recipes.names import printable
 
 try:
     from opentelemetry import context, trace
@@ -27,7 +26,7 @@ try:
 except ImportError:
     raise MissingExtra("traces need opentelemetry-api: pip install 'raftkv[opentelemetry]'") from None
 
-CALLS: Final = ((verbs.AsyncVerbs, verbs_blocking.Verbs), (verbs.AsyncWrites, verbs_blocking.Writes))
+CALLS: Final = ((AsyncVerbs, Verbs), (AsyncWrites, Writes))
 WAITS: Final = (
     (raftkv.AsyncLock, "acquire"),
     (raftkv.AsyncSemaphore, "acquire"),
@@ -45,8 +44,6 @@ _headers: Final = TraceContextTextMapPropagator()
 _tracer: trace.Tracer = trace.NoOpTracer()
 _is_quiet: ContextVar[bool] = ContextVar("raftkv_is_quiet", default=False)
 """Set within a call, which may consist of others, and in what watches a claim in the background."""
-_futures: WeakKeyDictionary[Future[Any], trace.Span] = WeakKeyDictionary()
-"""The spans of calls on the asyncio client. Their retries run in callbacks, which do not know them."""
 _jobs: dict[tuple[str, int], tuple[trace.Span, Token[context.Context]]] = {}
 """The spans of claimed jobs whose `with` block runs."""
 
@@ -69,23 +66,20 @@ class RaftKVInstrumentor:
         _tracer = trace.get_tracer("raftkv", raftkv.__version__, tracer_provider)
         for asynchronous, blocking in CALLS:
             for name, method in list(vars(asynchronous).items()):
-                if iscoroutinefunction(method) and (name == "_commit" or not name.startswith("_")):
+                if iscoroutinefunction(method) and not name.startswith("_"):
                     self._replace(asynchronous, name, _async_call)
                     self._replace(blocking, name, _blocking_call)
         for recipe, name in WAITS:
             self._replace(recipe, name, _wait)
-        self._replace(ClaimWatch, "_watch", _without_spans)
         self._replace(raftkv.NewJob, "made", _made)
         self._replace(raftkv.JobClaim, "__enter__", _enter)
         self._replace(raftkv.AsyncJobClaim, "__aenter__", _async_enter)
         self._replace(raftkv.AsyncJobClaim, "__aexit__", _async_exit)
-        self._replace(client.Dispatcher, "submit", _submit)
-        self._replace(client.Dispatcher, "_new_retry", _new_retry)
-        self._replace(client, "Retry", lambda _: _TracedRetry)
-        self._replace(client_blocking, "Retry", lambda _: _TracedRetry)
+        tracing.tracer = _Hooks()
 
     def uninstrument(self, **_: object) -> None:
         """Make no more spans."""
+        tracing.tracer = None
         while self._replaced:
             owner, name, former = self._replaced.pop()
             setattr(owner, name, former)
@@ -120,13 +114,13 @@ def _spanned(name: str, kind: trace.SpanKind, attributes: dict[str, str] | None 
 
 
 @contextmanager
-def _call(method: Callable[..., Any]) -> Iterator[None]:
+def _call(name: str) -> Iterator[None]:
     if _is_quiet.get():
         yield
         return
     token = _is_quiet.set(True)
     try:
-        with _spanned("txn" if method.__name__ == "_commit" else method.__name__, trace.SpanKind.CLIENT):
+        with _spanned(name, trace.SpanKind.CLIENT):
             yield
     finally:
         _is_quiet.reset(token)
@@ -135,7 +129,7 @@ def _call(method: Callable[..., Any]) -> Iterator[None]:
 def _async_call(method: Any) -> Any:
     @wraps(method)
     async def traced(*args: Any, **options: Any) -> Any:
-        with _call(method):
+        with _call(method.__name__):
             return await method(*args, **options)
 
     return traced
@@ -144,7 +138,7 @@ def _async_call(method: Any) -> Any:
 def _blocking_call(method: Any) -> Any:
     @wraps(method)
     def traced(*args: Any, **options: Any) -> Any:
-        with _call(method):
+        with _call(method.__name__):
             return method(*args, **options)
 
     return traced
@@ -166,46 +160,25 @@ def _wait(method: Any) -> Any:
     return traced
 
 
-def _without_spans(method: Any) -> Any:
-    @wraps(method)
-    async def quiet(*args: Any) -> Any:
-        _is_quiet.set(True)  # in a thread or task of its own
-        return await method(*args)
+class _Hooks:
+    """The Tracer of client/tracing.py."""
 
-    return quiet
+    def call(self, name: str) -> ContextManager[None]:
+        return _call(name)
 
+    def retry_listener(self) -> tracing.RetryListener:
+        span = trace.get_current_span()
 
-class _TracedRetry(Retry):
-    __slots__ = ("span",)
+        def on_retry(last: str, address: str, error: RaftKVError | None) -> None:
+            reason = "not_leader" if error is None else error.code
+            span.add_event("retry", {"raftkv.from": last, "raftkv.to": address, "error.type": reason})
 
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self.span = trace.get_current_span()
+        return on_retry
 
-    def _log_retry(self, now: float, address: str) -> None:
-        super()._log_retry(now, address)
-        last = self._current_attempt().address
-        error = self._errors.get(last)
-        reason = "not_leader" if error is None else error.code
-        self.span.add_event("retry", {"raftkv.from": last, "raftkv.to": address, "error.type": reason})
-
-
-def _submit(method: Any) -> Any:
-    def submit(*args: Any) -> Any:
-        future = method(*args)
-        _futures[future] = trace.get_current_span()
-        return future
-
-    return submit
-
-
-def _new_retry(method: Any) -> Any:
-    def new_retry(dispatcher: Any, call: Any) -> Any:
-        retry = method(dispatcher, call)
-        retry.span = _futures.get(call.future, retry.span)
-        return retry
-
-    return new_retry
+    def background_context(self) -> Context:
+        quiet = copy_context()
+        quiet.run(_is_quiet.set, True)
+        return quiet
 
 
 def _made(method: Any) -> Any:

@@ -10,10 +10,10 @@ from typing import Any, AsyncIterator, Callable, Final, Iterator, Mapping
 
 import raftkv
 from raftkv.errors import LockLost, NotAcquired, RaftKVError
+from raftkv.recipes.waiting import OUTAGE_PAUSE_S, is_outage
 
 FIRST_REPORT_S: Final = 1.0
 REPORT_S: Final = 30.0
-RETRY_S: Final = 1.0
 NAME_CHARS_MAX: Final = 119  # an id has 128
 
 Log = Callable[[str], object]
@@ -39,11 +39,6 @@ async def report(kv: raftkv.AsyncClient, name: str, request_id: str, log: Log) -
         await asyncio.sleep(REPORT_S)
 
 
-def is_outage(error: RaftKVError) -> bool:
-    """Whether an `acquire` has failed only because the cluster did not answer. LockLost: not for as long as the lease lasts."""
-    return isinstance(error, LockLost) or error.retryable
-
-
 class _Attempts:
     """Decides whether a failed `acquire` is repeated, and with which timeout."""
 
@@ -60,7 +55,7 @@ class _Attempts:
         if not (self._has_waited and is_outage(error)):
             raise error
         if self._ends_at is not None:
-            self.timeout = self._ends_at - time.monotonic() - RETRY_S
+            self.timeout = self._ends_at - time.monotonic() - OUTAGE_PAUSE_S
             if self.timeout <= 0:
                 raise NotAcquired(f"the request was not granted within the timeout: {error.message}") from error
         self._log(f"the request is made again: {error}")
@@ -85,7 +80,7 @@ def hold(
                 attempts.check(error)
             finally:
                 reporting.cancel()
-            time.sleep(RETRY_S)
+            time.sleep(OUTAGE_PAUSE_S)
         with grant:
             yield grant
 
@@ -108,6 +103,6 @@ async def hold_async(
                 attempts.check(error)
             finally:
                 reporting.cancel()
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(OUTAGE_PAUSE_S)
         async with grant:
             yield grant

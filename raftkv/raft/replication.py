@@ -21,7 +21,7 @@ from raftkv.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from raftkv.raft.quorum import joint_value
 from raftkv.raft.state import NO_DIGEST, State
 from raftkv.repairs import REPLACE_MEMBER
-from raftkv.units import NO_NODE, Index, NodeId
+from raftkv.units import NO_NODE, Index, NodeId, Term
 
 # The leader's side.
 
@@ -120,7 +120,12 @@ def on_append_entries_response(state: State, message: AppendEntriesResponse) -> 
     if message.rejected:
         _on_rejected(state, progress, message)
         return
-    assert message.match_index <= state.log.last_index, "a follower accepts only what its leader sent (3.5)"
+    if message.match_index > state.log.last_index:
+        # A follower of version 0.3.0 or older acknowledges all that it has committed, without comparing it. Its log is of
+        # another history than this one (`_check_committed`), so it counts for nothing.
+        text = "ignored %(peer)s: it has committed entry %(index)d, which the log of this leader does not have"
+        state.trace(text, peer=message.source, index=message.match_index)
+        return
     if progress.acknowledge(message.match_index):
         progress.moved_tick = state.ticks
         if progress.state == PROBE or (progress.state == SNAPSHOT and progress.match_index >= state.log.start_index):
@@ -231,15 +236,38 @@ def on_append_entries(state: State, message: AppendEntries) -> None:
     previous_index, entries = message.previous_index, message.entries
     if previous_index < state.commit_index:
         # Committed entries agree in all logs (3.6.3): only what comes after them can be new.
-        entries = entries[state.commit_index - previous_index :]
-        previous_index = state.commit_index
+        # Only what was compared is acknowledged, so that a leader with another history sends what shows it.
+        committed = entries[: state.commit_index - previous_index]
+        _check_committed(state, message.source, previous_index, message.previous_term)
+        if committed:
+            _check_committed(state, message.source, committed[-1].index, committed[-1].term)
+        previous_index, entries = previous_index + len(committed), entries[len(committed) :]
     elif not log.matches(previous_index, message.previous_term):
+        if previous_index == state.commit_index:
+            _check_committed(state, message.source, previous_index, message.previous_term)
         _reject(state, message)
         return
     last_new_index = previous_index + len(entries)
     _append_new(state, entries)
     state.commit_to(min(message.commit_index, last_new_index))
     _acknowledge(state, message.source, last_new_index)
+
+
+def _check_committed(state: State, leader: NodeId, index: Index, term: Term) -> None:
+    """Raises Corruption if the leader's entry differs from the one that this member has committed at that index.
+
+    Raft excludes that (3.6.3), unless a voter has lost acknowledged entries without noticing it. This member may then have the
+    only copy of them. It stops before a snapshot of the leader can replace its data.
+    """
+    log = state.log
+    if term == log.term_of(index) if index >= log.start_index else term <= log.term_of(log.start_index):
+        return
+    raise Corruption(
+        f"the leader {state.config.name_of(leader)} lacks entries that this member has committed: its entry {index} has another"
+        " term. A member that elected it has lost the end of its log, or was started from an older copy. Do not delete this"
+        " data directory: it may have the only copy of acknowledged writes. To read them, run `raftkv recover` on a copy of it,"
+        " away from this cluster"
+    )
 
 
 def _append_new(state: State, entries: list[Entry]) -> None:

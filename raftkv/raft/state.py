@@ -206,7 +206,9 @@ class State:
 
     def note_durable(self) -> None:
         """The log has grown on the disk: it may hold again all that this member had acknowledged (see `_restart_from`)."""
-        if self.lacks_before and self.log.term_of(self.log.durable_index) >= self.lacks_before:
+        log = self.log
+        # While a snapshot that has replaced the log is not saved, nothing of the new log is durable.
+        if log.durable_index >= log.start_index and log.term_of(log.durable_index) >= self.lacks_before:
             self.lacks_before = 0
 
     def become_follower(self, term: Term, leader: NodeId) -> None:

@@ -3,22 +3,40 @@
 import asyncio
 import threading
 from concurrent.futures import Future
-from typing import Any, Callable, Coroutine, Final, TypeVar
+from typing import Any, Callable, Coroutine, Final, Protocol, TypeVar
 
+from raftkv.client.options import ASYNC_CLIENT_NAME, CLIENT_NAME, Options
 from raftkv.errors import RaftKVError
-from raftkv.recipes.clients import AsyncClient, connect
+from raftkv.recipes.clients import AsyncClient
+from raftkv.recipes.engine_choice import Factory
 
 T = TypeVar("T")
 
 CLOSE_TIMEOUT_S: Final = 5.0
 
 
+class Starter(Protocol):
+    """The blocking client that starts calls."""
+
+    _engine_factory: Factory
+    _options: Options
+
+
+class BackgroundClient(AsyncClient):
+    """It has the cluster, the options and the kind of engine of a blocking client, however that was made."""
+
+    def __init__(self, starter: Starter) -> None:
+        options = starter._options
+        if options.client_name == CLIENT_NAME:
+            options = options._replace(client_name=ASYNC_CLIENT_NAME)
+        self._open_engine(starter._engine_factory, options)
+
+
 class Background:
     """Thread-safe. A forked child needs a new one: the thread stays with the parent."""
 
-    def __init__(self, args: tuple[Any, ...], options: dict[str, Any]) -> None:
-        """With the arguments of the blocking client."""
-        self._kv = connect(*args, **{name: value for name, value in options.items() if name != "connections_max"})
+    def __init__(self, starter: Starter) -> None:
+        self._kv = BackgroundClient(starter)
         self._calls: set[asyncio.Task[Any]] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="raftkv-background", daemon=True)

@@ -12,15 +12,15 @@ from raftkv.client.requests import Until
 from raftkv.client.txn import CreateRevision
 from raftkv.errors import RaftKVError
 from raftkv.recipes.client_protocol import LeaseHandle, is_blocking, new_event, run, start
-from raftkv.recipes.queue_entry import Deadline, wait_keys
+from raftkv.recipes.waiting import Deadline, wait_keys
 from raftkv.units import Revision
 
 if TYPE_CHECKING:
     import asyncio
 
 WATCHED_AFTER_S: Final = 1.0
-LOOK_S: Final = 1.0
-"""The timeout of the first look of a blocking client."""
+CHECK_TIMEOUT_S: Final = 1.0
+"""The timeout of the first check of a blocking client."""
 
 
 class ClaimWatch:
@@ -75,12 +75,12 @@ class ClaimWatch:
             if self.is_lost:
                 self.lose()
             elif not self._is_over:
-                revision = run(self._look(LOOK_S)) if is_blocking(self._kv) else None
+                revision = run(self._check(CHECK_TIMEOUT_S)) if is_blocking(self._kv) else None
                 if not self._is_lost:
                     self._task = start(self._kv, self._watch(revision), "raftkv-claim")
         return self._event
 
-    async def _look(self, timeout: float | None) -> Revision:
+    async def _check(self, timeout: float | None) -> Revision:
         """Set the event if the claim is lost by now. Returns the revision of the answer, or 0 without one."""
         is_held = [CreateRevision(key) == token for key, token in self._keys.items()]
         try:
@@ -92,9 +92,9 @@ class ClaimWatch:
         return found.revision
 
     async def _watch(self, revision: Revision | None) -> None:
-        """Wait until a key is deleted, or written again. `revision`: that of the first look, if there was one."""
+        """Wait until a key is deleted, or written again. `revision`: that of the first check, if there was one."""
         if revision is None:
-            revision = await self._look(None)
+            revision = await self._check(None)
         if self._is_lost:
             return
         until: Until = "differs" if revision else "deleted"

@@ -22,12 +22,12 @@ from typing import (
     cast,
 )
 
-from raftkv.client.client_blocking import Client
-from raftkv.client.client_blocking import run as run
+from raftkv.client import tracing
 from raftkv.client.fork import inherited_error
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes
 from raftkv.client.results import TxnResult
+from raftkv.client.threads.dispatcher import run as run
 from raftkv.client.txn import Txn
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.units import Revision
@@ -36,9 +36,8 @@ from raftkv.wire.commands import Command
 if TYPE_CHECKING:
     import asyncio
 
-    from raftkv.client.guarded import AsyncGuarded
     from raftkv.client.kept_lease import AsyncKeptLease
-    from raftkv.client.verbs import AsyncVerbs
+    from raftkv.client.verbs import AsyncGuarded, AsyncVerbs
     from raftkv.client.watch_state import Event
 
 T = TypeVar("T")
@@ -89,12 +88,12 @@ class BlockingHold:
 
     _recipe: Callable[..., Any]
 
-    def __init__(self, held: Any, kv: "Client") -> None:
+    def __init__(self, held: Any, kv: object) -> None:
         self._async = held
         self._kv = kv
 
     @classmethod
-    def _open(cls, kv: "Client", *args: Any) -> Self:
+    def _open(cls, kv: object, *args: Any) -> Self:
         recipe: Any = cls._recipe
         return cls(recipe._open(blocking(kv), *args), kv)
 
@@ -104,7 +103,7 @@ class Blocking(Remade):
 
     _recipe: Callable[..., Any]
 
-    def __init__(self, kv: "Client", *args: Any, **options: Any) -> None:
+    def __init__(self, kv: object, *args: Any, **options: Any) -> None:
         self._kv = kv
         self._async = type(self)._recipe(blocking(kv), *args, **options)
 
@@ -129,24 +128,28 @@ def entered(block: Any, kv: ClientOperations) -> Iterator[None]:
 def new_event(kv: ClientOperations) -> "asyncio.Event":
     """An event of threading for the blocking client, or else of asyncio."""
     if is_blocking(kv):
-        from raftkv.client import lease_keepalive_blocking
+        from raftkv.client.threads.lease_keepalive import Event as ThreadsEvent
 
-        return cast("asyncio.Event", lease_keepalive_blocking.Event())
-    from raftkv.client import lease_keepalive
+        return cast("asyncio.Event", ThreadsEvent())
+    from raftkv.client.aio import lease_keepalive
 
     return lease_keepalive.Event()
 
 
 def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str) -> Any:
     """Run it in the background. Returns the task; the blocking client has none, but a thread."""
+    context = None if tracing.tracer is None else tracing.tracer.background_context()
     if is_blocking(kv):
         import threading
 
-        threading.Thread(target=run, args=(coroutine,), name=name, daemon=True).start()
+        def target() -> None:
+            return run(coroutine) if context is None else context.run(run, coroutine)
+
+        threading.Thread(target=target, name=name, daemon=True).start()
         return None
     import asyncio
 
-    return asyncio.get_running_loop().create_task(coroutine)
+    return asyncio.get_running_loop().create_task(coroutine, context=context)
 
 
 class LeaseHandle:
@@ -290,7 +293,7 @@ def is_blocking(kv: object) -> bool:
     return isinstance(kv, SyncAdapter)
 
 
-def blocking(kv: "Client") -> ClientOperations:
+def blocking(kv: object) -> ClientOperations:
     """ClientOperations of a blocking client."""
     adapter: Any = SyncAdapter(kv)
     operations: ClientOperations = adapter

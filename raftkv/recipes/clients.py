@@ -1,202 +1,71 @@
-"""The asyncio client that users get: that of raftkv.client, and a method for every recipe.
+"""The client for asyncio, and `connect`. base_client.py has what it shares with the blocking client."""
 
-raftkv.client knows no recipes, and a program that uses none must not load them, so each method imports its own.
-`clients_blocking.py` is generated from this file.
-"""
-
+import asyncio
 import inspect
-from typing import TYPE_CHECKING, Any, Callable, Mapping, ParamSpec, Self
+from typing import Any, Callable, Coroutine, ParamSpec, Self, Sequence, TypeVar
 
-from raftkv.client.options import DEFAULT_ENDPOINTS, import_for_etcd, speaks_etcd
-from raftkv.client.pickling import Remade, check_login
-from raftkv.client.requests import Bytes, LiveLease
-from raftkv.recipes.starting import AsyncClient as PlainClient
+from raftkv.client.options import (
+    ASYNC_CLIENT_NAME,
+    DEFAULT_ENDPOINTS,
+    DEFAULT_IDLE_S,
+    DEFAULT_LIFETIME_S,
+    DEFAULT_TIMEOUT_S,
+    find_target,
+    make_options,
+)
+from raftkv.client.tls import Tls
+from raftkv.recipes import engine_choice
+from raftkv.recipes.base_client import AsyncBaseClient
 
-if TYPE_CHECKING:
-    from raftkv.recipes.barrier import AsyncBarrier, AsyncDoubleBarrier
-    from raftkv.recipes.counter import AsyncCounter
-    from raftkv.recipes.election import AsyncElection
-    from raftkv.recipes.group import AsyncGroup
-    from raftkv.recipes.jobs import AsyncJobs
-    from raftkv.recipes.lock import AsyncLock
-    from raftkv.recipes.pool import AsyncPool
-    from raftkv.recipes.queue import AsyncQueue
-    from raftkv.recipes.rendezvous import AsyncStore
-    from raftkv.recipes.semaphore import AsyncSemaphore
-
-
-class AsyncClient(Remade, PlainClient):
-    __doc__ = PlainClient.__doc__
-
-    if not TYPE_CHECKING:  # type checkers and editors show the arguments of __init__
-
-        def __new__(cls, *args: Any, **options: Any) -> Self:
-            """Returns a client for an etcd cluster if the endpoints are etcd://. Raises MissingExtra."""
-            endpoints = args[0] if args else options.get("endpoints", DEFAULT_ENDPOINTS)
-            if cls is AsyncClient and speaks_etcd(endpoints):
-                cls = import_for_etcd("raftkv.recipes.etcd_clients").AsyncEtcdClient
-            return super().__new__(cls, *args, **options)
-
-        __new__.__wrapped__ = PlainClient.__init__  # what help() and signature() show
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {','.join(self.endpoints)}>"
-
-    def __reduce__(self) -> Any:
-        """As an equal new client. Raises InvalidRequest if it has a password, unless it is passed to a new process."""
-        check_login(self._made_with[1])
-        return super().__reduce__()
-
-    def lock(
-        self,
-        name: Bytes,
-        *,
-        ttl: float = 10.0,
-        timeout: float | None = None,
-        lease: LiveLease | None = None,
-        shared: bool = False,
-        reentrant: bool = False,
-        owner: Bytes = b"",
-    ) -> "AsyncLock":
-        """A fair lock for all clients that use this name: `async with kv.lock("merge") as lock:`; see docs/recipes.md.
-
-        `ttl`: seconds until it is released if its holder fails. `timeout`: seconds for which `async with` and
-        `acquire()` wait for it (None: no limit). `lease`: a kept lease to use instead of a new one. `shared`: a
-        reader's lock. `reentrant`: the same thread or task can acquire it again. `owner`: a text that other clients
-        see (default: HOST:PID). Raises InvalidRequest.
-        """
-        from raftkv.recipes.lock import AsyncLock
-
-        return AsyncLock(
-            self, name, ttl=ttl, timeout=timeout, lease=lease, shared=shared, reentrant=reentrant, owner=owner
-        )
-
-    def semaphore(
-        self,
-        name: Bytes,
-        capacity: int,
-        *,
-        weight: int = 1,
-        priority: int = 0,
-        ttl: float = 10.0,
-        timeout: float | None = None,
-        lease: LiveLease | None = None,
-        owner: str = "",
-    ) -> "AsyncSemaphore":
-        """A share of a semaphore: `async with kv.semaphore("gpu", 8, weight=2):`; see docs/recipes.md.
-
-        The highest `priority` is next, then the oldest waiter. A smaller request cannot overtake the first one in the queue. Other arguments are those
-        of `lock`. Raises InvalidRequest.
-        """
-        from raftkv.recipes.semaphore import AsyncSemaphore
-
-        return AsyncSemaphore(
-            self,
-            name,
-            capacity,
-            weight=weight,
-            priority=priority,
-            ttl=ttl,
-            timeout=timeout,
-            lease=lease,
-            owner=owner,
-        )
-
-    def election(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "AsyncElection":
-        """Elects a leader among clients: `campaign`, `proclaim`, `observe`, `resign`; see docs/recipes.md. The arguments are those of `lock`."""
-        from raftkv.recipes.election import AsyncElection
-
-        return AsyncElection(self, name, ttl=ttl, lease=lease)
-
-    def barrier(self, name: Bytes) -> "AsyncBarrier":
-        """A barrier that clients close and open, and at which others wait while it is closed; see docs/recipes.md."""
-        from raftkv.recipes.barrier import AsyncBarrier
-
-        return AsyncBarrier(self, name)
-
-    def double_barrier(
-        self,
-        name: Bytes,
-        count: int,
-        *,
-        ttl: float = 10.0,
-        timeout: float | None = None,
-        lease: LiveLease | None = None,
-    ) -> "AsyncDoubleBarrier":
-        """A double barrier: `count` participants enter together, and leave together; see docs/recipes.md."""
-        from raftkv.recipes.barrier import AsyncDoubleBarrier
-
-        return AsyncDoubleBarrier(self, name, count, ttl=ttl, timeout=timeout, lease=lease)
-
-    def queue(
-        self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None, attempts: int = 0
-    ) -> "AsyncQueue":
-        """A durable queue of items for workers, first in, first out or by priority; see docs/recipes.md.
-
-        `attempts`: an item that was claimed so often without success is put aside (0: never).
-        """
-        from raftkv.recipes.queue import AsyncQueue
-
-        return AsyncQueue(self, name, ttl=ttl, lease=lease, attempts=attempts)
-
-    def counter(self, name: Bytes) -> "AsyncCounter":
-        """A number that many clients can change at the same time; see docs/recipes.md."""
-        from raftkv.recipes.counter import AsyncCounter
-
-        return AsyncCounter(self, name)
-
-    def group(self, name: Bytes, *, ttl: float = 10.0, lease: LiveLease | None = None) -> "AsyncGroup":
-        """A group of processes and its current members: `join`, `members`, `changes`; see docs/recipes.md."""
-        from raftkv.recipes.group import AsyncGroup
-
-        return AsyncGroup(self, name, ttl=ttl, lease=lease)
-
-    def pool(self, name: str) -> "AsyncPool":
-        """A pool of resources, such as machines, memory or licences, that the cluster schedules by weight; see docs/recipes.md. Raises InvalidRequest."""
-        from raftkv.recipes.pool import AsyncPool
-
-        return AsyncPool(self, name)
-
-    def jobs(
-        self,
-        name: Bytes,
-        *,
-        ttl: float = 10.0,
-        lease: LiveLease | None = None,
-        worker: str = "",
-        resources: Mapping[str, object] | None = None,
-    ) -> "AsyncJobs":
-        """Jobs with their workers, states and results; see docs/recipes.md.
-
-        `worker`: the name of this process in the history of jobs. `resources`: what it has, for jobs that ask for it.
-        """
-        from raftkv.recipes.jobs import AsyncJobs
-
-        return AsyncJobs(self, name, ttl=ttl, lease=lease, worker=worker, resources=resources)
-
-    def rendezvous(self, run_id: str, round_: int = 0, *, ttl: float = 30.0, timeout: float = 300.0) -> "AsyncStore":
-        """The store in which the ranks of one round of a run find each other, with the semantics of TCPStore; see docs/recipes.md.
-
-        It ends `ttl` seconds after its last participant has stopped. `timeout`: the default timeout of its calls in seconds. Raises InvalidRequest.
-        """
-        from raftkv.recipes.rendezvous import AsyncStore
-
-        return AsyncStore._open(self, run_id, round_, ttl, timeout)
-
-
-# The rest is for asyncio only.
-
+T = TypeVar("T")
 P = ParamSpec("P")
+
+
+class AsyncClient(AsyncBaseClient):
+    """A client for one event loop. All its calls share one connection per member; use it from as many tasks as needed.
+
+    `raftkv.connect` makes one, and describes the arguments.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] = DEFAULT_ENDPOINTS,
+        *,
+        cluster_name: str | None = None,
+        timeout: float = DEFAULT_TIMEOUT_S,
+        attempt_timeout: float | None = None,
+        session: bool = True,
+        connection_lifetime: float = DEFAULT_LIFETIME_S,
+        idle_check_after: float = DEFAULT_IDLE_S,
+        client_name: str = ASYNC_CLIENT_NAME,
+        user: str | None = None,
+        password: str = "",
+        tls: Tls | None = None,
+    ) -> None:
+        factory = engine_choice.choose_engine(find_target(endpoints, cluster_name, user, password, tls))
+        options = make_options(
+            factory.target, timeout, attempt_timeout, session, connection_lifetime, idle_check_after, client_name
+        )
+        self._open_engine(factory, options)
+
+    def start(self, call: Callable[[Self], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
+        """Send now and wait later: `saved = kv.start(lambda kv: kv.put("k", "v"))`, then `await saved`.
+
+        `saved.cancel()` ends a call that waits.
+        """
+        return asyncio.create_task(call(self))
 
 
 def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:
     def connect(*args: P.args, **kwargs: P.kwargs) -> AsyncClient:
         """A client for asyncio: `async with raftkv.connect("a:2379,b:2379") as kv:`. It connects with its first call.
 
-        `cluster_name` pins the cluster: another one is refused with ClusterMismatch. `timeout` (seconds) is the deadline of a call,
-        `attempt_timeout` the limit for one member within it (default: a third of `timeout`, at most 1 s). With `session=False` an uncertain
-        write raises OutcomeUnknown instead of being repeated. Each connection logs in as `user`, if one is given. It uses TLS with `tls`, or with
-        endpoints that begin with https://. `connection_lifetime` and `idle_check_after` are seconds, too. Raises ConfigError.
+        `cluster_name` pins the cluster: another one is refused with ClusterMismatch. `timeout` (seconds) is the
+        deadline of a call, `attempt_timeout` the limit for one member within it (default: a third of `timeout`, at most
+        1 s). With `session=False` an uncertain write raises OutcomeUnknown instead of being repeated. Each connection
+        logs in as `user`, if one is given. It uses TLS with `tls`, or with endpoints that begin with https://.
+        `connection_lifetime` and `idle_check_after` are seconds, too. Raises ConfigError, and MissingExtra for etcd://
+        without gRPC.
         """
         return cls(*args, **kwargs)
 

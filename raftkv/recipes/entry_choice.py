@@ -5,8 +5,8 @@ was faster, it chooses at random from then on, among the first `spread` entries 
 after each lost race, and among a little fewer after each claim. So a few workers claim nearly in order, and one alone does
 so strictly.
 
-What was read holds until the next entry is queued, which may come before all others. Each client that queues an entry writes the key
-`NAME/bell` (idle_workers.py), and a worker claims on the condition that it is unchanged.
+What was read holds until the next entry is queued, which may come before all others. Each client that queues an entry
+writes the wake-up key (idle_workers.py), and a worker claims on the condition that this key is unchanged.
 """
 
 import os
@@ -17,15 +17,15 @@ from raftkv.client.requests import as_integer
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Compare, ModRevision
 from raftkv.errors import InvalidRequest
-from raftkv.recipes.idle_workers import CARE_S
-from raftkv.recipes.queue_entry import Deadline
+from raftkv.recipes.idle_workers import UPKEEP_S, WAKE_UP_KEY
+from raftkv.recipes.waiting import Deadline
 from raftkv.units import Revision
 
 PRIORITY_MAX: Final = 10**9
 SPREAD_MIN: Final = 32
 SPREAD_GROWTH: Final = 4
 SPREAD_MAX: Final = 100_000
-CARE_S_PER_SPREAD: Final = 0.01
+UPKEEP_S_PER_SPREAD: Final = 0.01
 PRIORITY_BYTES: Final = len("q/0000000000/")
 """The names of entries begin with their table and their priority."""
 
@@ -42,7 +42,7 @@ class EntryChoice(local):
     """The choices of one worker. Each thread that shares this object is a worker, and has attributes of its own."""
 
     def __init__(self, prefix: bytes) -> None:
-        self._bell = prefix + b"bell"
+        self._wake_up_key = prefix + WAKE_UP_KEY
         self._priority_ends = len(prefix) + PRIORITY_BYTES
         self._revision: Revision = 0
         self._entries: list[KeyValue] = []
@@ -50,14 +50,14 @@ class EntryChoice(local):
         self.spread = 1
 
     @property
-    def care_s(self) -> float:
-        """How often this worker looks what else has to be done. The more workers there are, the less often each one."""
-        return CARE_S + CARE_S_PER_SPREAD * self.spread
+    def upkeep_s(self) -> float:
+        """Seconds between this worker's checks for upkeep. The more workers there are, the less often each checks."""
+        return UPKEEP_S + UPKEEP_S_PER_SPREAD * self.spread
 
     @property
     def is_unchanged(self) -> Compare:
         """The condition that nothing was queued since this worker has read the queue."""
-        return ModRevision(self._bell) < self._revision + 1
+        return ModRevision(self._wake_up_key) < self._revision + 1
 
     def on_read(self, entries: Sequence[KeyValue], revision: Revision, *, is_quiet: bool) -> None:
         """These entries wait at this revision.
@@ -69,7 +69,7 @@ class EntryChoice(local):
             entries = [entry for entry in entries[: self.spread] if entry.key.startswith(first)]
             entries = sorted(entries, key=lambda _: os.urandom(4))
         self._entries, self._revision = list(entries), revision
-        self._read_again = Deadline(self.care_s if is_quiet else 0)
+        self._read_again = Deadline(self.upkeep_s if is_quiet else 0)
 
     @property
     def is_outdated(self) -> bool:

@@ -1,42 +1,48 @@
 """Workers that wait for work: a new job wakes few of them, not all.
 
-Each idle worker has a key `NAME/idle/...` on its lease, and waits until somebody writes that key. One of them is the
-lookout instead: it holds the key `NAME/lookout` and waits for a change of `NAME/bell`, which every client writes when it
-adds work. The lookout wakes as many others as there is work for, and works itself only if nobody else is idle.
+| key | is |
+|---|---|
+| `NAME/idle/...` | an idle worker, on its lease. The worker waits until somebody writes this key |
+| `NAME/lookout` | the coordinator, one of the idle workers. It waits for a change of the wake-up key instead |
+| `NAME/bell` | the wake-up key, which every client writes when it adds work |
 
-An idle worker also looks for work by itself every IDLE_S seconds. So nothing stays undone if the lookout fails.
+The coordinator wakes as many other workers as there is work for, and works itself only if nobody else is idle.
+An idle worker also polls for work every IDLE_S seconds, so nothing stays undone if the coordinator fails.
 """
 
 import re
 from typing import Container, Final
 
+from raftkv.client.requests import put_keeping_lease
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, Value, exists, missing
 from raftkv.errors import RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
+from raftkv.recipes.names import nonce
 from raftkv.recipes.paging import page, ranges_of, read
-from raftkv.recipes.queue_entry import Deadline, nonce, wait_keys
+from raftkv.recipes.waiting import Deadline, wait_keys
 from raftkv.units import Revision
-from raftkv.wire.commands import IGNORE_LEASE
 
 IDLE_S: Final = 10.0
-CARE_S: Final = 2.0
-"""How often the lookout looks while there is something to take care of, such as the claims of other workers."""
+UPKEEP_S: Final = 2.0
+"""How often the coordinator polls while the queue needs upkeep, for example while other workers have claims."""
 FEW: Final = 8
-"""So few idle workers all watch the lookout, and replace it at once."""
+"""So few idle workers all watch the coordinator's key, and replace it at once."""
 WOKEN_MAX: Final = 64
+WAKE_UP_KEY: Final = b"bell"
+COORDINATOR_KEY: Final = b"lookout"
 MARK: Final = b"raftkv queue"
-"""The value of `NAME/bell`. It registers the queue for the upkeep by the leader (queue_mark.py)."""
+"""The value of the wake-up key. It registers the queue for the upkeep by the leader (queue_mark.py)."""
 
 _IDLE_NAME: Final = re.compile(rb"idle/\d{20}/[0-9a-f]{8}")
 
 
-def bell(prefix: bytes) -> Put:
-    """The operation that tells the workers of work.
+def wake_workers(prefix: bytes) -> Put:
+    """The operation that writes the wake-up key, and so tells the workers of new work.
 
-    It belongs to each transaction that queues a job: while this key is unchanged, workers do not read the queue again.
+    It belongs to each transaction that queues a job: while that key is unchanged, workers do not read the queue again.
     """
-    return Put(prefix + b"bell", MARK)
+    return Put(prefix + WAKE_UP_KEY, MARK)
 
 
 class IdleWorker:
@@ -50,7 +56,7 @@ class IdleWorker:
         self._key = b""
         self._watched: list[bytes] = []
         self._entered: Revision = 0
-        self.is_lookout = False
+        self.is_coordinator = False
 
     @property
     def is_counted(self) -> bool:
@@ -64,29 +70,32 @@ class IdleWorker:
         self._key = self._new_key(revision)
         return [Put(self._key, "woken", lease=self.lease.id)]
 
-    async def wait(self, revision: Revision, *, care: bool) -> None:
+    async def wait(self, revision: Revision, *, needs_upkeep: bool) -> None:
         """Wait until there may be work that there was not at `revision`, or until the deadline passes.
 
-        `care`: there is something that the lookout has to look at again soon. Raises LockLost when the lease is lost.
+        With `needs_upkeep`, the coordinator returns sooner, to poll the queue. Raises LockLost when the lease is lost.
         """
-        if not self.is_lookout and not await self._enter(revision):
+        if not self.is_coordinator and not await self._enter(revision):
             return
-        keys, after = ([self._prefix + b"bell"], revision) if self.is_lookout else (self._watched, self._entered)
-        until = self.deadline.at_most(CARE_S if care and self.is_lookout else IDLE_S)
+        if self.is_coordinator:
+            keys, after = [self._prefix + WAKE_UP_KEY], revision
+        else:
+            keys, after = self._watched, self._entered
+        until = self.deadline.at_most(UPKEEP_S if needs_upkeep and self.is_coordinator else IDLE_S)
         await wait_keys(self._kv, keys, until="differs", any=True, after=after, deadline=until, lease=self.lease)
 
     async def _enter(self, revision: Revision) -> bool:
-        """Become idle, or the lookout if there is none. False if there may be work since `revision`."""
-        bell_key, lookout = self._prefix + b"bell", self._prefix + b"lookout"
+        """Become idle, or the coordinator if there is none. False if there may be work since `revision`."""
+        wake_up_key, coordinator_key = self._prefix + WAKE_UP_KEY, self._prefix + COORDINATOR_KEY
         self._key = self._key or self._new_key(revision)
-        quiet = ModRevision(bell_key) < revision + 1
+        quiet = ModRevision(wake_up_key) < revision + 1
         done = await (
             self._kv.txn()
             .if_(quiet)
             .then(
                 Put(self._key, "", lease=self.lease.id),
-                Get(bell_key),
-                Get(lookout),
+                Get(wake_up_key),
+                Get(coordinator_key),
                 page(self._prefix + b"idle/", limit=FEW + 1, keys_only=True),
             )
             .else_(Put(self._key, "woken", lease=self.lease.id))
@@ -94,17 +103,17 @@ class IdleWorker:
         )
         if not done.succeeded:
             return False
-        rung, found, idle = ranges_of(done)
-        if not rung.kvs:
-            await self._kv.put_if_absent(bell_key, MARK)
+        wake_up, found, idle = ranges_of(done)
+        if not wake_up.kvs:
+            await self._kv.put_if_absent(wake_up_key, MARK)
             return False
         self._entered = done.revision
-        self._watched = [self._key, lookout] if len(idle.kvs) <= FEW else [self._key]
+        self._watched = [self._key, coordinator_key] if len(idle.kvs) <= FEW else [self._key]
         if found.kvs:
             return True
-        put = Put(lookout, self._key, lease=self.lease.id)
-        made = await self._kv.txn().if_(missing(lookout), quiet).then(put, Delete(self._key)).commit()
-        self.is_lookout = made.succeeded
+        put = Put(coordinator_key, self._key, lease=self.lease.id)
+        made = await self._kv.txn().if_(missing(coordinator_key), quiet).then(put, Delete(self._key)).commit()
+        self.is_coordinator = made.succeeded
         return made.succeeded
 
     def _new_key(self, revision: Revision) -> bytes:
@@ -125,12 +134,12 @@ class IdleWorker:
         return not entry.value and entry.lease != 0 and _IDLE_NAME.fullmatch(entry.key, len(self._prefix)) is not None
 
     async def leave(self) -> None:
-        """Stop waiting. A lookout wakes another worker, which takes its place."""
+        """Stop waiting. A coordinator wakes another worker, which takes its place."""
         try:
-            if self.is_lookout:
-                self.is_lookout = False
-                lookout = self._prefix + b"lookout"
-                await self._kv.txn().if_(Value(lookout) == self._key).then(Delete(lookout)).commit()
+            if self.is_coordinator:
+                self.is_coordinator = False
+                coordinator_key = self._prefix + COORDINATOR_KEY
+                await self._kv.txn().if_(Value(coordinator_key) == self._key).then(Delete(coordinator_key)).commit()
                 self._key = b""
                 await self.wake_others(1)
             elif self._key:
@@ -141,11 +150,9 @@ class IdleWorker:
 
 
 def _wake_up(kv: ClientOperations, key: bytes) -> BranchItem:
-    put = Put(key, "woken")
-    put.command[5] |= IGNORE_LEASE
-    return kv.txn().if_(exists(key)).then(put)
+    return kv.txn().if_(exists(key)).then(Operation(put_keeping_lease(key, "woken")))
 
 
 def worker_counts(prefix: bytes) -> list[Operation]:
     """Operations that count the workers: the sum of their counts is about how many there are."""
-    return [Range(prefix=prefix + table, count_only=True) for table in (b"c/", b"idle/", b"lookout")]
+    return [Range(prefix=prefix + table, count_only=True) for table in (b"c/", b"idle/", COORDINATOR_KEY)]

@@ -15,6 +15,7 @@ from raftkv.recipes.entry_choice import EntryChoice, random_below
 from raftkv.recipes.job_model import QUEUED, Job
 from raftkv.recipes.job_resources import NO_RESOURCES, has_all
 from raftkv.recipes.job_table import JobTable
+from raftkv.recipes.job_upkeep import LAST_UPKEEP_KEY
 from raftkv.recipes.paging import PAGE_KEYS, after, page, ranges_of, read
 from raftkv.units import Revision
 
@@ -22,7 +23,7 @@ QUEUED_READ: Final = 32
 JOBS_READ: Final = 2
 
 
-class Look(NamedTuple):
+class QueueView(NamedTuple):
     """What a worker has seen of the queue at one revision."""
 
     queued: Sequence[KeyValue]
@@ -31,8 +32,8 @@ class Look(NamedTuple):
     """The entry of a job for several workers, which this worker joins."""
     job: Job | None
     """Otherwise, the job to claim. None if nothing is queued, or not any more."""
-    tended: KeyValue | None
-    """When the upkeep was last done."""
+    last_upkeep: KeyValue | None
+    """The key that records the last upkeep by a worker."""
     revision: Revision
     is_paused: bool
     """No job starts."""
@@ -47,8 +48,8 @@ class Look(NamedTuple):
         return self.job is None or not (self.job.resources or self.job.failed_on)
 
 
-class Passed:
-    """The queued jobs for which there are too few workers."""
+class SkippedJobs:
+    """The queued jobs that a worker does not try for now, usually because there are too few workers for them."""
 
     def __init__(self, workers: int = sys.maxsize) -> None:
         self._workers = workers
@@ -58,12 +59,12 @@ class Passed:
         return bool(self._entries)
 
     def add(self, entry: bytes, workers: int) -> None:
-        """Pass this job, and all for more than so many workers: new ones may come all the time."""
+        """Skip this job, and all for more than so many workers: new ones may come all the time."""
         self._entries.add(entry)
         self._workers = workers
 
-    def leave_out(self, entry: bytes) -> None:
-        """Pass only this job."""
+    def add_one(self, entry: bytes) -> None:
+        """Skip only this job."""
         self._entries.add(entry)
 
     def clear(self) -> None:
@@ -71,7 +72,7 @@ class Passed:
         self._entries.clear()
 
     def without(self, entries: Iterable[KeyValue]) -> list[KeyValue]:
-        """These entries, but none of the passed jobs."""
+        """These entries, but none of the skipped jobs."""
         return [kv for kv in entries if kv.key not in self._entries and job_model.workers_of(kv) <= self._workers]
 
 
@@ -100,7 +101,7 @@ class JobChoice(EntryChoice):
         return self._prefix + job_model.queue_name(job)
 
     def resources_of(self, entry: KeyValue) -> Mapping[str, Any]:
-        """What a job asks for, by an entry that `look` has returned."""
+        """What a job asks for, by an entry that `read_queue` has returned."""
         return self._demands.get(job_model.demand_of(entry), {})
 
     # Without reading the queue.
@@ -120,13 +121,13 @@ class JobChoice(EntryChoice):
 
     # From the queue.
 
-    async def look(self, passed: Passed) -> Look:
-        """Read the beginning of the queue and choose a job, but none of those in `passed`.
+    async def read_queue(self, skipped: SkippedJobs) -> QueueView:
+        """Read the beginning of the queue and choose a job, but none of those in `skipped`.
 
         The jobs that were next so far are read with the queue, because in most cases they still are.
         """
         kv, likely = self._table.kv, self.take(self._jobs_read)
-        own = (self._table.prefix + b"tended", self._table.paused_key, self._failures_key)
+        own = (self._table.prefix + LAST_UPKEEP_KEY, self._table.paused_key, self._failures_key)
         reads = [*map(Get, own), *self._reads_of(likely)]
         done = await (
             kv.txn()
@@ -136,17 +137,17 @@ class JobChoice(EntryChoice):
             .else_(*reads, page(self._prefix, limit=QUEUED_READ))
             .commit()
         )
-        tended, paused, failures, *found = ranges_of(done)
+        last_upkeep, paused, failures, *found = ranges_of(done)
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others: list[Mapping[str, Any]] = []
         entries = await self._entries_of(first, others)
-        queued = passed.without(entries)
+        queued = skipped.without(entries)
         while not queued and first.more:
             following = page(self._prefix, limit=PAGE_KEYS, start=after(first.kvs[-1]))
             (first,) = await read(kv, following)
             following_entries = await self._entries_of(first, others)
             entries += following_entries
-            queued = passed.without(following_entries)
+            queued = skipped.without(following_entries)
         start = entries[0].key if entries else b""
 
         shared, singles = None, list(takewhile(is_single, queued))
@@ -154,7 +155,7 @@ class JobChoice(EntryChoice):
             if random_below(self.spread) >= len(singles):  # the others are for other workers
                 shared, singles = queued[len(singles)], []
         elif behind:
-            singles = list(filter(is_single, passed.without(await self._entries_of(behind[0], [])))) or singles
+            singles = list(filter(is_single, skipped.without(await self._entries_of(behind[0], [])))) or singles
         near = singles[: self.spread]
         self._first = start
         self._documents = [
@@ -163,16 +164,16 @@ class JobChoice(EntryChoice):
         self.on_read([entry for entry in singles if entry not in likely], done.revision, is_quiet=done.succeeded)
         job = self._next_queued() or await self._read_job()
         count = int(failures.kvs[0].value) if failures.kvs and failures.kvs[0].value.isdigit() else 0
-        last = tended.kvs[0] if tended.kvs else None
-        return Look(queued, shared, job, last, done.revision, bool(paused.kvs), count, others)
+        last = last_upkeep.kvs[0] if last_upkeep.kvs else None
+        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others)
 
-    async def leave_out_stale(self, entry: KeyValue, passed: Passed) -> None:
-        """Pass an entry that stands for no queued job, as after damage: otherwise it would be tried without end."""
+    async def skip_if_stale(self, entry: KeyValue, skipped: SkippedJobs) -> None:
+        """Skip an entry that stands for no queued job, as after damage: otherwise it would be tried without end."""
         job_key = self._table.job_key(self.id_of(entry.key))
         entries, documents = await read(self._table.kv, Get(entry.key), Get(job_key))
         job = self._table.job_in(documents)
         if entries.kvs and (job is None or job.state != QUEUED):
-            passed.leave_out(entry.key)
+            skipped.add_one(entry.key)
 
     async def _entries_of(self, found: RangeResult, others: list[Mapping[str, Any]]) -> list[KeyValue]:
         """Those of jobs for this worker: other recipes of the same name can have keys here.

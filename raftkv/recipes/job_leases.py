@@ -22,8 +22,8 @@ from raftkv.client.results import KeyValue
 from raftkv.client.txn import Get, ModRevision, Put, missing
 from raftkv.errors import LeaseExists, RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations
+from raftkv.recipes.names import nonce
 from raftkv.recipes.paging import read
-from raftkv.recipes.queue_entry import nonce
 
 KEEP_WINDOWS: Final = 10
 """Jobs that end within a tenth of their `keep` share a lease, because a cluster has a limited number of leases."""

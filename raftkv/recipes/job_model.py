@@ -11,9 +11,9 @@ it that it does not know, so each later release needs a label of its own for its
 import json
 import re
 from dataclasses import MISSING, dataclass, field, fields, replace
-from time import time
 from typing import Any, Final, Mapping, Sequence
 
+from raftkv.client.clock import time
 from raftkv.client.results import KeyValue
 from raftkv.errors import InvalidRequest, JobState
 from raftkv.limits import DEFAULT_LIMITS, KIB

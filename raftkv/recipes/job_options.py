@@ -9,7 +9,7 @@ from raftkv.recipes import job_model
 from raftkv.recipes.entry_choice import checked_priority
 from raftkv.recipes.job_model import Job
 from raftkv.recipes.job_resources import DEMAND, checked_resources
-from raftkv.recipes.queue_entry import check_duration
+from raftkv.recipes.waiting import check_duration
 
 
 @dataclass(frozen=True)

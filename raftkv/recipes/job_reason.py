@@ -1,8 +1,8 @@
 """Why a job does not run, as a sentence: for `raftkv job show` and the console."""
 
-from time import time
 from typing import Final, NamedTuple, Sequence
 
+from raftkv.client.clock import time
 from raftkv.client.txn import Range
 from raftkv.recipes import job_model
 from raftkv.recipes.client_protocol import ClientOperations

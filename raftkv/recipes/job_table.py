@@ -19,19 +19,19 @@ Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients
 import re
 from dataclasses import replace
 from itertools import groupby
-from time import time
 from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
 
+from raftkv.client.clock import time
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Range, missing
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, LeaseNotFound, RaftKVError, TooManyKeys
 from raftkv.recipes import job_model
 from raftkv.recipes.client_protocol import ClientOperations
-from raftkv.recipes.idle_workers import bell
+from raftkv.recipes.idle_workers import wake_workers
 from raftkv.recipes.job_leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.recipes.job_model import ENDED, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.recipes.names import printable
 from raftkv.recipes.paging import page, pages, ranges_of, read
-from raftkv.recipes.queue_entry import printable
 from raftkv.units import Revision
 
 NO_WORKER: Final = "-"
@@ -235,7 +235,7 @@ class JobTable:
                 *also,
             ]
             if new.state == QUEUED or self.delay_key(new.id) in timers or (new.workers > 1 and new.state == RUNNING):
-                operations.append(bell(self.prefix))
+                operations.append(wake_workers(self.prefix))
             if new.has_ended:
                 operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
             operations += [Get(self.job_key(job_id)) for job_id in reads or ()]

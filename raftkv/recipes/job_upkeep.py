@@ -2,9 +2,9 @@
 has come are queued.
 
 The leader does it (daemon/upkeep.py): the end of a lease tells it which job to `settle`. Workers do it beside their work, too,
-one of them every few seconds, because the cluster may be one of etcd, or have a leader of version 0.1. `NAME/tended` says
-when a worker did it last. That is a wall-clock time: a wrong clock only causes a look too many. What has to be done is decided
-by keys alone.
+one of them every few seconds, because the cluster may be one of etcd, or have a leader of version 0.1. `NAME/tended`
+has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only causes an additional upkeep.
+What has to be done is decided by keys alone.
 
 Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys that
 belong to them (job_table.py).
@@ -14,39 +14,40 @@ import json
 import os
 from collections import Counter
 from dataclasses import replace
-from time import monotonic, time
 from typing import Final, NamedTuple, Sequence
 
+from raftkv.client.clock import monotonic, time
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Get, ModRevision, Put, Range, exists, missing
 from raftkv.recipes import job_model
-from raftkv.recipes.idle_workers import CARE_S, bell
+from raftkv.recipes.idle_workers import UPKEEP_S, wake_workers
 from raftkv.recipes.job_model import RUNNING, SUBMITTED, TIMED_OUT, Job
 from raftkv.recipes.job_table import NO_WORKER, JobTable, is_own_entry
 from raftkv.recipes.job_workers import WorkerTable
 from raftkv.recipes.paging import after, page, pages, ranges_of, read
 from raftkv.units import Revision
 
+LAST_UPKEEP_KEY: Final = b"tended"
 DUE_MAX: Final = 64
 NEEDED_MAX: Final = 8
-"""So many needed jobs are looked at each time, in turn: usually the worker that completes a job tells those that wait."""
+"""Each upkeep checks so many dependencies, in turn. Usually the worker that completes a job tells its waiters."""
 WAITS_READ: Final = 16
 
 
-class Tended(NamedTuple):
+class LastUpkeep(NamedTuple):
     """The value of `NAME/tended`."""
 
     time_s: float
     cursor: str
-    """The needed job that was looked at last."""
+    """The id of the dependency that was checked last."""
 
 
-def unpack_tended(entry: KeyValue) -> Tended | None:
+def unpack_last_upkeep(entry: KeyValue) -> LastUpkeep | None:
     """None if the key holds something else."""
     try:
         match json.loads(entry.value):
             case [float(time_s), str(cursor)] if cursor == job_model.as_id(cursor.encode()):
-                return Tended(time_s, cursor)
+                return LastUpkeep(time_s, cursor)
     except (ValueError, RecursionError):
         pass
     return None
@@ -59,48 +60,48 @@ class Upkeep:
         self._table = table
         self._last = float("-inf")
         self._seen: Revision = 0
-        """That of `tended` when this client saw it last, and since when."""
+        """The revision of the last upkeep that this client has seen. `_seen_at` is when it first saw that revision."""
         self._seen_at = 0.0
         self._is_new = True
         self._cursor = ""
-        self.has_cares = True
-        """Whether there was something to look after the last time."""
+        self.is_needed = True
+        """Whether this client's last upkeep found running, delayed or waiting jobs."""
 
-    def is_due(self, tended: KeyValue | None, care_s: float, is_busy: bool) -> bool:
+    def is_due(self, last_upkeep: KeyValue | None, upkeep_s: float, is_busy: bool) -> bool:
         """Whether no worker has done it for a while.
 
-        `tended` is the key of this name. `care_s`: as JobChoice has it. `is_busy`: there are jobs to claim. A new worker
-        claims one first, because a thousand of them may start together.
+        `last_upkeep` is the key `NAME/tended`, and `upkeep_s` is that of JobChoice. `is_busy` says that there are jobs
+        to claim. A new worker claims one first, because a thousand workers may start together.
         """
         is_new, self._is_new = self._is_new, False
         now = monotonic()
-        if now - self._last < CARE_S or (is_busy and is_new):
+        if now - self._last < UPKEEP_S or (is_busy and is_new):
             return False
         # Not all workers should see at the same moment that it is time.
         chance = os.urandom(1)[0] / 256
-        if tended is None or (last := unpack_tended(tended)) is None:
-            return chance < CARE_S / care_s
-        patience = CARE_S + care_s * chance
-        if tended.mod_revision != self._seen:
-            self._seen, self._seen_at = tended.mod_revision, now
+        if last_upkeep is None or (last := unpack_last_upkeep(last_upkeep)) is None:
+            return chance < UPKEEP_S / upkeep_s
+        patience = UPKEEP_S + upkeep_s * chance
+        if last_upkeep.mod_revision != self._seen:
+            self._seen, self._seen_at = last_upkeep.mod_revision, now
             return abs(time() - last.time_s) > patience
         return now - self._seen_at > patience
 
-    async def run(self, tended: KeyValue | None) -> bool:
+    async def run(self, last_upkeep: KeyValue | None) -> bool:
         """Do it, unless another client begins now. Returns whether a job has changed."""
         self._last = monotonic()
         table = self._table
         firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/")]
         running, delayed, waiting = (bool(found.kvs) for found in await read(table.kv, *firsts))
-        self.has_cares = running or delayed or waiting
-        if not self.has_cares:
+        self.is_needed = running or delayed or waiting
+        if not self.is_needed:
             return False
-        last = Tended(0.0, "") if tended is None else unpack_tended(tended)
+        last = LastUpkeep(0.0, "") if last_upkeep is None else unpack_last_upkeep(last_upkeep)
         noted: Revision = 0
         # If another program has a key of this name, the workers cannot take turns, and each has a cursor of its own.
         if last is not None:
             self._cursor = last.cursor
-            noted = await self._note(0 if tended is None else tended.mod_revision)
+            noted = await self._note(0 if last_upkeep is None else last_upkeep.mod_revision)
             if not noted:
                 return False
         ended = await self.end_lost() if running else []
@@ -112,8 +113,8 @@ class Upkeep:
         return bool(ended or begun)
 
     async def _note(self, revision: Revision) -> Revision:
-        """Write `tended` if it is still of this revision (0: missing). Returns its new revision, or else 0."""
-        key = self._table.prefix + b"tended"
+        """Record an upkeep if its key still has this revision (0: missing). Returns the new revision, or else 0."""
+        key = self._table.prefix + LAST_UPKEEP_KEY
         put = Put(key, json.dumps([round(float(time()), 3), self._cursor]))
         done = await self._table.kv.txn().if_(ModRevision(key) == revision).then(put).commit()
         return done.revision if done.succeeded else 0
@@ -129,7 +130,7 @@ class Upkeep:
 
     async def announce(self, item: bytes) -> None:
         """Tell the idle workers of a queue of items that the item with this key is free, unless it was removed."""
-        await self._table.kv.txn().if_(exists(item)).then(bell(self._table.prefix)).commit()
+        await self._table.kv.txn().if_(exists(item)).then(wake_workers(self._table.prefix)).commit()
 
     async def settle(self, job_id: str) -> Job | None:
         """Change a job whose worker is lost, or whose time limit or delay has passed. None: nothing has to be done.
@@ -178,7 +179,7 @@ class Upkeep:
     async def end_lost(self) -> Sequence[str]:
         """End the attempts that lack a worker or exceeded their run limit. Returns the ids of those jobs."""
         table, kv = self._table, self._table.kv
-        # Whole ranges at one revision: a claim that was left out would look like a lost worker.
+        # Complete ranges at one revision: a claim that was left out would look like a lost worker.
         running = await kv.range(prefix=table.prefix + b"r/")
         if not running.kvs:
             return []
@@ -265,7 +266,7 @@ class Upkeep:
         return max(numbers)
 
     async def _tell_some(self, cursor: str) -> str:
-        """Look whether some of the needed jobs have succeeded, as their workers may have failed to tell, or were removed.
+        """Check some dependencies: a job can end or be removed without its waiters being told.
 
         Begins behind `cursor`, and returns the next one, or "" at the end.
         """

@@ -11,13 +11,14 @@ All this is advice: a job is never kept from the only worker that can do it.
 
 import builtins
 import json
-from time import time
 from typing import Any, Final, Mapping, NamedTuple, Sequence
 
+from raftkv.client.clock import time
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Compare, Delete, Get, ModRevision, Put
 from raftkv.errors import RaftKVError
 from raftkv.recipes.client_protocol import LeaseHandle
+from raftkv.recipes.idle_workers import COORDINATOR_KEY
 from raftkv.recipes.job_model import Job, machine_of
 from raftkv.recipes.job_resources import checked_resources, has_all
 from raftkv.recipes.job_table import JobTable
@@ -172,7 +173,7 @@ class WorkerTable:
         found = await kv.range(prefix=prefix + b"v/")
         able = {entry.lease for entry in found.kvs if (about := _unpack(entry)) and has_all(about[1], resources)}
         total = 0
-        for part in (b"c/", b"idle/", b"lookout"):
+        for part in (b"c/", b"idle/", COORDINATOR_KEY):
             keys = await kv.range(prefix=prefix + part, revision=found.revision, keys_only=True)
             total += sum(key.lease in able for key in keys.kvs)
         return total

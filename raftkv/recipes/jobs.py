@@ -1,11 +1,10 @@
 """Jobs: tasks with a state, claimed by workers, so that neither a failed nor a late worker can corrupt the state.
 
-job_table.py has the keys and the transaction behind each change, job_model.py the rules, job_upkeep.py what happens to
-the jobs of failed workers, job_choice.py which job a worker claims next, and idle_workers.py who wakes up for a new one.
+This file has the interface, and the reports of workers. job_table.py has the keys and the transaction behind each
+change, job_model.py the rules, job_claiming.py how a worker gets its next job, and job_upkeep.py what happens to the
+jobs of failed workers.
 
-A job for several workers starts when the last of them has claimed it. Workers wait for it only if there are enough of
-them, and leave it if the idle ones are too few for the jobs before it in the queue. So two half-filled jobs do not wait
-for each other, a job that can never start delays nobody, and one that can is not overtaken for ever.
+`blocking/jobs.py` forwards to this file.
 """
 
 import builtins
@@ -16,9 +15,8 @@ from typing import Any, AsyncIterator, Awaitable, Callable, Container, Final, It
 
 from raftkv.client.requests import Bytes
 from raftkv.client.results import KeyValue
-from raftkv.client.txn import Compare, Delete, Get, Put, exists, missing
+from raftkv.client.txn import Delete, Put, exists
 from raftkv.errors import (
-    Compacted,
     FencingTokenStale,
     InvalidRequest,
     JobNotFound,
@@ -32,32 +30,28 @@ from raftkv.errors import (
 from raftkv.recipes import job_model
 from raftkv.recipes.block import begins_block
 from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue
-from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
+from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.recipes.entry_choice import checked_priority
-from raftkv.recipes.idle_workers import CARE_S, IdleWorker, bell, worker_counts
-from raftkv.recipes.job_choice import JobChoice, Look, Passed
+from raftkv.recipes.holding import TTL_S
+from raftkv.recipes.idle_workers import IdleWorker, wake_workers
+from raftkv.recipes.job_choice import JobChoice
+from raftkv.recipes.job_claiming import JobClaimer, StartedJob
 from raftkv.recipes.job_model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, unpack_job
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.job_reason import reason
 from raftkv.recipes.job_reports import as_text, failure, is_interrupt, is_success
 from raftkv.recipes.job_table import DOCUMENTS_READ, Attempt, JobTable, is_claim
 from raftkv.recipes.job_upkeep import Upkeep
-from raftkv.recipes.job_workers import FAILURES_MAX, Wanted, Worker, WorkerTable
-from raftkv.recipes.paging import page, pages, ranges_of
-from raftkv.recipes.queue_entry import TTL_S, Deadline, check_duration, nonce, process_name, wait_keys
+from raftkv.recipes.job_workers import Worker, WorkerTable
+from raftkv.recipes.names import nonce
+from raftkv.recipes.paging import page, pages
+from raftkv.recipes.waiting import check_duration
 from raftkv.recipes.worker import work_async
 from raftkv.units import Revision
 
 READ_AHEAD_BYTES_MAX: Final = 4096
 """The end of a job with a larger payload reads no other jobs: they may be as large, and each member would read them."""
-RACES_MAX: Final = 20
-RACES_BEFORE_CHECK: Final = 5
 BRIEF_BYTES_MAX: Final = 100
-COMPARED_MAX: Final = 100
-"""A transaction has a limited number of comparisons. Each further worker also writes the document, which is compared."""
-ASIDE_LOOK_S: Final = 5.0
-PATIENCE_S: Final = 5.0
-"""How long a worker waits for others although there seem to be too few: those between two jobs are not counted."""
 
 Action = Literal["cancel", "release", "retry", "remove"]
 IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
@@ -76,18 +70,17 @@ class AsyncJobClaim(AsyncHold):
     It gives the job back when the program is interrupted: by Ctrl-C, a signal that ends it, or a cancelled task.
     """
 
-    def __init__(
-        self, jobs: "AsyncJobs", job: Job, claim: KeyValue, rank: int, lease: LeaseHandle, timers: Sequence[KeyValue]
-    ) -> None:
-        super().__init__(lease, {kv.key: kv.create_revision for kv in (claim, *timers)})
+    def __init__(self, jobs: "AsyncJobs", started: StartedJob) -> None:
+        attempt = started.attempt
+        super().__init__(started.lease, {kv.key: kv.create_revision for kv in (attempt.claim, *attempt.timers)})
         self._jobs = jobs
         self._is_reported = False
-        self._attempt = Attempt(job, claim, job.workers, timers)
-        self.job: Job = job
+        self._attempt = attempt
+        self.job: Job = attempt.job
         """The job as it was when it started."""
-        self.rank: int = rank
+        self.rank: int = started.rank
         """The number of this worker among the job's workers, from 0."""
-        jobs._session.tokens.add(self.token)
+        jobs._shared_lease.tokens.add(self.token)
 
     @property
     def id(self) -> str:
@@ -142,7 +135,7 @@ class AsyncJobClaim(AsyncHold):
         return job
 
     def _close(self) -> None:
-        self._jobs._session.tokens.discard(self.token)
+        self._jobs._shared_lease.tokens.discard(self.token)
         super()._close()
 
     async def __aenter__(self) -> "AsyncJobClaim":
@@ -165,12 +158,16 @@ class AsyncJobClaim(AsyncHold):
                 # The program was interrupted, or nobody knows whether the report has arrived. In both cases the job must
                 # not stay with a worker that does not work on it.
                 self._close()
-                await self._jobs._withdraw_claim(self.id, self._attempt.claim.key)
+                await self._withdraw()
 
     @property
     def _is_unreported(self) -> bool:
         """Whether the worker has not said yet how its work has ended."""
         return self._is_open and not self._is_reported
+
+    async def _withdraw(self) -> None:
+        """Give the job back, unless the claim has ended. If that fails, the worker's lease is revoked."""
+        await self._jobs._claimer.withdraw(self.id, self._attempt.claim.key)
 
     async def _take_back(self) -> None:
         """Give the job back while its worker still runs: for it, the claim is lost."""
@@ -199,17 +196,16 @@ class AsyncJobs(AsyncWorkQueue):
         resources: Mapping[str, object] | None = None,
     ) -> None:
         super().__init__(kv, name, ttl, lease)
-        self._worker_name = job_model.shortened(as_text(worker), job_model.NAME_BYTES_MAX)
+        worker_name = job_model.shortened(as_text(worker), job_model.NAME_BYTES_MAX)
         self._table = JobTable(kv, self._prefix)
         self._upkeep = Upkeep(self._table)
         self._workers = WorkerTable(self._table, resources)
-        self._choice = JobChoice(self._table, self._workers.resources, self._workers.failures_key(self._worker))
-        self._has_failures = False
+        self._claimer = JobClaimer(self._table, self._workers, self._upkeep, self._shared_lease, worker_name)
+        self._choice = self._claimer.choice
 
     @property
     def _worker(self) -> str:
-        """The name of this process in the history of jobs. Forked children that share the object have different ones."""
-        return self._worker_name or process_name()
+        return self._claimer.worker
 
     # Submitting and reading.
 
@@ -283,7 +279,7 @@ class AsyncJobs(AsyncWorkQueue):
         while (written := await self._table.write(None, job)) is None:
             if (existing := await self._table.find(job.id)) is not None:
                 return same_job(existing, job)
-        return await self._told(written)
+        return await self._recheck_dependencies(written)
 
     async def _unfinished(self, job: Job, done: Container[str] = ()) -> builtins.list[str]:
         """The jobs for which this one has to wait. Raises JobNotFound when one does not exist and is not in `done`."""
@@ -297,8 +293,8 @@ class AsyncJobs(AsyncWorkQueue):
             if state is not None and (state != SUCCEEDED if needed in job.needs else state not in job_model.ENDED)
         ]
 
-    async def _told(self, job: Job) -> Job:
-        """A job that begins to wait. Others may have succeeded before they could tell it."""
+    async def _recheck_dependencies(self, job: Job) -> Job:
+        """A dependency may have ended before this job was registered as its waiter. Returns the job as it is now."""
         states = await self._table.states(job.waits_for)
         ended = {needed: state for needed, state in states.items() if state is None or state in job_model.ENDED}
         for needed, state in ended.items():
@@ -324,7 +320,7 @@ class AsyncJobs(AsyncWorkQueue):
             waits_for = await self._unfinished(job, done={*job.needs, *job.follows} - {*job.unmet})
             written = await self._table.write(job, job.retried(self._worker, waits_for))
             if written is not None:
-                return await self._told(written)
+                return await self._recheck_dependencies(written)
 
     async def cancel(self, job_id: str) -> Job:
         """Cancel a job.
@@ -370,6 +366,23 @@ class AsyncJobs(AsyncWorkQueue):
                 if job is not None and not job_model.is_filtered(job, state, labels):
                     yield job
 
+    async def _pages(self, state: str | None) -> AsyncIterator[Iterable[Job | None]]:
+        """All jobs, or only those in `state` if that has an index."""
+        if state not in (QUEUED, RUNNING):
+            async for documents in pages(self.kv, self._prefix + b"j/"):
+                yield map(self._table.job_of, documents)
+            return
+        prefix = self._prefix + (b"q/" if state == QUEUED else b"r/")
+        revision = (await self.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision
+        async for entries in pages(self.kv, prefix, keys_only=True, revision=revision):
+            names = [kv.key[len(prefix) :] for kv in entries]
+            if state == QUEUED:
+                ids = [job_model.id_of_queue_name(name) for name in names if job_model.is_queue_name(name)]
+            else:
+                ids = [name.decode(errors="replace") for name in names]
+            for first in range(0, len(ids), DOCUMENTS_READ):  # each may be large
+                yield await self._table.find_all(ids[first : first + DOCUMENTS_READ], revision)
+
     async def remove(self, job_id: str) -> None:
         """Delete a job that has ended. Raises JobNotFound, or JobState when it has not ended.
 
@@ -412,11 +425,11 @@ class AsyncJobs(AsyncWorkQueue):
 
     async def pause(self) -> None:
         """Start no more jobs of this queue until `resume`. Running ones go on, and new ones can be submitted."""
-        await self.kv.txn().then(Put(self._table.paused_key, self._worker), bell(self._prefix)).commit()
+        await self.kv.txn().then(Put(self._table.paused_key, self._worker), wake_workers(self._prefix)).commit()
 
     async def resume(self) -> None:
         """End a `pause`."""
-        await self.kv.txn().then(Delete(self._table.paused_key), bell(self._prefix)).commit()
+        await self.kv.txn().then(Delete(self._table.paused_key), wake_workers(self._prefix)).commit()
 
     async def workers(self) -> Sequence[Worker]:
         """The workers of this queue: what they have, what they do, and which are set aside because job after job fails."""
@@ -463,9 +476,15 @@ class AsyncJobs(AsyncWorkQueue):
         A job for several workers starts when all of them have claimed it. This also does what `reap` does, now and
         then and when there is nothing else to do. Raises NotAcquired when no job started in time.
         """
-        return await self._claim(
-            timeout, self._next, lambda claim: self._withdraw_claim(claim.id, claim._attempt.claim.key)
-        )
+        return await self._claim(timeout, self._next, AsyncJobClaim._withdraw)
+
+    async def _next(self, idle: IdleWorker) -> AsyncJobClaim:
+        started = await self._claimer.claim(idle)
+        try:
+            return AsyncJobClaim(self, started)
+        except BaseException:  # out of a signal handler: the job must not stay claimed without an object for it
+            await self._claimer.withdraw(started.attempt.job.id, started.attempt.claim.key)
+            raise
 
     async def claims(self, timeout: float | None = None) -> AsyncIterator[AsyncJobClaim]:
         """Claim one job after the other: `async for claim in jobs.claims(): async with claim: ...`.
@@ -518,7 +537,7 @@ class AsyncJobs(AsyncWorkQueue):
                 for lease in leases:
                     await self.kv.lease_keep_alive_once(lease)
             except LeaseNotFound:
-                continue  # the claim is lost, which the next look says
+                continue  # the claim is lost, which the next read reports
             if not progress and not link:
                 return job
             text_max = job_model.TEXT_BYTES_MAX
@@ -565,8 +584,8 @@ class AsyncJobs(AsyncWorkQueue):
         except InvalidRequest as error:  # also ValueTooLarge: the cluster can have a lower limit
             await self._fail(job_id, token, error.message, False, None)
             raise
-        if self._has_failures:
-            self._has_failures = False
+        if self._claimer.has_failures:
+            self._claimer.has_failures = False
             await self._workers.reinstate(self._worker)
         return job
 
@@ -597,7 +616,7 @@ class AsyncJobs(AsyncWorkQueue):
             try:
                 job, claim, unfinished, timers = known or await self._table.read_attempt(job_id, token)
             except (FencingTokenStale, JobNotFound):
-                self._session.tokens.discard(token)
+                self._shared_lease.tokens.discard(token)
                 raise
             known = None
             changed = change(job, claim.value.decode(errors="replace"), unfinished)
@@ -618,257 +637,9 @@ class AsyncJobs(AsyncWorkQueue):
                 )
                 written = await self._table.write(job, brief, *conditions, also=also, claims=claims)
             if written is not None:
-                self._session.tokens.discard(token)
+                self._shared_lease.tokens.discard(token)
                 self._choice.on_documents(documents.values())
                 return written
-
-    # Claiming.
-
-    async def _next(self, idle: IdleWorker) -> AsyncJobClaim:
-        """As `claim`. Raises LockLost or LeaseNotFound when the worker's lease ended meanwhile."""
-        lease, deadline, timeout = idle.lease, idle.deadline, idle.deadline.timeout_s
-        passed = Passed()
-        races = 0
-        while True:
-            lease.check()
-            await self._workers.register(lease, self._worker)
-            while (job := self._choice.take_job()) is not None:
-                if job.failed_on:
-                    self._choice.forget()  # look who else is there
-                    break
-                found = await self._start(job, [], lease, self._choice.is_unchanged)
-                if found is not None:
-                    return found
-            look = await self._choice.look(passed)
-            queued = [] if look.is_paused else look.queued
-            self._has_failures = look.failures > 0
-            if look.failures >= FAILURES_MAX and await self._is_kept_aside(idle):
-                continue
-            if look.job is not None and await self._workers.has_other(look.job, self._worker):
-                passed.leave_out(self._choice.entry_of(look.job))
-                await idle.wake_others(1, await self._workers.able([Wanted(look.job.resources, look.job.failed_on)]))
-                continue
-            if (
-                self._upkeep.is_due(look.tended, self._choice.care_s, bool(queued)) or (timeout == 0 and not queued)
-            ) and await self._upkeep.run(look.tended):
-                continue
-            if look.others and idle.is_lookout:
-                able = await self._workers.able([Wanted(resources) for resources in look.others])
-                await idle.wake_others(len(able), able)
-            if queued and not (idle.is_lookout and look.is_for_any and await self._leave_to_others(idle, queued)):
-                found = await self._try_claim(look, idle, passed)
-                if found is not None:
-                    return found
-                races += 1
-                if races % RACES_BEFORE_CHECK == 0:
-                    await self._choice.leave_out_stale(queued[0], passed)
-                if deadline.has_passed and (timeout or races > RACES_MAX):
-                    raise NotAcquired("no job could start in time")
-                continue
-            if deadline.has_passed:
-                raise NotAcquired("the queue is paused" if look.is_paused else "no job could be claimed in time")
-            await idle.wait(look.revision, care=bool(queued or passed) or self._upkeep.has_cares)
-            passed.clear()
-
-    async def _is_kept_aside(self, idle: IdleWorker) -> bool:
-        """Whether this machine is set aside. Then wait for a while. Raises NotAcquired when the deadline has passed."""
-        if not await self._workers.is_set_aside(self._worker):
-            return False
-        if idle.deadline.has_passed:
-            raise NotAcquired(
-                f"{job_model.machine_of(self._worker)} is set aside, because its last {FAILURES_MAX} attempts or more have "
-                f"failed: `reinstate` lets it claim jobs again"
-            )
-        await idle.leave()
-        keys, until = [self._workers.failures_key(self._worker)], idle.deadline.at_most(ASIDE_LOOK_S)
-        await wait_keys(self.kv, keys, until="deleted", deadline=until, lease=idle.lease)
-        return True
-
-    async def _leave_to_others(self, idle: IdleWorker, queued: Sequence[KeyValue]) -> bool:
-        """As the lookout: whether enough other workers were idle, which now claim these jobs."""
-        wanted = sum(map(job_model.workers_of, queued))
-        return await idle.wake_others(wanted) >= wanted
-
-    async def _try_claim(self, look: Look, idle: IdleWorker, passed: Passed) -> AsyncJobClaim | None:
-        """Claim the chosen job and wait until it starts.
-
-        None when the job or its claims have changed, or when there are too few workers for it, which adds its
-        entry to `passed`: read the queue again.
-        """
-        if look.shared is not None:
-            return await self._join(look.shared, look.revision, idle, passed)
-        found = None if look.job is None else await self._start(look.job, [], idle.lease)
-        if found is None:
-            self._choice.on_lost()
-        return found
-
-    async def _join(
-        self, entry: KeyValue, revision: Revision, idle: IdleWorker, passed: Passed
-    ) -> AsyncJobClaim | None:
-        """As `_try_claim`, for a job for several workers."""
-        lease, deadline = idle.lease, idle.deadline
-        # From here on this worker counts as one. If workers counted only while they wait, slow ones would never find
-        # enough others, because those look for work, too.
-        presence = [] if deadline.has_passed else idle.presence(revision)
-        job_id = self._choice.id_of(entry.key)
-        reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id))]
-        done = await self.kv.txn().then(*presence, *worker_counts(self._prefix), *reads).commit()
-        workers = sum(found.count for found in ranges_of(done)[:-2]) + (not idle.is_counted)
-        if wanted := self._choice.resources_of(entry):
-            workers = await self._workers.count(wanted) + (not idle.is_counted)
-        while True:
-            documents, found = ranges_of(done)[-2:]
-            job = unpack_job(documents.kvs[0]) if documents.kvs else None
-            if job is None or job.state != QUEUED:
-                return None
-            claims = await self._table.all_claims(job.id, found, done.revision)
-            if len(claims) + 1 >= job.workers:
-                return await self._start(job, claims, lease)
-            if deadline.has_passed or workers < job.workers:
-                passed.add(entry.key, workers)
-                return None
-            key = self._new_claim_key(job, lease)
-            conditions = [self._table.unchanged(job), missing(key), *map(is_claim, claims[:COMPARED_MAX])]
-            # Write the document unchanged: its new revision shows the others that a claim was added.
-            same = Put(self._table.job_key(job.id), job.pack())
-            put = Put(key, self._worker, lease=lease.id)
-            try:
-                done = await self.kv.txn().if_(*conditions).then(put, same, bell(self._prefix)).else_(*reads).commit()
-                if done.succeeded:
-                    passed.clear()  # if this worker leaves the job, it looks at all jobs again
-                    await idle.leave()
-                    return await self._wait_for_others(job.id, key, lease, deadline)
-            except BaseException:
-                await self._withdraw_claim(job.id, key)
-                raise
-
-    def _new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
-        return self._table.claims_prefix(job.id) + lease.new_name().encode()
-
-    async def _start(
-        self, job: Job, claims: Sequence[KeyValue], lease: LeaseHandle, *more_conditions: Compare
-    ) -> AsyncJobClaim | None:
-        """Claim a job as the last of its workers. None when it has changed."""
-        key = self._new_claim_key(job, lease)
-        owners = [claim.value.decode(errors="replace") for claim in claims]
-        begun = job.begun([*owners, self._worker], self._worker)
-        also = [Put(key, self._worker, lease=lease.id)]
-        conditions = [*more_conditions, missing(self._table.paused_key), *map(is_claim, claims[:COMPARED_MAX])]
-        try:
-            started = await self._table.write(job, begun, *conditions, also=also)
-            if started is not None:
-                lease.check()
-                self._choice.on_claimed()
-                return self._claim_of(started, key, started.revision, len(claims), lease, started.revision)
-        except (ValueTooLarge, RequestTooLarge):
-            # A client of version 0.1 has submitted it. It must not block the jobs behind it.
-            refused = begun.failed(self._worker, "")
-            await self._table.write(job, replace(refused, error="it is too large to start", history=[]))
-            return None
-        except BaseException:
-            await self._withdraw_claim(job.id, key)
-            raise
-        return None
-
-    def _claim_of(
-        self, job: Job, key: bytes, token: Revision, rank: int, lease: LeaseHandle, started: Revision
-    ) -> AsyncJobClaim:
-        claim = KeyValue(key, token, token, 1, lease.id, self._worker.encode())
-        limits = {self._table.timer_key(job.id): job.run_limit, self._table.progress_key(job.id): job.progress_limit}
-        timers = [KeyValue(key, started, started, 1, 0, b"") for key, seconds in limits.items() if seconds]
-        return AsyncJobClaim(self, job, claim, rank, lease, timers)
-
-    async def _wait_for_others(
-        self, job_id: str, key: bytes, lease: LeaseHandle, deadline: Deadline
-    ) -> AsyncJobClaim | None:
-        """As one of the workers of a job. None when this worker has left it, or has lost its claim."""
-        job_key, running_key = self._table.job_key(job_id), self._table.running_key(job_id)
-        patience = Deadline(PATIENCE_S)
-        while True:
-            reads = [Get(job_key), Get(key), Get(running_key)]
-            done = await self.kv.txn().then(*reads, *worker_counts(self._prefix)).commit()
-            documents, own, running, claimed, *free = ranges_of(done)
-            if not documents.kvs or not own.kvs:
-                return None
-            job = unpack_job(documents.kvs[0])
-            if job.state == RUNNING and running.kvs:
-                started = running.kvs[0].create_revision
-                claims = await self._claims_at(job_id, started)
-                rank = next(rank for rank, claim in enumerate(claims) if claim.key == key)
-                lease.check()
-                return self._claim_of(job, key, own.kvs[0].create_revision, rank, lease, started)
-            idle = sum(found.count for found in free)
-            workers = claimed.count + idle
-            if job.resources:
-                workers = await self._workers.count(job.resources)
-            if workers >= job.workers:
-                patience = Deadline(PATIENCE_S)
-            if deadline.has_passed or patience.has_passed or await self._is_needed_before(job, workers, idle):
-                if await self._leave(job, key):
-                    return None
-                continue
-            keys, until = [job_key, self._prefix + b"bell"], deadline.at_most(CARE_S)
-            await wait_keys(self.kv, keys, until="differs", any=True, after=done.revision, deadline=until, lease=lease)
-
-    async def _leave(self, job: Job, key: bytes) -> bool:
-        """Delete a claim of a job that has not started. False when the job has changed."""
-        same = Put(self._table.job_key(job.id), job.pack())
-        left = self.kv.txn().if_(self._table.unchanged(job)).then(Delete(key), same, bell(self._prefix))
-        return (await left.commit()).succeeded
-
-    async def _claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
-        """The claims with which a job started: some may be lost since."""
-        try:
-            return await self._table.claims(job_id, revision)
-        except Compacted:
-            return await self._table.claims(job_id)
-
-    async def _is_needed_before(self, job: Job, workers: int, idle: int) -> bool:
-        """Whether the idle workers are too few for the queued jobs before this one."""
-        passed = Passed(workers)
-        while queued := (await self._choice.look(passed)).queued:
-            for entry in queued:
-                if self._choice.id_of(entry.key) == job.id:
-                    return False
-                idle -= job_model.workers_of(entry)
-                if idle < 0:
-                    return True
-                passed.add(entry.key, workers)
-        return False
-
-    async def _withdraw_claim(self, job_id: str, key: bytes) -> None:
-        """Delete a claim that may exist although the call failed. It would not expire, because its lease is kept alive."""
-        try:
-            while True:
-                job, own = await self._table.find(job_id), await self.kv.get_kv(key)
-                if job is None or own is None:
-                    return
-                if job.state == RUNNING:
-                    back = job.given_back(self._worker)
-                    if await self._table.write(job, back, is_claim(own)) is not None:
-                        return
-                    continue
-                if await self._leave(job, key):
-                    return
-        except RaftKVError:
-            await self._session.end()
-
-    async def _pages(self, state: str | None) -> AsyncIterator[Iterable[Job | None]]:
-        """All jobs, or only those in `state` if that has an index."""
-        if state not in (QUEUED, RUNNING):
-            async for documents in pages(self.kv, self._prefix + b"j/"):
-                yield map(self._table.job_of, documents)
-            return
-        prefix = self._prefix + (b"q/" if state == QUEUED else b"r/")
-        revision = (await self.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision
-        async for entries in pages(self.kv, prefix, keys_only=True, revision=revision):
-            names = [kv.key[len(prefix) :] for kv in entries]
-            if state == QUEUED:
-                ids = [job_model.id_of_queue_name(name) for name in names if job_model.is_queue_name(name)]
-            else:
-                ids = [name.decode(errors="replace") for name in names]
-            for first in range(0, len(ids), DOCUMENTS_READ):  # each may be large
-                yield await self._table.find_all(ids[first : first + DOCUMENTS_READ], revision)
 
 
 def same_job(existing: Job, job: Job) -> Job:

@@ -10,7 +10,7 @@ from raftkv.client.results import KeyValue, RangeResult, TxnResult
 from raftkv.client.txn import Operation, Range
 from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.units import Revision
-from raftkv.wire.commands import UNCOUNTED, prefix_range_end
+from raftkv.wire.commands import prefix_range_end
 
 PAGE_KEYS: Final = 500
 
@@ -18,10 +18,9 @@ PAGE_KEYS: Final = 500
 def page(
     prefix: bytes, *, limit: int = PAGE_KEYS, start: bytes = b"", keys_only: bool = False, revision: Revision = 0
 ) -> Range:
-    """The first keys with `prefix`, from the key `start` on. The answer can be cut: look at `more`."""
-    found = Range(start or prefix, prefix_range_end(prefix), limit=limit, keys_only=keys_only, revision=revision)
-    found.command[1] |= UNCOUNTED
-    return found
+    """The first keys with `prefix`, from the key `start` on. The answer can be cut: check `more`."""
+    end = prefix_range_end(prefix)
+    return Range(start or prefix, end, limit=limit, keys_only=keys_only, revision=revision, counted=False)
 
 
 def after(kv: KeyValue) -> bytes:

@@ -7,14 +7,18 @@ belong to their owner's lease.
 A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. When the cluster ends a grant that
 ran too long, it deletes that key, and then refuses the holder's writes under `guard`. The holder learns of the notice
 and of the end by waiting on that key.
+
+`blocking/pool.py` forwards to this file.
 """
 
 import json
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence
 
-from raftkv.client.lease_schedule import lease_clock
+from raftkv.client import pool_requests
+from raftkv.client.clock import lease_clock
 from raftkv.client.pickling import Remade
+from raftkv.client.pool_requests import Demands
 from raftkv.client.requests import LiveLease, renamed_argument
 from raftkv.errors import (
     FencingTokenStale,
@@ -31,32 +35,11 @@ from raftkv.errors import (
 from raftkv.recipes.block import begins_block
 from raftkv.recipes.claims import AsyncHold
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, new_event
-from raftkv.recipes.queue_entry import (
-    TTL_S,
-    Deadline,
-    check_duration,
-    check_seconds,
-    enter_lease,
-    fail_acquisition,
-    wait_keys,
-)
+from raftkv.recipes.holding import TTL_S, enter_lease, fail_acquisition
+from raftkv.recipes.waiting import Deadline, check_duration, check_seconds, wait_keys
 from raftkv.units import Revision
 from raftkv.wire.commands import Answer, Command
-from raftkv.wire.pools import (
-    CREATE,
-    POOL_ASK,
-    POOL_DELETE,
-    POOL_QUEUE,
-    POOL_RELEASE,
-    POOL_REQUEST,
-    POOL_SET,
-    POOL_SET_MACHINES,
-    POOL_WHY,
-    POOLS,
-    check_pool_name,
-    grant_key,
-    request_key,
-)
+from raftkv.wire.pools import check_pool_name, grant_key, request_key
 
 if TYPE_CHECKING:
     import asyncio
@@ -64,7 +47,6 @@ if TYPE_CHECKING:
 
 WITHDRAW_S = 1.0
 Amounts = Mapping[str, int]
-Demands = dict[str, dict[str, int]]
 Granted = tuple[Revision, Mapping[str, str]]
 """The token of a grant, or 0 while the request waits, and its machines."""
 _MILLISECONDS = ("max_wait", "max_run", "grace")
@@ -145,15 +127,13 @@ def milliseconds(seconds: float, what: str) -> int:
     return round(seconds * 1000)
 
 
-def settings_command(name: str, flags: int, settings: Mapping[str, Any]) -> Command:
+def settings_command(name: str, settings: Mapping[str, Any], *, create: bool) -> Command:
     """The command that creates or changes a pool. Raises InvalidRequest."""
     found = settings_in_ms(settings)
     machines = found.pop("machines", None)
-    if machines is None:
-        return [POOL_SET, 0, name, flags, found]
-    if "capacity" in found:
+    if machines is not None and "capacity" in found:
         raise InvalidRequest("a pool has a capacity or machines: with machines, its capacity is the sum of theirs")
-    return [POOL_SET_MACHINES, 0, name, flags, found, machines]
+    return pool_requests.set_pool(name, found, machines, create=create)
 
 
 _USE = ("name", "used", "granted", "waiting", "machines_used")
@@ -229,7 +209,7 @@ class AsyncGrant(AsyncHold):
         self._lease.check_owner()
         self._is_open = False
         try:
-            await self._lease.kv._write([POOL_RELEASE, 0, self.id, self.token], None)
+            await self._lease.kv._write(pool_requests.release(self.id, self.token), None)
         except (PoolRequestNotFound, FencingTokenStale) as error:
             raise LockLost(f"grant {self.id!r} was lost before it was released: {error.message}") from None
         finally:
@@ -306,7 +286,7 @@ class AsyncPool(Remade):
         settings: dict[str, Any] = {"capacity": capacity, "machines": machines, "threshold": threshold}
         settings |= {"age_weight": age_weight, "staleness_weight": staleness_weight, "classes": classes}
         settings |= {"quotas": quotas, "backfill": backfill, "max_wait": max_wait, "max_run": max_run, "grace": grace}
-        await self._kv._write(settings_command(self._name, CREATE, settings), None)
+        await self._kv._write(settings_command(self._name, settings, create=True), None)
 
     async def set(self, **settings: Any) -> None:
         """Change settings of `create`, also while the pool is used.
@@ -315,11 +295,11 @@ class AsyncPool(Remade):
         machine was removed, or because of a smaller capacity. Raises PoolNotFound, InvalidRequest, or PoolBusy when a
         pool with grants is to get its first machines.
         """
-        await self._kv._write(settings_command(self._name, 0, settings), None)
+        await self._kv._write(settings_command(self._name, settings, create=False), None)
 
     async def delete(self) -> None:
         """Delete the pool. Raises PoolNotFound, or PoolBusy while it has grants or waiting requests."""
-        await self._kv._write([POOL_DELETE, 0, self._name], None)
+        await self._kv._write(pool_requests.delete_pool(self._name), None)
 
     async def info(self) -> PoolInfo:
         """The capacity, the current use and the settings. Raises PoolNotFound."""
@@ -349,12 +329,12 @@ class AsyncPool(Remade):
 
     async def queue(self) -> list[PoolRequest]:
         """The granted requests, then the waiting ones in order. Raises PoolNotFound."""
-        answer = await self._kv._read([POOL_QUEUE, 0, self._name], False, None)
+        answer = await self._kv._read(pool_requests.queue(self._name), False, None)
         return [pool_request(row) for row in answer[2]]
 
     async def explain(self, request_id: str) -> PoolRequest:
         """The state of a request, and why it waits. Raises PoolRequestNotFound."""
-        return pool_request((await self._kv._read([POOL_WHY, 0, request_id], False, None))[2])
+        return pool_request((await self._kv._read(pool_requests.why(request_id), False, None))[2])
 
     why = explain
     """The older name of `explain`."""
@@ -435,15 +415,15 @@ class AsyncPool(Remade):
         self, name: str, lease: LeaseHandle, demands: Demands, options: dict[str, Any], *, is_repeatable: bool
     ) -> Granted:
         """Request the grant. `is_repeatable`: a request with this id and lease can exist, and gets the new options."""
-        rest = [0, name, lease.id, demands, options]
+        request = pool_requests.request(name, lease.id, demands, options)
         if not is_repeatable and "avoid" not in options:
-            return _granted(await self._kv._write([POOL_REQUEST, *rest], None))
+            return _granted(await self._kv._write(request, None))
         try:
-            return _granted(await self._kv._write([POOL_ASK, *rest], None))
+            return _granted(await self._kv._write(pool_requests.ask(name, lease.id, demands, options), None))
         except Unsupported:  # members of version 0.1 cannot change a request
             if "avoid" in options:
                 raise
-            answer = await self._kv._write([POOL_REQUEST, *rest], None)
+            answer = await self._kv._write(request, None)
             waiting = await self._kv.get_kv(request_key(name))
             if waiting is not None and json.loads(waiting.value)["weight"] != options["weight"]:
                 raise
@@ -454,7 +434,7 @@ class AsyncPool(Remade):
 
         Raises PoolRequestNotFound, or FencingTokenStale when the grant has another token.
         """
-        await self._kv._write([POOL_RELEASE, 0, request_id, token], None)
+        await self._kv._write(pool_requests.release(request_id, token), None)
 
     async def _wait(self, name: str, lease: LeaseHandle, deadline: Deadline) -> Granted:
         """Wait for the grant. Raises NotAcquired and LockLost."""
@@ -481,16 +461,16 @@ class AsyncPool(Remade):
             waiting = await self._kv.get_kv(request_key(name))
             if waiting is not None and waiting.lease == lease.id:
                 with suppress(FencingTokenStale):  # it was granted since the read
-                    await self._kv._write([POOL_RELEASE, 0, name, 0], WITHDRAW_S)
+                    await self._kv._write(pool_requests.release(name), WITHDRAW_S)
                     return
             granted = await self._kv.get_kv(grant_key(name))
             if granted is not None and granted.lease == lease.id:
-                await self._kv._write([POOL_RELEASE, 0, name, granted.create_revision], WITHDRAW_S)
+                await self._kv._write(pool_requests.release(name, granted.create_revision), WITHDRAW_S)
 
 
 async def pool_rows(kv: ClientOperations) -> list[dict[str, Any]]:
     """All pools by name, as the cluster tells them."""
-    rows: list[dict[str, Any]] = (await kv._read([POOLS, 0], False, None))[2]
+    rows: list[dict[str, Any]] = (await kv._read(pool_requests.pools(), False, None))[2]
     return rows
 
 
@@ -501,4 +481,4 @@ async def list_pools(kv: ClientOperations) -> list[PoolInfo]:
 
 async def list_requests(kv: ClientOperations) -> list[PoolRequest]:
     """The requests of all pools: the granted ones, then the waiting ones in order."""
-    return [pool_request(row) for row in (await kv._read([POOL_QUEUE, 0, ""], False, None))[2]]
+    return [pool_request(row) for row in (await kv._read(pool_requests.queue(), False, None))[2]]

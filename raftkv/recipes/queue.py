@@ -8,27 +8,30 @@ one works on. Each claim also writes the item, so the item's version counts its 
 often is moved to `NAME/x/` with the same rest, and `NAME/n/` keeps the number of its claims. idle_workers.py says which
 worker wakes up for a new item, and entry_choice.py which one it claims. Keys with other names are no items: they belong to
 another program, or to a queue below this one.
+
+`blocking/queue.py` forwards to this file.
 """
 
 import re
 from contextlib import suppress
-from typing import Any, AsyncIterator, Container, Iterator, NamedTuple, Sequence
+from typing import Any, AsyncIterator, Container, NamedTuple, Sequence
 
-from raftkv.client.requests import Bytes, as_integer
+from raftkv.client.requests import Bytes, as_integer, put_keeping_value
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Value, exists, missing
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired, NotHeld, RaftKVError
 from raftkv.recipes.block import begins_block
-from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue, Hold, WorkQueue
-from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, iterate, run
+from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue
+from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
 from raftkv.recipes.entry_choice import PRIORITY_MAX as PRIORITY_MAX
 from raftkv.recipes.entry_choice import EntryChoice, checked_priority
-from raftkv.recipes.idle_workers import IdleWorker, bell
+from raftkv.recipes.holding import TTL_S
+from raftkv.recipes.idle_workers import IdleWorker, wake_workers
 from raftkv.recipes.job_reports import is_success
+from raftkv.recipes.names import printable
 from raftkv.recipes.paging import page, ranges_of
-from raftkv.recipes.queue_entry import TTL_S, check_duration, printable
+from raftkv.recipes.waiting import check_duration
 from raftkv.units import Revision
-from raftkv.wire.commands import IGNORE_VALUE
 
 ITEMS_READ = 32
 ITEMS_READ_MAX = 2_000
@@ -77,11 +80,9 @@ def claims_too_many(item: KeyValue) -> int:
     return max(item.version - 1 - CLAIMS_BEFORE_LAST, 0)
 
 
-def _touch(item: bytes) -> Put:
+def _touch(item: bytes) -> Operation:
     """Write the item without changing its value, which is not sent: its version counts the claims."""
-    put = Put(item, b"")
-    put.command[5] |= IGNORE_VALUE
-    return put
+    return Operation(put_keeping_value(item))
 
 
 class AsyncClaim(AsyncHold):
@@ -119,7 +120,7 @@ class AsyncClaim(AsyncHold):
         """
         check_duration(delay, "delay")
         if not delay:
-            await self._end(Delete(self._claim), bell(self._queue._prefix))
+            await self._end(Delete(self._claim), wake_workers(self._queue._prefix))
             return
         await self._end(Delete(self._claim))
         await self._queue._delay(self._item.key, self._claim, delay)
@@ -175,7 +176,11 @@ class AsyncQueue(AsyncWorkQueue):
         priority = checked_priority(priority)
         number = await self.kv.increment(self._prefix + b"n", timeout=timeout)
         item = b"%010d/%020d" % (PRIORITY_MAX - priority, number)
-        await self.kv.txn().then(Put(self._prefix + b"i/" + item, value), bell(self._prefix)).commit(timeout=timeout)
+        await (
+            self.kv.txn()
+            .then(Put(self._prefix + b"i/" + item, value), wake_workers(self._prefix))
+            .commit(timeout=timeout)
+        )
         return item
 
     async def __aiter__(self) -> AsyncIterator[AsyncClaim]:
@@ -202,7 +207,7 @@ class AsyncQueue(AsyncWorkQueue):
                 if taken is not None:
                     return taken
             free, is_any_claimed, revision, is_quiet = await self._find_unclaimed()
-            if free and not (idle.is_lookout and await idle.wake_others(len(free)) >= len(free)):
+            if free and not (idle.is_coordinator and await idle.wake_others(len(free)) >= len(free)):
                 self._choice.on_read(free, revision, is_quiet=is_quiet)
                 (item,) = self._choice.take()
                 taken = await self._try_claim(item, lease)
@@ -215,7 +220,7 @@ class AsyncQueue(AsyncWorkQueue):
                     f"queue {printable(self._prefix[:-1])!r} had no unclaimed item within the timeout",
                     details={"name": self._prefix[:-1]},
                 )
-            await idle.wait(revision, care=bool(free) or is_any_claimed)
+            await idle.wait(revision, needs_upkeep=bool(free) or is_any_claimed)
 
     async def items(self) -> list[Item]:
         """All items, in queue order."""
@@ -255,7 +260,7 @@ class AsyncQueue(AsyncWorkQueue):
             done = await (
                 self.kv.txn()
                 .if_(ModRevision(old) == kv.mod_revision, missing(claim))
-                .then(Delete(old), Put(self._prefix + target + item, kv.value), count, bell(self._prefix))
+                .then(Delete(old), Put(self._prefix + target + item, kv.value), count, wake_workers(self._prefix))
                 .else_(Get(claim))
                 .commit()
             )
@@ -308,9 +313,9 @@ class AsyncQueue(AsyncWorkQueue):
         """Delete a claim that may exist although the call failed. It would not expire, because its lease is kept alive."""
         ours = Value(claim) == claim_id if isinstance(claim_id, str) else CreateRevision(claim) == claim_id
         try:
-            await self.kv.txn().if_(ours).then(Delete(claim), bell(self._prefix)).commit()
+            await self.kv.txn().if_(ours).then(Delete(claim), wake_workers(self._prefix)).commit()
         except RaftKVError:
-            await self._session.end()
+            await self._shared_lease.end()
 
     async def _find_unclaimed(self) -> Unclaimed:
         """The first items that no worker has claimed."""
@@ -341,103 +346,3 @@ class AsyncQueue(AsyncWorkQueue):
                 return Unclaimed(in_order(unclaimed, self._prefix), is_any_claimed, done.revision, done.succeeded)
             start = (seen[-1].key if seen else claims.kvs[-1].key)[length:] + b"\0"
             limit = min(2 * limit, ITEMS_READ_MAX)
-
-
-# The rest is generated by `make blocking-client`: do not edit.
-
-
-class Claim(Hold):
-    """A claimed item.
-
-    Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another exception.
-    """
-
-    _async: AsyncClaim
-
-    @property
-    def value(self) -> bytes:
-        """The value of the item."""
-        return self._async.value
-
-    @property
-    def attempt(self) -> int:
-        """How often the item was claimed, this time included."""
-        return self._async.attempt
-
-    @property
-    def id(self) -> bytes:
-        """The item's id, as `put` returned it."""
-        return self._async.id
-
-    def ack(self) -> None:
-        """Acknowledge the item: remove it from the queue.
-
-        Raises NotHeld the second time, and LockLost when the claim was lost before.
-        """
-        run(self._async.ack())
-
-    def nack(self, *, delay: float = 0.0) -> None:
-        """Return the item to the queue, where any worker can claim it at once, or after `delay` seconds.
-
-        Raises NotHeld and LockLost as `ack` does.
-        """
-        run(self._async.nack(delay=delay))
-
-    give_back = nack
-    """The older name of `nack`."""
-
-    def __enter__(self) -> "Claim":
-        run(self._async.__aenter__())
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        run(self._async.__aexit__(kind, error, trace))
-
-
-class Queue(WorkQueue):
-    """A queue of items for workers; made by `kv.queue(name)`.
-
-    All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
-    """
-
-    _recipe = AsyncQueue
-    _async: AsyncQueue
-
-    def put(self, value: Bytes, *, priority: int = 0, timeout: float | None = None) -> bytes:
-        """Append an item.
-
-        Items of a larger `priority` are claimed first. Returns the item's id. Raises InvalidRequest.
-        """
-        return run(self._async.put(value, priority=priority, timeout=timeout))
-
-    def __iter__(self) -> Iterator[Claim]:
-        """Claim one item after the other, for ever: `for item in queue: with item: ...`."""
-        return (Claim(each, self._kv) for each in iterate(self._async.__aiter__()))
-
-    def claim(self, timeout: float | None = None) -> Claim:
-        """Claim the next item; wait for one for `timeout` seconds at most (None: no limit; 0: do not wait).
-
-        The claim lasts until `ack`, `nack`, or the end of this object's lease, after which another worker can claim
-        the item. Raises NotAcquired when there was no item in time.
-        """
-        return Claim(run(self._async.claim(timeout)), self._kv)
-
-    def items(self) -> list[Item]:
-        """All items, in queue order."""
-        return run(self._async.items())
-
-    def failed(self) -> list[Item]:
-        """The items that were claimed `attempts` times without success. No worker gets them."""
-        return run(self._async.failed())
-
-    def retry(self, item: bytes) -> bool:
-        """Return a failed item to the queue by its id. Returns whether it existed."""
-        return run(self._async.retry(item))
-
-    def length(self) -> int:
-        """The number of items, claimed ones included."""
-        return run(self._async.length())
-
-    def remove(self, item: bytes) -> bool:
-        """Remove an item by its id, also when it is claimed: its worker loses the claim. Returns whether it existed."""
-        return run(self._async.remove(item))

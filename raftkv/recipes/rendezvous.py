@@ -8,6 +8,8 @@ Below the prefix: `k/KEY` are values, `q/KEY/NUMBER` the items of queues, `e/KEY
 while the queue is not empty, because only then does a queue count as an existing key), `b/KEY` barriers, and `life`
 marks the round's incarnation (rendezvous_round.py), and `ranks` names the participants, if they have ranks. `w/KEY` is the lock that decides which blocked client of a proxy
 gets the next item of a queue.
+
+`blocking/rendezvous.py` forwards to this file.
 """
 
 import json
@@ -16,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Awaitable, Callable, Final, Iterator, Sequence, TypeVar
 
 from raftkv.client.pickling import Remade
-from raftkv.client.requests import Bytes, as_bytes, check_number
+from raftkv.client.requests import Bytes, as_bytes, check_number, wait_values
 from raftkv.client.results import TxnResult, WaitResult
 from raftkv.client.txn import Compare, Delete, Get, Operation, Put, Range, Value, missing
 from raftkv.errors import (
@@ -31,10 +33,9 @@ from raftkv.errors import (
 )
 from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations
 from raftkv.recipes.paging import ranges_of, read
-from raftkv.recipes.queue_entry import Deadline, check_seconds, repeat_wait
 from raftkv.recipes.rendezvous_round import RANKS, RANKS_BYTES_MAX, Round
+from raftkv.recipes.waiting import Deadline, check_seconds, repeat_wait
 from raftkv.units import Revision
-from raftkv.wire.protocol import WAIT_VALUES
 
 if TYPE_CHECKING:
     from raftkv.recipes.lock import AsyncLock
@@ -190,7 +191,7 @@ class AsyncStore(Remade):
         prefix, joined = self._key(""), b"\0".join(names)
         if len(names) >= MANY_KEYS and joined.count(0) < len(names):
             with suppress(Unsupported):  # by older members, and by etcd
-                values: list[bytes] = (await self._kv._wait([WAIT_VALUES, prefix, joined], timeout_s))[2]
+                values: list[bytes] = (await self._kv._wait(wait_values(prefix, joined), timeout_s))[2]
                 return values
         found = await self._kv.wait_for([prefix + name for name in names], timeout=timeout_s)
         return [kv.value for kv in found.kvs if kv]

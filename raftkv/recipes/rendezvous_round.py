@@ -18,7 +18,7 @@ from raftkv.client.txn import Get, Put, missing
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations, LeaseHandle
 from raftkv.recipes.paging import ranges_of
-from raftkv.recipes.queue_entry import check_seconds
+from raftkv.recipes.waiting import check_seconds
 from raftkv.units import Revision
 
 PREFIX: Final = b"rdzv/"

@@ -32,7 +32,7 @@ from raftkv.recipes.torchft_quorum import (
     next_quorum,
     read_member,
 )
-from raftkv.wire.commands import UNCOUNTED, prefix_range_end
+from raftkv.wire.commands import prefix_range_end
 
 STATE_PREFIX: Final = b"rdzv-state/"
 TORCHRUN: Final = "torchrun"
@@ -232,9 +232,7 @@ async def _rounds(kv: ClientOperations, bounds: Bounds) -> dict[tuple[str, int],
     start, end = bounds
     more = True
     while more:
-        part = Range(start, end, keys_only=True, limit=_KEYS_READ)
-        part.command[1] |= UNCOUNTED
-        (found,) = await read(kv, part)
+        (found,) = await read(kv, Range(start, end, keys_only=True, limit=_KEYS_READ, counted=False))
         for key in found.kvs:
             if key.key < start:
                 continue  # of the same round as the one before

@@ -47,8 +47,11 @@ class Options(NamedTuple):
     heartbeat_timeout_ms: Milliseconds = 5_000
 
 
-class Member(NamedTuple):
-    """What the rules and operators read in a QuorumMember. torchft gets the message as it came: newer versions add fields."""
+class QuorumMember(NamedTuple):
+    """The fields of torchft's message of this name that the rules and operators read.
+
+    torchft gets the message as it came, because newer versions add fields.
+    """
 
     replica_id: str
     address: str
@@ -158,7 +161,7 @@ def next_quorum(
     return Quorum(last.number + is_new, created_ms, calls, computing)
 
 
-def read_member(message: bytes) -> Member:
+def read_member(message: bytes) -> QuorumMember:
     """The fields of a QuorumMember. Raises InvalidRequest."""
     fields = read_fields(message)
     text = [fields.get(number, b"") for number in (_REPLICA_ID, _ADDRESS)]
@@ -167,7 +170,7 @@ def read_member(message: bytes) -> Member:
         raise InvalidRequest("the message is not a QuorumMember of torchft")
     replica_id, address = (bytes(one).decode(errors="replace") for one in text)
     step, shrink_only, commit_failures = map(int, numbers)
-    return Member(replica_id, address, step, bool(shrink_only), commit_failures)
+    return QuorumMember(replica_id, address, step, bool(shrink_only), commit_failures)
 
 
 def read_fields(message: bytes) -> dict[int, int | bytes]:

@@ -7,19 +7,57 @@ import signal
 import threading
 from contextlib import contextmanager
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, Iterator
+from typing import Any, Awaitable, Callable, Iterator, Protocol, TypeVar
 
 from raftkv.client.requests import as_integer
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
+from raftkv.recipes.block import Holding
 from raftkv.recipes.client_protocol import run
 from raftkv.recipes.job_reports import is_interrupt, is_success
-from raftkv.recipes.queue_entry import check_duration
+from raftkv.recipes.waiting import OUTAGE_PAUSE_S, check_duration, is_outage
 
-if TYPE_CHECKING:
-    from raftkv.recipes.jobs import AsyncJobClaim, AsyncJobs
-    from raftkv.recipes.jobs_blocking import JobClaim, Jobs
 
-OUTAGE_PAUSE_S: Final = 1.0
+class _AsyncClaim(Holding, Protocol):
+    """What a worker needs of AsyncJobClaim. That class cannot be imported here, because jobs.py imports this module."""
+
+    @property
+    def id(self) -> str: ...
+
+    @property
+    def _is_unreported(self) -> bool: ...
+
+    async def complete(self, result: object) -> object: ...
+
+    async def _take_back(self) -> None: ...
+
+
+class _Claim(Protocol):
+    """What a worker needs of JobClaim."""
+
+    @property
+    def id(self) -> str: ...
+
+    @property
+    def _async(self) -> _AsyncClaim: ...
+
+    def complete(self, result: object) -> object: ...
+
+    def __enter__(self) -> object: ...
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None: ...
+
+
+C = TypeVar("C", bound=_Claim)
+A = TypeVar("A", bound=_AsyncClaim)
+Claimed_co = TypeVar("Claimed_co", covariant=True)
+
+
+class _Queue(Protocol[Claimed_co]):
+    """What a worker needs of Jobs and AsyncJobs. The latter's `claim` returns an awaitable."""
+
+    def claim(self, timeout: float | None) -> Claimed_co: ...
+
+    def close(self) -> object: ...
 
 
 class _Ended(BaseException):
@@ -55,6 +93,12 @@ def _check(concurrency: int, grace: float) -> None:
     check_duration(grace, "grace")
 
 
+def _waits_through(error: RaftKVError, has_claimed: bool) -> bool:
+    """Whether a worker goes on after this error of `claim`."""
+    # `claim` replaces a lease of its own. So LockLost means that the program's `lease=` is lost, which is final.
+    return has_claimed and is_outage(error, gets_new_lease=False)
+
+
 def _log(job_id: str, error: BaseException) -> None:
     if not (is_success(error) or is_interrupt(error)):
         import logging
@@ -63,11 +107,11 @@ def _log(job_id: str, error: BaseException) -> None:
 
 
 def work(
-    jobs: "Jobs", handler: "Callable[[JobClaim], object]", concurrency: int, timeout: float | None, grace: float
+    jobs: _Queue[C], handler: Callable[[C], object], concurrency: int, timeout: float | None, grace: float
 ) -> None:
     """As Jobs.work."""
     _check(concurrency, grace)
-    running: dict[threading.Thread, JobClaim] = {}
+    running: dict[threading.Thread, C] = {}
     free = threading.Semaphore(concurrency)
     is_ending = can_be_ended = has_claimed = False
 
@@ -78,7 +122,7 @@ def work(
             can_be_ended = False
             raise _Ended
 
-    def do(claim: "JobClaim") -> None:
+    def do(claim: C) -> None:
         try:
             with claim:
                 result = handler(claim)
@@ -92,7 +136,7 @@ def work(
 
     with _ending_signals(end):
         try:
-            can_be_ended = True  # before each look at `is_ending`, so that no signal is missed
+            can_be_ended = True  # before each check of `is_ending`, so that no signal is missed
             while not is_ending:
                 free.acquire()
                 try:
@@ -102,7 +146,7 @@ def work(
                         thread.join()
                     break
                 except RaftKVError as error:
-                    if not (error.retryable and has_claimed):
+                    if not _waits_through(error, has_claimed):
                         raise
                     free.release()
                     threading.Event().wait(OUTAGE_PAUSE_S)
@@ -125,8 +169,8 @@ def work(
 
 
 async def work_async(
-    jobs: "AsyncJobs",
-    handler: "Callable[[AsyncJobClaim], Awaitable[object]]",
+    jobs: _Queue[Awaitable[A]],
+    handler: Callable[[A], Awaitable[object]],
     concurrency: int,
     timeout: float | None,
     grace: float,
@@ -150,7 +194,7 @@ async def work_async(
             except NotAcquired:
                 return
             except RaftKVError as error:
-                if not (error.retryable and has_claimed):
+                if not _waits_through(error, has_claimed):
                     raise
                 await asyncio.sleep(OUTAGE_PAUSE_S)
                 continue

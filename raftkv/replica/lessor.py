@@ -22,9 +22,8 @@ from raftkv.replica.ports import StateMachine
 from raftkv.replica.reads import PendingReads
 from raftkv.replica.replica import LEASES, READ_ROUNDS, RunQueue
 from raftkv.units import Milliseconds, Term
+from raftkv.wire import builders
 from raftkv.wire.commands import (
-    CHECKPOINT_LEASES,
-    EXPIRE_LEASES,
     FAILED,
     LEASE_TTL,
     OK,
@@ -304,16 +303,16 @@ class Lessor:
             rows = [
                 [lease_id, lease.ttl_ms] for lease_id in _pop_first(self._to_reset) if (lease := leases.get(lease_id))
             ]
-            self._propose_command(RESET, [CHECKPOINT_LEASES, 0, self._term, rows], [row[0] for row in rows])
+            self._propose_command(RESET, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
         elif due == CHECKPOINT:
             rows = [[lease_id, self.remaining_ms(lease_id, now_ms)] for lease_id in _pop_first(self._to_checkpoint)]
             for lease_id, remaining_ms in rows:
                 self._deadlines[lease_id] = now_ms + remaining_ms
-            self._propose_command(CHECKPOINT, [CHECKPOINT_LEASES, 0, self._term, rows], [row[0] for row in rows])
+            self._propose_command(CHECKPOINT, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
         elif due == EXPIRE and not self._awaits_round:
             # Leases end in `serve`. A keep-alive without leases gets it a round, also if no client asks for one.
             self._awaits_round = True
-            self._rounds.add(Group(self, [0], [[KEEP_ALIVE, []]], deadline_ms=NEVER_MS))
+            self._rounds.add(Group(self, [0], [builders.keep_alive([])], deadline_ms=NEVER_MS))
             self._run_queue.schedule(READ_ROUNDS)
 
     def _propose_expiry(self) -> None:
@@ -325,7 +324,7 @@ class Lessor:
                     spared.update(command[1])
         chosen = list(islice((lease_id for lease_id in self._expired if lease_id not in spared), LEASES_PER_STEP_MAX))
         if chosen:
-            self._propose_command(EXPIRE, [EXPIRE_LEASES, 0, self._term, chosen], chosen)
+            self._propose_command(EXPIRE, builders.expire_leases(self._term, chosen), chosen)
 
     def _propose_command(self, kind: str, command: Command, lease_ids: Sequence[int]) -> None:
         self._proposal_kind = self._last_kind = kind

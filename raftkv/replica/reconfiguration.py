@@ -28,7 +28,8 @@ from raftkv.replica.groups import Group
 from raftkv.replica.ports import StateMachine
 from raftkv.store.auth.access import Access
 from raftkv.units import Index, Milliseconds, NodeId
-from raftkv.wire.commands import FAILED, FORGET_MEMBER, OK, RECORD_MEMBER, Answer, Command, error_of, failure
+from raftkv.wire import builders
+from raftkv.wire.commands import FAILED, OK, Answer, Command, error_of, failure
 from raftkv.wire.names import NAME_RULE, is_name
 
 SIZE_BYTES: Final = 256  # estimated size of a command
@@ -217,7 +218,7 @@ class Reconfiguration:
             wants_vote = wants_vote and node_id not in now.voters
             wanted = (new_member.name, new_member.peer_address, wants_vote)
             if record is None or (record["name"], record["peer_address"], record["wants_vote"]) != wanted:
-                commands.append([RECORD_MEMBER, 0, node_id, *wanted])
+                commands.append(builders.record_member(node_id, *wanted))
         chosen: dict[str, frozenset[NodeId]] = {}
         for key, names in (("promote", request.promote), ("demote", request.demote), ("remove", request.remove)):
             found = []
@@ -226,7 +227,7 @@ class Reconfiguration:
                 if record is None:
                     raise MemberNotFound(f"there is no member {name!r}")
                 if key == "remove" and record["id"] not in now.members():
-                    commands.append([FORGET_MEMBER, 0, record["id"]])
+                    commands.append(builders.forget_member(record["id"]))
                 else:
                     found.append(record["id"])
             chosen[key] = frozenset(found)
@@ -235,7 +236,7 @@ class Reconfiguration:
             if record is None:
                 raise MemberNotFound(f"there is no member {name!r}")
             _check_free(peer_address, table, record["id"])
-            commands.append([RECORD_MEMBER, 0, record["id"], record["name"], peer_address, record["wants_vote"]])
+            commands.append(builders.record_member(record["id"], record["name"], peer_address, record["wants_vote"]))
         change = Change(learn=frozenset(ids.values()) - now.members(), **chosen)
         if change.member_ids():
             self._raft.check_change(change, force=request.force)

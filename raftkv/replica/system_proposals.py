@@ -10,18 +10,13 @@ from typing import Any, Callable, Final, Sequence
 from raftkv.replica.groups import Group
 from raftkv.replica.ports import StateMachine
 from raftkv.units import Milliseconds, NodeId, Revision
+from raftkv.wire import builders
 from raftkv.wire.commands import (
-    COMPACT,
-    CREATE_CLUSTER,
-    EXPIRE_SESSIONS,
     OK,
-    PUBLISH_MEMBER,
-    SET_ALARM,
     Answer,
     Command,
 )
 from raftkv.wire.identity import MEMBER
-from raftkv.wire.pools import POOL_TICK
 from raftkv.wire.settings import Settings
 
 SAMPLES_PER_AGE: Final = 32
@@ -84,7 +79,7 @@ class BootstrapRecord:
 
     def command(self) -> Command:
         """The CREATE_CLUSTER command."""
-        return [CREATE_CLUSTER, 0, self.cluster_id, self.cluster_name, self.members, self.settings.to_items()]
+        return builders.create_cluster(self.cluster_id, self.cluster_name, self.members, self.settings.to_items())
 
 
 class SystemProposals:
@@ -131,17 +126,17 @@ class SystemProposals:
             if leading:
                 self._propose(self._bootstrap.command(), now_ms)
         elif not self.is_published:
-            self._propose_unless_repeated([PUBLISH_MEMBER, 0, *record], now_ms)
+            self._propose_unless_repeated(builders.publish_member(*record), now_ms)
         elif (store.db_size_in_use_bytes > bytes_max) != has_alarm:
-            self._propose_unless_repeated([SET_ALARM, 0, record[0], not has_alarm], now_ms)
+            self._propose_unless_repeated(builders.set_alarm(record[0], is_on=not has_alarm), now_ms)
         elif not leading:
             return
         elif (deadline_ms := store.pool_deadline_ms) is not None and deadline_ms <= clock_ms:
-            self._propose([POOL_TICK, 0], now_ms)
+            self._propose(builders.pool_tick(), now_ms)
         elif (deadline_ms := store.earliest_deadline_ms) is not None and deadline_ms <= clock_ms:
-            self._propose([EXPIRE_SESSIONS, 0], now_ms)
+            self._propose(builders.expire_sessions(), now_ms)
         elif revision := self._auto_compaction.revision_to_compact(clock_ms, store.revision, store.compact_revision):
-            self._propose([COMPACT, 0, revision], now_ms)
+            self._propose(builders.compact(revision), now_ms)
 
     @property
     def is_published(self) -> bool:

@@ -16,10 +16,11 @@ from raftkv.limits import Limits
 from raftkv.replica.groups import Group
 from raftkv.store.watch.delivery import WatchHub
 from raftkv.units import Milliseconds, Revision
-from raftkv.wire.commands import FAILED, GET, Answer, error_of, failure
+from raftkv.wire import builders
+from raftkv.wire.commands import FAILED, Answer, error_of, failure
 from raftkv.wire.identity import ANONYMOUS, MEMBER, Caller
 
-BARRIER = [GET, 0, b"\0"]
+BARRIER = builders.get(b"\0")
 OPENINGS_PER_STEP = 128
 BARRIER_TIMEOUT_MS: Final = 5_000  # if a barrier takes longer, this member ends its watches
 BARRIER_INTERVAL_MS: Final = 5_000

@@ -33,7 +33,7 @@ from raftkv.store.mvcc.ranges import compacted
 from raftkv.store.mvcc.records import create_revision_of, lease_of, value_of
 from raftkv.store.mvcc.transactions import apply_txn
 from raftkv.store.pools.commands import POOL_HANDLERS, schedule_pools
-from raftkv.store.sessions import Session
+from raftkv.store.sessions import StoredSession
 from raftkv.store.state import State
 from raftkv.store.steps import Steps
 from raftkv.units import Milliseconds
@@ -126,7 +126,7 @@ def _run_some(
     return answers
 
 
-def _open_session(state: State, session_id: Any, register: bool, ack_below: Any, user: Any) -> Session:
+def _open_session(state: State, session_id: Any, register: bool, ack_below: Any, user: Any) -> StoredSession:
     """Raises InvalidRequest, SessionExpired or TooManySessions."""
     if type(session_id) is not bytes or len(session_id) != SESSION_ID_BYTES:
         raise InvalidRequest(f"a session id must have {SESSION_ID_BYTES} bytes")
@@ -149,7 +149,7 @@ def _open_session(state: State, session_id: Any, register: bool, ack_below: Any,
     return session
 
 
-def _check_owner(state: State, session: Session, user: Any) -> None:
+def _check_owner(state: State, session: StoredSession, user: Any) -> None:
     """Raises InvalidRequest if the session belongs to another user.
 
     A session that was created while authentication was off belongs to the first user that continues it. While
@@ -161,7 +161,7 @@ def _check_owner(state: State, session: Session, user: Any) -> None:
         raise InvalidRequest("the session belongs to another user")
 
 
-def _run_once(state: State, session: Session, commands: list[Any]) -> Steps[list[Answer]]:
+def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Steps[list[Answer]]:
     """Run the commands that are new to the session. A repeated command gets its first answer and changes nothing."""
     settings = state.cluster.settings
     kept = session.answers

@@ -5,6 +5,9 @@
 The trailer comes last, so a truncated file has none. LMDB ignores what follows its last page, so it can open the backup
 as it is. A snapshot saved by an etcd client (raftkv/etcd/snapshots.py) differs in two ways: zeros before the trailer
 pad the file to a multiple of 512 bytes, and the SHA-256 of everything follows the trailer.
+
+Up to version 0.3.0, the client's `backup()` wrote no trailer. Such a file is accepted if it has exactly the pages that it
+announces, and all of them can be read.
 """
 
 import contextlib
@@ -19,14 +22,13 @@ from typing import Any, BinaryIO, Final
 from raftkv.errors import ConfigError, Corruption, Unsupported
 from raftkv.private_files import private
 from raftkv.store.keyspace import HEAD
-from raftkv.store.lmdb_keyspace import LmdbKeyspace, sync_directory
+from raftkv.store.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
+from raftkv.store.lmdb_pages import META_BYTES, read_meta
 from raftkv.store.meta import load_cluster, load_state
 from raftkv.units import Index, Revision
+from raftkv.wire.backup import MAGIC, TRAILER, TRAILER_BYTES
 from raftkv.wire.settings import Settings
 
-MAGIC: Final = b"RKVBAK01"
-_TRAILER: Final = struct.Struct(">8sQ32s")
-TRAILER_BYTES: Final = _TRAILER.size
 PART_SUFFIX: Final = ".part"
 _BBOLT_MAGIC: Final = struct.pack("<I", 0xED0CDAED)  # of etcd's database file, behind the header of its first page
 _BBOLT_MAGIC_AT: Final = 16
@@ -52,11 +54,7 @@ class BackupInfo:
     members: list[str]
     size_bytes: int
     sha256: str
-
-
-def trailer(size_bytes: int, sha256: bytes) -> bytes:
-    """The trailer for a store's file of this size and hash."""
-    return _TRAILER.pack(MAGIC, size_bytes, sha256)
+    has_checksum: bool
 
 
 class BackupWriter:
@@ -74,23 +72,17 @@ class BackupWriter:
             raise ConfigError(f"another process is saving {path}: choose another name")
         self._file: Any = open(self._partial, "xb", opener=private)  # noqa: SIM115 - closed by finish or abandon
         _try_lock(self._file)
-        self._hash = hashlib.sha256()
-        self._size_bytes = 0
 
     def write(self, data: bytes) -> None:
         self._file.write(data)
-        self._hash.update(data)
-        self._size_bytes += len(data)
 
     def restart(self) -> None:
         """Discard what was written."""
         self._file.seek(0)
         self._file.truncate()
-        self._hash, self._size_bytes = hashlib.sha256(), 0
 
     def finish(self) -> None:
         """Raises OSError, or ConfigError if the path exists by now."""
-        self._file.write(trailer(self._size_bytes, self._hash.digest()))
         self._file.flush()
         os.fsync(self._file.fileno())
         self._check_free()
@@ -139,14 +131,21 @@ def verify(path: str) -> tuple[int, str]:
     with open(path, "rb") as file:
         total_bytes = os.fstat(file.fileno()).st_size
         end = _read_trailer(file, total_bytes)
-        magic, size_bytes, stated = _TRAILER.unpack(end[:TRAILER_BYTES].rjust(TRAILER_BYTES, b"\0"))
+        magic, size_bytes, stated = TRAILER.unpack(end[:TRAILER_BYTES].rjust(TRAILER_BYTES, b"\0"))
         if magic != MAGIC:
             if os.pread(file.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_AT) == _BBOLT_MAGIC:
                 raise Unsupported(
                     f"{path} is a snapshot of etcd, whose format raftkv does not read: restore it into an etcd with"
                     " `etcdutl snapshot restore`, and copy the keys from there with `etcdctl make-mirror`"
                 )
-            raise Corruption(f"{path} is not a raftkv backup, or is truncated")
+            if not _is_store_file(file, total_bytes):
+                raise Corruption(f"{path} is not a raftkv backup, or is truncated")
+            try:
+                check_whole(path, _MAP_BYTES)
+            except Corruption:
+                raise Corruption(f"{path} is damaged: not all of its pages can be read") from None
+            file.seek(0)
+            return total_bytes, hashlib.file_digest(file, "sha256").hexdigest()
         padding_bytes = total_bytes - len(end) - size_bytes
         file.seek(0)
         digest = hashlib.sha256()
@@ -163,6 +162,13 @@ def verify(path: str) -> tuple[int, str]:
     if not is_whole:
         raise Corruption(f"{path} is damaged: its checksum does not match")
     return size_bytes, digest.hexdigest()
+
+
+def _is_store_file(file: BinaryIO, total_bytes: int) -> bool:
+    """Whether it is a compact copy of a store, with nothing missing. Its second meta page is the current one."""
+    first = read_meta(os.pread(file.fileno(), META_BYTES, 0))
+    second = first and read_meta(os.pread(file.fileno(), META_BYTES, first.page_bytes))
+    return second is not None and total_bytes == (second.last_page + 1) * second.page_bytes
 
 
 def _read_trailer(file: BinaryIO, total_bytes: int) -> bytes:
@@ -208,6 +214,7 @@ def inspect(path: str) -> BackupInfo:
             sorted(member["name"] for member in cluster.members.values()),
             size_bytes,
             sha256,
+            has_checksum=size_bytes < os.path.getsize(path),
         )
     finally:
         keyspace.close()

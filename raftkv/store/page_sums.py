@@ -29,7 +29,15 @@ from typing import Final
 from raftkv.errors import Corruption
 from raftkv.flipped_bits import find, flip
 from raftkv.repairs import REPLACE_MEMBER
-from raftkv.store.lmdb_pages import META_BYTES, PAGE_SIZES, Trees, all_trees, changed_pages, read_between, read_meta
+from raftkv.store.lmdb_pages import (
+    META_BYTES,
+    PAGE_SIZES,
+    Trees,
+    all_trees,
+    changed_pages,
+    read_between,
+    read_meta,
+)
 
 log = logging.getLogger("raftkv.storage")
 

@@ -30,7 +30,7 @@ def _pack(items: Any) -> bytes:
 SessionState = tuple[int, int, str | None, list[tuple[int, Answer | None]]]
 
 
-class Session:
+class StoredSession:
     """One client's window of answers, in the order of the writes. An answer that was too large to keep is None."""
 
     __slots__ = ("ack_below", "answer_bytes", "answers", "deadline_ms", "large", "user")
@@ -117,21 +117,21 @@ class Sessions:
     __slots__ = ("_dirty", "by_id")
 
     def __init__(self) -> None:
-        self.by_id: OrderedDict[bytes, Session] = OrderedDict()
+        self.by_id: OrderedDict[bytes, StoredSession] = OrderedDict()
         self._dirty: set[bytes] = set()  # changed since the last `take_changes`, including expired ones
 
     def __len__(self) -> int:
         return len(self.by_id)
 
-    def get(self, session_id: bytes) -> Session | None:
+    def get(self, session_id: bytes) -> StoredSession | None:
         return self.by_id.get(session_id)
 
-    def create(self, session_id: bytes, user: str | None) -> Session:
+    def create(self, session_id: bytes, user: str | None) -> StoredSession:
         assert session_id not in self.by_id, "a session is created once"
-        session = self.by_id[session_id] = Session(user)
+        session = self.by_id[session_id] = StoredSession(user)
         return session
 
-    def renew(self, session_id: bytes, session: Session, now_ms: Milliseconds, settings: Settings) -> None:
+    def renew(self, session_id: bytes, session: StoredSession, now_ms: Milliseconds, settings: Settings) -> None:
         """Extend a session to a whole TTL from now, in replicated time."""
         assert self.by_id[session_id] is session, "the session exists"
         session.deadline_ms = now_ms + settings.session_ttl_ms
@@ -181,7 +181,7 @@ class Sessions:
 
 def load_sessions(keyspace: Keyspace) -> Sessions:
     """The sessions as committed."""
-    loaded: list[tuple[int, bytes, Session]] = []
+    loaded: list[tuple[int, bytes, StoredSession]] = []
     start: bytes | None = b"\0"
     while start is not None:
         window = keyspace.window(SESSIONS, start, None, _SCAN_ITEMS, _SCAN_BYTES)
@@ -210,9 +210,9 @@ def answer_bytes(answer: Answer) -> int:
     return FAILURE_BYTES if answer[0] == FAILED else len(_pack(answer))
 
 
-def _unpack_session(data: bytes) -> Session:
+def _unpack_session(data: bytes) -> StoredSession:
     ack_below, deadline_ms, user, answers = msgpack.unpackb(data, strict_map_key=False)
-    session = Session(user)
+    session = StoredSession(user)
     session.ack_below, session.deadline_ms = ack_below, deadline_ms
     for sequence, answer in answers:
         session.answers[sequence] = answer

@@ -41,7 +41,7 @@ from torch.distributed.elastic.utils.logging import get_logger
 from raftkv.client.options import DEFAULT_ENDPOINTS, find_target
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.recipes.clients import AsyncClient
-from raftkv.recipes.clients_blocking import Client
+from raftkv.recipes.threads_client import Client
 from raftkv.torch.proxy import Proxy
 from raftkv.torch.run_state import NAME, RaftKVBackend, listed
 from raftkv.torch.store import AgentStore

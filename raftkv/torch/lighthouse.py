@@ -22,7 +22,7 @@ from raftkv.client.kept_lease import AsyncKeptLease
 from raftkv.client.txn import Delete, Operation, Put, Value, missing
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, MissingExtra, RaftKVError
 from raftkv.recipes.clients import AsyncClient, connect
-from raftkv.recipes.queue_entry import process_name
+from raftkv.recipes.names import process_name
 from raftkv.recipes.rendezvous import OPERATIONS_PER_TXN
 from raftkv.recipes.rendezvous_round import REASON, Round, RoundIncarnation
 from raftkv.recipes.torchft_quorum import (
@@ -43,7 +43,7 @@ from raftkv.units import Milliseconds, Revision
 
 try:
     from raftkv.http2.grpc import Failure
-    from raftkv.torch.lighthouse_calls import HEARTBEAT, Call, ClientConnection
+    from raftkv.torch.lighthouse_calls import HEARTBEAT, ClientConnection, LighthouseCall
 except ModuleNotFoundError as error:
     raise MissingExtra(f"a lighthouse needs {error.name}: pip install 'raftkv[torchft]'") from None
 
@@ -306,7 +306,7 @@ class Lighthouse:
             del self._replicas[name]
             self._write(name)
 
-    def on_call(self, call: Call) -> None:
+    def on_call(self, call: LighthouseCall) -> None:
         """A heartbeat, or a replica that waits for the next quorum. Raises InvalidRequest."""
         message = read_fields(call.request).get(1, b"")
         if not isinstance(message, bytes):
@@ -322,7 +322,7 @@ class Lighthouse:
         replica.call, replica.waiting = os.urandom(CALL_BYTES) + message, call
         self._write(name)
 
-    def on_cancel(self, call: Call) -> None:
+    def on_cancel(self, call: LighthouseCall) -> None:
         """The replica does not wait any more."""
         for name, replica in self._replicas.items():
             if replica.waiting is call:
@@ -372,7 +372,7 @@ class _LocalReplica:
         self.is_silent = False
         self.call = b""
         """Its last call, as in its key."""
-        self.waiting: Call | None = None
+        self.waiting: LighthouseCall | None = None
         """That call, until it is answered."""
 
 

@@ -1,10 +1,10 @@
 """The gRPC side of a lighthouse: calls of torchft's LighthouseService, with one message each, on plain HTTP/2.
 
-The framing is that of raftkv/http2. A call that waits for a quorum stays open. Its client has the timeout, and resets it.
+The framing is that of raftkv/wire/http2. A call that waits for a quorum stays open. Its client has the timeout, and resets it.
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from raftkv.errors import InvalidRequest
 from raftkv.http2.connection import Connection
@@ -24,9 +24,6 @@ from raftkv.http2.grpc import (
 )
 from raftkv.http2.streams import Stream
 
-if TYPE_CHECKING:
-    from raftkv.torch.lighthouse import Lighthouse
-
 SERVICE: Final = "torchft.LighthouseService"
 HEARTBEAT: Final = f"/{SERVICE}/Heartbeat"
 QUORUM: Final = f"/{SERVICE}/Quorum"
@@ -34,7 +31,7 @@ MESSAGE_BYTES_MAX: Final = 64 * 1024
 CALLS_MAX: Final = 1_000  # open at once on one connection; a manager has two
 
 
-class Call:
+class LighthouseCall:
     """A call with its request. It is answered once; later answers are dropped."""
 
     def __init__(self, client: "ClientConnection", stream: Stream, path: str) -> None:
@@ -53,10 +50,24 @@ class Call:
         self.client.flush()
 
 
+class Listener(Protocol):
+    """What a connection reports to its lighthouse."""
+
+    def on_connect(self, client: "ClientConnection") -> None: ...
+
+    def on_disconnect(self, client: "ClientConnection") -> None: ...
+
+    def on_call(self, call: LighthouseCall) -> None:
+        """The request of a call is complete. Raises InvalidRequest, which fails the call."""
+
+    def on_cancel(self, call: LighthouseCall) -> None:
+        """The client has reset the call."""
+
+
 class ClientConnection(asyncio.Protocol):
     """One connection of a client."""
 
-    def __init__(self, lighthouse: "Lighthouse") -> None:
+    def __init__(self, lighthouse: Listener) -> None:
         self.http2: Connection[RequestHead] = Connection(self, read_head, streams_max=CALLS_MAX)
         self._lighthouse = lighthouse
         self._loop = asyncio.get_running_loop()
@@ -96,12 +107,12 @@ class ClientConnection(asyncio.Protocol):
         elif head.path not in (HEARTBEAT, QUORUM):
             self.http2.end(stream, trailers_only(unknown_method(head.path, frozenset([SERVICE]))))
         else:
-            stream.context = Call(self, stream, head.path)
+            stream.context = LighthouseCall(self, stream, head.path)
             if stream.end_stream_received:
                 self.on_data(stream, b"")
 
     def on_data(self, stream: Stream, data: bytes) -> None:
-        call: Call | None = stream.context
+        call: LighthouseCall | None = stream.context
         if call is None:
             return
         try:

@@ -14,10 +14,10 @@ import os
 import socket
 from typing import Callable, Final
 
+from raftkv.client.blocking.rendezvous import Store
 from raftkv.errors import DeadlineExceeded, InvalidRequest
-from raftkv.recipes.clients_blocking import Client
-from raftkv.recipes.queue_entry import Deadline
-from raftkv.recipes.rendezvous_blocking import Store
+from raftkv.recipes.threads_client import Client
+from raftkv.recipes.waiting import Deadline
 
 _ATTEMPT: Final = "attempt"
 _CAME: Final = "came"

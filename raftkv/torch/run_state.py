@@ -13,13 +13,13 @@ import torch.distributed.elastic.rendezvous.dynamic_rendezvous as dynamic_rendez
 from torch.distributed.elastic.rendezvous.api import RendezvousConnectionError, RendezvousStateError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend, Token
 
-from raftkv.client.kept_lease_blocking import KeptLease
+from raftkv.client.blocking.kept_lease import KeptLease
 from raftkv.client.results import TxnResult
 from raftkv.client.txn import ModRevision, Put, missing
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv.recipes.clients_blocking import Client
 from raftkv.recipes.rendezvous_round import shared_lease_id
 from raftkv.recipes.rendezvous_runs import STATE_PREFIX, TorchrunRecord
+from raftkv.recipes.threads_client import Client
 from raftkv.torch.local_times import LocalTimes
 from raftkv.torch.url import TTL_S
 

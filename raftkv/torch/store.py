@@ -12,9 +12,9 @@ from typing import Any, Callable, Final, TypeVar
 
 import torch.distributed as dist
 
+from raftkv.client.blocking.rendezvous import Store
 from raftkv.errors import DeadlineExceeded, LockLost, QueueEmpty, RaftKVError
-from raftkv.recipes.clients_blocking import Client
-from raftkv.recipes.rendezvous_blocking import Store
+from raftkv.recipes.threads_client import Client
 from raftkv.torch.url import CALL_TIMEOUT_S
 
 T = TypeVar("T")

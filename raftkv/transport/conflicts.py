@@ -13,7 +13,7 @@ from typing import Callable, Final
 from raftkv.transport.frames import Hello
 from raftkv.units import NodeId
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.transport.conflicts")
 
 FOREIGN_SECONDS: Final = 30.0  # links connect again more often, and service managers start a process again sooner
 # A process whose connection was displaced connects again within the longest backoff. One process alone needs longer to

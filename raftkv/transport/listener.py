@@ -35,7 +35,7 @@ from raftkv.units import NO_NODE, NodeId
 from raftkv.wire.commands import failure
 from raftkv.wire.protocol import PREFACE, new_packer
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.transport.listener")
 
 BACKLOG = 128
 TLS_RECORD = b"\x16\x03"  # start of a TLS handshake; read as a frame length, it would exceed every limit

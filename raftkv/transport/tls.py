@@ -18,7 +18,7 @@ from raftkv.errors import ConfigError
 from raftkv.transport.addresses import remote_host
 from raftkv.transport.certificate import not_after
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.transport.tls")
 
 HANDSHAKE_DEADLINE_S: Final = 5.0
 SHUTDOWN_DEADLINE_S: Final = 1.0

@@ -21,7 +21,8 @@ from raftkv.wal.vote import Vote
 def knows_last_vote(files: LogFiles) -> bool:
     """Whether a record behind the last damage or the file `vote` has the last term and vote."""
     # An older version deletes the proof that the file is current even if it then stops at the mark, and writes nothing.
-    is_marked = files.has_mark_file and files.copy is not None
+    # Version 0.3.0 moves the mark into the file, where it counts as long as no later term was saved.
+    is_marked = files.copy is not None and (files.has_mark_file or 0 < files.copy.term == files.copy.lacks_before)
     return files.replay.stretches[-1].knows_vote or files.is_copy_current or is_marked
 
 

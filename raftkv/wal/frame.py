@@ -58,6 +58,9 @@ class Identity:
     name: str
     incarnation: int
 
+    def __str__(self) -> str:
+        return f"member {self.name!r} of cluster {self.cluster_name!r} (id {self.node_id:x}, incarnation {self.incarnation:x})"
+
 
 @dataclass(slots=True)
 class LogState:

@@ -26,7 +26,7 @@ DAMAGED_SUFFIX: Final = ".damaged"  # of the segments of a damaged log, once a n
 # The end of every segment is kept for log start marks: with the disk full, compaction must still be able to say what may go.
 RESERVE_BYTES: Final = 16 * padded(MARK_BYTES)
 
-ADVICE: Final = f"do not edit or remove it by hand, but {REPLACE_MEMBER}"
+ADVICE: Final = f"do not edit or remove it by hand, and {REPLACE_MEMBER}"
 
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 

@@ -23,7 +23,16 @@ from raftkv.wal import damage, frame, mark, vote
 from raftkv.wal.disk import Disk, File
 from raftkv.wal.frame import Identity, LogStart, LogState, SegmentHeader, SnapshotMark
 from raftkv.wal.preallocation import NextSegment, is_full
-from raftkv.wal.recovery import LogFiles, Recovered, Tail, contents, list_segments, read_log, record_newest, recover
+from raftkv.wal.recovery import (
+    LogFiles,
+    Recovered,
+    Tail,
+    contents,
+    list_segments,
+    read_log,
+    record_newest,
+    recover,
+)
 from raftkv.wal.segment import DAMAGED_SUFFIX, NEXT_NAME, RESERVE_BYTES, Segment, segment_name
 from raftkv.wal.vote import Vote
 

@@ -54,10 +54,6 @@ class _Service:
         group.sink.on_answers(group, self.driver.apply_groups([group.items()])[0])
 
 
-class _Member:
-    authenticator: Authenticator
-
-
 class _View:
     header_ids = ORIGIN
 
@@ -76,12 +72,13 @@ class _Call:
         self.caller = caller
 
 
-class _Server(EtcdServer):
-    """What procedures use of it, without a daemon."""
+class _Api:
+    """What procedures use of a LocalApi, without a daemon."""
+
+    authenticator: Authenticator
 
     def __init__(self, driver: Driver) -> None:
         self.service = _Service(driver)
-        self.member = _Member()
         self.view = _View(driver)
         self.limits = LIMITS
         self.request_timeout_ms = 5_000
@@ -93,11 +90,11 @@ class _Server(EtcdServer):
         return answer
 
 
-async def _do(server: Any, command: Any, caller: Caller) -> Any:
+async def _do(api: _Api, command: Any, caller: Caller) -> Any:
     validate(command, LIMITS)
-    driver = server.service.driver
+    driver = api.service.driver
     if command[0] in READS:
-        server.service.access.check(command, *caller)
+        api.service.access.check(command, *caller)
         return driver.store.read(command)
     user, auth_revision = caller
     return driver.apply_groups([[None, False, 0, user, auth_revision, [command]]])[0][0]
@@ -110,10 +107,10 @@ class AuthTwin(Client):
         super().__init__("")
         self._loop = asyncio.new_event_loop()
         self._driver = Driver(MemoryKeyspace(), LIMITS)
-        self._server = _Server(self._driver)
-        self._authenticator = self._server.member.authenticator = Authenticator(
+        self._server = EtcdServer(_Api(self._driver))
+        self._authenticator = self._server.api.authenticator = Authenticator(
             self._driver,
-            self._server.service,
+            self._server.api.service,
             LIMITS,
             loop=self._loop,
             allow_insecure_peers=True,
@@ -132,7 +129,7 @@ class AuthTwin(Client):
             if name in _PROCEDURES:
                 return await _PROCEDURES[name](self._server, _Call(caller), request)
             method = METHODS[path]
-            answer = await _do(self._server, method.command(request), caller)
+            answer = await _do(self._server.api, method.command(request), caller)
             if answer[0] == FAILED:
                 raise error_of(answer)
             return method.response(request, answer, ORIGIN)

@@ -16,7 +16,7 @@ from raftkv.etcd.statuses import Status  # noqa: E402
 from raftkv.etcdpb import rpc_pb2 as rpc  # noqa: E402
 from raftkv.store import apply  # noqa: E402
 from raftkv.store.leases import leases  # noqa: E402
-from raftkv.store.mvcc import ranges, transactions  # noqa: E402
+from raftkv.store.mvcc import ranges, transactions
 from raftkv.store.watch import delivery as watches  # noqa: E402
 from raftkv.store.watch import watcher  # noqa: E402
 from raftkv.wire import intervals  # noqa: E402

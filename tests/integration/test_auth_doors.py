@@ -25,9 +25,9 @@ from .test_auth import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
 
-from raftkv.daemon.etcd.handlers import Procedure  # noqa: E402
+from raftkv.daemon.etcd.server import Procedure  # noqa: E402
 from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES  # noqa: E402
-from raftkv.daemon.http.server import PAGES  # noqa: E402
+from raftkv.daemon.http.server import PATHS  # noqa: E402
 from raftkv.etcdpb import kv_pb2 as kv  # noqa: E402
 from raftkv.etcdpb import rpc_pb2 as rpc  # noqa: E402
 
@@ -114,7 +114,7 @@ def row_of(path: str) -> tuple[Needs, dict[str, Any]]:
 
 def test_every_route_has_a_row():
     assert {*map(method_of, PROCEDURES)} == {*ROWS}
-    assert {*PAGES} == {*PAGES_ROWS}
+    assert {*PATHS} == {*PAGES_ROWS}
 
 
 @pytest.fixture(scope="module")

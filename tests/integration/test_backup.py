@@ -140,7 +140,7 @@ def all_vote(node: Node) -> bool:
         return [member.voter for member in kv.members()] == [True, True]
 
 
-async def test_the_asyncio_client_fetches_one_too(healthy):
+async def test_the_asyncio_client_fetches_one_too(healthy, tmp_path):
     parts: list[bytes] = []
     async with raftkv.connect(healthy.nodes[1].client_endpoint) as kv:
         await kv.put("big", b"v" * 1_000_000)
@@ -149,6 +149,12 @@ async def test_the_asyncio_client_fetches_one_too(healthy):
     data = b"".join(parts)
     assert (len(data), zlib.crc32(data)) == (made["size_bytes"], made["checksum"])
     assert len(parts) > 1
+    file = tmp_path / "backup.rkv"
+    # The second is what the last release wrote, and the third is cut.
+    for content, code, warning in ((data, 0, ""), (data[:-48], 0, "no checksum"), (data[: -48 - 4096], 1, "truncated")):
+        file.write_bytes(content)
+        shown = snapshot("status", str(file))
+        assert (shown.returncode, warning in shown.stderr, bool(shown.stderr)) == (code, True, bool(warning))
 
 
 def test_a_backup_through_a_pipe(healthy, tmp_path):
@@ -176,6 +182,9 @@ def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(healthy, tmp_path,
     (full / "something").touch()
     for done, code, text in (
         (again, 2, "exists already"),
+        (snapshot("save", str(tmp_path), "--keep", "7"), 2, "add a unit, as in 7d"),
+        (snapshot("save", str(file), "--without-users"), 2, "is an option of `snapshot restore`"),
+        (snapshot("save", ""), 2, "FILE is empty"),
         (both, 2, "--stale and --keep exclude each other"),
         (nobody, 4, "connection refused"),
         (snapshot("status", str(flipped)), 1, "is damaged"),

@@ -11,6 +11,7 @@ import pytest
 import raftkv
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.limits import DEFAULT_LIMITS
+from raftkv.repairs import REPLACE_MEMBER
 from raftkv.store.keyspace import HEAD, META, TableChange
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.meta import STATE_KEY, load_state
@@ -27,7 +28,7 @@ STOPS_S = 15.0
 NOTICES_S = 30.0  # a small store is one piece, which must differ twice
 VERDICT = re.compile(
     r"raftkv serve: stopped after a fatal error: the store of this member has diverged: its digest at index (\d+) is"
-    r" ([0-9a-f]{8}), that of a quorum is ([0-9a-f]{8}); .*: replace this member: run `raftkv member remove NAME`, delete its data directory and start it with --join"
+    r" ([0-9a-f]{8}), that of a quorum is ([0-9a-f]{8}); .*: " + re.escape(REPLACE_MEMBER)
 )
 
 

@@ -158,7 +158,8 @@ def test_refusals_change_nothing(cluster, closed_address):
         before = kv.members()
         logged = len(leader.daemon.log_text())  # connections also end while a cluster starts
         followers[0].kill()
-        ended = re.compile("the peer closed the connection|Connection reset by peer")  # by what was not read yet
+        # The last two are what the leader sees if data was not read yet, or if it writes before it reads.
+        ended = re.compile("the peer closed the connection|Connection reset by peer|Broken pipe")
         wait_until(lambda: ended.search(leader.daemon.log_text(), logged), "its end to be seen", deadline_s=10)
         with pytest.raises(MembershipRefused, match=r"would lose its quorum: of 2 voters member n\d would not answer"):
             kv.member_change(demote=[followers[1].name])

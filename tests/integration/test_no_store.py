@@ -10,7 +10,7 @@ import pytest
 import raftkv
 from raftkv.daemon.console.server import API, ROUTES, SESSION_ROUTES
 from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES
-from raftkv.daemon.http.server import PAGES
+from raftkv.daemon.http.server import PATHS as PAGES
 from raftkv.replica.no_store import NoStore
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import SMALL_LOG

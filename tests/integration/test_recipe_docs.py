@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import raftkv
+from raftkv.client.blocking.base_client import Recipes
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +30,7 @@ def snippets() -> list[Any]:
 
 
 def test_every_recipe_has_a_snippet():
-    recipes = {name for name in vars(raftkv.Client) if not name.startswith("_")}
+    recipes = {name for name in vars(Recipes) if not name.startswith("_")}
     assert [name for name in sorted(recipes) if f"kv.{name}(" not in "".join(str(s.values) for s in snippets())] == []
 
 

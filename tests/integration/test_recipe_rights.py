@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import raftkv
+from raftkv.client.blocking.base_client import Recipes
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 
@@ -167,7 +168,7 @@ def story_of(row: Row) -> str:
 
 def test_every_recipe_has_a_row():
     assert sorted(story_of(row) for row in rows()) == sorted(STORIES)
-    recipes = {name for name in vars(raftkv.Client) if not name.startswith("_")}
+    recipes = {name for name in vars(Recipes) if not name.startswith("_")}
     assert recipes == {name.partition(" ")[0] for name in STORIES}
 
 

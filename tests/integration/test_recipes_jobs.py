@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
+from raftkv.client.blocking.jobs import JobClaim
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -14,7 +15,6 @@ from raftkv.errors import (
     JobState,
     NotAcquired,
 )
-from raftkv.recipes.jobs_blocking import JobClaim
 from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 

@@ -7,8 +7,8 @@ from typing import Any, Callable
 import pytest
 
 import raftkv
+from raftkv.client.blocking.rendezvous import Store
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, NotANumber, QueueEmpty
-from raftkv.recipes.rendezvous_blocking import Store
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .harness.faults import kill_and_pause_leaders

@@ -77,8 +77,13 @@ def damage_a_frame(log: list[Path]) -> None:
         file.write(b"rotten")
 
 
+RECOVERABLE = [
+    (lambda path: damage_a_frame(sorted(path.glob("wal/*.wal"))), ""),  # the store has the entries of that frame
+    (lambda path: max(path.glob("wal/*.wal")).unlink(), "acknowledged writes behind index"),
+    (lambda path: (path / "member.json").unlink(), ""),
+    (lambda path: (path / "member.json").write_text("rotten"), ""),
+]
 DAMAGES = {
-    "the newest file is missing": lambda log: log[-1].unlink(),
     "no file is left": lambda log: [file.unlink() for file in log],
 }
 
@@ -90,9 +95,12 @@ def test_the_only_member_goes_on_without_its_damaged_log(make_cluster):
         for number in range(50):
             kv.put(f"k{number}", bytes(20_000))
     assert node.terminate() == 0
-    shutil.copytree(node.data_directory, old := cluster.directory / "old-damage")
-    damage_a_frame(sorted(old.glob("wal/*.wal")))
-    assert recover(old, "--yes").returncode == 0, "the store has the entries of that frame"
+    for number, (damage, warning) in enumerate(RECOVERABLE):
+        shutil.copytree(node.data_directory, path := cluster.directory / f"recoverable-{number}")
+        damage(path)
+        done = recover(path, "--yes", "-o", "json")
+        assert (done.returncode, warning in done.stderr, bool(done.stderr)) == (0, True, bool(warning)), done.stderr
+        assert (Path(json.loads(done.stdout)["backup"]) / "store" / "store.lmdb").exists(), "the old data is kept"
     for number, (what, damage) in enumerate(DAMAGES.items()):
         path = cluster.directory / f"damaged-{number}"
         shutil.copytree(node.data_directory, path)

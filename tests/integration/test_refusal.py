@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.daemon.storage.member_file import load_membership
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment, run_raftkv
@@ -125,6 +126,17 @@ def test_directory_of_another_cluster_with_the_same_name(cluster):
         assert connection.get(b"last-week") is None
 
 
+@pytest.mark.parametrize("part", ["wal", "store"])
+def test_a_part_of_the_same_member_of_another_cluster(single, make_cluster, part):
+    other = make_cluster(size=1).start().nodes[0]
+    node = single.nodes[0]
+    wait_until(lambda: load_membership(node.data_directory).cluster_id, "member.json to have the id of the cluster")
+    assert node.terminate() == other.terminate() == 0
+    shutil.rmtree(node.data_directory / part)
+    shutil.copytree(other.data_directory / part, node.data_directory / part)
+    assert f"{node.data_directory / part} belongs to another" in last_words(node.start())
+
+
 def test_wiped_directory_of_an_existing_member(cluster):
     """A voter that forgot what it acknowledged could elect a leader that lacks it: its peers refuse the new incarnation."""
     leader = cluster.leader()
@@ -172,7 +184,7 @@ def test_corruption_in_the_middle_of_the_log(make_cluster):
     line = last_words(process)
     assert segment.name in line, line
     assert "byte" in line, line
-    assert "restore a backup" in line and "raftkv recover --without-log" in line, line
+    assert "restore a backup" in line and "raftkv recover" in line, line
     assert segment.read_bytes() == damaged, "evidence is not destroyed"
     last_words(node.start())  # a second start does not forget what the first one found
 

@@ -271,7 +271,7 @@ def test_the_only_member_of_a_cluster(make_cluster):
     with node.connect() as connection:
         for number in range(300):
             connection.put(b"key/%d" % number, b"value-%d-" % number * 20)
-    node.wait_compacted()
+    wait_until(lambda: node.status()["first_index"] > 1, "the log to be compacted")  # or it would replace the store
     data, draw = node.own_dump(), random.Random(1)
     for _ in range(3):
         node.kill()

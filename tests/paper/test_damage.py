@@ -2,8 +2,16 @@
 
 import pytest
 
+from raftkv.errors import Corruption
 from raftkv.raft.config import SavedState
-from raftkv.raft.messages import Configuration, HardState, InstallSnapshotResponse, RequestVoteResponse, TimeoutNow
+from raftkv.raft.messages import (
+    AppendEntriesResponse,
+    Configuration,
+    HardState,
+    InstallSnapshotResponse,
+    RequestVoteResponse,
+    TimeoutNow,
+)
 from raftkv.raft.node import Raft
 from tests.unit.raft.cluster import TIMEOUT, Cluster, config_of
 from tests.unit.raft.solo import Solo, entries_of, of_kind
@@ -149,3 +157,31 @@ def test_two_damaged_members_are_one_whole_copy_together() -> None:
     cluster.tick_until(lambda: not cluster[1].lacks_store)
     cluster.tick(3)
     assert cluster.nodes[1].data == cluster.nodes[2].data == [b"a", b"b", b"c", b"newest"]
+
+
+@pytest.mark.parametrize(
+    ("previous", "terms"),
+    [((2, 1), [3]), ((2, 1), [1, 3, 3, 3]), ((3, 3), []), ((4, 3), []), ((1, 3), [])],
+    ids=["its first entry", "entries beyond the commit", "the entry before", "at the commit", "in what is compacted"],
+)
+def test_a_member_stops_at_a_leader_that_lacks_what_it_has_committed(previous, terms):
+    """3.6.3: this does not hold if a voter has lost entries without noticing it. This member may have the only copy then."""
+    solo = Solo(start=(2, 1), terms=[1, 1], commit=4)
+    with pytest.raises(Corruption, match="may have the only copy"):
+        solo.step(solo.append(previous, terms, term=3))
+
+
+def test_it_acknowledges_only_the_committed_entries_that_it_has_compared():
+    """3.5: otherwise that leader would never send the entry that differs."""
+    solo = Solo(terms=[1, 1, 1, 1], commit=4)
+    (answer,) = of_kind(AppendEntriesResponse, solo.step(solo.append((2, 1), [], term=3)))
+    assert (answer.rejected, answer.match_index) == (False, 2)
+
+
+def test_a_leader_survives_a_follower_that_acknowledges_more_than_it_was_sent():
+    """3.5: the match index names an entry of the leader's log."""
+    cluster = Cluster(3)
+    cluster.elect(1)
+    leader = cluster[1]
+    leader.step(AppendEntriesResponse(leader.term, 2, 1, leader.log.last_index + 50))
+    assert leader.is_leader and leader.progress_of(2).match_index <= leader.log.last_index

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv.errors import Corruption
 from raftkv.raft.messages import AppendEntries, AppendEntriesResponse, Entry, Heartbeat
 from tests.unit.raft.cluster import HEARTBEAT, Cluster
 from tests.unit.raft.solo import Solo, cluster_of, entries_of, of_kind, to
@@ -120,8 +121,9 @@ def test_committed_entries_are_never_replaced() -> None:
     solo.drain()
     solo.step(solo.append((0, 0), [1, 1, 2], term=2))  # what is committed agrees and is skipped
     assert solo.log_terms() == [1, 1, 2]
-    with pytest.raises(AssertionError, match="a leader's log holds every committed entry"):
+    with pytest.raises(Corruption, match="may have the only copy"):
         solo.step(AppendEntries(3, 2, 1, 2, 2, 2, []))
+    assert solo.log_terms() == [1, 1, 2]
 
 
 def test_an_entry_is_committed_once_a_majority_holds_it_durably() -> None:

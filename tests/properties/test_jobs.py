@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.client.results import KeyValue
 from raftkv.daemon.upkeep import jobs_of
-from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired, OutcomeUnknown
+from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired, OutcomeUnknown, Unreachable
 from raftkv.recipes import job_model, job_table, job_upkeep, job_workers
 from raftkv.recipes.job_model import unpack_job
 from raftkv.recipes.job_table import JobTable
@@ -33,7 +33,15 @@ GPUS = 3
 LOST_ANSWERS = 0.01
 CLOCKS_S = (0, 0, 0, -300, 300)
 STEPS_MAX = 200_000
-FILES = ("/jobs.py", "job_choice.py", "entry_choice.py", "job_table.py", "job_workers.py", "claims.py")
+FILES = (
+    "/jobs.py",
+    "job_claiming.py",
+    "job_choice.py",
+    "entry_choice.py",
+    "job_table.py",
+    "job_workers.py",
+    "claims.py",
+)
 """Threads can be interrupted at any line of these."""
 
 action = ContextVar("action", default="")
@@ -156,13 +164,15 @@ class Story:
         kv = self.cluster.connect()
 
         async def submit(command, kind, timeout):
-            answer = await kv._bind().submit(command, kind, timeout)
+            line = kv._engine._bound()  # only now is there an event loop
+            line.between = self.between
+            answer = await line.submit(command, kind, timeout)
             is_lost = self.chance.random() < LOST_ANSWERS and command[0] != WAIT
             if is_lost and not self.is_calm and action.get() != "submit":
                 raise OutcomeUnknown("lost by the test")
             return answer
 
-        kv._between, kv._submit = self.between, submit
+        kv._engine.bind = lambda: submit
         return kv
 
     async def do(self, name, call):
@@ -180,6 +190,11 @@ class Story:
             SystemExit,
             KeyboardInterrupt,
         ):
+            return None
+        except Unreachable as error:
+            # `claim` raises this when the answer to the grant of its lease is lost.
+            if name != "claim" or not isinstance(error.__cause__, OutcomeUnknown):
+                raise
             return None
         finally:
             action.reset(token)

@@ -1,4 +1,4 @@
-"""One client: the twin of client/client.py, with the real Retry, Sessions and ClusterView deciding.
+"""One client: the twin of client/aio/dispatcher.py, with the real Retry, ClientSessions and ClusterView deciding.
 
 Calls go over one connection per address, in bursts with the session's notice in front, as ClientProtocol sends them.
 Deadlines are swept, not timed one by one. A client has `pipelined` calls under way; its workload (workload.py) says
@@ -23,7 +23,7 @@ from raftkv.client.retry import (
     default_attempt_timeout_s,
     window_full_error,
 )
-from raftkv.client.session import Session, Sessions
+from raftkv.client.session import ClientSession, ClientSessions
 from raftkv.errors import ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.protocol import FORWARD, PING
@@ -62,7 +62,7 @@ class Call:
         self.attempt_deadline = deadline
         self.done = done
         self.retry: Retry | None = None
-        self.session: Session | None = None
+        self.session: ClientSession | None = None
         self.sequence = 0
 
     def finish(self) -> None:
@@ -90,7 +90,7 @@ class Link:
     def __init__(self, address: str, connection: Connection) -> None:
         self.address = address
         self.connection = connection
-        self.session: Session | None = None
+        self.session: ClientSession | None = None
         self.connect_deadline = 0.0
         self.greeted = False
         self.received_at = 0.0
@@ -112,7 +112,7 @@ class SimClient:
         endpoints = list(world.endpoints_now())
         self._random.shuffle(endpoints)
         self.directory = ClusterView(endpoints)
-        self._sessions = Sessions(
+        self._sessions = ClientSessions(
             lambda: self._random.randbytes(16), window=window or knobs.limits.session_window, ttl_s=DEFAULT_TTL_S
         )
         self._links: dict[str, Link] = {}
@@ -154,8 +154,8 @@ class SimClient:
             call.retry = self._new_retry(call)
         self._execute(call, call.retry.start(now), now)
 
-    def _open(self, call: Call, now: float) -> Session | None:
-        """As Dispatcher._open."""
+    def _open(self, call: Call, now: float) -> ClientSession | None:
+        """As AsyncNativeDispatcher._open."""
         assert not call.sequence, "a write is opened once"
         if self._window_queue and self._window_queue[0] is not call:
             return None
@@ -196,7 +196,7 @@ class SimClient:
             self._fail(call, decision.error)
 
     def _is_in_session(self, call: Call, now: float) -> bool:
-        """As Dispatcher._is_in_session."""
+        """As AsyncNativeDispatcher._is_in_session."""
         assert call.retry is not None, "a call that is sent has one"
         if call.session is self._sessions.current:
             return True
@@ -413,7 +413,7 @@ class SimClient:
         self._after()
 
     def _sweep_link(self, link: Link, now: float) -> None:
-        """As Dispatcher._sweep."""
+        """As AsyncNativeDispatcher._sweep."""
         for call in [call for call in link.queue if call.deadline <= now]:
             link.queue.remove(call)
             self._fail(call, _retry_of(call).on_expired(now).error)

@@ -15,7 +15,6 @@ from raftkv.client import lanes, requests
 from raftkv.client.results import KeyValue
 from raftkv.client.retry import WRITE
 from raftkv.client.take import AsyncTake
-from raftkv.client.verbs import AsyncWrites
 from raftkv.errors import AnswerDropped, DeadlineExceeded, RaftKVError
 from raftkv.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of
 from raftkv.units import Revision
@@ -88,10 +87,8 @@ class Call:
         return self.keys is None and (self.error is None or self.error.may_have_happened)
 
 
-class Taker(AsyncWrites):
+class Taker:
     """One client, with a lane for its takes."""
-
-    _write_kind = WRITE
 
     def __init__(self, world: "World", number: int) -> None:
         place = FIRST_PLACE + 2 * number
@@ -110,7 +107,7 @@ class Taker(AsyncWrites):
         window = min(lanes.LANE_WINDOW, world.knobs.limits.session_window)
         self._lane_client = SimClient(world, self.client.place + 1, window=window)
         self._lane_client.directory = self.client.directory
-        self._lane = lanes.Lane(lambda command, kind, _: Request(self._lane_client, command, kind), None)
+        self._lane = lanes.AsyncLane(lambda command, kind, _: Request(self._lane_client, command, kind))
         for _ in range(TASKS):
             self._think()
         self._break_connections()
@@ -137,7 +134,7 @@ class Taker(AsyncWrites):
         call = Call(random.choice((1, 2, 5)), random.random() < 0.3)
         self.calls.append(call)
         command = requests.take((), INBOX, call.limit, MOVED if call.is_move else None)
-        self._resume(call, SimTake(self, self._lane, command, inf, inf).run(reads_first=True))
+        self._resume(call, SimTake(self._submit, self._lane, command, WRITE, inf, inf).run(reads_first=True))
 
     def _on_put(self, answer: Answer | None, error: RaftKVError | None) -> None:
         # Puts count as progress, too: a take by transaction can lose against a nearer client for ever.

@@ -1,4 +1,4 @@
-"""Watches as a workload: the counterpart of client/watch.py on simulated connections, with the real protocol
+"""Watches as a workload: the counterpart of client/aio/watch.py on simulated connections, with the real protocol
 handler and hub.
 
 WatchState, MemberSelector and ClusterView are the client's own. A client has several watches on one connection. It
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 WATCHES: Final = 3  # of one client
 LOOK_US: Final = 150_000
-SILENCE_ATTEMPTS: Final = 3  # as in client/watch.py
+SILENCE_ATTEMPTS: Final = 3  # as in client/aio/watch.py
 QUEUE_EVENTS_MAX: Final = 6
 DEAF_CHANCE: Final = 0.1
 SLOW_CHANCE: Final = 0.3

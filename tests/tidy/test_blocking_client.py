@@ -1,5 +1,6 @@
 """The blocking classes are those that the asyncio source gives, and the list of methods is that of the client."""
 
+import shutil
 import subprocess
 import sys
 
@@ -11,3 +12,23 @@ def test_what_is_generated_is_current(project, script):
     command = [sys.executable, f"tools/{script}", "--check"]
     result = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=60)
     assert result.returncode == 0, result.stderr
+
+
+def test_the_folder_has_the_twins_and_nothing_else_wherever_their_sources_are(project, tmp_path):
+    def generate(*options):
+        command = [sys.executable, "tools/generate_blocking.py", *options]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+
+    shutil.copytree(project / "tools", tmp_path / "tools")
+    folder = tmp_path / "raftkv/client/blocking"
+    folder.mkdir(parents=True)
+    (tmp_path / "raftkv/adapter.py").write_text("\nclass SyncAdapter(): ...\n")
+    source = '"""`blocking/twin.py` is generated from this file."""\n\n\nasync def one():\n    return await two()\n'
+    (tmp_path / "raftkv/anywhere.py").write_text(source)
+    assert "twin.py is not current" in generate("--check").stderr
+    assert generate().returncode == 0
+    assert (folder / "twin.py").read_text().endswith("\ndef one():\n    return two()\n")
+    (folder / "written.py").write_text("")
+    refused = generate("--check")
+    assert refused.returncode == 1
+    assert refused.stderr == "raftkv/client/blocking/written.py is the twin of no module: move or delete it\n"

@@ -2,14 +2,15 @@
 
 from google.protobuf import descriptor_pool
 
-from raftkv.etcdpb import election_pb2, generate, kv_pb2, lock_pb2, rpc_pb2
+from raftkv.etcdpb import election_pb2, kv_pb2, lock_pb2, rpc_pb2
+from tools import generate_etcd_stubs as generate
 
 
 def test_the_committed_modules_are_current() -> None:
     made = generate.generate()
-    stale = [name for name, text in made.items() if (generate.HERE / name).read_text() != text]
+    stale = [name for name, text in made.items() if (generate.FOLDER / name).read_text() != text]
     assert not stale, f"run `make etcd-stubs`: {stale}"
-    assert {path.name for path in generate.HERE.glob("*_pb2.*")} == set(made), "modules of a .proto file that is gone"
+    assert {path.name for path in generate.FOLDER.glob("*_pb2.*")} == set(made), "modules of a .proto file that is gone"
 
 
 def test_field_numbers_that_clients_depend_on() -> None:

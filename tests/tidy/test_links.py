@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-FOLDERS = ("raftkv", "cli", "jepsen-like", "tests", "bench", "deploy", "examples", "docs")
+FOLDERS = ("raftkv", "cli", "jepsen-like", "tests", "bench", "deploy", "examples", "docs", "tools")
 PAGES = ("*.md", "docs/**/*.md", "bench/*.md", "tests/**/*.md")
 OF_USERS = {"raftkv.toml", "/etc/raftkv/raftkv.toml", "train.py"}
 """Files that exist on the machines of users only."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.extras import require_server
-from raftkv_cli.local_cluster import Layout, LocalCluster, Member, consecutive_ports, free_ports, load_layout
+from raftkv_cli.local_cluster import Layout, LocalCluster, MemberProcess, consecutive_ports, free_ports, load_layout
 from raftkv_cli.output import is_interactive
 from raftkv_cli.signals import SignalInbox
 from raftkv_cli.spec import Failed, Option, UsageError, Verb, integer_at_least
@@ -94,7 +94,7 @@ def announce(cluster: LocalCluster) -> None:
         announce_member(member)
 
 
-def announce_member(member: Member) -> None:
+def announce_member(member: MemberProcess) -> None:
     place = member.place
     print_line(f"{place.name} pid={member.pid} client={place.client} peer={place.peer}")
 
@@ -145,7 +145,7 @@ def not_ready_text(cluster: LocalCluster) -> str:
     return ", ".join(name for name in cluster.members if name not in ready)
 
 
-def report_exit(member: Member) -> None:
+def report_exit(member: MemberProcess) -> None:
     assert member.process is not None, "it was started"
     code = member.process.returncode
     ending = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"

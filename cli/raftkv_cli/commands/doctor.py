@@ -14,6 +14,8 @@ from raftkv_cli.spec import Option, UsageError, Verb
 if TYPE_CHECKING:
     from raftkv.daemon.storage.recovery import Survivor
 
+RECOVER = "Without such a majority, `raftkv recover` makes a new cluster of what is left"
+
 
 def run(call: Call) -> int:
     if "--data-dir" in call.options:
@@ -56,6 +58,8 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         from raftkv.daemon.storage.recovery import inspect_survivor
         from raftkv.limits import DEFAULT_LIMITS
         from raftkv.repairs import REPLACE_MEMBER, with_repair
+        from raftkv.wal.disk import RealDisk
+        from raftkv.wal.wal import Wal
     subject = str(path)
     if not path.is_dir():
         return subject, [Finding(PROBLEM, subject, "there is no such directory", "see the member's data_dir")], True
@@ -64,8 +68,6 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     except ConfigError as error:
         text, _, repair = error.message.rpartition("; ")
         return subject, [Finding(PROBLEM, subject, text, repair)], True
-    # A directory does not show whether another member has the data.
-    replace = f"keep the directory; only if `raftkv doctor` finds a healthy majority of the cluster, {REPLACE_MEMBER}"
     findings, membership = find_foreign_files(path), None
     findings += [
         Finding(NOTICE, subject, f"damage was found: {line}", "check the disk and the memory")
@@ -74,7 +76,7 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     try:
         membership = load_membership(path)
         if membership is None and any(path.glob("wal/*.wal")):
-            findings.append(Finding(PROBLEM, subject, "has a log but no member.json", replace))
+            findings.append(Finding(PROBLEM, subject, "has a log but no member.json", f"{REPLACE_MEMBER}. {RECOVER}"))
         elif membership is None:
             text = "has no member's data"
             findings.append(Finding(NOTICE, subject, text, "start the member with --initial-cluster or --join"))
@@ -90,10 +92,12 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
         text = f"in use by process {error.details['pid']}: its log was not read"
         findings.append(Finding(NOTICE, subject, text, "stop the member to have it checked"))
     except Corruption as error:
-        text, _, repair = error.message.partition(f": {REPLACE_MEMBER}")
-        text = error.details.get("found", text)
-        if membership is not None:
-            repair = f"start it: while others run, it repairs itself. Otherwise {replace}"
+        text = error.details.get("found") or error.message.partition(REPLACE_MEMBER)[0].partition("do not edit")[
+            0
+        ].rstrip(": ")
+        repair = f"{REPLACE_MEMBER}. {RECOVER}"
+        if membership is not None and Wal.exists(RealDisk(), str(path / "wal")):
+            repair = f"start it: it repairs itself if other members have the data. If it stops instead, {repair}"
         findings.append(Finding(PROBLEM, subject, text, repair))
     except RaftKVError as error:
         findings.append(Finding(PROBLEM, subject, error.message, ""))
@@ -103,10 +107,11 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
 
 
 def check_log(survivor: "Survivor", subject: str) -> list[Finding]:
-    """Damage that the member has met already, or that costs nothing. Other damage raises Corruption earlier."""
+    """What damage of the log has cost."""
     if survivor.lacks_entries:
         text = f"{survivor.log_damage or 'its log was damaged'}: it may lack entries behind index {survivor.last_index}"
-        return [Finding(PROBLEM, subject, text, "start it and the others: it votes again once a leader has sent them")]
+        repair = "start it and the others: it votes again once a leader has sent them. If it is the only voter, run `raftkv recover`"
+        return [Finding(PROBLEM, subject, text, repair)]
     if survivor.log_damage:
         text = f"{survivor.log_damage}; nothing is lost, because the store has those entries"
         return [Finding(NOTICE, subject, text, "start it: it writes a new log")]

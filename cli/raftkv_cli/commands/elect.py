@@ -6,8 +6,9 @@
 import os
 from functools import partial
 
-from raftkv.recipes.election import Election, Leader
-from raftkv.recipes.queue_entry import process_name
+from raftkv.client.blocking.election import Election
+from raftkv.recipes.election import Leader
+from raftkv.recipes.names import process_name
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holding import TTL_SECONDS, Holding

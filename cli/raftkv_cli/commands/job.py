@@ -14,10 +14,10 @@ from time import time
 from typing import Any
 
 from raftkv import Client
+from raftkv.client.blocking.jobs import JobClaim, Jobs
 from raftkv.errors import FencingTokenStale, JobNotFound
 from raftkv.recipes.job_model import Job
 from raftkv.recipes.job_reports import ENDING_SIGNALS
-from raftkv.recipes.jobs_blocking import JobClaim, Jobs
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.held_command import data_variables, is_runnable

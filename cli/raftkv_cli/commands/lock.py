@@ -6,9 +6,10 @@ Scripts rely on the exit codes: the command's own, 4 if the lock was not acquire
 from functools import partial
 from typing import Any
 
+from raftkv.client.blocking.lock import Lock
 from raftkv.errors import NotAcquired, RaftKVError
-from raftkv.recipes.lock import Holder, Lock
-from raftkv.recipes.queue_entry import process_name
+from raftkv.recipes.lock import Holder
+from raftkv.recipes.names import process_name
 from raftkv_cli.call import Call
 from raftkv_cli.connect import login
 from raftkv_cli.console import answers, queue_times

@@ -7,13 +7,13 @@ import re
 from functools import partial
 from typing import Any, Iterator, Mapping
 
+from raftkv.client.blocking.pool import Grant
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.recipes.client_protocol import blocking, run
 from raftkv.recipes.pool import PoolRequest, list_pools, list_requests
-from raftkv.recipes.pool_blocking import Grant
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
-from raftkv_cli.held_command import TimeLimit, hold_until_signal
+from raftkv_cli.held_command import hold_until_signal
 from raftkv_cli.holding import GRACE_SECONDS, TTL_SECONDS, grace_option, run_command, ttl_option
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import (
@@ -28,6 +28,7 @@ from raftkv_cli.spec import (
     positive_seconds,
     split_list,
 )
+from raftkv_cli.time_limit import TimeLimit
 from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
 
 MARGIN_SECONDS = 1.0

@@ -7,12 +7,13 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Sequence
 
-from raftkv.client.client_blocking import Client
 from raftkv.client.options import tls_of
 from raftkv.client.tls import Tls
 from raftkv.errors import Corruption, RaftKVError, UserEmpty
+from raftkv.recipes.threads_client import Client
 from raftkv_cli.call import Call
 from raftkv_cli.extras import names_missing_package
+from raftkv_cli.output import write_message
 from raftkv_cli.parse import GLOBAL_OPTIONS
 from raftkv_cli.spec import Failed, Option, UsageError, Verb
 
@@ -46,6 +47,8 @@ def run(call: Call) -> None:
     refuse_if_running(survivor, given_tls(call))
     if not call.flag("--yes"):
         confirm(survivor, path, keep_users, keep_log)
+    elif survivor.lacks_entries:
+        write_message(call.verb, f"the log is damaged: acknowledged writes behind index {survivor.last_index} are lost")
     report(call, recovery.recover(path, DEFAULT_LIMITS, keep_users=keep_users, keep_log=keep_log))
 
 
@@ -163,7 +166,7 @@ VERB = Verb(
     options=(
         Option("--data-dir", "data directory of the remaining member; required", "DIR"),
         Option("--without-users", "leave out users and roles, and disable authentication: when no root can log in"),
-        Option("--without-log", "use only what the store has: when the log is damaged"),
+        Option("--without-log", "use only what the store has: when the log is missing or cannot be read"),
         Option("--yes", "do not ask for confirmation"),
         *(option for option in GLOBAL_OPTIONS if option.name in TLS_OPTIONS),
     ),

@@ -3,7 +3,7 @@
 The exit codes are those of `raftkv lock`: the command's own, 4 if the semaphore was not acquired, 1 if it was lost.
 """
 
-from raftkv.recipes.queue_entry import process_name
+from raftkv.recipes.names import process_name
 from raftkv.recipes.semaphore import Entry
 from raftkv_cli.call import Call
 from raftkv_cli.holding import TTL_SECONDS, Holding

@@ -4,7 +4,6 @@
 raftkv[server].
 """
 
-import hashlib
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +19,7 @@ from raftkv_cli.output import is_terminal, write_bytes, write_message
 from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, age
 
 CONNECTION_LIFETIME_SECONDS = 7 * 86_400
+BARE_SECONDS_MIN = 3600
 PROGRESS_SECONDS = 0.25
 STEPS = {"copy": "the member copies and verifies its store", "download": "downloading"}
 
@@ -28,12 +28,18 @@ def run(call: Call) -> None:
     handler = ACTIONS.get(call.arguments["ACTION"])
     if handler is None:
         raise UsageError(f"{call.arguments['ACTION']!r} is not one of {', '.join(ACTIONS)}")
+    for option, action in ACTION_OF_OPTION.items():
+        if option in call.options and action != call.arguments["ACTION"]:
+            raise UsageError(f"{option} is an option of `snapshot {action}`")
+    if not call.arguments["FILE"]:
+        raise UsageError("FILE is empty")
     with names_missing_package("raftkv snapshot"):
         handler(call)
 
 
 def save(call: Call) -> None:
     from raftkv.store.backup import BackupWriter
+    from raftkv.wire.backup import TRAILER_BYTES
     from raftkv_cli import backup_folder
 
     require_raftkv(call.settings, "snapshot save", "`etcdctl snapshot save`")
@@ -47,13 +53,16 @@ def save(call: Call) -> None:
         raise UsageError("--keep needs a folder of backups in the place of FILE")
     if path == "-" and sys.stdout.isatty():
         raise UsageError("a backup is not printed on a terminal: redirect the output, or name a file")
-    writer = OutputWriter() if path == "-" else BackupWriter(path)
-    try:
-        made = fetch(call, writer.write, writer.restart if isinstance(writer, BackupWriter) else None)
-        writer.finish()
-    except BaseException:
-        writer.abandon()
-        raise
+    if path == "-":
+        made = fetch(call, write_bytes, None)  # what ends too early lacks the checksum at its end, and is refused later
+    else:
+        writer = BackupWriter(path)
+        try:
+            made = fetch(call, writer.write, writer.restart)
+            writer.finish()
+        except BaseException:
+            writer.abandon()
+            raise
     if is_stale:
         write_message(
             call.verb,
@@ -61,12 +70,21 @@ def save(call: Call) -> None:
         )
     if path == "-":
         return
-    printable = {key: made[key] for key in ("revision", "index", "size_bytes", "cluster_name", "endpoint", "stale")}
-    call.show({"file": path, **printable}, f"{path}: revision {made['revision']}, {made['size_bytes']} bytes")
-    if "--keep" in call.options:
-        kept = backup_folder.delete_expired(Path(path), made["cluster_id"], made["revision"], call.seconds("--keep"))
-        for file, reason in kept.items():
-            write_message(call.verb, f"{file.name} is older than --keep, but stays: {reason}")
+    size_bytes = made["size_bytes"] - TRAILER_BYTES  # that of the store, as `status` shows it
+    document = {"file": path, "revision": made["revision"], "index": made["index"], "size_bytes": size_bytes}
+    document |= {key: made[key] for key in ("cluster_name", "endpoint", "stale")}
+    deleted: list[Path] = []
+    try:
+        if "--keep" in call.options:
+            keep_seconds = call.seconds("--keep")
+            kept = backup_folder.delete_expired(
+                Path(path), made["cluster_id"], made["revision"], keep_seconds, deleted.append
+            )
+            for file, reason in kept.items():
+                write_message(call.verb, f"{file.name} is older than --keep, but stays: {reason}")
+    finally:  # the backup is good even if an old one cannot be deleted
+        lines = [f"{path}: revision {made['revision']}, {size_bytes} bytes", *(f"deleted {file}" for file in deleted)]
+        call.show({**document, "deleted": list(map(str, deleted))}, lines)
 
 
 def fetch(call: Call, write: Callable[[bytes], None], restart: Callable[[], None] | None) -> Mapping[str, Any]:
@@ -110,31 +128,12 @@ class ProgressLine:
         self._width = len(text)
 
 
-class OutputWriter:
-    """Writes a backup to standard output. What ends too early lacks the checksum at its end, and is refused later."""
-
-    def __init__(self) -> None:
-        self._hash = hashlib.sha256()
-        self._size_bytes = 0
-
-    def write(self, data: bytes) -> None:
-        write_bytes(data)
-        self._hash.update(data)
-        self._size_bytes += len(data)
-
-    def finish(self) -> None:
-        from raftkv.store.backup import trailer
-
-        write_bytes(trailer(self._size_bytes, self._hash.digest()))
-
-    def abandon(self) -> None:
-        """What is written cannot be taken back."""
-
-
 def status(call: Call) -> None:
     from raftkv.store.backup import inspect
 
     info = inspect(existing_file(call.arguments["FILE"]))
+    if not info.has_checksum:
+        write_message(call.verb, "this file has no checksum, so a changed value in it cannot be noticed")
     document: dict[str, Any] = {
         "revision": info.revision,
         "records": info.records,
@@ -193,6 +192,18 @@ def existing_file(path: str) -> str:
     return path
 
 
+def keeping_time(text: str) -> float:
+    """Converts the value of --keep. Other tools take a number of backups there; here that would leave only the new one."""
+    seconds = age(text)
+    if text[-1].isdigit() and seconds < BARE_SECONDS_MIN:
+        raise ValueError(f"is a time, not a number of backups: add a unit, as in {text}d or {text}h")
+    return seconds
+
+
+ACTION_OF_OPTION = {
+    **dict.fromkeys(("--keep", "--stale"), "save"),
+    **dict.fromkeys(("--data-dir", "--replace", "--name", "--without-users"), "restore"),
+}
 ACTIONS = {"save": save, "status": status, "restore": restore}
 
 VERB = Verb(
@@ -205,7 +216,7 @@ VERB = Verb(
     run=run,
     arguments=(Argument("ACTION", f"one of {', '.join(ACTIONS)}"), Argument("FILE", "the backup file")),
     options=(
-        Option("--keep", "save, into a folder: then delete backups that are older", "TIME", convert=age),
+        Option("--keep", "save, into a folder: then delete backups that are older", "TIME", convert=keeping_time),
         Option("--stale", "save: in an emergency, take what a member has, although no quorum confirms it"),
         Option("--data-dir", "restore: the new data directory; must be empty or not exist", "DIR"),
         Option("--replace", "restore: the directory may have a member's data; it is kept aside"),

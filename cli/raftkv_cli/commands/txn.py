@@ -65,11 +65,15 @@ def comparison(item: Comparison) -> client_txn.Compare:
     return RESULTS[item.result](TARGETS[item.target](item.key), item.operand)
 
 
+def range_end_of(item: Operation) -> bytes:
+    return prefix_range_end(item.key) if item.prefix else item.range_end
+
+
 def operation(item: Operation) -> client_txn.Operation:
     if item.verb == "put":
         return client_txn.Put(item.key, item.value)
     if item.verb == "del":
-        return client_txn.Delete(item.key, prefix_range_end(item.key) if item.prefix else item.range_end)
+        return client_txn.Delete(item.key, range_end_of(item))
     assert item.verb == "get"
     return client_txn.Range(prefix=item.key) if item.prefix else client_txn.Range(item.key, item.range_end or None)
 
@@ -82,7 +86,7 @@ def with_whole_ranges(call: Call, branch: Sequence[Operation], result: TxnResult
         if not isinstance(response, RangeResult) or not response.more:
             continue
         if reads_only:
-            range_end = operation(item).command[3]
+            range_end = range_end_of(item)
             rest = call.client.range(response.kvs[-1].key + b"\0", range_end, revision=result.revision)
             responses[number] = response._replace(kvs=response.kvs + rest.kvs, more=False)
         else:  # nobody can read what was there between two operations

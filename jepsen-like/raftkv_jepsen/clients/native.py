@@ -8,7 +8,7 @@ from typing import Any, AsyncIterator, Final, Mapping, Sequence
 
 import raftkv
 from raftkv.client import requests
-from raftkv.client.client import Dispatcher
+from raftkv.client.aio.dispatcher import AsyncNativeDispatcher
 from raftkv.client.endpoints import ClusterView, parse_endpoints
 from raftkv.client.options import Options
 from raftkv.client.results import RangeResult, key_value_or_none
@@ -60,7 +60,7 @@ class NativeClient:
         self._endpoints = list(endpoints)
         self._addresses = addresses
         self._cluster_name = cluster_name
-        self._pinned: Dispatcher | None = None
+        self._pinned: AsyncNativeDispatcher | None = None
 
     async def close(self) -> None:
         await self._kv.close()
@@ -68,10 +68,10 @@ class NativeClient:
         if self._pinned is not None:
             await self._pinned.close()
 
-    def _pinning(self) -> Dispatcher:
+    def _pinning(self) -> AsyncNativeDispatcher:
         if self._pinned is None:
             options = Options(self._cluster_name, PINNED_TIMEOUT_S, PINNED_TIMEOUT_S / 3, False, login=self._login)
-            self._pinned = Dispatcher(ClusterView(parse_endpoints(self._endpoints)), options)
+            self._pinned = AsyncNativeDispatcher(ClusterView(parse_endpoints(self._endpoints)), options)
         return self._pinned
 
     async def get(self, key: str, *, node: str = "") -> Held | None:

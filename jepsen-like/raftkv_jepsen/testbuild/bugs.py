@@ -8,7 +8,7 @@ from typing import Any, Callable, Final, Sequence, cast
 
 from raftkv.daemon.etcd import election
 from raftkv.recipes import lock, semaphore
-from raftkv.recipes.queue_entry import wait_keys
+from raftkv.recipes.waiting import wait_keys
 from raftkv.replica.groups import Group
 from raftkv.replica.lessor import Lessor
 from raftkv.replica.reads import ReadExecutor

@@ -1,1 +1,1 @@
-"""The native protocol, and the budgets that all protocols of the client port share. The others are in daemon/http and daemon/etcd."""
+"""What all protocols share: the LocalApi (local.py), admin requests and budgets. Also the native protocol."""

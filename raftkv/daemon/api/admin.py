@@ -4,14 +4,12 @@ Each handler checks the shape of its command and calls `done` once with the answ
 a row in HANDLERS.
 """
 
-from typing import Any, Callable, Final, NamedTuple, Protocol, TypeAlias
+from typing import Callable, Final, NamedTuple, TypeAlias
 
-from raftkv.daemon.auth.authenticator import Authenticator
-from raftkv.daemon.storage.backups import PIECE_BYTES_MAX, Backups
-from raftkv.daemon.storage.defrag import Defragmentation
+from raftkv.daemon.api.local import LocalApi
+from raftkv.daemon.storage.backups import PIECE_BYTES_MAX
 from raftkv.errors import DeadlineExceeded, InvalidRequest, Overloaded, ProtocolError, RaftKVError
 from raftkv.replica.reconfiguration import read_request
-from raftkv.replica.service import Service
 from raftkv.units import Milliseconds
 from raftkv.wire.commands import OK, Answer, Command, failure
 from raftkv.wire.identity import Caller
@@ -38,23 +36,6 @@ def answer_bytes(command: Command) -> int:
     return max(0, min(command[3], PIECE_BYTES_MAX))
 
 
-class MemberAdmin(Protocol):
-    """What the protocol handlers need of the member besides the service (daemon/member.py)."""
-
-    cluster_name: str
-    authenticator: Authenticator
-    backups: Backups
-    defragmentation: Defragmentation
-
-    def hello(self) -> dict[str, Any]: ...
-
-    def status(self) -> dict[str, Any]: ...
-
-    def members(self) -> list[dict[str, Any]]: ...
-
-    def move_leader(self, target: str, done: Done) -> None: ...
-
-
 class AdminRequest(NamedTuple):
     """One command of HANDLERS. `timeout_ms` 0: none. `is_abandoned` says whether its client has gone."""
 
@@ -63,82 +44,83 @@ class AdminRequest(NamedTuple):
     done: Done
     caller: Caller
     is_abandoned: Callable[[], bool]
+    # The same after the answer. etcd's streams do not need it: they close their backups themselves.
+    is_disconnected: Callable[[], bool] = lambda: False
 
 
-def handle_admin_request(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+def handle_admin_request(api: LocalApi, request: AdminRequest) -> None:
     """Carry out the request if its caller has the permission. Raises ProtocolError for a malformed command."""
     operation = request.command[0]
     # A ping reveals nothing. Without a store nobody can log in, and the status has only what is public.
-    is_public = operation == PING or (operation == STATUS and service.no_store is not None)
-    if service.access.is_on and not is_public:
+    is_public = operation == PING or (operation == STATUS and api.service.no_store is not None)
+    if api.service.access.is_on and not is_public:
         try:
-            service.access.check(request.command, *request.caller)
+            api.service.access.check(request.command, *request.caller)
         except RaftKVError as error:
             request.done(failure(error))
             return
-    HANDLERS[operation](member, service, request)
+    HANDLERS[operation](api, request)
 
 
-def _ping(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+def _ping(api: LocalApi, request: AdminRequest) -> None:
     request.done([OK])
 
 
-def _status(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
-    request.done([OK, member.status()])
+def _status(api: LocalApi, request: AdminRequest) -> None:
+    request.done([OK, api.view.status()])
 
 
-def _members(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
-    request.done([OK, member.members()])
+def _members(api: LocalApi, request: AdminRequest) -> None:
+    request.done([OK, api.view.members()])
 
 
-def _move_leader(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+def _move_leader(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
     if len(command) != 2 or type(command[1]) is not str:
         raise ProtocolError("MOVE_LEADER needs the name of a member")
-    member.move_leader(command[1], request.done)
+    api.move_leader(command[1], request.done)
 
 
-def _change_members(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+def _change_members(api: LocalApi, request: AdminRequest) -> None:
     try:
         change = read_request(request.command[1] if len(request.command) == 2 else None)
     except InvalidRequest as error:
         request.done(failure(error))
         return
-    service.change_members(change, request.done, request.timeout_ms)
+    api.service.change_members(change, request.done, request.timeout_ms)
 
 
-def _open_backup(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+def _open_backup(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
     options = command[1] if len(command) == 2 else {}
     if len(command) > 2 or type(options) is not dict or type(is_stale := options.get("stale", False)) is not bool:
         raise ProtocolError("BACKUP_OPEN takes a mapping of options, in which `stale` is true or false")
-    deadline_ms = service.deadline(request.timeout_ms)
+    deadline_ms = api.service.deadline(request.timeout_ms)
 
     def begin(refusal: RaftKVError | None) -> None:
         if refusal is not None:
             request.done(failure(refusal))
             return
         try:
-            backup_id = member.backups.open(is_stale=is_stale)
+            backup_id = api.backups.open(is_stale=is_stale)
         except Overloaded as error:
             request.done(failure(error))
         else:
             # Clients that send no options expect no reports of progress.
-            _await_copy(member, service, request, backup_id, deadline_ms, reports_progress=len(command) == 2)
+            _await_copy(api, request, backup_id, deadline_ms, reports_progress=len(command) == 2)
 
-    service.confirm_backup(begin, stale=is_stale)
+    api.service.confirm_backup(begin, stale=is_stale)
 
 
-def _wait_for_backup(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+def _wait_for_backup(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
     if len(command) != 2 or type(command[1]) is not int:
         raise ProtocolError("BACKUP_WAIT needs an id")
-    _await_copy(member, service, request, command[1], service.deadline(request.timeout_ms), reports_progress=True)
+    _await_copy(api, request, command[1], api.service.deadline(request.timeout_ms), reports_progress=True)
 
 
 def _await_copy(
-    member: MemberAdmin,
-    service: Service,
+    api: LocalApi,
     request: AdminRequest,
     backup_id: int,
     deadline_ms: Milliseconds,
@@ -147,40 +129,43 @@ def _await_copy(
 ) -> None:
     """Answer the request when the store is copied, or with the next report of progress."""
 
+    api.backups.note_client(backup_id, request.is_disconnected)
+
     def on_report(answer: Answer) -> None:
         if answer[0] != OK:
             request.done(answer)
-        elif request.is_abandoned() or service.now_ms >= deadline_ms:
-            member.backups.close(backup_id)  # nobody will download it, and the client may not even know its id
+        elif request.is_abandoned() or api.service.now_ms >= deadline_ms:
+            api.backups.close(backup_id)  # nobody will download it, and the client may not even know its id
             request.done(failure(DeadlineExceeded("the store was not copied within the timeout of the request")))
         elif reports_progress or "size_bytes" in answer[1]:
             request.done(answer)
         else:
-            member.backups.wait(backup_id, on_report)
+            api.backups.wait(backup_id, on_report)
 
-    member.backups.wait(backup_id, on_report)
+    api.backups.wait(backup_id, on_report)
 
 
-def _read_backup(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+def _read_backup(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
     if len(command) != 4 or not all(type(item) is int and item >= 0 for item in command[1:]):
         raise ProtocolError("BACKUP_READ needs id, offset and size")
-    member.backups.read(command[1], command[2], command[3], request.done)
+    api.backups.note_client(command[1], request.is_disconnected)
+    api.backups.read(command[1], command[2], command[3], request.done)
 
 
-def _close_backup(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
+def _close_backup(api: LocalApi, request: AdminRequest) -> None:
     command = request.command
     if len(command) != 2 or type(command[1]) is not int:
         raise ProtocolError("BACKUP_CLOSE needs an id")
-    member.backups.close(command[1])
+    api.backups.close(command[1])
     request.done([OK])
 
 
-def _defragment(member: MemberAdmin, service: Service, request: AdminRequest) -> None:
-    member.defragmentation.start(request.done)
+def _defragment(api: LocalApi, request: AdminRequest) -> None:
+    api.defragmentation.start(request.done)
 
 
-HANDLERS: Final[dict[int, Callable[[MemberAdmin, Service, AdminRequest], None]]] = {
+HANDLERS: Final[dict[int, Callable[[LocalApi, AdminRequest], None]]] = {
     PING: _ping,
     STATUS: _status,
     MEMBERS: _members,

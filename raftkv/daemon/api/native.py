@@ -12,9 +12,10 @@ from typing import Any, Callable, Final, Sequence, cast
 
 import msgpack
 
-from raftkv.daemon.api.admin import HANDLERS, AdminRequest, MemberAdmin, answer_bytes, handle_admin_request
+from raftkv.daemon.api.admin import HANDLERS, AdminRequest, answer_bytes, handle_admin_request
 from raftkv.daemon.api.answer_budget import AnswerBudget, AnswerHolder
 from raftkv.daemon.api.buffer_budget import SMALL_BYTES, BufferBudget, BufferingConnection
+from raftkv.daemon.api.local import LocalApi
 from raftkv.daemon.api.native_watch import WATCHING, NativeWatches
 from raftkv.daemon.api.request_part import RequestPart, end_of_requests
 from raftkv.daemon.api.request_turns import RequestTurns
@@ -30,7 +31,6 @@ from raftkv.errors import (
 from raftkv.limits import Limits
 from raftkv.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
 from raftkv.replica.reads import LARGE_ANSWER_BYTES
-from raftkv.replica.service import Service
 from raftkv.store.watch.waits import WaitAnswer
 from raftkv.transport.socket_write import socket_of, write_now
 from raftkv.transport.tls import names_of
@@ -136,11 +136,10 @@ class RequestBuffers:
 class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     """One client connection, from the preface on. The ResponseSink of its groups."""
 
-    def __init__(
-        self, service: Service, member: MemberAdmin, limits: Limits, buffers: RequestBuffers | None = None
-    ) -> None:
-        self._service = service
-        self._member = member
+    def __init__(self, api: LocalApi, limits: Limits, buffers: RequestBuffers | None = None) -> None:
+        """`limits`: those of the native protocol, which allows smaller values than `api.limits`."""
+        self._api = api
+        self._service = api.service
         self._limits = limits
         self._key_bytes_max = limits.key_bytes_max
         self._plain_value_bytes_max = plain_value_bytes_max(limits)
@@ -176,7 +175,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._transport = stream
         self._descriptor = socket_of(stream)
         if certificate_name := names_of(stream)[0]:
-            self._caller = self._member.authenticator.caller_of_certificate(certificate_name)
+            self._caller = self._api.authenticator.caller_of_certificate(certificate_name)
         stream.set_write_buffer_limits(high=self._limits.connection_write_buffer_bytes_max)
         self._timer = asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._close)
 
@@ -408,7 +407,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             try:
                 validate(command, self._limits)
                 if command[0] == AUTH_ENABLE:
-                    self._member.authenticator.check_peers()
+                    self._api.authenticator.check_peers()
             except RaftKVError as error:
                 self._answer_now(request_id, failure(error))
                 return
@@ -443,8 +442,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._in_flight += 1
             self._in_flight_bytes += size_bytes
             done: Callable[[Answer], None] = partial(self._on_admin_answer, request_id, size_bytes)
-            request = AdminRequest(command, timeout_ms, done, self._caller, self._is_lost)
-            handle_admin_request(self._member, self._service, request)
+            request = AdminRequest(command, timeout_ms, done, self._caller, self._is_lost, self._is_lost)
+            handle_admin_request(self._api, request)
         elif operation == AUTHENTICATE:
             self._receive_login(request_id, command)
         elif operation == FORWARD:
@@ -494,7 +493,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._caller = found
             self._answer_now(request_id, [OK, found.auth_revision])
 
-        self._member.authenticator.begin_login(command[1], command[2], done)
+        self._api.authenticator.begin_login(command[1], command[2], done)
 
     def _receive_ack(self, command: Command) -> None:
         if len(command) != 3 or type(command[1]) is not int or type(command[2]) is not bool:
@@ -517,7 +516,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 if inner[0] not in CLIENT_WRITES:
                     raise InvalidRequest("FORWARD accepts only writes: any member answers reads")
                 if inner[0] == AUTH_ENABLE:
-                    self._member.authenticator.check_peers()
+                    self._api.authenticator.check_peers()
         except RaftKVError as error:
             self._answer_now(request_id, failure(error))
             return
@@ -544,10 +543,10 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if options.get("protocol") != PROTOCOL_VERSION:
             raise ProtocolError(f"this member speaks protocol {PROTOCOL_VERSION}, not {options.get('protocol')!r}")
         wanted = options.get("cluster_name")
-        if wanted is not None and wanted != self._member.cluster_name:
+        if wanted is not None and wanted != self._api.cluster_name:
             error = ClusterMismatch(
-                f"the client wants cluster {wanted!r}, this is {self._member.cluster_name!r}",
-                details={"wanted": str(wanted), "actual": self._member.cluster_name},
+                f"the client wants cluster {wanted!r}, this is {self._api.cluster_name!r}",
+                details={"wanted": str(wanted), "actual": self._api.cluster_name},
             )
             self._answer_now(request_id, failure(error))
             self._close()
@@ -556,7 +555,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._session = options.get("session")
         self._has_greeted = True
         self._cancel_timer()
-        self._answer_now(request_id, [OK, self._member.hello()])
+        self._answer_now(request_id, [OK, self._api.view.hello()])
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

@@ -14,10 +14,11 @@ from raftkv.replica.service import Service
 from raftkv.replica.watch_service import Batch, Waiter
 from raftkv.store.watch.waits import WaitAnswer
 from raftkv.units import Milliseconds, Revision
+from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, failure
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS, new_packer
-from raftkv.wire.watching import UNTIL_EXISTS, check_wait, check_watch
+from raftkv.wire.watching import check_wait, check_watch
 
 WATCHING: Final = frozenset({WATCH_CREATE, WATCH_CANCEL, WATCH_PROGRESS, WAIT, WAIT_VALUES})
 ENCODING: Final = "native"  # key of the packed events in Batch.encoded
@@ -161,7 +162,7 @@ def _wait_for_all(prefix: bytes, names: bytes, limits: Limits) -> Command:
     parts = names.split(b"\0", limits.wait_keys_max)
     if len(prefix) * len(parts) + len(names) > limits.request_bytes_max:
         raise RequestTooLarge(f"the keys have more than {limits.request_bytes_max} bytes (request_bytes_max)")
-    command = [WAIT, UNTIL_EXISTS, True, [prefix + name for name in parts], 0]
+    command = builders.wait_until_all_exist([prefix + name for name in parts])
     check_wait(command, limits)
     return command
 

@@ -27,9 +27,9 @@ from raftkv.replica.service import Service
 from raftkv.replica.watch_service import BARRIER
 from raftkv.store.store import Store
 from raftkv.units import Milliseconds
+from raftkv.wire import builders
 from raftkv.wire.identity import ANONYMOUS, NEVER_OUTDATED, Caller
 from raftkv.wire.passwords import PASSWORD_BYTES_MAX, hash_password
-from raftkv.wire.users import ISSUE_TOKEN
 
 log = logging.getLogger("raftkv.authn")
 
@@ -148,7 +148,7 @@ class Authenticator:
         """Verify a password and issue a token that is valid on every member. Raises like `log_in`."""
         caller = await self.log_in(name, password)
         token = draw_token()
-        command = [ISSUE_TOKEN, 0, caller.user, caller.auth_revision, digest_of(token)]
+        command = builders.issue_token(caller.user, caller.auth_revision, digest_of(token))
         await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)
         await self._catch_up()
         return f"{token}.{self._holder.store.applied_index}"

@@ -7,18 +7,16 @@ import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from codecs import getincrementaldecoder
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Iterable, Mapping, TypeAlias
+from typing import Any, Final, Iterable, Mapping, TypeAlias
 
+from raftkv.daemon.console.state import ConsoleState
 from raftkv.daemon.member_client import MemberClient
 from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv.printable import printable
 from raftkv.replica.service import Service
 from raftkv.units import Revision
-from raftkv.wire.commands import RANGE
+from raftkv.wire import builders
 from raftkv.wire.identity import Caller
-
-if TYPE_CHECKING:
-    from raftkv.daemon.console.server import Console
 
 Json: TypeAlias = dict[str, Any]
 
@@ -30,10 +28,10 @@ ALL_KEYS: Final = b"\0", b"\0"  # start and end of the range of all keys
 
 
 @dataclass(slots=True)
-class Call:
+class RouteCall:
     """`kv` reads the state that is applied here. That includes all acknowledged writes, unless the call is `is_stale`."""
 
-    console: "Console"
+    console: ConsoleState
     caller: Caller
     query: Mapping[str, str]
     body: Json
@@ -69,7 +67,7 @@ class Call:
 def may_read(service: Service, caller: Caller, key: bytes, range_end: bytes = b"") -> bool:
     """Whether the user may read the key, or the range up to `range_end`."""
     try:
-        service.access.check([RANGE, 0, key, range_end, 0, 0, 0, 0, 0, 0, 0, 0], *caller)
+        service.access.check(builders.range_(key, range_end), *caller)
     except RaftKVError:
         return False
     return True

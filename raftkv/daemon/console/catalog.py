@@ -12,14 +12,14 @@ from bisect import bisect_left, bisect_right, insort
 from contextlib import suppress
 from typing import Callable, Final, Iterator, NamedTuple, TypeAlias
 
+from raftkv.daemon.api.local import LocalApi
 from raftkv.daemon.etcd.event_waiter import EventWaiter, WatchInterrupted
-from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import Compacted, RaftKVError
 from raftkv.units import Revision
 from raftkv.wire.identity import MEMBER
 from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.daemon.console.catalog")
 
 LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"  # what the events of the console are about
 
@@ -30,7 +30,7 @@ PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
 
-# The last part of the key of a holder or a waiter: its lease, a random number, and a mark (recipes/queue_entry.py).
+# The last part of the key of a holder or a waiter: its lease, a random number, and a mark (recipes/key_queue.py).
 # In a double barrier the number of participants follows instead.
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
@@ -59,8 +59,8 @@ class Name(NamedTuple):
 class Catalog:
     """The names that are in use."""
 
-    def __init__(self, server: EtcdServer) -> None:
-        self._server = server
+    def __init__(self, api: LocalApi) -> None:
+        self._api = api
         self._owners: dict[bytes, Name] = {}  # by key
         self._counts: dict[Name, int] = {}
         self._bells: set[bytes] = set()  # a key of each queue that comes before those of its workers
@@ -113,7 +113,7 @@ class Catalog:
 
     @property
     def _is_used(self) -> bool:
-        if self._server.view.is_closing:
+        if self._api.view.is_closing:
             return False
         return bool(self._listeners) or asyncio.get_running_loop().time() - self._used_at < IDLE_S
 
@@ -123,7 +123,7 @@ class Catalog:
                 try:
                     if self._search is None:
                         # Changes during the search may be missing in it, so `_follow` begins with them.
-                        self._revision = self._server.view.revision
+                        self._revision = self._api.view.revision
                         self._search = asyncio.get_running_loop().create_task(self._find_all())
                     await self._follow()
                 except Compacted:
@@ -155,14 +155,14 @@ class Catalog:
 
     async def _find_locks(self) -> None:
         """Add the names of all keys that have a lease."""
-        leases = self._server.view.leases
+        leases = self._api.view.leases
         held = (lease.keys for lease_id in leases if (lease := leases.get(lease_id)) is not None)
         keys = [key for each in held for key in each if not key.startswith(_NO_NAMES)]
         of_queues = (key.rpartition(b"/")[0] for key in keys if b"/c/" in key or b"/idle/" in key)
         workers = map(_WORKER.fullmatch, of_queues)
         for queue in {worker[1] for worker in workers if worker is not None}:
             for last in _QUEUE_KEYS:
-                if await self._server.view.has_key(queue + last):
+                if await self._api.view.has_key(queue + last):
                     self._add(queue + last)
             await asyncio.sleep(0)
         for number, key in enumerate(keys, 1):
@@ -174,7 +174,7 @@ class Catalog:
         """Add the names of queues, which may have no worker, and so no lease."""
         start: bytes | None = b"\0"
         while start is not None:
-            keys, start = await self._server.view.list_keys(start)
+            keys, start = await self._api.view.list_keys(start)
             for key in keys:
                 if key.endswith(_QUEUE_KEYS):
                     self._add(key)
@@ -182,7 +182,7 @@ class Catalog:
 
     async def _follow(self) -> None:
         """Apply the changes, until nobody looks any more. Raises RaftKVError."""
-        async with EventWaiter(self._server, MEMBER) as waiter:
+        async with EventWaiter(self._api, MEMBER) as waiter:
             waiter.watch(b"\0", b"\0", self._revision + 1)
             while self._is_used:
                 try:
@@ -224,7 +224,7 @@ class Catalog:
         if last == b"bell":
             self._bells.add(parent)
         found = _ENTRY.fullmatch(last)
-        lease = None if found is None else self._server.view.leases.get(int(found[1], 16))
+        lease = None if found is None else self._api.view.leases.get(int(found[1], 16))
         if found is None or lease is None or key not in lease.keys:
             return None
         if found[2]:

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from raftkv.client.diagnosis import PROBLEM, UNREACHABLE, Finding, diagnose
 from raftkv.client.results import member as member_of
-from raftkv.daemon.console.call import Call, Json
+from raftkv.daemon.console.call import Json, RouteCall
 from raftkv.daemon.metrics.recent import STEP_S, STEPS_KEPT
 from raftkv.daemon.observe.member_reports import MemberReport
 from raftkv.errors import InvalidRequest
@@ -22,10 +22,10 @@ _CURRENT_S: Final = 60
 DELAY_S: Final = 1  # so long after the end of a step all members have measured it
 
 
-async def show(call: Call) -> Json:
+async def show(call: RouteCall) -> Json:
     """Every member, as it reports itself, and the findings of `raftkv doctor`."""
     check_status_permission(call)
-    view = call.console.server.view
+    view = call.console.api.view
     reports = await call.console.reports.collect()
     members = [member for member in view.members() if member["id"] in reports]
     members.sort(key=lambda member: (member["name"], member["id"]))
@@ -48,9 +48,9 @@ async def show(call: Call) -> Json:
     }
 
 
-def check_status_permission(call: Call) -> None:
+def check_status_permission(call: RouteCall) -> None:
     """Raises a RaftKVError if the user may not see the status."""
-    access = call.console.server.service.access
+    access = call.console.api.service.access
     for command in ([STATUS], [MEMBERS]):
         access.check(command, *call.caller)
 
@@ -103,7 +103,7 @@ def _problem(finding: Finding, names: set[Any]) -> Json:
     }
 
 
-async def charts(call: Call) -> Json:
+async def charts(call: RouteCall) -> Json:
     """The rates and latencies of every member, on a common time axis."""
     check_status_permission(call)
     text = call.query.get("seconds", str(_SECONDS_MAX))
@@ -117,7 +117,7 @@ async def charts(call: Call) -> Json:
         "end": end * STEP_S,
         "members": {
             member["name"]: _series(report.figures.get("samples", ()), end - steps, steps)
-            for member in call.console.server.view.members()
+            for member in call.console.api.view.members()
             if (report := reports.get(member["id"])) is not None
         },
     }

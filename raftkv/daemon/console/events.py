@@ -6,23 +6,21 @@
 import asyncio
 import json
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, Iterator, Protocol
+from typing import Any, Final, Iterator, Protocol
 
 from aiohttp import web
 
 from raftkv.daemon.console.call import from_id, may_read, readable, to_id
 from raftkv.daemon.console.catalog import JOBS, LOCKS, POOLS, TRAINING
 from raftkv.daemon.console.responses import HEADERS, NOT_STORED
+from raftkv.daemon.console.state import ConsoleState
 from raftkv.daemon.http.cors import SERVER
 from raftkv.errors import AuthOldRevision, InvalidRequest, Overloaded, PermissionDenied, RaftKVError, UserEmpty
 from raftkv.replica.watch_service import Batch
 from raftkv.units import Revision
+from raftkv.wire import builders
 from raftkv.wire.commands import prefix_range_end
 from raftkv.wire.identity import Caller
-from raftkv.wire.protocol import WATCH_CREATE
-
-if TYPE_CHECKING:
-    from raftkv.daemon.console.server import Console
 
 INTERVAL_S: Final = 0.5
 # After so many, a comment is sent, so that the server notices a connection that was cut.
@@ -50,12 +48,12 @@ class _Source(Protocol):
     def close(self) -> None: ...
 
 
-async def serve(console: "Console", request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+async def serve(console: ConsoleState, request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     """Send events until the browser closes the connection. Raises a RaftKVError before the first one."""
     with _counted(console, caller.user):
         subject = request.query.get("of")
         source: _Source = (
-            PrefixChanges(console, caller, from_id(request.query.get("prefix", "")))
+            _PrefixChanges(console, caller, from_id(request.query.get("prefix", "")))
             if subject is None
             else _SubjectChanges(console, caller, subject)
         )
@@ -66,7 +64,7 @@ async def serve(console: "Console", request: web.BaseRequest, caller: Caller) ->
 
 
 @contextmanager
-def _counted(console: "Console", user: str | None) -> Iterator[None]:
+def _counted(console: ConsoleState, user: str | None) -> Iterator[None]:
     """Count a stream while it is open. Raises Overloaded if there are too many."""
     streams = console.streams
     if streams.total() >= STREAMS_MAX or (user is not None and streams[user] >= STREAMS_PER_USER_MAX):
@@ -82,14 +80,14 @@ def _counted(console: "Console", user: str | None) -> Iterator[None]:
             del streams[user]
 
 
-async def _send(console: "Console", request: web.BaseRequest, source: _Source) -> web.StreamResponse:
+async def _send(console: ConsoleState, request: web.BaseRequest, source: _Source) -> web.StreamResponse:
     # The last header has nginx pass on each event at once.
     headers = {**HEADERS, **NOT_STORED, **SERVER, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
     response = web.StreamResponse(headers=headers)
     await response.prepare(request)
     await response.write(b"retry: 1000\n\n")
     silent_intervals = 0
-    while not (source.has_ended or console.server.view.is_closing):
+    while not (source.has_ended or console.api.view.is_closing):
         await asyncio.sleep(INTERVAL_S)
         messages = source.take()
         silent_intervals = 0 if messages else silent_intervals + 1
@@ -109,7 +107,7 @@ async def _send(console: "Console", request: web.BaseRequest, source: _Source) -
 class _SubjectChanges:
     """Whether something about one subject has changed that the user may read."""
 
-    def __init__(self, console: "Console", caller: Caller, subject: str) -> None:
+    def __init__(self, console: ConsoleState, caller: Caller, subject: str) -> None:
         if subject not in (LOCKS, JOBS, POOLS, TRAINING):
             raise InvalidRequest(f"of must be one of {LOCKS}, {JOBS}, {POOLS}, {TRAINING}, not {subject!r}")
         self.has_ended = False
@@ -121,7 +119,7 @@ class _SubjectChanges:
         console.catalog.add_listener(subject, self._on_change)
 
     def _on_change(self, key: bytes) -> None:
-        if may_read(self._console.server.service, self._caller, key):
+        if may_read(self._console.api.service, self._caller, key):
             self._message = _CHANGE
         else:
             self._unreadable_keys += 1
@@ -136,7 +134,7 @@ class _SubjectChanges:
         if message:
             self._console.catalog.add_listener(self._subject, self._on_change)
         try:
-            self._console.server.service.access.check_caller(*self._caller)
+            self._console.api.service.access.check_caller(*self._caller)
         except RaftKVError:
             self.has_ended = True
         return message
@@ -145,7 +143,7 @@ class _SubjectChanges:
         self._console.catalog.remove_listener(self._subject, self._on_change)
 
 
-class PrefixChanges:
+class _PrefixChanges:
     """The keys below a prefix that have changed, of those that the user may read.
 
     It is the sink of watches (replica/watch_service.py): one for each part of the prefix that is readable.
@@ -153,32 +151,33 @@ class PrefixChanges:
 
     takes_events = True
 
-    def __init__(self, console: "Console", caller: Caller, prefix: bytes) -> None:
+    def __init__(self, console: ConsoleState, caller: Caller, prefix: bytes) -> None:
         self.has_ended = False
-        self._console, self._server = console, console.server
+        self._console, self._api = console, console.api
         self._caller = caller
-        parts = self._server.service.access.readable_parts(*caller, prefix or b"\0", prefix_range_end(prefix))
+        parts = self._api.service.access.readable_parts(*caller, prefix or b"\0", prefix_range_end(prefix))
         if not parts:
             raise PermissionDenied()
-        self._commands: list[list[Any]] = [[WATCH_CREATE, *part, 0, 0] for part in parts[:RANGES_MAX]]
+        self._ranges = parts[:RANGES_MAX]
+        self._commands = [builders.watch(*part) for part in self._ranges]
         self._watchers: dict[int, Any] = {}  # by the index of their command, which is their tag; None while one opens
         self._is_closed = self._is_lost = False
         self._changes: dict[bytes, tuple[str, Revision]] = {}
         self._open()
-        console.prefix_changes.add(self)
+        console.page_watches.add(self)
 
     def includes(self, key: bytes) -> int:
         """How many of its watches include the key."""
-        ranges = [self._commands[tag][1:3] for tag, watcher in self._watchers.items() if watcher is not None]
+        ranges = [self._ranges[tag] for tag, watcher in self._watchers.items() if watcher is not None]
         return sum(start <= key and (end == b"\0" or key < end) for start, end in ranges)
 
     def _open(self) -> None:
         """Open the watches that are missing."""
-        deadline_ms = self._server.service.deadline(OPENING_TIMEOUT_MS)
+        deadline_ms = self._api.service.deadline(OPENING_TIMEOUT_MS)
         for tag, command in enumerate(self._commands):
             if tag not in self._watchers:
                 self._watchers[tag] = None
-                self._server.service.watch_service.open(command, self, tag, deadline_ms, self._caller)
+                self._api.service.watch_service.open(command, self, tag, deadline_ms, self._caller)
 
     def take(self) -> bytes:
         if len(self._watchers) < len(self._commands):
@@ -195,16 +194,16 @@ class PrefixChanges:
 
     def close(self) -> None:
         self._is_closed = True
-        self._console.prefix_changes.discard(self)
+        self._console.page_watches.discard(self)
         for watcher in self._watchers.values():
             if watcher is not None:
-                self._server.service.watch_service.close(watcher)
+                self._api.service.watch_service.close(watcher)
 
     # Sink of the watches.
 
     def on_created(self, tag: int, watcher: Any, revision: Revision) -> None:
         if self._is_closed:
-            self._server.service.watch_service.close(watcher)
+            self._api.service.watch_service.close(watcher)
         else:
             self._watchers[tag] = watcher
 

@@ -11,16 +11,16 @@ from typing import Final, Sequence
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import Range
 from raftkv.daemon.console import queue_items
-from raftkv.daemon.console.call import COUNT_TIMEOUT_S, PAGE_S, Call, Json, from_id, page, readable, to_id
+from raftkv.daemon.console.call import COUNT_TIMEOUT_S, PAGE_S, Json, RouteCall, from_id, page, readable, to_id
 from raftkv.daemon.console.catalog import JOBS, QUEUE, Name
 from raftkv.daemon.console.locks import count_names, find_names
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound
 from raftkv.recipes.job_model import FAILED, QUEUED, RETRIED, RUNNING, STATES, SUBMITTED, TIMED_OUT, Job, unpack_job
 from raftkv.recipes.job_reason import reason
 from raftkv.recipes.jobs import AsyncJobs
+from raftkv.recipes.key_queue import newest
 from raftkv.recipes.paging import ranges_of
-from raftkv.recipes.queue_entry import newest
-from raftkv.wire.commands import UNCOUNTED, prefix_range_end
+from raftkv.wire.commands import prefix_range_end
 
 DOCUMENTS_READ: Final = 200
 FAILURES_COUNTED: Final = 1_000
@@ -30,7 +30,7 @@ ACTIONS: Final = ("cancel", "retry", "release")
 RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # what the button of that name does
 
 
-async def list_queues(call: Call) -> Json:
+async def list_queues(call: RouteCall) -> Json:
     """The queues by name, each with the number of its jobs by state."""
     catalog = call.console.catalog
     is_complete = await catalog.open(JOBS)
@@ -41,13 +41,11 @@ async def list_queues(call: Call) -> Json:
     return page(items, last and last.name, count_names(call, JOBS)) | {"complete": is_complete}
 
 
-async def _queue(call: Call, name: bytes) -> Json | None:
+async def _queue(call: RouteCall, name: bytes) -> Json | None:
     """None for a key that only looks like that of a queue."""
     prefix = name + b"/"
-    reads = [Range(prefix=prefix + table, limit=1, keys_only=True) for table in (b"j/", b"i/", b"x/")]
-    reads += [Range(prefix + key, keys_only=True) for key in (b"tended", b"bell")]
-    for read in reads:
-        read.command[1] |= UNCOUNTED
+    reads = [Range(prefix=prefix + table, limit=1, keys_only=True, counted=False) for table in (b"j/", b"i/", b"x/")]
+    reads += [Range(prefix + key, keys_only=True, counted=False) for key in (b"tended", b"bell")]
     jobs, items, failed, tended, bell = (found.kvs for found in ranges_of(await call.kv.txn().then(*reads).commit()))
     if not (jobs or tended or items or failed or bell):
         return None
@@ -62,12 +60,12 @@ async def _queue(call: Call, name: bytes) -> Json | None:
     }
 
 
-async def _count_jobs(call: Call, prefix: bytes) -> dict[str, int]:
+async def _count_jobs(call: RouteCall, prefix: bytes) -> dict[str, int]:
     jobs, queued, running = await _count(call, prefix, b"j/", b"q/", b"r/")
     return {QUEUED: queued, RUNNING: running, "other": max(0, jobs - queued - running)}
 
 
-async def _count_failures(call: Call, prefix: bytes) -> dict[str, int]:
+async def _count_failures(call: RouteCall, prefix: bytes) -> dict[str, int]:
     """Of the newest jobs: such jobs have no index."""
     counts, left, before = {FAILED: 0, TIMED_OUT: 0}, FAILURES_COUNTED, 0
     while left > 0:
@@ -84,17 +82,17 @@ async def _count_failures(call: Call, prefix: bytes) -> dict[str, int]:
     return counts
 
 
-async def _count_items(call: Call, prefix: bytes) -> dict[str, int]:
+async def _count_items(call: RouteCall, prefix: bytes) -> dict[str, int]:
     items, claimed, failed = await _count(call, prefix, b"i/", b"c/", b"x/")
     return {queue_items.WAITING: items - claimed, RUNNING: claimed, FAILED: failed}
 
 
-async def _count(call: Call, prefix: bytes, *tables: bytes) -> list[int]:
+async def _count(call: RouteCall, prefix: bytes, *tables: bytes) -> list[int]:
     reads = (Range(prefix=prefix + table, count_only=True) for table in tables)
     return [found.count for found in ranges_of(await call.kv.txn().then(*reads).commit())]
 
 
-async def show_queue(call: Call, queue_id: str) -> Json:
+async def show_queue(call: RouteCall, queue_id: str) -> Json:
     """One queue. Of jobs: whether it is paused, and the machines that are set aside because job after job fails there."""
     name = _queue_of(queue_id)[1]
     found = await _queue(call, name)
@@ -120,7 +118,7 @@ def _queue_of(queue_id: str) -> tuple[str, bytes]:
     return kind.decode(), name
 
 
-async def list_(call: Call, queue_id: str) -> Json:
+async def list_(call: RouteCall, queue_id: str) -> Json:
     """The jobs: queued ones in the order in which they will run, others from the newest on."""
     kind, name = _queue_of(queue_id)
     if kind == "queue":
@@ -182,7 +180,7 @@ def _unpack(document: KeyValue) -> Job | None:
         return None
 
 
-async def _indexed(call: Call, prefix: bytes, found: _Page, state: str) -> bytes | None:
+async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> bytes | None:
     """Add queued or running jobs, by the index of that state. Returns where to continue."""
     table = prefix + (b"q/" if state == QUEUED else b"r/")
     start, end = max(table, call.after), prefix_range_end(table)
@@ -200,7 +198,7 @@ async def _indexed(call: Call, prefix: bytes, found: _Page, state: str) -> bytes
         start = index.kvs[-1].key + b"\0"
 
 
-async def _newest(call: Call, prefix: bytes, found: _Page) -> bytes | None:
+async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
     """Add jobs from the one that was submitted last on. Returns where to continue.
 
     Raises TimeoutError while their order is not known yet.
@@ -247,7 +245,7 @@ def _row(job: Job) -> Json:
     }
 
 
-async def show(call: Call, queue_id: str, job_id: str) -> Json:
+async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
     """One job, with its history."""
     kind, name = _queue_of(queue_id)
     if kind == "queue":
@@ -284,13 +282,13 @@ def _actions(job: Job) -> Sequence[str]:
     return [action for action in ACTIONS if allowed[action]]
 
 
-async def _why(call: Call, prefix: bytes, job: Job) -> str | None:
+async def _why(call: RouteCall, prefix: bytes, job: Job) -> str | None:
     """Why a job does not run, as a sentence; None if it runs or has succeeded."""
     why = await reason(call.kv, prefix, job)
     return f"{why} {RUN_AGAIN}" if why and "retry" in _actions(job) else why or None
 
 
-async def change(call: Call, queue_id: str, job_id: str) -> Json:
+async def change(call: RouteCall, queue_id: str, job_id: str) -> Json:
     """Cancel, retry or release a job. The answer is the job after that."""
     kind, name = _queue_of(queue_id)
     action = call.body.get("action")

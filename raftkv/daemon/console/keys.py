@@ -5,12 +5,12 @@ from typing import Final
 
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import Range
-from raftkv.daemon.console.call import Call, Json, from_id, lease_name, page, readable, text_or_none, to_id
+from raftkv.daemon.console.call import Json, RouteCall, from_id, lease_name, page, readable, text_or_none, to_id
 from raftkv.errors import InvalidRequest, KeyNotFound, LeaseNotFound, RaftKVError
 from raftkv.recipes.paging import ranges_of
 from raftkv.store.mvcc.records import value_of
 from raftkv.units import Revision
-from raftkv.wire.commands import UNCOUNTED, prefix_range_end
+from raftkv.wire.commands import prefix_range_end
 
 VALUE_BYTES_MAX: Final = 256 * 1024
 PAST_VALUE_BYTES_MAX: Final = 4 * 1024
@@ -20,11 +20,11 @@ PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 FOLDER_KEYS: Final = 4  # so many keys are read behind a folder: the first one is probably in the next folder
 
 
-async def list_(call: Call) -> Json:
+async def list_(call: RouteCall) -> Json:
     """The keys with a prefix. With a delimiter, those that share the text up to it are one folder."""
     prefix, delimiter = from_id(call.query.get("prefix", "")), call.query.get("delimiter", "").encode()
     limit, end = call.limit, prefix_range_end(prefix)
-    access = call.console.server.service.access
+    access = call.console.api.service.access
     parts = access.readable_parts(*call.caller, prefix or b"\0", end)
     items: list[Json] = []
     start, read_bytes = call.after, 0
@@ -51,10 +51,9 @@ async def list_(call: Call) -> Json:
     return page(items, None, await call.count(*parts))
 
 
-async def _read(call: Call, start: bytes, end: bytes, limit: int) -> RangeResult:
+async def _read(call: RouteCall, start: bytes, end: bytes, limit: int) -> RangeResult:
     """The next keys, or fewer if their values are large (limits.range_reply_bytes_max)."""
-    wanted = Range(start, end, limit=limit)
-    wanted.command[1] |= UNCOUNTED
+    wanted = Range(start, end, limit=limit, counted=False)
     (found,) = ranges_of(await call.kv.txn().then(wanted).commit())
     return found
 
@@ -77,13 +76,13 @@ def _item(kv: KeyValue) -> Json:
     }
 
 
-async def show(call: Call, key_id: str) -> Json:
+async def show(call: RouteCall, key_id: str) -> Json:
     """One key."""
     key = from_id(key_id)
     if not key:
         raise InvalidRequest("the id of the key is empty")
     found = await call.kv.get_kv(key)
-    view = call.console.server.view
+    view = call.console.api.view
     events = await view.events_of(key, HISTORY_MAX)
     if found is None and not events:
         raise KeyNotFound(f"there is no key {readable(key)!r}")
@@ -94,13 +93,13 @@ async def show(call: Call, key_id: str) -> Json:
         "exists": found is not None,
         "modified": call.time_of(kv.mod_revision),
         "lease": await _lease(call, kv.lease),
-        "watchers": view.count_watches(key) - sum(page.includes(key) for page in call.console.prefix_changes),
+        "watchers": view.count_watches(key) - sum(page.includes(key) for page in call.console.page_watches),
         "history": [_event(call, revision, record) for revision, record in events],
         "history_from": max(0, view.facts().compact_revision),
     }
 
 
-def _event(call: Call, revision: Revision, record: bytes | None) -> Json:
+def _event(call: RouteCall, revision: Revision, record: bytes | None) -> Json:
     value = b"" if record is None else value_of(record)
     return {
         "revision": revision,
@@ -120,7 +119,7 @@ def _value(value: bytes, bytes_max: int) -> Json:
     }
 
 
-async def _lease(call: Call, lease: int) -> Json | None:
+async def _lease(call: RouteCall, lease: int) -> Json | None:
     if not lease:
         return None
     try:

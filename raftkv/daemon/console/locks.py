@@ -13,8 +13,8 @@ from raftkv.client.results import KeyValue, LeaseInfo, RangeResult
 from raftkv.daemon.console.call import (
     ALL_KEYS,
     PAGE_S,
-    Call,
     Json,
+    RouteCall,
     from_id,
     lease_name,
     may_read,
@@ -24,8 +24,8 @@ from raftkv.daemon.console.call import (
 )
 from raftkv.daemon.console.catalog import BARRIER, LOCK, LOCKS, SEMAPHORE, Name
 from raftkv.errors import InvalidRequest, KeyNotFound, RaftKVError
+from raftkv.recipes.key_queue import CANDIDATE, mark_of
 from raftkv.recipes.lock import queue_entries, queue_order
-from raftkv.recipes.queue_entry import CANDIDATE, mark_of
 from raftkv.recipes.semaphore import Entry, semaphore_status
 from raftkv.wire.commands import prefix_range_end
 
@@ -35,7 +35,7 @@ QUEUE_LISTED: Final = 1_000
 NAMES_PER_STEP: Final = 1_000
 
 
-async def list_(call: Call) -> Json:
+async def list_(call: RouteCall) -> Json:
     """The locks by name, optionally those whose name contains `search`."""
     catalog = call.console.catalog
     is_complete = await catalog.open(LOCKS)
@@ -46,16 +46,16 @@ async def list_(call: Call) -> Json:
     return page(items, last and _key_of(last), count_names(call, LOCKS)) | {"complete": is_complete}
 
 
-def count_names(call: Call, what: str) -> int | None:
+def count_names(call: RouteCall, what: str) -> int | None:
     """How many there are; None for a search, and for a user who may not read all keys."""
-    is_open = may_read(call.console.server.service, call.caller, *ALL_KEYS)
+    is_open = may_read(call.console.api.service, call.caller, *ALL_KEYS)
     return call.console.catalog.count(what) if is_open and not call.query.get("search") else None
 
 
-async def find_names(call: Call, names: Iterator[Name]) -> tuple[list[Name], Name | None]:
+async def find_names(call: RouteCall, names: Iterator[Name]) -> tuple[list[Name], Name | None]:
     """The first names that the user may read and that contain `search`, and the one to continue behind; None at the end."""
     search, limit = call.query.get("search", "").encode().lower(), call.limit
-    service, deadline = call.console.server.service, time.monotonic() + PAGE_S
+    service, deadline = call.console.api.service, time.monotonic() + PAGE_S
     is_open = may_read(service, call.caller, *ALL_KEYS)
     found: list[Name] = []
     for number, name in enumerate(names, 1):
@@ -83,7 +83,7 @@ def _name_of(key: bytes) -> Name:
     return Name(name, kind.decode())
 
 
-async def show(call: Call, lock_id: str) -> Json:
+async def show(call: RouteCall, lock_id: str) -> Json:
     """One of them, with its queue."""
     name = _name_of(from_id(lock_id))
     found = await _summary(call, name, QUEUE_LISTED)
@@ -93,7 +93,7 @@ async def show(call: Call, lock_id: str) -> Json:
     return found
 
 
-async def _summary(call: Call, name: Name, entries_max: int = HOLDERS_LISTED) -> Json | None:
+async def _summary(call: RouteCall, name: Name, entries_max: int = HOLDERS_LISTED) -> Json | None:
     """None if it is not in use any more."""
     read = {LOCK: _read_lock, SEMAPHORE: _read_semaphore, BARRIER: _read_barrier}[name.kind]
     try:
@@ -109,7 +109,7 @@ async def _summary(call: Call, name: Name, entries_max: int = HOLDERS_LISTED) ->
     return found
 
 
-async def _add_leases(call: Call, items: Sequence[Json]) -> None:
+async def _add_leases(call: RouteCall, items: Sequence[Json]) -> None:
     """Say how long the leases of all holders last."""
     holders = [holder for item in items for holder in item["holders"]]
     leases: dict[int, LeaseInfo] = {}
@@ -125,7 +125,7 @@ async def _add_leases(call: Call, items: Sequence[Json]) -> None:
 _Parts = tuple[list[Json], list[Json], int, Json]
 
 
-async def _read_lock(call: Call, name: Name, entries_max: int) -> _Parts:
+async def _read_lock(call: RouteCall, name: Name, entries_max: int) -> _Parts:
     found = await call.kv.range(prefix=name.prefix, limit=entries_max, sort_by="create")
     if found.more and entries_max < QUEUE_LISTED and all(map(_is_reader, found.kvs)):
         found = await call.kv.range(prefix=name.prefix, limit=QUEUE_LISTED, sort_by="create")
@@ -165,7 +165,7 @@ def _waiter(row: Json) -> Json:
     }
 
 
-async def _read_semaphore(call: Call, name: Name, entries_max: int) -> _Parts:
+async def _read_semaphore(call: RouteCall, name: Name, entries_max: int) -> _Parts:
     held = await call.kv.range(prefix=name.prefix + b"h/", limit=QUEUE_LISTED, counted=False)
     queued = await call.kv.range(prefix=name.prefix + b"q/", limit=entries_max)
     limit = await call.kv.range(name.prefix + b"limit")
@@ -187,7 +187,7 @@ async def _read_semaphore(call: Call, name: Name, entries_max: int) -> _Parts:
     return list(map(row, status.held)), waiters, queued.count, figures
 
 
-async def _read_barrier(call: Call, name: Name, entries_max: int) -> _Parts:
+async def _read_barrier(call: RouteCall, name: Name, entries_max: int) -> _Parts:
     """Participants hold it once all of them have entered."""
     found = await call.kv.range(prefix=name.prefix + b"m/", limit=entries_max, sort_by="create")
     is_open = await call.kv.get_kv(name.prefix + b"ready") is not None

@@ -2,14 +2,14 @@
 
 from collections import defaultdict
 
-from raftkv.daemon.console.call import Call, Json, from_id, page, to_id
+from raftkv.daemon.console.call import Json, RouteCall, from_id, page, to_id
 from raftkv.errors import PoolNotFound
 from raftkv.recipes.pool import AsyncPool, PoolInfo, PoolRequest, list_pools
 from raftkv.store.pools.schedule import BEHIND, BELOW_THRESHOLD, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.pools import REQUEST_PREFIX
 
 
-async def list_(call: Call) -> Json:
+async def list_(call: RouteCall) -> Json:
     """The pools by name."""
     pools = await list_pools(call.kv)
     after = call.after.decode(errors="replace")
@@ -19,7 +19,7 @@ async def list_(call: Call) -> Json:
     return page(map(_pool, shown), following, len(pools))
 
 
-async def show(call: Call, pool_id: str) -> Json:
+async def show(call: RouteCall, pool_id: str) -> Json:
     """One pool, with its grants and its queue."""
     name = from_id(pool_id).decode(errors="replace")
     pool = next((pool for pool in await list_pools(call.kv) if pool.name == name), None)

@@ -5,7 +5,7 @@ from typing import Final
 
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Get
-from raftkv.daemon.console.call import PAGE_S, Call, Json, page, readable, text_or_none, to_id
+from raftkv.daemon.console.call import PAGE_S, Json, RouteCall, page, readable, text_or_none, to_id
 from raftkv.errors import InvalidRequest, JobNotFound, JobState
 from raftkv.recipes.paging import ranges_of
 from raftkv.recipes.queue import PRIORITY_MAX, AsyncQueue, item_number
@@ -19,7 +19,7 @@ _VALUE_LISTED: Final = 120
 ITEMS_READ: Final = 200
 
 
-async def list_(call: Call, name: bytes) -> Json:
+async def list_(call: RouteCall, name: bytes) -> Json:
     """The items in the order of the queue."""
     state, search = call.query.get("state") or None, call.query.get("search", "").casefold()
     if state not in _TABLES:
@@ -41,7 +41,7 @@ async def list_(call: Call, name: bytes) -> Json:
         start = found.kvs[-1].key + b"\0"
 
 
-async def _read(call: Call, name: bytes, item: bytes) -> tuple[KeyValue, str, KeyValue | None, int] | None:
+async def _read(call: RouteCall, name: bytes, item: bytes) -> tuple[KeyValue, str, KeyValue | None, int] | None:
     """The item, its state, its claim, and how often it was claimed."""
     prefix = name + b"/"
     done = await call.kv.txn().then(*(Get(prefix + table + item) for table in (b"i/", b"x/", b"c/", b"n/"))).commit()
@@ -51,7 +51,7 @@ async def _read(call: Call, name: bytes, item: bytes) -> tuple[KeyValue, str, Ke
     return None if failed is None else (failed, FAILED, None, int(count.value) if count else 0)
 
 
-async def _row(call: Call, name: bytes, item: bytes) -> Json | None:
+async def _row(call: RouteCall, name: bytes, item: bytes) -> Json | None:
     found = await _read(call, name, item)
     priority = item.partition(b"/")[0]
     if found is None or not item_number(item):
@@ -73,7 +73,7 @@ async def _row(call: Call, name: bytes, item: bytes) -> Json | None:
     }
 
 
-async def show(call: Call, name: bytes, item: bytes) -> Json:
+async def show(call: RouteCall, name: bytes, item: bytes) -> Json:
     """One item."""
     row = await _row(call, name, item)
     found = await _read(call, name, item)
@@ -93,7 +93,7 @@ async def show(call: Call, name: bytes, item: bytes) -> Json:
     }
 
 
-async def change(call: Call, name: bytes, item: bytes, action: str) -> Json:
+async def change(call: RouteCall, name: bytes, item: bytes, action: str) -> Json:
     """Remove an item (cancel), or return a failed one to the queue (retry)."""
     queue = AsyncQueue(call.kv, name)
     if action == "cancel":

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raftkv.daemon.console.call import Call, Json, from_id, page, to_id
+from raftkv.daemon.console.call import Json, RouteCall, from_id, page, to_id
 from raftkv.errors import KeyNotFound
 from raftkv.recipes.rendezvous_round import round_prefix
 from raftkv.recipes.rendezvous_runs import (
@@ -18,7 +18,7 @@ from raftkv.recipes.rendezvous_runs import (
 from raftkv.recipes.torchft_quorum import job_prefix
 
 
-async def list_(call: Call) -> Json:
+async def list_(call: RouteCall) -> Json:
     """The runs by id."""
 
     async def read(found: FoundRun) -> Json:
@@ -33,7 +33,7 @@ async def list_(call: Call) -> Json:
     return page(await asyncio.gather(*map(read, rest[:limit])), following, len(found))
 
 
-async def show(call: Call, run_id: str) -> Json:
+async def show(call: RouteCall, run_id: str) -> Json:
     """The run with its current round."""
     run = from_id(run_id).decode(errors="replace")
     found = await show_run(call.kv, run)
@@ -43,7 +43,7 @@ async def show(call: Call, run_id: str) -> Json:
     return {**await _run(call, found[-1]), "rounds": rounds}
 
 
-async def _since(call: Call, run: RendezvousRun) -> float | None:
+async def _since(call: RouteCall, run: RendezvousRun) -> float | None:
     """When the job of torchrun, or the round of another run, began."""
     if run.kind == TORCHRUN:
         key = STATE_PREFIX + run.run.encode()
@@ -53,7 +53,7 @@ async def _since(call: Call, run: RendezvousRun) -> float | None:
     return None if first is None else call.time_of(first.create_revision)
 
 
-async def _run(call: Call, run: RendezvousRun) -> Json:
+async def _run(call: RouteCall, run: RendezvousRun) -> Json:
     ranked = [one for one in run.participants if one.rank is not None]
     return {
         "run": run.run,

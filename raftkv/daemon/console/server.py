@@ -1,17 +1,16 @@
 """Answers the requests of the console: its files, and the JSON routes below /api/v1/.
 
-A route is an asynchronous function that gets the Call and the variable parts of the path, and returns a JSON object.
+A route is a coroutine function that gets the RouteCall and the variable parts of the path, and returns a JSON object.
 """
 
 import asyncio
-from collections import Counter
-from typing import Any, Awaitable, Callable, Coroutine, Final, Hashable, Mapping, TypeAlias, TypeVar
+from typing import Awaitable, Callable, Final, Mapping, TypeAlias
 
 from aiohttp import web
 
+from raftkv.daemon.api.local import LocalApi
 from raftkv.daemon.console import cluster, events, jobs, keys, locks, pools, runs
-from raftkv.daemon.console.call import Call, Json
-from raftkv.daemon.console.catalog import Catalog
+from raftkv.daemon.console.call import Json, RouteCall
 from raftkv.daemon.console.files import file_response
 from raftkv.daemon.console.responses import (
     HEADERS,
@@ -20,8 +19,8 @@ from raftkv.daemon.console.responses import (
     method_response,
     not_found_response,
 )
-from raftkv.daemon.console.session import Session
-from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.daemon.console.session import BrowserSession
+from raftkv.daemon.console.state import ConsoleState
 from raftkv.daemon.http.json_body import read_json
 from raftkv.daemon.member_client import MemberClient
 from raftkv.daemon.observe.member_reports import MemberReports
@@ -30,16 +29,14 @@ from raftkv.wire.identity import Caller
 
 API: Final = "/api/v1/"
 CATCH_UP_TIMEOUT_S: Final = 1.0
-SLOW_MAX: Final = 50  # so many reads go on when nobody waits for them any more
 
-T = TypeVar("T")
 Route: TypeAlias = Callable[..., Awaitable[Json]]
 
 # By the path below API. They need no login.
 SESSION_ROUTES: Final[dict[str, Mapping[str, Route]]] = {
-    "session": {"GET": Session.describe},
-    "login": {"POST": Session.log_in},
-    "logout": {"POST": Session.log_out},
+    "session": {"GET": BrowserSession.describe},
+    "login": {"POST": BrowserSession.log_in},
+    "logout": {"POST": BrowserSession.log_out},
 }
 # By the path below API. A star stands for any one part.
 ROUTES: Final[dict[str, Mapping[str, Route]]] = {
@@ -63,21 +60,15 @@ ROUTES: Final[dict[str, Mapping[str, Route]]] = {
 class Console:
     """The console of one member."""
 
-    def __init__(self, server: EtcdServer, reports: MemberReports) -> None:
-        self.server = server
-        self.reports = reports
-        self.catalog = Catalog(server)
-        self.streams: Counter[str | None] = Counter()  # the open event streams by user (events.py)
-        # Pages that show keys. They watch them, and are no watchers of the program's.
-        self.prefix_changes: set[events.PrefixChanges] = set()
-        self._slow: dict[Hashable, asyncio.Task[Any]] = {}
+    def __init__(self, api: LocalApi, reports: MemberReports) -> None:
+        self._state = ConsoleState(api, reports)
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request for a file or a route."""
         if not request.path.startswith("/api/"):
             response: web.StreamResponse = file_response(request)
         else:
-            session = Session(self, request)
+            session = BrowserSession(self._state.api, request)
             try:
                 response = await self._answer(request, session)
             except RaftKVError as error:
@@ -87,30 +78,12 @@ class Console:
             response.headers.update(HEADERS)
         return response
 
-    async def within(self, timeout_s: float, name: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T | None:
-        """The result of `work`, or None if it takes longer: the first read of a long list builds an index.
-
-        It goes on then, and the next call with the same name waits for its result.
-        """
-        task = self._slow.get(name)
-        if task is None:
-            task = self._slow[name] = asyncio.get_running_loop().create_task(work())
-            task.add_done_callback(lambda _: self._slow.pop(name))
-        done, _ = await asyncio.wait([task], timeout=timeout_s)
-        if done and not task.cancelled():
-            result: T = task.result()
-            return result
-        task.add_done_callback(_ignore_error)
-        if len(self._slow) > SLOW_MAX:
-            task.cancel()
-        return None
-
-    async def _answer(self, request: web.BaseRequest, session: Session) -> web.StreamResponse:
+    async def _answer(self, request: web.BaseRequest, session: BrowserSession) -> web.StreamResponse:
         path = request.path.removeprefix(API)
         if path == "events":
             if request.method != "GET":
                 return method_response(request, ["GET"])
-            return await events.serve(self, request, await session.caller())
+            return await events.serve(self._state, request, await session.caller())
         methods, parts = find_route(path)
         if not methods:
             return not_found_response(request)
@@ -126,30 +99,24 @@ class Console:
         call = await self._begin(request, await session.caller(), body)
         return json_response(await route(call, *parts) | {"stale": call.is_stale})
 
-    async def _begin(self, request: web.BaseRequest, caller: Caller, body: Json) -> Call:
+    async def _begin(self, request: web.BaseRequest, caller: Caller, body: Json) -> RouteCall:
         """Raises NoQuorum for a change that cannot be carried out."""
         is_change, is_stale = request.method == "POST", not await self._catch_up()
         if is_change and is_stale:
             raise NoQuorum("this member cannot reach a majority of the cluster, so nothing can be changed here")
-        kv = MemberClient(self.server, caller, reads_here=not is_change)
-        return Call(self, caller, request.query, body, is_stale, kv)
+        kv = MemberClient(self._state.api, caller, reads_here=not is_change)
+        return RouteCall(self._state, caller, request.query, body, is_stale, kv)
 
     async def _catch_up(self) -> bool:
         """Apply everything that was acknowledged before. False: this member has no leader, or no majority."""
-        if not self.server.view.knows_leader:
+        if not self._state.api.view.knows_leader:
             return False
         try:
             async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
-                await self.server.view.read(serializable=False)
+                await self._state.api.view.read(serializable=False)
         except (RaftKVError, TimeoutError):
             return False
         return True
-
-
-def _ignore_error(task: asyncio.Task[Any]) -> None:
-    """The next request finds out by itself."""
-    if not task.cancelled():
-        task.exception()
 
 
 def find_route(path: str) -> tuple[Mapping[str, Route], list[str]]:

@@ -9,36 +9,34 @@ refused in any case.
 
 import secrets
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from aiohttp import web
 
 import raftkv
+from raftkv.daemon.api.local import LocalApi
 from raftkv.daemon.console.call import Json
 from raftkv.daemon.http.auth import caller_of
 from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
 from raftkv.transport.tls import common_name_of
 from raftkv.wire.identity import ANONYMOUS, Caller
 
-if TYPE_CHECKING:
-    from raftkv.daemon.console.server import Console
-
 CHANGE_HEADER: Final = "X-Raftkv-Change"
 
 
-class Session:
+class BrowserSession:
     """The session of one request."""
 
-    def __init__(self, console: "Console", request: web.BaseRequest) -> None:
-        self._console = console
+    def __init__(self, api: LocalApi, request: web.BaseRequest) -> None:
+        self._api = api
         self._request = request
-        self._cookie_name = f"raftkv-{console.server.view.header_ids[0]:x}"  # cookies are shared by the ports of a host
+        self._cookie_name = f"raftkv-{api.view.header_ids[0]:x}"  # cookies are shared by the ports of a host
         self._cookie = request.cookies.get(self._cookie_name, "")
         self._is_new = False
 
     async def caller(self) -> Caller:
         """The user who asks. Raises RaftKVError without a valid login, if one is needed."""
-        access = self._console.server.service.access
+        access = self._api.service.access
         if not access.is_on:
             return ANONYMOUS
         authorization = self._request.headers.get("Authorization")
@@ -52,9 +50,8 @@ class Session:
         return await self._check(authorization)
 
     async def _check(self, authorization: str | None) -> Caller:
-        server = self._console.server
-        found = await caller_of(server.member.authenticator, authorization, common_name_of(self._request.transport))
-        server.service.access.check_caller(*found)
+        found = await caller_of(self._api.authenticator, authorization, common_name_of(self._request.transport))
+        self._api.service.access.check_caller(*found)
         return found
 
     @property
@@ -81,7 +78,7 @@ class Session:
 
     async def describe(self, body: Json) -> Json:
         """The answer of /api/v1/session."""
-        view, access = self._console.server.view, self._console.server.service.access
+        view, access = self._api.view, self._api.service.access
         user = await self._user()
         if user is None and self._has_login and common_name_of(self._request.transport):
             # That login has ended. Without its cookie, the certificate counts again.
@@ -110,7 +107,7 @@ class Session:
         user, password = body.get("user"), body.get("password")
         if not isinstance(user, str) or not isinstance(password, str):
             raise InvalidRequest("a login needs user and password as text")
-        authenticator = self._console.server.member.authenticator
+        authenticator = self._api.authenticator
         self._set_cookie(await authenticator.authenticate(user, password))
         return await self.describe({}) | {"user": user}
 
@@ -126,5 +123,5 @@ class Session:
         """Add the cookie if it has changed."""
         if self._is_new and not response.prepared:
             attributes: dict[str, Any] = {"httponly": True, "samesite": "Strict", "path": "/"}
-            is_secure = self._console.server.view.client_scheme == "https"
+            is_secure = self._api.view.client_scheme == "https"
             response.set_cookie(self._cookie_name, self._cookie, secure=is_secure, **attributes)

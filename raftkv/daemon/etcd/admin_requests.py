@@ -5,14 +5,14 @@ from typing import Any, Final, Mapping
 
 from raftkv.daemon.answer_waiter import AnswerWaiter
 from raftkv.daemon.api.admin import AdminRequest, handle_admin_request
-from raftkv.daemon.etcd.handlers import Call
+from raftkv.daemon.etcd.handlers import RpcCall
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import MembershipBusy, NotLeader, RaftKVError
 from raftkv.replica.leader_wait import is_retriable
 from raftkv.replica.watch_service import BARRIER
+from raftkv.wire import builders
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.identity import MEMBER, Caller
-from raftkv.wire.protocol import CHANGE_MEMBERS
 
 RETRY_INTERVAL_S: Final = 0.1
 
@@ -23,20 +23,20 @@ async def admin_request(server: EtcdServer, command: Command, caller: Caller, *,
     `is_long`: it has no timeout, and goes on until the call is cancelled.
     """
     waiter = AnswerWaiter()
-    timeout_ms = 0 if is_long else server.request_timeout_ms
+    timeout_ms = 0 if is_long else server.api.request_timeout_ms
     request = AdminRequest(command, timeout_ms, waiter.set_answer, caller, is_abandoned=lambda: waiter.is_done)
-    handle_admin_request(server.member, server.service, request)
+    handle_admin_request(server.api, request)
     return await waiter.answer()
 
 
 def authorize(server: EtcdServer, command: Command, caller: Caller) -> None:
     """Raises RaftKVError if the caller lacks the permission for the command."""
-    server.service.access.check(command, *caller)
+    server.api.service.access.check(command, *caller)
 
 
 async def barrier(server: EtcdServer, timeout_ms: int = 0) -> None:
     """Wait until this member has applied everything that was acknowledged before the call. Raises RaftKVError."""
-    await server.execute(BARRIER, MEMBER, timeout_ms)
+    await server.api.execute(BARRIER, MEMBER, timeout_ms)
 
 
 async def retry_until_known(server: EtcdServer, command: Command, caller: Caller) -> Answer:
@@ -45,20 +45,20 @@ async def retry_until_known(server: EtcdServer, command: Command, caller: Caller
     Raises RaftKVError when the time for a request is over.
     """
     loop = asyncio.get_running_loop()
-    ends = loop.time() + server.request_timeout_ms / 1000
+    ends = loop.time() + server.api.request_timeout_ms / 1000
     while True:
         left_ms = max(1, int((ends - loop.time()) * 1000))
         try:
-            return await server.execute(command, caller, left_ms)
+            return await server.api.execute(command, caller, left_ms)
         except RaftKVError as error:
-            may_help = is_retriable(error, is_idempotent=True) and not server.service.is_closing
+            may_help = is_retriable(error, is_idempotent=True) and not server.api.service.is_closing
             if not may_help or loop.time() + RETRY_INTERVAL_S >= ends:
                 raise
         await asyncio.sleep(RETRY_INTERVAL_S)
 
 
 async def change_members(
-    server: EtcdServer, call: Call, mapping: Mapping[str, Any], done_if: type[RaftKVError]
+    server: EtcdServer, call: RpcCall, mapping: Mapping[str, Any], done_if: type[RaftKVError]
 ) -> Mapping[str, Any] | None:
     """Have the leader change the membership. A leader that is to be removed first transfers leadership, and the next one is asked.
 
@@ -66,12 +66,12 @@ async def change_members(
     result is None. Raises RaftKVError.
     """
     loop = asyncio.get_running_loop()
-    ends = loop.time() + server.timeout_ms(call.timeout_ms) / 1000
+    ends = loop.time() + server.api.timeout_ms(call.timeout_ms) / 1000
     unknown: RaftKVError | None = None
     while True:
         left_ms = max(1, int((ends - loop.time()) * 1000))
         try:
-            answer = await server.execute([CHANGE_MEMBERS, mapping], call.caller, left_ms)
+            answer = await server.api.execute(builders.change_members(mapping), call.caller, left_ms)
         except RaftKVError as error:
             if unknown is not None and isinstance(error, done_if):
                 await barrier(server, left_ms)

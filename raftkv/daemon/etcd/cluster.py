@@ -8,13 +8,14 @@ from typing import Any, Final, Iterable, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from raftkv.daemon.etcd.admin_requests import authorize, barrier, change_members
-from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import Internal, MemberNotFound, NotALearner, PeerAddressTaken, RaftKVError
 from raftkv.etcd.statuses import FAILED_PRECONDITION, INVALID_ARGUMENT, Status
 from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS
+from raftkv.wire import builders
+from raftkv.wire.protocol import MEMBERS
 
 INVALID_URLS: Final = Status(INVALID_ARGUMENT, "etcdserver: given member URLs are invalid")
 TOO_MANY_LEARNERS: Final = Status(FAILED_PRECONDITION, "etcdserver: too many learner members in cluster")
@@ -64,28 +65,33 @@ def member_messages(rows: Iterable[Mapping[str, Any]], view: MemberStatusView) -
     ]
 
 
-async def member_add(server: EtcdServer, call: Call, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
+async def member_add(server: EtcdServer, call: RpcCall, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
     """Add a member by its peer URL. It gets its name when it starts there."""
     address = _address(request.peerURLs)
-    authorize(server, [CHANGE_MEMBERS, {}], call.caller)
+    authorize(server, builders.change_members({}), call.caller)
     if request.isLearner:
         await barrier(server)
-        members = server.view.member_records()
+        members = server.api.view.member_records()
         if any(member["peer_address"] == address for member in members):
             raise PeerAddressTaken()
         if sum(map(is_learner, members)) >= LEARNERS_MAX:
             raise RpcError(*TOO_MANY_LEARNERS)
-    changed = await _change(server, call, {"add": [["", address, request.isLearner, None]]}, PeerAddressTaken)
+    new_member = builders.new_member("", address, learner=request.isLearner)
+    changed = await _change(server, call, {"add": [new_member]}, PeerAddressTaken)
     added = next(member for member in changed if peer_address(member.peerURLs) == address)
     return rpc.MemberAddResponse(header=server.header(0), member=added, members=changed)
 
 
-async def member_remove(server: EtcdServer, call: Call, request: rpc.MemberRemoveRequest) -> rpc.MemberRemoveResponse:
+async def member_remove(
+    server: EtcdServer, call: RpcCall, request: rpc.MemberRemoveRequest
+) -> rpc.MemberRemoveResponse:
     members = await _change(server, call, {"remove": [str(request.ID)]}, MemberNotFound)
     return rpc.MemberRemoveResponse(header=server.header(0), members=members)
 
 
-async def member_update(server: EtcdServer, call: Call, request: rpc.MemberUpdateRequest) -> rpc.MemberUpdateResponse:
+async def member_update(
+    server: EtcdServer, call: RpcCall, request: rpc.MemberUpdateRequest
+) -> rpc.MemberUpdateResponse:
     """Change the peer address of a member. A running member announces its own address, which then counts."""
     mapping = {"move": [[str(request.ID), _address(request.peerURLs)]]}
     # Repeating the request succeeds as well, so no error can mean that an earlier attempt succeeded.
@@ -94,23 +100,23 @@ async def member_update(server: EtcdServer, call: Call, request: rpc.MemberUpdat
 
 
 async def member_promote(
-    server: EtcdServer, call: Call, request: rpc.MemberPromoteRequest
+    server: EtcdServer, call: RpcCall, request: rpc.MemberPromoteRequest
 ) -> rpc.MemberPromoteResponse:
     members = await _change(server, call, {"promote": [str(request.ID)]}, NotALearner)
     return rpc.MemberPromoteResponse(header=server.header(0), members=members)
 
 
-async def _change(server: EtcdServer, call: Call, mapping: Any, done_if: type[RaftKVError]) -> list[rpc.Member]:
+async def _change(server: EtcdServer, call: RpcCall, mapping: Any, done_if: type[RaftKVError]) -> list[rpc.Member]:
     """Change the membership; returns the members after the change."""
     answer = await change_members(server, call, mapping, done_if)
-    return member_messages(server.view.member_records() if answer is None else answer["members"], server.view)
+    return member_messages(server.api.view.member_records() if answer is None else answer["members"], server.api.view)
 
 
-async def member_list(server: EtcdServer, call: Call, request: rpc.MemberListRequest) -> rpc.MemberListResponse:
+async def member_list(server: EtcdServer, call: RpcCall, request: rpc.MemberListRequest) -> rpc.MemberListResponse:
     authorize(server, [MEMBERS], call.caller)
     if request.linearizable:
         await barrier(server, call.timeout_ms)
-    listed = member_messages(server.view.member_records(), server.view)
+    listed = member_messages(server.api.view.member_records(), server.api.view)
     return rpc.MemberListResponse(header=server.header(0), members=listed)
 
 

@@ -11,11 +11,18 @@ from functools import partial
 from typing import Any, Protocol, Sequence
 
 from raftkv.daemon.api.answer_budget import POLL_S, ListTurn
+from raftkv.daemon.api.local import check_command
 from raftkv.daemon.etcd.handlers import Reply
-from raftkv.daemon.etcd.server import EtcdServer, check
+from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import RaftKVError
 from raftkv.etcd.encoding import Headers
-from raftkv.etcd.long_ranges import KEYS_PER_TURN, EncodePart, LongRange, next_page, protobuf_part
+from raftkv.etcd.long_ranges import (
+    KEYS_PER_TURN,
+    EncodePart,
+    LongRange,
+    next_page,
+    protobuf_part,
+)
 from raftkv.etcd.methods import Method
 from raftkv.etcd.statuses import Status, status_of
 from raftkv.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
@@ -76,10 +83,10 @@ class CommandBatcher:
         self._in_bytes = in_bytes
         self._encode_part = encode_part
         self._headers: Headers | None = None
-        self._key_bytes_max = server.limits.key_bytes_max
-        self._plain_value_bytes_max = plain_value_bytes_max(server.limits)
-        self._service = server.service
-        self._limits = server.limits
+        self._key_bytes_max = server.api.limits.key_bytes_max
+        self._plain_value_bytes_max = plain_value_bytes_max(server.api.limits)
+        self._service = server.api.service
+        self._limits = server.api.limits
         self._responses: ResponseWriter | None = responses
         self._pending: dict[int, _Pending] = {}
         self._caller = ANONYMOUS
@@ -108,14 +115,14 @@ class CommandBatcher:
             command, self._key_bytes_max, self._plain_value_bytes_max
         ):
             try:
-                check(command, self._limits)
+                check_command(command, self._limits)
             except RaftKVError as error:
                 self._fail(tag, status_of(error))
                 return
         if caller != self._caller:
             self.flush()
             self._caller = caller
-        timeout_ms = self._server.timeout_ms(timeout_ms)
+        timeout_ms = self._server.api.timeout_ms(timeout_ms)
         self._pending[tag] = _Pending(method, request, self._service.deadline(timeout_ms), caller)
         if operation in READS:
             (self._serializable_reads if command[1] & SERIALIZABLE else self._reads).add(tag, command, timeout_ms)

@@ -8,27 +8,27 @@ import asyncio
 from contextlib import aclosing
 from typing import Any, AsyncGenerator, Awaitable, Callable, TypeAlias
 
-from raftkv.daemon.etcd.handlers import Call, Reply, RpcError, RpcHandler, status_of_exception
+from raftkv.daemon.etcd.handlers import Reply, RpcCall, RpcError, RpcHandler, status_of_exception
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.etcd.statuses import INTERNAL, Status
 
-Unary: TypeAlias = Callable[[EtcdServer, Call, Any], Awaitable[Reply]]
-ServerStreaming: TypeAlias = Callable[[EtcdServer, Call, Any], AsyncGenerator[Reply, None]]
+Unary: TypeAlias = Callable[[EtcdServer, RpcCall, Any], Awaitable[Reply]]
+ServerStreaming: TypeAlias = Callable[[EtcdServer, RpcCall, Any], AsyncGenerator[Reply, None]]
 
 
-def unary(answer: Unary) -> Callable[[EtcdServer, Call], RpcHandler]:
+def unary(answer: Unary) -> Callable[[EtcdServer, RpcCall], RpcHandler]:
     """The `open` of a Procedure with one request and one response."""
 
-    async def run(server: EtcdServer, call: Call, request: Any, writable: asyncio.Event) -> None:
+    async def run(server: EtcdServer, call: RpcCall, request: Any, writable: asyncio.Event) -> None:
         call.reply(await answer(server, call, request))
 
     return lambda server, call: _Task(server, call, run)
 
 
-def server_streaming(stream: ServerStreaming) -> Callable[[EtcdServer, Call], RpcHandler]:
+def server_streaming(stream: ServerStreaming) -> Callable[[EtcdServer, RpcCall], RpcHandler]:
     """The `open` of a Procedure with one request and any number of responses. The generator pauses while the client does not read."""
 
-    async def run(server: EtcdServer, call: Call, request: Any, writable: asyncio.Event) -> None:
+    async def run(server: EtcdServer, call: RpcCall, request: Any, writable: asyncio.Event) -> None:
         # The generator releases its resources when the call ends.
         async with aclosing(stream(server, call, request)) as messages:
             async for message in messages:
@@ -44,7 +44,10 @@ class _Task:
     """The RpcHandler: starts the coroutine when the request arrives."""
 
     def __init__(
-        self, server: EtcdServer, call: Call, run: Callable[[EtcdServer, Call, Any, asyncio.Event], Awaitable[None]]
+        self,
+        server: EtcdServer,
+        call: RpcCall,
+        run: Callable[[EtcdServer, RpcCall, Any, asyncio.Event], Awaitable[None]],
     ) -> None:
         self._server = server
         self._call = call

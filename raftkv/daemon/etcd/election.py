@@ -6,7 +6,7 @@ from typing import Any, AsyncGenerator
 
 from raftkv.daemon.etcd.admin_requests import RETRY_INTERVAL_S, retry_until_known
 from raftkv.daemon.etcd.event_waiter import EventWaiter, WatchInterrupted
-from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
 from raftkv.daemon.etcd.lock import (
     enter,
     lease_or_new,
@@ -25,7 +25,7 @@ from raftkv.wire.commands import KeyValueItems, prefix_range_end
 
 
 @with_recipe_status
-async def campaign(server: EtcdServer, call: Call, request: pb.CampaignRequest) -> pb.CampaignResponse:
+async def campaign(server: EtcdServer, call: RpcCall, request: pb.CampaignRequest) -> pb.CampaignResponse:
     """Responds when the candidate is elected. Campaigning again with another value proclaims that value."""
     lease = await lease_or_new(server, call.caller, request.lease)
     entry = await enter(server, call.caller, request.name, lease, request.value)
@@ -45,19 +45,19 @@ async def campaign(server: EtcdServer, call: Call, request: pb.CampaignRequest) 
 
 
 @with_recipe_status
-async def proclaim(server: EtcdServer, call: Call, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
+async def proclaim(server: EtcdServer, call: RpcCall, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
     """Change the value of the elected leader."""
     leader = _leader_of(request)
     lease = await lease_or_new(server, call.caller, leader.lease)
     command = recipes.proclaim_command(leader.key, leader.rev, request.value, lease)
-    answer = await server.execute(command, call.caller)
+    answer = await server.api.execute(command, call.caller)
     if not answer[2]:
         raise RpcError(*recipes.NOT_LEADER)
     return pb.ProclaimResponse(header=server.header(answer[1]))
 
 
 @with_recipe_status
-async def resign(server: EtcdServer, call: Call, request: pb.ResignRequest) -> pb.ResignResponse:
+async def resign(server: EtcdServer, call: RpcCall, request: pb.ResignRequest) -> pb.ResignResponse:
     """Leave the election. Succeeds also if the caller is not the leader any more."""
     leader = _leader_of(request)
     answer = await retry_until_known(server, recipes.leave_command(leader.key, leader.rev), call.caller)
@@ -65,7 +65,7 @@ async def resign(server: EtcdServer, call: Call, request: pb.ResignRequest) -> p
 
 
 @with_recipe_status
-async def leader(server: EtcdServer, call: Call, request: pb.LeaderRequest) -> pb.LeaderResponse:
+async def leader(server: EtcdServer, call: RpcCall, request: pb.LeaderRequest) -> pb.LeaderResponse:
     answer = await retry_until_known(server, recipes.oldest_command(request.name), call.caller)
     found = recipes.first_of(answer)
     if found is None:
@@ -73,7 +73,9 @@ async def leader(server: EtcdServer, call: Call, request: pb.LeaderRequest) -> p
     return recipes.leader_response(found, server.header_ids(), answer[1])
 
 
-async def observe(server: EtcdServer, call: Call, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
+async def observe(
+    server: EtcdServer, call: RpcCall, request: pb.LeaderRequest
+) -> AsyncGenerator[pb.LeaderResponse, None]:
     """Stream the elected leader, each value that it proclaims, and then the next leader."""
     sent = (0, 0)  # create revision and mod revision of the last response
     while True:
@@ -93,7 +95,7 @@ async def observe(server: EtcdServer, call: Call, request: pb.LeaderRequest) -> 
 
 
 async def _leader_values(
-    server: EtcdServer, call: Call, name: bytes
+    server: EtcdServer, call: RpcCall, name: bytes
 ) -> AsyncGenerator[tuple[KeyValueItems, Revision], None]:
     """The key-values of the current leader, or of the next one, until its key is deleted; each with a revision for the header."""
     prefix = recipes.prefix_of(name)
@@ -101,14 +103,14 @@ async def _leader_values(
     revision: Revision = answer[1]
     elected = recipes.first_of(answer)
     if elected is None:
-        async with EventWaiter(server, call.caller) as waiter:
+        async with EventWaiter(server.api, call.caller) as waiter:
             waiter.watch(prefix, prefix_range_end(prefix), revision + 1)
             while elected is None:
                 events = await waiter.events()
                 elected = next((items for kind, items, _ in events if kind == PUT_EVENT), None)
         revision = elected[2]
     yield elected, revision
-    async with EventWaiter(server, call.caller) as waiter:
+    async with EventWaiter(server.api, call.caller) as waiter:
         waiter.watch(elected[0], b"", revision + 1)
         while True:
             for kind, items, _ in await waiter.events():

@@ -1,6 +1,6 @@
 """Lets a coroutine wait for events of a few keys. A sink of the watch hub (store/watch/delivery.py).
 
-async with EventWaiter(server, caller) as waiter:
+async with EventWaiter(api, caller) as waiter:
     waiter.watch(key, range_end, start_revision)
     events = await waiter.events()
 """
@@ -8,12 +8,12 @@ async with EventWaiter(server, caller) as waiter:
 import asyncio
 from typing import Any, Final
 
-from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.daemon.api.local import LocalApi
 from raftkv.errors import RaftKVError, ShuttingDown
 from raftkv.replica.watch_service import Batch
 from raftkv.units import Revision
+from raftkv.wire import builders
 from raftkv.wire.identity import Caller
-from raftkv.wire.protocol import WATCH_CREATE
 
 BATCHES_MAX: Final = 64  # waiting for the coroutine; further events stay in the store's history
 
@@ -29,10 +29,10 @@ class WatchInterrupted(Exception):
 class EventWaiter:
     """Watches that end with the `async with` block. Everything runs in the thread of the event loop."""
 
-    def __init__(self, server: EtcdServer, caller: Caller) -> None:
-        self._server = server
+    def __init__(self, api: LocalApi, caller: Caller) -> None:
+        self._api = api
         self._caller = caller
-        self._watching = server.service.watch_service
+        self._watching = api.service.watch_service
         self._watchers: list[Any] = []
         self._batches: list[list[Any]] = []
         self._error: RaftKVError | None = None
@@ -40,13 +40,13 @@ class EventWaiter:
         self._changed = asyncio.Event()
 
     async def __aenter__(self) -> "EventWaiter":
-        if self._server.is_stopping:
+        if self._api.is_stopping:
             raise WatchInterrupted(ShuttingDown())
-        self._server.on_stop.add(self._end)
+        self._api.on_stop.add(self._end)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._server.on_stop.discard(self._end)
+        self._api.on_stop.discard(self._end)
         self._is_closed = True
         for watcher in self._watchers:
             self._watching.close(watcher)
@@ -54,8 +54,9 @@ class EventWaiter:
 
     def watch(self, key: bytes, range_end: bytes, start_revision: Revision, flags: int = 0) -> None:
         """Watch a key or a range from `start_revision` on."""
-        deadline_ms = self._server.service.deadline(self._server.request_timeout_ms)
-        self._watching.open([WATCH_CREATE, key, range_end, start_revision, flags], self, 0, deadline_ms, self._caller)
+        deadline_ms = self._api.service.deadline(self._api.request_timeout_ms)
+        command = builders.watch(key, range_end, start_revision=start_revision, flags=flags)
+        self._watching.open(command, self, 0, deadline_ms, self._caller)
 
     async def events(self) -> list[list[Any]]:
         """Wait for events; returns [kind, key-value, None] of each since the last call. Raises WatchInterrupted."""
@@ -65,7 +66,7 @@ class EventWaiter:
             self._changed.clear()
             await self._changed.wait()
         batches, self._batches = self._batches, []
-        self._server.service.run_queue.schedule()  # the hub may send further events
+        self._api.service.run_queue.schedule()  # the hub may send further events
         return [event for batch in batches for event in batch]
 
     # Sink of the watch hub.

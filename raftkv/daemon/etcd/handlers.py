@@ -1,11 +1,12 @@
 """The interface between the protocols of the etcd API (gRPC, JSON gateway) and its procedures.
 
-The protocol handler makes a Call and opens the procedure with it. It passes the client's messages to the RpcHandler that it gets, and the
-RpcHandler responds through the Call. Everything runs in the thread of the event loop, and nothing here blocks.
+The protocol handler makes an RpcCall and opens the procedure with it. It passes the client's messages to the RpcHandler
+that it gets, and the RpcHandler responds through the RpcCall. Everything runs in the thread of the event loop, and
+nothing here blocks.
 """
 
 import logging
-from typing import TYPE_CHECKING, Any, Callable, Final, Mapping, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, Mapping, Protocol, TypeAlias
 
 from google.protobuf.message import Message
 
@@ -14,15 +15,12 @@ from raftkv.etcd.statuses import INTERNAL, Status, status_of
 from raftkv.units import Milliseconds
 from raftkv.wire.identity import Caller
 
-if TYPE_CHECKING:
-    from raftkv.daemon.etcd.server import EtcdServer
-
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.daemon.etcd.handlers")
 
 Reply: TypeAlias = Message | bytes  # a response message, or its protobuf encoding, which many calls can share
 
 
-class Call(Protocol):
+class RpcCall(Protocol):
     """One call of a client, for its RpcHandler."""
 
     @property
@@ -90,15 +88,3 @@ def status_of_exception(error: Exception) -> Status:
         return status_of(error)
     logger.error("a procedure of the etcd API failed", exc_info=error)
     return Status(INTERNAL, "this is a bug in raftkv; the log has the details")
-
-
-class Procedure(NamedTuple):
-    """A method of the etcd API that is not a single command. `gateway` lists its paths behind /v3."""
-
-    path: str
-    gateway: tuple[str, ...]
-    request: type[Message]
-    response_type: type[Message]
-    open: Callable[["EtcdServer", Call], RpcHandler]
-    client_streaming: bool = False
-    server_streaming: bool = False

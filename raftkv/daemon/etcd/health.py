@@ -6,7 +6,7 @@ Whether clients should be sent to this member is the answer of /readyz.
 import asyncio
 from typing import AsyncGenerator, Final
 
-from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.etcd.statuses import NOT_FOUND
 from raftkv.etcdpb import health_pb2 as pb
@@ -15,20 +15,20 @@ _Status = pb.HealthCheckResponse
 THE_WHOLE_SERVER: Final = ""
 
 
-async def check(server: EtcdServer, call: Call, request: pb.HealthCheckRequest) -> pb.HealthCheckResponse:
+async def check(server: EtcdServer, call: RpcCall, request: pb.HealthCheckRequest) -> pb.HealthCheckResponse:
     if request.service != THE_WHOLE_SERVER:
         raise RpcError(NOT_FOUND, "unknown service")
     return _response(server)
 
 
 async def watch(
-    server: EtcdServer, call: Call, request: pb.HealthCheckRequest
+    server: EtcdServer, call: RpcCall, request: pb.HealthCheckRequest
 ) -> AsyncGenerator[pb.HealthCheckResponse, None]:
     """The result of Check, and again whenever it changes."""
     if request.service == THE_WHOLE_SERVER:
         yield _response(server)
-        if not server.view.closing.is_set():
-            await server.view.closing.wait()
+        if not server.api.view.closing.is_set():
+            await server.api.view.closing.wait()
             yield _response(server)
     else:
         yield pb.HealthCheckResponse(status=_Status.SERVICE_UNKNOWN)
@@ -36,4 +36,4 @@ async def watch(
 
 
 def _response(server: EtcdServer) -> pb.HealthCheckResponse:
-    return pb.HealthCheckResponse(status=_Status.NOT_SERVING if server.view.closing.is_set() else _Status.SERVING)
+    return pb.HealthCheckResponse(status=_Status.NOT_SERVING if server.api.view.closing.is_set() else _Status.SERVING)

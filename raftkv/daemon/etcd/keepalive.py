@@ -10,39 +10,44 @@ TTL, and a member may have ten thousand leases. Renewing a lease twice does no h
 import asyncio
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Sequence
+from typing import Protocol, Sequence
 
-from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.api.local import LocalApi
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
 from raftkv.errors import PermissionDenied, RaftKVError
-from raftkv.etcd.responses import lease_keep_alive_response
+from raftkv.etcd.responses import HeaderIds, lease_keep_alive_response
 from raftkv.etcd.statuses import RESOURCE_EXHAUSTED, status_of
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.replica.groups import Group
 from raftkv.units import Milliseconds
+from raftkv.wire import builders
 from raftkv.wire.commands import FAILED, OK, Answer, error_of
 from raftkv.wire.identity import Caller
-from raftkv.wire.protocol import KEEP_ALIVE
 
-if TYPE_CHECKING:
-    from raftkv.daemon.etcd.server import EtcdServer
+
+class KeepAliveServer(Protocol):
+    """What a stream needs of the EtcdServer, which imports this file for its batcher."""
+
+    api: LocalApi
+    keepalives: "KeepAliveBatcher"
 
 
 class KeepAliveStream:
     """The RpcHandler of one call."""
 
-    def __init__(self, server: "EtcdServer", call: Call) -> None:
+    def __init__(self, server: KeepAliveServer, call: RpcCall) -> None:
         self._server = server
         self._call = call
         self._requests: deque[_Request] = deque()
         self._is_half_closed = False
         self._has_ended = False
         self._stop_error: RaftKVError | None = None
-        server.on_stop.add(self._on_stop)
+        server.api.on_stop.add(self._on_stop)
 
     def on_message(self, message: rpc.LeaseKeepAliveRequest) -> None:
         if self._has_ended:
             return
-        if len(self._requests) >= self._server.limits.connection_in_flight_requests_max:
+        if len(self._requests) >= self._server.api.limits.connection_in_flight_requests_max:
             self._release()
             raise RpcError(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
         request = _Request(self, message)
@@ -62,7 +67,7 @@ class KeepAliveStream:
     def _release(self) -> None:
         self._has_ended = True
         self._requests.clear()
-        self._server.on_stop.discard(self._on_stop)
+        self._server.api.on_stop.discard(self._on_stop)
 
     def _on_stop(self, error: RaftKVError) -> None:
         """This member stops: end the stream after the responses, so that the client opens it on another one."""
@@ -101,8 +106,8 @@ class _Request:
 class KeepAliveBatcher:
     """The keep-alives of one member, grouped by user."""
 
-    def __init__(self, server: "EtcdServer") -> None:
-        self._server = server
+    def __init__(self, api: LocalApi) -> None:
+        self._api = api
         self._added: dict[Caller, list[_Request]] = {}
 
     def add(self, request: _Request, caller: Caller) -> None:
@@ -113,29 +118,29 @@ class KeepAliveBatcher:
 
     def _send_added(self) -> None:
         added, self._added = self._added, {}
-        server, size = self._server, self._server.limits.keep_alive_leases_max
-        deadline_ms = server.service.deadline(server.request_timeout_ms)
+        api, size = self._api, self._api.limits.keep_alive_leases_max
+        deadline_ms = api.service.deadline(api.request_timeout_ms)
         for caller, requests in added.items():
             for start in range(0, len(requests), size):
-                _Batch(server, requests[start : start + size]).send(caller, deadline_ms)
+                _Batch(api, requests[start : start + size]).send(caller, deadline_ms)
 
 
 @dataclass(slots=True)
 class _Batch:
     """One request to the leader, and its ResponseSink."""
 
-    server: "EtcdServer"
+    api: LocalApi
     requests: Sequence[_Request]
     takes_answers = True
 
     def send(self, caller: Caller, deadline_ms: Milliseconds) -> None:
-        command = [KEEP_ALIVE, [request.message.ID for request in self.requests]]
-        self.server.service.forward(Group(self, [0], [command], deadline_ms=deadline_ms, caller=caller))
+        command = builders.keep_alive([request.message.ID for request in self.requests])
+        self.api.service.forward(Group(self, [0], [command], deadline_ms=deadline_ms, caller=caller))
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         (answer,) = answers
         if answer[0] != FAILED:
-            (_, revision, ttls_ms), ids = answer, self.server.header_ids()
+            (_, revision, ttls_ms), ids = answer, HeaderIds(*self.api.view.header_ids)
             for request, ttl_ms in zip(self.requests, ttls_ms, strict=True):
                 request.response = lease_keep_alive_response(request.message, [OK, revision, [ttl_ms]], ids)
                 request.stream.send_responses()
@@ -143,7 +148,7 @@ class _Batch:
         error = error_of(answer)
         if isinstance(error, PermissionDenied) and len(self.requests) > 1:
             for request in self.requests:  # one by one: a lease without permission must not fail the others
-                _Batch(self.server, [request]).send(group.caller, group.deadline_ms)
-        elif not self.server.service.leader_wait.keeps(group, answer):
+                _Batch(self.api, [request]).send(group.caller, group.deadline_ms)
+        elif not self.api.service.leader_wait.keeps(group, answer):
             for request in self.requests:
                 request.stream.fail(error)

@@ -11,7 +11,7 @@ from typing import Any, Awaitable, Callable, Coroutine, TypeVar
 
 from raftkv.daemon.etcd.admin_requests import RETRY_INTERVAL_S, retry_until_known
 from raftkv.daemon.etcd.event_waiter import EventWaiter, WatchInterrupted
-from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import RaftKVError, ShuttingDown
 from raftkv.etcd import recipes
@@ -20,11 +20,12 @@ from raftkv.etcd.statuses import UNKNOWN, Status, status_of
 from raftkv.etcdpb import lock_pb2 as pb
 from raftkv.shielded import shielded
 from raftkv.units import Revision
-from raftkv.wire.commands import DELETE_RANGE, Answer
+from raftkv.wire import builders
+from raftkv.wire.commands import Answer
 from raftkv.wire.identity import MEMBER, NEVER_OUTDATED, Caller
 from raftkv.wire.watching import NO_PUT
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.daemon.etcd.lock")
 
 _Response = TypeVar("_Response")
 
@@ -39,11 +40,11 @@ def recipe_status(error: RaftKVError) -> Status:
 
 
 def with_recipe_status(
-    handler: Callable[[EtcdServer, Call, Any], Awaitable[_Response]],
-) -> Callable[[EtcdServer, Call, Any], Awaitable[_Response]]:
+    handler: Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]],
+) -> Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]]:
     """The handler, with the status of `recipe_status` for each error."""
 
-    async def wrapped(server: EtcdServer, call: Call, request: Any) -> _Response:
+    async def wrapped(server: EtcdServer, call: RpcCall, request: Any) -> _Response:
         try:
             return await handler(server, call, request)
         except RaftKVError as error:
@@ -53,7 +54,7 @@ def with_recipe_status(
 
 
 @with_recipe_status
-async def lock(server: EtcdServer, call: Call, request: pb.LockRequest) -> pb.LockResponse:
+async def lock(server: EtcdServer, call: RpcCall, request: pb.LockRequest) -> pb.LockResponse:
     """Responds when the lock is held. If the call is cancelled before, its queue entry is deleted."""
     lease = await lease_or_new(server, call.caller, request.lease)
     entry = await enter(server, call.caller, request.name, lease, b"")
@@ -62,9 +63,9 @@ async def lock(server: EtcdServer, call: Call, request: pb.LockRequest) -> pb.Lo
 
 
 @with_recipe_status
-async def unlock(server: EtcdServer, call: Call, request: pb.UnlockRequest) -> pb.UnlockResponse:
+async def unlock(server: EtcdServer, call: RpcCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
     """Succeeds also if the key does not exist."""
-    answer = await retry_until_known(server, [DELETE_RANGE, 0, request.key, b"", 0], call.caller)
+    answer = await retry_until_known(server, builders.delete(request.key), call.caller)
     return pb.UnlockResponse(header=server.header(answer[1]))
 
 
@@ -72,7 +73,7 @@ async def lease_or_new(server: EtcdServer, caller: Caller, lease: int) -> int:
     """The lease of the request; if it has none, a new one that is never renewed."""
     if lease:
         return lease
-    granted: int = (await server.execute(recipes.grant_command(), caller))[2]
+    granted: int = (await server.api.execute(recipes.grant_command(), caller))[2]
     return granted
 
 
@@ -134,7 +135,7 @@ async def _wait_for_end(
     server: EtcdServer, caller: Caller, ahead: bytes, entry: QueueEntry, revision: Revision, lost: Status
 ) -> None:
     """Wait until the entry ahead or the own entry is deleted, at any time after `revision`."""
-    async with EventWaiter(server, caller) as waiter:
+    async with EventWaiter(server.api, caller) as waiter:
         waiter.watch(ahead, b"", revision + 1, NO_PUT)
         waiter.watch(entry.key, b"", revision + 1, NO_PUT)
         events = await waiter.events()
@@ -175,7 +176,7 @@ async def _delete_any(server: EtcdServer, caller: Caller, name: bytes, lease: in
     It is unknown whether the user was permitted to enter. So the user's permission is needed, but not a current login.
     """
     user = caller if caller.user is None else Caller(caller.user, NEVER_OUTDATED)
-    await retry_until_known(server, [DELETE_RANGE, 0, recipes.key_of(name, lease), b"", 0], user)
+    await retry_until_known(server, builders.delete(recipes.key_of(name, lease)), user)
 
 
 def _run_in_background(server: EtcdServer, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":

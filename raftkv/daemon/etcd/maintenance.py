@@ -5,7 +5,7 @@ from typing import AsyncGenerator, Final
 
 from raftkv.daemon.etcd.admin_requests import admin_request, authorize, barrier
 from raftkv.daemon.etcd.cluster import is_learner
-from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.daemon.observe.member_status import MemberStatus
 from raftkv.etcd.responses import HeaderIds, header
@@ -13,10 +13,11 @@ from raftkv.etcd.snapshots import SnapshotStream
 from raftkv.etcd.statuses import FAILED_PRECONDITION, INVALID_ARGUMENT, Status
 from raftkv.etcd.versions import CLUSTER_MINOR_VERSION, CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
 from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.store.backup import TRAILER_BYTES, trailer
+from raftkv.wire import builders
 from raftkv.wire.alarms import ALARM_KINDS
+from raftkv.wire.backup import TRAILER_BYTES, trailer
 from raftkv.wire.commands import ALARM, DOWNGRADE
-from raftkv.wire.protocol import BACKUP_OPEN, BACKUP_READ, DEFRAGMENT, MOVE_LEADER, STATUS
+from raftkv.wire.protocol import BACKUP_OPEN, DEFRAGMENT, MOVE_LEADER, STATUS
 
 NOT_LEADER: Final = Status(FAILED_PRECONDITION, "etcdserver: not leader")
 BAD_TRANSFEREE: Final = Status(FAILED_PRECONDITION, "etcdserver: bad leader transferee")
@@ -76,19 +77,19 @@ HASH_OF_NOTHING: Final = 1  # etcd's is not 0 either: JSON leaves a field out th
 PIECE_BYTES: Final = 256 * 1024  # hashing this much takes well below a millisecond
 
 
-async def status(server: EtcdServer, call: Call, request: rpc.StatusRequest) -> rpc.StatusResponse:
+async def status(server: EtcdServer, call: RpcCall, request: rpc.StatusRequest) -> rpc.StatusResponse:
     """The status that this member knows, also without a leader."""
     authorize(server, [STATUS], call.caller)
-    return status_response(server.view.facts(), server.header_ids())
+    return status_response(server.api.view.facts(), server.header_ids())
 
 
-async def alarm(server: EtcdServer, call: Call, request: rpc.AlarmRequest) -> rpc.AlarmResponse:
+async def alarm(server: EtcdServer, call: RpcCall, request: rpc.AlarmRequest) -> rpc.AlarmResponse:
     action, kind = request.action, int(request.alarm)
     authorize(server, [STATUS] if action == rpc.AlarmRequest.GET else [ALARM], call.caller)
     revision, alarms = None, []
     if action == rpc.AlarmRequest.GET:
         await barrier(server, call.timeout_ms)
-        alarms = [item for item in server.view.facts().alarms if kind in (rpc.NONE, item[1])]
+        alarms = [item for item in server.api.view.facts().alarms if kind in (rpc.NONE, item[1])]
     elif action not in (rpc.AlarmRequest.ACTIVATE, rpc.AlarmRequest.DEACTIVATE):
         raise RpcError(*UNKNOWN_ACTION)
     elif kind == rpc.NONE:
@@ -96,18 +97,18 @@ async def alarm(server: EtcdServer, call: Call, request: rpc.AlarmRequest) -> rp
     elif kind not in ALARM_KINDS:  # such a number crashes etcd
         raise RpcError(*UNKNOWN_ALARM)
     else:
-        command = [ALARM, 0, request.memberID, kind, action == rpc.AlarmRequest.ACTIVATE]
-        _, revision, alarms = await server.execute(command, call.caller, call.timeout_ms)
+        command = builders.alarm(request.memberID, kind, is_on=action == rpc.AlarmRequest.ACTIVATE)
+        _, revision, alarms = await server.api.execute(command, call.caller, call.timeout_ms)
     raised = [rpc.AlarmMember(memberID=number, alarm=rpc.AlarmType.Name(its_kind)) for number, its_kind in alarms]
     return rpc.AlarmResponse(header=server.header(revision), alarms=raised)
 
 
-async def downgrade(server: EtcdServer, call: Call, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
+async def downgrade(server: EtcdServer, call: RpcCall, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
     """Record the target version. Nothing else happens, because there is no older raftkv to go back to."""
     action = request.action
     authorize(server, [DOWNGRADE], call.caller)
     if action == rpc.DowngradeRequest.CANCEL:
-        _, revision, changed = await server.execute([DOWNGRADE, 0, ""], call.caller, call.timeout_ms)
+        _, revision, changed = await server.api.execute(builders.downgrade(""), call.caller, call.timeout_ms)
         if not changed:
             raise RpcError(*NO_DOWNGRADE)
     elif action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE):
@@ -115,10 +116,10 @@ async def downgrade(server: EtcdServer, call: Call, request: rpc.DowngradeReques
         if refusal is not None:
             raise RpcError(*refusal)
         await barrier(server, call.timeout_ms)
-        revision, changed = server.view.revision, not server.view.facts().downgrade_target
+        revision, changed = server.api.view.revision, not server.api.view.facts().downgrade_target
         if action == rpc.DowngradeRequest.ENABLE and changed:
-            command = [DOWNGRADE, 0, downgrade_target(request.version)]
-            _, revision, changed = await server.execute(command, call.caller, call.timeout_ms)
+            command = builders.downgrade(downgrade_target(request.version))
+            _, revision, changed = await server.api.execute(command, call.caller, call.timeout_ms)
         if not changed:
             raise RpcError(*DOWNGRADE_RUNS)
     else:
@@ -126,21 +127,21 @@ async def downgrade(server: EtcdServer, call: Call, request: rpc.DowngradeReques
     return rpc.DowngradeResponse(header=server.header(revision), version=CLUSTER_MINOR_VERSION)
 
 
-async def defragment(server: EtcdServer, call: Call, request: rpc.DefragmentRequest) -> rpc.DefragmentResponse:
+async def defragment(server: EtcdServer, call: RpcCall, request: rpc.DefragmentRequest) -> rpc.DefragmentResponse:
     """Defragment the store of this member, which continues to serve."""
     await admin_request(server, [DEFRAGMENT], call.caller)
     return rpc.DefragmentResponse()
 
 
-async def hash_of_everything(server: EtcdServer, call: Call, request: rpc.HashRequest) -> rpc.HashResponse:
+async def hash_of_everything(server: EtcdServer, call: RpcCall, request: rpc.HashRequest) -> rpc.HashResponse:
     """The running digest of all applied entries. It is equal on members with the same applied index."""
     authorize(server, _READ_EVERYTHING, call.caller)
-    return rpc.HashResponse(header=server.header(), hash=server.view.facts().digest)
+    return rpc.HashResponse(header=server.header(), hash=server.api.view.facts().digest)
 
 
-async def hash_kv(server: EtcdServer, call: Call, request: rpc.HashKVRequest) -> rpc.HashKVResponse:
+async def hash_kv(server: EtcdServer, call: RpcCall, request: rpc.HashKVRequest) -> rpc.HashKVResponse:
     authorize(server, _READ_EVERYTHING, call.caller)
-    made = await server.view.hash_content(request.revision)
+    made = await server.api.view.hash_content(request.revision)
     return rpc.HashKVResponse(
         header=server.header(),
         hash=made.checksum or HASH_OF_NOTHING,
@@ -149,19 +150,19 @@ async def hash_kv(server: EtcdServer, call: Call, request: rpc.HashKVRequest) ->
     )
 
 
-async def move_leader(server: EtcdServer, call: Call, request: rpc.MoveLeaderRequest) -> rpc.MoveLeaderResponse:
+async def move_leader(server: EtcdServer, call: RpcCall, request: rpc.MoveLeaderRequest) -> rpc.MoveLeaderResponse:
     authorize(server, [MOVE_LEADER], call.caller)
-    facts = server.view.facts()
+    facts = server.api.view.facts()
     if not facts.is_leader:
         raise RpcError(*NOT_LEADER)
-    if not any(row["id"] == request.targetID and not is_learner(row) for row in server.view.member_records()):
+    if not any(row["id"] == request.targetID and not is_learner(row) for row in server.api.view.member_records()):
         raise RpcError(*BAD_TRANSFEREE)
-    await admin_request(server, [MOVE_LEADER, str(request.targetID)], call.caller)
+    await admin_request(server, builders.move_leader(str(request.targetID)), call.caller)
     return rpc.MoveLeaderResponse()
 
 
 async def snapshot(
-    server: EtcdServer, call: Call, request: rpc.SnapshotRequest
+    server: EtcdServer, call: RpcCall, request: rpc.SnapshotRequest
 ) -> AsyncGenerator[rpc.SnapshotResponse, None]:
     """Stream a backup, once a quorum has confirmed that this member is current. Reading pauses while the client does not read."""
     authorize(server, [BACKUP_OPEN], call.caller)
@@ -170,10 +171,10 @@ async def snapshot(
     stream = SnapshotStream(made["size_bytes"], TRAILER_BYTES, trailer)
     try:
         for offset in range(0, made["size_bytes"], PIECE_BYTES):
-            _, data = await admin_request(server, [BACKUP_READ, made["id"], offset, PIECE_BYTES], call.caller)
+            _, data = await admin_request(server, builders.backup_read(made["id"], offset, PIECE_BYTES), call.caller)
             for message in stream.feed(data):
                 yield message
         for message in stream.finish():
             yield message
     finally:
-        server.member.backups.close(made["id"])
+        server.api.backups.close(made["id"])

@@ -3,28 +3,26 @@
 import asyncio
 from typing import AsyncGenerator, Final
 
-from raftkv.daemon.etcd.handlers import Call, RpcError
-from raftkv.daemon.etcd.server import EtcdServer, check
+from raftkv.daemon.api.local import check_command
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
+from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.etcd.long_ranges import KEYS_PER_TURN, next_page
 from raftkv.etcd.requests import range_command
 from raftkv.etcd.responses import fill_key_value, stamp
 from raftkv.etcd.statuses import UNIMPLEMENTED
 from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.wire.commands import SERIALIZABLE, SORT_KEY, SORT_NONE
 
 PART_BYTES: Final = 1024 * 1024  # with one more value, a part fits into the 4 MiB that gRPC clients accept by default
 
 
 async def range_stream(
-    server: EtcdServer, call: Call, request: rpc.RangeRequest
+    server: EtcdServer, call: RpcCall, request: rpc.RangeRequest
 ) -> AsyncGenerator[rpc.RangeStreamResponse, None]:
     """All pages are read at the revision of the first one."""
-    command = range_command(request)
-    check(command, server.limits)
+    check_command(range_command(request), server.api.limits)
     # Without an order, another target than the key means that it ascends, as for Range.
     if request.sort_target != rpc.RangeRequest.KEY or request.sort_order == rpc.RangeRequest.DESCEND:
         raise RpcError(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
-    command[6:8] = SORT_NONE, SORT_KEY
     if (
         request.min_mod_revision
         or request.max_mod_revision
@@ -32,7 +30,9 @@ async def range_stream(
         or request.max_create_revision
     ):
         raise RpcError(UNIMPLEMENTED, "RangeStream does not support revision filters")
-    answer = await server.execute(command, call.caller, call.timeout_ms)
+    request.sort_order = rpc.RangeRequest.NONE  # keys ascend in any case
+    command = range_command(request)
+    answer = await server.api.execute(command, call.caller, call.timeout_ms)
     revision, count = answer[1], answer[4]
     part, size_bytes = rpc.RangeStreamResponse(), 0
     while True:
@@ -43,11 +43,10 @@ async def range_stream(
                 part, size_bytes = rpc.RangeStreamResponse(), 0
             fill_key_value(part.range_response.kvs.add(), items)
             size_bytes += len(items[0]) + len(items[5])  # key and value
-        following = next_page(command, answer)
+        following = next_page(command, answer, serializable=True)  # this member has the revision of the first page
         if following is None:
             break
-        following[1] |= SERIALIZABLE  # this member has the revision of the first page
-        command, answer = following, await server.execute(following, call.caller, call.timeout_ms)
+        command, answer = following, await server.api.execute(following, call.caller, call.timeout_ms)
     last = part.range_response
     stamp(last.header, server.header_ids(), revision)
     last.more, last.count = answer[3], count

@@ -4,7 +4,7 @@ from collections import deque
 from types import ModuleType
 from typing import Any, Final
 
-from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.etcd.reflection import respond
 from raftkv.etcd.statuses import RESOURCE_EXHAUSTED
@@ -15,7 +15,7 @@ WAITING_MAX: Final = 64  # requests of a client that does not read the responses
 class Reflection:
     """The RpcHandler of one stream: one response per request."""
 
-    def __init__(self, module: ModuleType, server: EtcdServer, call: Call) -> None:
+    def __init__(self, module: ModuleType, server: EtcdServer, call: RpcCall) -> None:
         self._module = module
         self._call = call
         self._waiting: deque[Any] = deque()

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from raftkv.daemon.etcd import auth, cluster, election, health, keepalive, lock, maintenance, range_stream, watch
 from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
-from raftkv.daemon.etcd.handlers import Procedure
 from raftkv.daemon.etcd.reflection import Reflection
 from raftkv.daemon.etcd.rpc_stats import UNARY
+from raftkv.daemon.etcd.server import Procedure
 from raftkv.etcd.auth import AUTH_METHODS
 from raftkv.etcd.methods import METHODS, Method, describe
 from raftkv.etcdpb import reflection_pb2, reflection_v1alpha_pb2

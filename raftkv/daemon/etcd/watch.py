@@ -14,7 +14,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Sequence
 
-from raftkv.daemon.etcd.handlers import Call
+from raftkv.daemon.etcd.handlers import RpcCall
 from raftkv.daemon.etcd.server import EtcdServer, requires_leader
 from raftkv.errors import Compacted, DeadlineExceeded, InvalidRequest, NotLeader, Overloaded, RaftKVError
 from raftkv.etcd.statuses import UNAVAILABLE, Status, status_of
@@ -68,7 +68,7 @@ def _encode(batch: Batch, server: EtcdServer) -> Encoded:
     if batch.live:
         responses = [_response(server, revision, events) for revision, events in revisions]
     else:
-        responses = [_response(server, server.view.revision, [data for _, events in revisions for data in events])]
+        responses = [_response(server, server.api.view.revision, [data for _, events in revisions for data in events])]
     return Encoded(responses if revisions else [], revisions, max(map(len, responses), default=0))
 
 
@@ -104,10 +104,10 @@ class WatchStream:
 
     takes_answers = True
 
-    def __init__(self, server: EtcdServer, call: Call) -> None:
+    def __init__(self, server: EtcdServer, call: RpcCall) -> None:
         self._server = server
         self._call = call
-        self._watching = server.service.watch_service
+        self._watching = server.api.service.watch_service
         self._watches: dict[int, _Watch] = {}  # by tag
         self._ids: dict[int, _Watch] = {}
         self._compacted_ids: set[int] = set()  # ended by compaction; in use until the client cancels them, as in etcd
@@ -119,7 +119,7 @@ class WatchStream:
         self._progress_is_asked = False  # further requests wait here, where they are counted
         self._has_ended = False
         self._progress_timer: asyncio.TimerHandle | None = None
-        server.on_stop.add(self._on_stop)
+        server.api.on_stop.add(self._on_stop)
 
     # RpcHandler.
 
@@ -139,11 +139,11 @@ class WatchStream:
         """Events continue."""
 
     def on_writable(self) -> None:
-        self._server.service.run_queue.schedule()
+        self._server.api.service.run_queue.schedule()
 
     def on_abort(self) -> None:
         self._has_ended = True
-        self._server.on_stop.discard(self._on_stop)
+        self._server.api.on_stop.discard(self._on_stop)
         for watch in self._watches.values():
             if watch.watcher is not None:
                 self._watching.close(watch.watcher)
@@ -171,7 +171,7 @@ class WatchStream:
             self._send_refusals()
             return
         self._assign_id(watch)
-        watch.deadline_ms = self._server.service.deadline(self._server.request_timeout_ms)
+        watch.deadline_ms = self._server.api.service.deadline(self._server.api.request_timeout_ms)
         self._watches[watch.tag] = watch
         if self._waits_for_leader:
             watch.waits_for_leader = True
@@ -184,8 +184,8 @@ class WatchStream:
             raise InvalidRequest("the range of the watch is empty")
         if watch.request.start_revision < 0:
             raise Compacted()
-        check_watch(watch.command, self._server.limits)
-        if len(self._opening) > self._server.limits.connection_in_flight_requests_max:
+        check_watch(watch.command, self._server.api.limits)
+        if len(self._opening) > self._server.api.limits.connection_in_flight_requests_max:
             raise Overloaded("too many watches are starting on this stream")
 
     def _assign_id(self, watch: _Watch) -> None:
@@ -226,7 +226,7 @@ class WatchStream:
     def _refuse(self, watch: _Watch, error: RaftKVError) -> None:
         self._drop(watch, error)
         watch.refusals = refusal(
-            watch.request, watch.watch_id, error, self._server.header_ids(), self._server.view.revision
+            watch.request, watch.watch_id, error, self._server.header_ids(), self._server.api.view.revision
         )
         if watch.cancel_wanted and isinstance(error, Compacted):
             # The client cancelled the watch before it learns of the compaction.
@@ -246,12 +246,12 @@ class WatchStream:
         watch.waits_for_leader = True
         if not self._waits_for_leader:
             self._waits_for_leader = True
-            self._server.service.submit(Group(self, [0], [BARRIER], deadline_ms=watch.deadline_ms, caller=MEMBER))
+            self._server.api.service.submit(Group(self, [0], [BARRIER], deadline_ms=watch.deadline_ms, caller=MEMBER))
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         """A leader has answered, or there was none in time."""
         (answer,) = answers
-        if self._server.service.leader_wait.keeps(group, answer, lambda group: None if self._has_ended else group):
+        if self._server.api.service.leader_wait.keeps(group, answer, lambda group: None if self._has_ended else group):
             return
         self._waits_for_leader = False
         if answer[0] == FAILED:
@@ -289,7 +289,7 @@ class WatchStream:
             return
         status = self._status_of(error)
         is_starting = watch.watcher is None
-        if is_starting and is_retriable(error) and not self._server.service.is_closing:
+        if is_starting and is_retriable(error) and not self._server.api.service.is_closing:
             self._wait_for_leader(watch)
             return
         if status.number == UNAVAILABLE:
@@ -314,7 +314,7 @@ class WatchStream:
         self._watches.pop(watch.tag, None)
         if self._ids.get(watch.watch_id) is watch:
             del self._ids[watch.watch_id]
-            if isinstance(error, Compacted) and len(self._compacted_ids) < self._server.limits.watchers_max:
+            if isinstance(error, Compacted) and len(self._compacted_ids) < self._server.api.limits.watchers_max:
                 self._compacted_ids.add(watch.watch_id)
 
     def _on_stop(self, error: RaftKVError) -> None:
@@ -360,7 +360,7 @@ class WatchStream:
 
     def _send_events(self, watch: _Watch, live: bool, *, fragment: bool = False) -> None:
         """Fragments are sent with the last one: Go's client drops what comes between the fragments of a response."""
-        revision = watch.revision if live else self._server.view.revision
+        revision = watch.revision if live else self._server.api.view.revision
         head = self._response(watch.watch_id, revision, fragment=fragment).SerializeToString()
         watch.fragments.append(b"".join((head, *watch.events)))
         watch.events, watch.event_bytes = [], 0
@@ -392,7 +392,7 @@ class WatchStream:
         self._watching.request_progress(self, done)
 
     def _set_progress_timer(self) -> None:
-        interval_ms = self._server.limits.etcd_watch_progress_interval_ms
+        interval_ms = self._server.api.limits.etcd_watch_progress_interval_ms
         seconds = interval_ms / 1000 * (1 + random.random() / 10)  # spreads the streams over time
         self._progress_timer = asyncio.get_running_loop().call_later(seconds, self._send_progress)
 

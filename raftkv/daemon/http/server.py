@@ -19,14 +19,15 @@ import html
 import json
 import logging
 import math
-from typing import TYPE_CHECKING, Any, Awaitable, Callable, Final, TypeAlias
+from functools import partial
+from typing import Any, Awaitable, Callable, Final, Protocol, TypeAlias
 
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from raftkv.daemon.api.buffer_budget import BufferBudget, BufferingConnection
 from raftkv.daemon.http.auth import Authorizer
-from raftkv.daemon.http.cors import SERVER, is_of_console, is_preflight, with_cors
+from raftkv.daemon.http.cors import SERVER, is_preflight, with_cors
 from raftkv.daemon.http.health_checks import health, livez, readyz, single_check, version
 from raftkv.daemon.http.json_body import BODY_BYTES_MAX, read_json
 from raftkv.daemon.http.received_bytes import ReceivedBytes, received_by
@@ -34,14 +35,11 @@ from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.errors import InvalidRequest, Overloaded, PermissionDenied, RaftKVError
 from raftkv.limits import DEFAULT_LIMITS, KIB
 from raftkv.transport.tls import common_name_of
+from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, error_of
-from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS, STATUS
+from raftkv.wire.protocol import MEMBERS, STATUS
 
-if TYPE_CHECKING:
-    from raftkv.daemon.console.server import Console
-    from raftkv.daemon.etcd.gateway.gateway import Gateway
-
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("raftkv.daemon.http.server")
 
 ALLOWED_METHODS: Final = ("GET", "HEAD")
 KEEP_ALIVE_S: Final = 75.0
@@ -58,37 +56,50 @@ CLIENT_CLOSED_REQUEST: Final = 499  # the status that nginx logs
 # Apply the membership change that a JSON object describes. Raises InvalidRequest.
 ChangeMembers: TypeAlias = Callable[[Any], Awaitable[Answer]]
 
-LoadConsole: TypeAlias = Callable[[], Awaitable["Console"]]
-
 Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]]
+
+
+class HttpHandler(Protocol):
+    """Serves paths of its own: the JSON gateway, or the console."""
+
+    def serves(self, request: web.BaseRequest) -> bool:
+        """Whether the request is for this handler."""
+        ...
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer a request that `serves` has accepted."""
+        ...
 
 
 def build_http_server(
     view: MemberStatusView,
+    metrics_text: Callable[[], bytes],
     change_members: ChangeMembers,
     authorize: Authorizer,
-    gateway: "Gateway | None" = None,
-    load_console: LoadConsole | None = None,
+    *,
+    gateway: HttpHandler | None = None,
+    console: HttpHandler | None = None,
     budget: BufferBudget | None = None,
     request_bytes_max: int = BODY_BYTES_MAX,
 ) -> "HttpServer":
     """The factory of HTTP connections for daemon/client_port.py. Needs a running event loop.
 
-    `gateway` serves /v3/..., the console the pages for browsers; None if a package that they need is not installed.
+    `gateway` serves /v3/...; None if a package that it needs is not installed. `console` serves the pages for browsers.
     `budget` counts what clients have sent and nobody has used yet; `request_bytes_max` is the largest body.
     """
+    pages = _pages(metrics_text)
 
     async def answer_request(request: web.BaseRequest) -> web.StreamResponse:
         if is_preflight(request):
             return with_cors(request, web.Response())
         try:
             no_store = view.refusal_without_store()
-            if gateway is not None and gateway.serves(request.path):
+            if gateway is not None and gateway.serves(request):
                 answer = await gateway.handle(request)  # it refuses in etcd's format (EtcdServer.authenticate)
             elif no_store is not None and request.path not in WITHOUT_STORE and single_check(request.path) is None:
                 answer = _refusal(no_store, 503)
-            elif no_store is None and load_console is not None and is_for_console(request):
-                answer = await (await load_console()).handle(request)
+            elif no_store is None and console is not None and console.serves(request):
+                answer = await console.handle(request)
             else:
                 answer = await handle_page(request)
             if view.is_closing and not answer.prepared:
@@ -103,7 +114,7 @@ def build_http_server(
             return with_cors(request, answer)
 
     async def handle_page(request: web.BaseRequest) -> web.Response:
-        page = PAGES.get(request.path) or single_check(request.path)
+        page = pages.get(request.path) or single_check(request.path)
         if page is None:
             return error_response(404, "not_found", f"there is nothing at {request.path}")
         allowed = (*ALLOWED_METHODS, "POST") if page is members else ALLOWED_METHODS
@@ -111,9 +122,8 @@ def build_http_server(
             return _wrong_method(request, allowed)
         # Without a store nobody can log in, and the status has only what is public.
         if page in AUTHORIZED_AS and view.refusal_without_store() is None:
-            command = [CHANGE_MEMBERS, {}] if request.method == "POST" else AUTHORIZED_AS[page]
-            certificate_name = common_name_of(request.transport)
-            refusal = await authorize(command, request.headers.get("Authorization"), certificate_name)
+            command = builders.change_members({}) if request.method == "POST" else AUTHORIZED_AS[page]
+            refusal = await authorize(command, request.headers.get("Authorization"), common_name_of(request.transport))
             if refusal is not None:
                 return _login_response(refusal)
         if request.method == "POST":
@@ -123,11 +133,12 @@ def build_http_server(
     return _new_server(answer_request, budget, request_bytes_max)
 
 
-def build_health_server(view: MemberStatusView) -> "HttpServer":
+def build_health_server(view: MemberStatusView, metrics_text: Callable[[], bytes]) -> "HttpServer":
     """Only health checks and metrics, for a port without TLS and login. Needs a running event loop."""
+    pages = _pages(metrics_text)
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
-        page = PAGES[request.path] if request.path in OPEN_PATHS else single_check(request.path)
+        page = pages[request.path] if request.path in OPEN_PATHS else single_check(request.path)
         if page is None:
             return error_response(404, "not_found", f"this port has only {', '.join(OPEN_PATHS)}")
         if request.method not in ALLOWED_METHODS:
@@ -187,13 +198,6 @@ def _new_server(
     )
 
 
-def is_for_console(request: web.BaseRequest) -> bool:
-    """Programs that ask for `/` get the status instead, as without the console."""
-    if request.path == "/":
-        return request.method == "GET" and "text/html" in request.headers.get("Accept", "")
-    return is_of_console(request.path)
-
-
 def error_response(status: int, code: str, message: str) -> web.Response:
     """An error as JSON. `code` is like the codes in raftkv/errors."""
     return _json({"code": code, "message": message}, status)
@@ -216,8 +220,8 @@ def _login_response(error: RaftKVError) -> web.Response:
 # Pages.
 
 
-async def metrics(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
-    return web.Response(body=view.metrics_text(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+async def metrics(text: Callable[[], bytes], view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+    return web.Response(body=text(), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
 async def status(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
@@ -246,29 +250,33 @@ def _refusal(error: RaftKVError, status_code: int) -> web.Response:
 
 
 async def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
-    """The status as a table, for programs, and for browsers where the console is not installed or has no store to show."""
+    """The status as a table, for programs, and for browsers while the console has no store to show."""
     ready, reason = view.readiness()
     rows = "".join(
         f"<tr><th>{_escape(name)}</th><td>{_escape(value)}</td></tr>" for name, value in view.status().items()
     )
-    links = " · ".join(f'<a href="{path}">{path}</a>' for path in PAGES if path != "/")
+    links = " · ".join(f'<a href="{path}">{path}</a>' for path in PATHS if path != "/")
     readiness = "ready" if ready else f"not ready: {_escape(reason)}"
     text = _INDEX.format(name=_escape(view.status().get("name", "")), readiness=readiness, rows=rows, links=links)
     headers = {"Content-Security-Policy": "default-src 'none'"}
     return web.Response(text=text, content_type="text/html", charset="utf-8", headers=headers)
 
 
-PAGES: Final[dict[str, Page]] = {
-    "/": index,
-    "/livez": livez,
-    "/readyz": readyz,
-    "/health": health,
-    "/metrics": metrics,
-    "/status": status,
-    "/members": members,
-    "/version": version,
-}
+def _pages(metrics_text: Callable[[], bytes]) -> dict[str, Page]:
+    """The pages by their path."""
+    return {
+        "/": index,
+        "/livez": livez,
+        "/readyz": readyz,
+        "/health": health,
+        "/metrics": partial(metrics, metrics_text),
+        "/status": status,
+        "/members": members,
+        "/version": version,
+    }
 
+
+PATHS: Final = tuple(_pages(lambda: b""))
 OPEN_PATHS: Final = ("/livez", "/readyz", "/health", "/metrics", "/version")
 
 # What a member without a store answers, besides single health checks (replica/no_store.py). It refuses all other paths.

@@ -6,15 +6,14 @@ their replacements; a test compares the list with a real etcd.
 
 import os
 import resource
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from raftkv.daemon.etcd.rpc_stats import CallCounts
+from raftkv.daemon.member import Member
 from raftkv.daemon.metrics.histograms import SLOW_APPLY_SECONDS
+from raftkv.daemon.metrics.scrape import Scrape
+from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.etcd.versions import CLUSTER_MINOR_VERSION, SERVER_VERSION
-
-if TYPE_CHECKING:
-    from raftkv.daemon.etcd.rpc_stats import CallCounts
-    from raftkv.daemon.member import Member
-    from raftkv.daemon.metrics.metrics import Scrape
 
 ETCD_NAMES: Final = {
     "raftkv_has_leader": "etcd_server_has_leader",
@@ -51,13 +50,13 @@ GRPC_CODES: Final = (
 )
 
 
-def add_etcd_metrics(scrape: "Scrape", member: "Member") -> None:
+def add_etcd_metrics(scrape: Scrape, member: Member, view: MemberStatusView, calls: CallCounts | None) -> None:
     """All that have no name of raftkv, except those of `text_of_counters`."""
     gauge, counter, storage = scrape.gauge, scrape.counter, member.storage
     own_id, peers = f"{member.raft.node_id:x}", member.peers.statistics()
     gauge("etcd_server_id", "Always 1; the label holds the id", {(own_id,): 1}, "server_id")
     gauge("etcd_server_version", "Always 1; the label holds the version", {(SERVER_VERSION,): 1}, "server_version")
-    version = {(CLUSTER_MINOR_VERSION,): 1} if member.view.is_founded else {}
+    version = {(CLUSTER_MINOR_VERSION,): 1} if view.is_founded else {}
     gauge("etcd_cluster_version", "Always 1; the label holds the version", version, "cluster_version")
     active = {(own_id, f"{peer:x}"): peers[peer].connected for peer in sorted(peers)}
     gauge("etcd_network_active_peers", "1 while connected", active, "Local", "Remote")
@@ -86,12 +85,11 @@ def add_etcd_metrics(scrape: "Scrape", member: "Member") -> None:
     counter("etcd_debugging_lease_renewed", "Leases renewed by this member as leader", served.leases_renewed)
     counter("etcd_debugging_server_lease_expired", "Leases that expired", applied.leases_expired)
 
-    checks = member.view.health_checks
+    checks = view.health_checks
     gauge("etcd_server_healthcheck", "1: the last check succeeded", checks.results, "type", "name")
     counts = {(kind, name, "success" if good else "error"): n for (kind, name, good), n in checks.counts.items()}
     counter("etcd_server_healthchecks", "Health checks by result", counts, "type", "name", "status")
-    if member.etcd_server is not None:
-        calls = member.etcd_server.calls
+    if calls is not None:
         watch = calls.of("/etcdserverpb.Watch/Watch")
         gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams", watch.started - sum(watch.handled))
         counter("etcd_network_client_grpc_received_bytes", "From gRPC clients", calls.received_bytes)
@@ -100,15 +98,15 @@ def add_etcd_metrics(scrape: "Scrape", member: "Member") -> None:
         counter("etcd_server_client_requests", "Calls by version of the client", requests, "type", "client_api_version")
 
 
-def text_of_counters(member: "Member") -> str:
+def text_of_counters(view: MemberStatusView, calls: CallCounts | None) -> str:
     """Counters that are formatted here. The library would add _total to the first two, and is too slow for those of gRPC."""
-    checks = member.view.health_checks
+    checks = view.health_checks
     text = _family("etcd_server_health_success", "Healthy answers of /health", {"": checks.healthy})
     text += _family("etcd_server_health_failures", "Unhealthy answers of /health", {"": checks.unhealthy})
-    return text if member.etcd_server is None else text + grpc_text(member.etcd_server.calls)
+    return text if calls is None else text + grpc_text(calls)
 
 
-def grpc_text(calls: "CallCounts") -> str:
+def grpc_text(calls: CallCounts) -> str:
     """The metrics of a gRPC server in Go: a thousand, because all codes of all methods are there, so that ratios can be computed."""
     started, received, sent, handled = {}, {}, {}, {}
     for path, counts in sorted(calls.methods.items()):

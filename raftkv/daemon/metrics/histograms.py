@@ -1,4 +1,4 @@
-"""Histograms of durations. Where etcd measures the same, the buckets are etcd's."""
+"""Histograms of durations, and a member's counters. Where etcd measures the same, the buckets are etcd's."""
 
 import time
 from bisect import bisect_left
@@ -89,3 +89,15 @@ class Timings:
 
     def on_apply_step(self, entry: object, seconds: float) -> None:
         self.apply.observe(seconds)
+
+
+class Counters:
+    """What the replica loop, the log and the store measure."""
+
+    def __init__(self) -> None:
+        self.leader_changes = 0
+        self.loop_stall = RecentMaximum()
+        self.read_seconds = Histogram(DISK_BUCKETS)
+        self.write_seconds = Histogram(DISK_BUCKETS)
+        self.sync_seconds = Histogram(DISK_BUCKETS)
+        self.timings = Timings()

@@ -4,67 +4,34 @@ A metric that etcd has, too, also appears under etcd's name (etcd_metrics.py).
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Iterator, Mapping
+from typing import Iterator
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 import raftkv
+from raftkv.daemon.client_port import ClientPort
+from raftkv.daemon.etcd.rpc_stats import CallCounts
+from raftkv.daemon.member import Member
 from raftkv.daemon.metrics.etcd_metrics import ETCD_NAMES, add_etcd_metrics, text_of_counters
-from raftkv.daemon.metrics.histograms import DISK_BUCKETS, ROUND_TRIP_BUCKETS, Histogram, RecentMaximum, Timings
+from raftkv.daemon.metrics.histograms import ROUND_TRIP_BUCKETS, Histogram
+from raftkv.daemon.metrics.scrape import Scrape
+from raftkv.daemon.observe.member_status import MemberStatusView
 from raftkv.daemon.storage import damage_notes
 from raftkv.raft.state import LEARNER
 from raftkv.units import NodeId
-
-if TYPE_CHECKING:
-    from raftkv.daemon.member import Member
-
-
-class Counters:
-    """What the replica loop, the log and the store measure."""
-
-    def __init__(self) -> None:
-        self.leader_changes = 0
-        self.loop_stall = RecentMaximum()
-        self.read_seconds = Histogram(DISK_BUCKETS)
-        self.write_seconds = Histogram(DISK_BUCKETS)
-        self.sync_seconds = Histogram(DISK_BUCKETS)
-        self.timings = Timings()
-
-
-class Scrape:
-    """The metrics of one scrape. Each has one value; or, if it has `labels`, a mapping from their values to a value."""
-
-    def __init__(self) -> None:
-        self.families: list[Metric] = []
-
-    def gauge(self, name: str, text: str, value: float | Mapping[Any, float], *labels: str) -> None:
-        self._add(GaugeMetricFamily, name, text, value, labels)
-
-    def counter(self, name: str, text: str, value: float | Mapping[Any, float], *labels: str) -> None:
-        self._add(CounterMetricFamily, name, text, value, labels)
-
-    def histogram(self, name: str, text: str, value: Histogram | Mapping[Any, Histogram], *labels: str) -> None:
-        self._add(HistogramMetricFamily, name, text, value, labels)
-
-    def _add(self, kind: Any, name: str, text: str, values: Any, labels: tuple[str, ...]) -> None:
-        for shown_name in filter(None, (name, ETCD_NAMES.get(name))):
-            family = kind(shown_name, text, labels=labels)
-            for label_values, value in values.items() if labels else [((), values)]:
-                if isinstance(value, Histogram):
-                    family.add_metric(label_values, value.cumulative(), value.total_seconds)
-                else:
-                    family.add_metric(label_values, value)
-            self.families.append(family)
 
 
 class Metrics(Collector):
     """The metrics registry of one member."""
 
-    def __init__(self, member: "Member") -> None:
+    def __init__(self, member: Member, view: MemberStatusView, port: ClientPort, calls: CallCounts | None) -> None:
+        """`calls`: those of etcd's API; None if it is not served."""
         self._member = member
+        self._view = view
+        self._port = port
+        self._calls = calls
         self._round_trips: dict[NodeId, Histogram] = {}
         self._registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._registry)
@@ -72,12 +39,16 @@ class Metrics(Collector):
 
     def text(self) -> bytes:
         """All metrics in the Prometheus text format."""
-        return generate_latest(self._registry) + text_of_counters(self._member).encode()
+        return generate_latest(self._registry) + text_of_counters(self._view, self._calls).encode()
 
     def collect(self) -> Iterator[Metric]:
-        scrape = Scrape()
-        for add in (_add_consensus, _add_store, _add_snapshots, _add_disk, _add_clients, add_etcd_metrics):
-            add(scrape, self._member)
+        scrape, member, view = Scrape(ETCD_NAMES), self._member, self._view
+        _add_consensus(scrape, member, view)
+        _add_store(scrape, member)
+        _add_snapshots(scrape, member)
+        _add_disk(scrape, member, view)
+        _add_clients(scrape, member, self._port)
+        add_etcd_metrics(scrape, member, view, self._calls)
         self._add_peers(scrape)
         return iter(scrape.families)
 
@@ -113,8 +84,8 @@ class Metrics(Collector):
         scrape.counter("raftkv_peer_connections_refused", "Refused connections on the peer port", refused)
 
 
-def _add_consensus(scrape: Scrape, member: "Member") -> None:
-    gauge, counter, raft, view = scrape.gauge, scrape.counter, member.raft, member.view
+def _add_consensus(scrape: Scrape, member: Member, view: MemberStatusView) -> None:
+    gauge, counter, raft = scrape.gauge, scrape.counter, member.raft
     counters, stats, configuration = member.counters, member.service.stats, raft.configuration
     build = {(raftkv.__version__, member.cluster_name): 1}
     gauge("raftkv_build_info", "Always 1; the labels hold version and cluster name", build, "version", "cluster_name")
@@ -152,7 +123,7 @@ def _add_consensus(scrape: Scrape, member: "Member") -> None:
     )
 
 
-def _add_store(scrape: Scrape, member: "Member") -> None:
+def _add_store(scrape: Scrape, member: Member) -> None:
     gauge, store, watches, timings = scrape.gauge, member.storage.store, member.storage.watches, member.counters.timings
     has_store = member.service.no_store is None
     gauge(
@@ -189,7 +160,7 @@ def _add_store(scrape: Scrape, member: "Member") -> None:
     scrape.histogram("raftkv_defragment_seconds", "Successful defragmentation of the store", timings.defragment)
 
 
-def _add_snapshots(scrape: Scrape, member: "Member") -> None:
+def _add_snapshots(scrape: Scrape, member: Member) -> None:
     counter, storage, replica = scrape.counter, member.storage, member.replica
     counter("raftkv_snapshots_made", "Snapshots made for slow followers", storage.snapshots_made)
     counter("raftkv_snapshots_installed", "Received snapshots that were installed", storage.snapshots_installed)
@@ -204,8 +175,8 @@ def _add_snapshots(scrape: Scrape, member: "Member") -> None:
     )
 
 
-def _add_disk(scrape: Scrape, member: "Member") -> None:
-    free_bytes, size_bytes = member.view.space_bytes() or (0, 0)
+def _add_disk(scrape: Scrape, member: Member, view: MemberStatusView) -> None:
+    free_bytes, size_bytes = view.space_bytes() or (0, 0)
     scrape.gauge("raftkv_disk_size_bytes", "Size of the data directory's file system", size_bytes)
     scrape.gauge(
         "raftkv_disk_free_bytes",
@@ -225,8 +196,8 @@ def _add_disk(scrape: Scrape, member: "Member") -> None:
     scrape.histogram("raftkv_wal_sync_seconds", "fdatasync of the log", member.counters.sync_seconds)
 
 
-def _add_clients(scrape: Scrape, member: "Member") -> None:
-    gauge, counter, port, auth = scrape.gauge, scrape.counter, member.client_port, member.authenticator
+def _add_clients(scrape: Scrape, member: Member, port: ClientPort) -> None:
+    gauge, counter, auth = scrape.gauge, scrape.counter, member.authenticator
     gauge("raftkv_client_connections", "Open client connections of all protocols", port.connections_open)
     for outcome, text, count in (
         ("accepted", "Accepted client connections", port.connections_accepted),

@@ -9,8 +9,7 @@ from itertools import islice
 from statistics import median_low
 from typing import Final, NamedTuple, Sequence
 
-from raftkv.daemon.metrics.histograms import Histogram
-from raftkv.daemon.metrics.metrics import Counters
+from raftkv.daemon.metrics.histograms import Counters, Histogram
 from raftkv.store.stats import StoreStats
 from raftkv.units import Revision
 

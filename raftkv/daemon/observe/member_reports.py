@@ -8,19 +8,18 @@ and so shows that it runs. Members also compare their stores in this way (storag
 import asyncio
 import logging
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Mapping
+from typing import Any, Callable, Final, Mapping
 
 from raftkv.daemon.answer_waiter import AnswerWaiter
+from raftkv.daemon.member import Member
 from raftkv.daemon.metrics.recent import RevisionTimes
-from raftkv.daemon.storage.comparison import Piece
+from raftkv.daemon.observe.member_status import MemberStatusView
+from raftkv.daemon.storage.comparison import Comparison, Piece
 from raftkv.errors import Internal, NotLeader, RaftKVError, Unsupported, UserEmpty
 from raftkv.replica.groups import Group
 from raftkv.units import Milliseconds, NodeId, Revision
+from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, failure
-from raftkv.wire.protocol import REPORT
-
-if TYPE_CHECKING:
-    from raftkv.daemon.member import Member
 
 log = logging.getLogger("raftkv.reports")
 
@@ -58,8 +57,13 @@ class _Peer:
 class MemberReports:
     """The reports of all members, as one of them gets them."""
 
-    def __init__(self, member: "Member") -> None:
-        self._member, self._view, self._service = member, member.view, member.service
+    def __init__(self, member: Member, view: MemberStatusView, connections_open: Callable[[], int]) -> None:
+        """`connections_open` returns the number of client connections."""
+        self._member, self._view, self._service = member, view, member.service
+        self._connections_open = connections_open
+        self.comparison = Comparison(
+            member.storage, member.membership.node_id, lambda: member.raft.configuration, self._read_piece
+        )
         self._revision_times = RevisionTimes()
         self._loop = asyncio.get_running_loop()
         self._peers: dict[NodeId, _Peer] = {}
@@ -115,7 +119,7 @@ class MemberReports:
         finally:
             peer.asking = None
 
-    async def read_piece(self, member: NodeId, revision: Revision, place: bytes) -> Piece | None:
+    async def _read_piece(self, member: NodeId, revision: Revision, place: bytes) -> Piece | None:
         """What storage/comparison.py compares. None: it has an older version, or cannot answer."""
         try:
             piece = await self._read_report(member, PIECE, revision, place)
@@ -126,7 +130,7 @@ class MemberReports:
     async def _read_report(self, member: NodeId, *question: Any) -> Any:
         waiting = AnswerWaiter()
         deadline_ms = self._service.deadline(TIMEOUT_MS)
-        group = Group(waiting, [0], [[REPORT, *question]], size_bytes=0, deadline_ms=deadline_ms)
+        group = Group(waiting, [0], [builders.report(*question)], size_bytes=0, deadline_ms=deadline_ms)
         self._service.ask_member(group, member)
         return (await waiting.answer())[1]
 
@@ -145,7 +149,7 @@ class MemberReports:
             if command[1] != FIGURES and (refusal := self._service.refusal_without_store()) is not None:
                 return failure(refusal)
             if command[1] == PIECE:
-                return [OK, list(self._member.comparison.answer(*command[2:]))]
+                return [OK, list(self.comparison.answer(*command[2:]))]
             return [OK, self._revision_times.rows() if TIMES in command else self._figures()]
         except RaftKVError as error:
             return failure(error)
@@ -156,7 +160,7 @@ class MemberReports:
     def _figures(self) -> Mapping[str, Any]:
         return {
             "status": self._view.status(),
-            "clients": self._member.client_port.connections_open,
+            "clients": self._connections_open(),
             "samples": self._member.recent.rows(),
         }
 

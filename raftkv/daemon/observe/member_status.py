@@ -2,12 +2,12 @@
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, Collection, NamedTuple, Sequence
+from typing import Any, Collection, NamedTuple, Sequence
 
 import raftkv
 from raftkv.daemon.answer_waiter import ask
 from raftkv.daemon.build import BUILD
-from raftkv.daemon.metrics.metrics import Metrics
+from raftkv.daemon.member import Member
 from raftkv.daemon.storage import damage_notes
 from raftkv.daemon.storage.hashing import Hashing
 from raftkv.errors import RaftKVError
@@ -18,12 +18,9 @@ from raftkv.store.leases.leases import Leases
 from raftkv.store.mvcc.hashing import ContentHash
 from raftkv.store.store import Store
 from raftkv.units import NO_NODE, Index, NodeId, Revision, Term
+from raftkv.wire import builders
 from raftkv.wire.alarms import CORRUPT
-from raftkv.wire.commands import GET, SERIALIZABLE
 from raftkv.wire.protocol import PROTOCOL_VERSION
-
-if TYPE_CHECKING:
-    from raftkv.daemon.member import Member
 
 
 class MemberStatus(NamedTuple):
@@ -74,7 +71,7 @@ READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return 
 PUBLIC_FIELDS = frozenset(
     {
         *("name", "id", "endpoint", "role", "term", "leader", "leader_id", "version", "cluster_id", "cluster_name"),
-        *("commit_index", "applied_index", "last_index", "lacks", "quota_bytes"),
+        *("commit_index", "applied_index", "first_index", "last_index", "lacks", "quota_bytes"),
         *("disk_free_bytes", "disk_size_bytes", "certificate_days_left", "fsync_ms"),
     }
 )
@@ -89,13 +86,12 @@ def _without_details(error: str) -> str:
 class MemberStatusView:
     """Read-only. Every call is answered from memory, except those that read the store."""
 
-    def __init__(self, member: "Member") -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
         self._raft, self._service, self._storage = member.raft, member.service, member.storage
         self._limits = member.config.limits
         self._hashing = Hashing(member.storage)
         self.health_checks = HealthCheckStats()
-        self.metrics_text = Metrics(member).text
         # Clients of etcd connect to the URLs in the member list.
         self.client_scheme, self.peer_scheme = (
             "https" if port in member.tls else "http" for port in ("client", "peer")
@@ -190,6 +186,7 @@ class MemberStatusView:
             "leader_id": raft.leader,
             "commit_index": raft.commit_index,
             "applied_index": store.applied_index,
+            "first_index": raft.log.start_index + 1,
             "last_index": raft.log.last_index,
             "lacks": self._lacks(),
             "revision": store.revision,
@@ -263,7 +260,7 @@ class MemberStatusView:
 
     async def read(self, *, serializable: bool) -> None:
         """Read one key as a client would. Raises the RaftKVError that the client would get."""
-        command = [GET, SERIALIZABLE if serializable else 0, b"\0"]
+        command = builders.get(b"\0", serializable=serializable)
         await ask(self._service.submit, command, self._service.deadline(READ_TIMEOUT_MS))
 
     async def hash_content(self, revision: Revision) -> ContentHash:

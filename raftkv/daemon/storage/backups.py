@@ -31,6 +31,7 @@ log = logging.getLogger("raftkv.backups")
 
 OPEN_MAX: Final = 2
 IDLE_SECONDS_MAX: Final = 60.0
+CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0  # its client may wait for the place that it writes to
 COPYING_IDLE_SECONDS_MAX: Final = 15.0  # shorter, because the copy loads the disk
 PROGRESS_SECONDS: Final = 0.5
 LAST_NAME: Final = "last-backup"
@@ -88,6 +89,8 @@ class _Backup:
         self.result: Answer | None = None
         self.reader: ThreadedReader | None = None
         self.idle_timer: asyncio.TimerHandle | None = None
+        self.used_at = 0.0  # loop time
+        self.is_disconnected: Callable[[], bool] = lambda: False  # the connection that used it last
         self.waiting: list[Done] = []  # for the copy
         self.reading: list[Done] = []  # for a piece
 
@@ -123,6 +126,10 @@ class Backups:
 
     def open(self, *, is_stale: bool) -> int:
         """Begin to copy the store, and return the id of the backup. Raises Overloaded."""
+        # Its client may only be connecting again, so such a backup stays until its place is needed.
+        abandoned = [backup for backup in self._open.values() if backup.is_disconnected()]
+        if abandoned and len(self._open) >= OPEN_MAX:
+            self.close(min(abandoned, key=lambda backup: backup.used_at).id)
         if len(self._open) >= OPEN_MAX:
             raise Overloaded(f"{OPEN_MAX} backups are already being downloaded: try again later")
         copy = _Copy(self._directory / f"backup-{secrets.token_hex(4)}{TEMPORARY_SUFFIX}")
@@ -131,6 +138,11 @@ class Backups:
         backup.making = self._loop.create_task(self._make(backup))
         self._restart_idle_timer(backup)
         return backup.id
+
+    def note_client(self, backup_id: int, is_disconnected: Callable[[], bool]) -> None:
+        """Say which connection uses a backup now."""
+        if backup_id in self._open:
+            self._open[backup_id].is_disconnected = is_disconnected
 
     def wait(self, backup_id: int, done: Done) -> None:
         """Answer once the copy has ended, or with its progress after PROGRESS_SECONDS (wire/protocol.py, BACKUP_WAIT)."""
@@ -248,7 +260,7 @@ class Backups:
         """The open backup, whose client has just shown that it is there. None: `done` has got the error."""
         backup = self._open.get(backup_id)
         if backup is None:
-            done(failure(InvalidRequest("this backup does not exist or was closed: open a new one")))
+            done(failure(InvalidRequest("this backup was closed: its download was interrupted, or paused for an hour")))
         else:
             self._restart_idle_timer(backup)
         return backup
@@ -257,4 +269,12 @@ class Backups:
         if backup.idle_timer is not None:
             backup.idle_timer.cancel()
         seconds = COPYING_IDLE_SECONDS_MAX if backup.result is None else IDLE_SECONDS_MAX
-        backup.idle_timer = self._loop.call_later(seconds, self.close, backup.id)
+        backup.used_at = self._loop.time()
+        backup.idle_timer = self._loop.call_later(seconds, self._on_idle, backup)
+
+    def _on_idle(self, backup: _Backup) -> None:
+        is_in_time = self._loop.time() - backup.used_at < CONNECTED_IDLE_SECONDS_MAX
+        if backup.reader is not None and is_in_time and not backup.is_disconnected():
+            backup.idle_timer = self._loop.call_later(IDLE_SECONDS_MAX, self._on_idle, backup)
+        else:
+            self.close(backup.id)

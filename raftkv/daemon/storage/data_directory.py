@@ -19,10 +19,11 @@ from typing import Final
 
 from raftkv.daemon.storage import json_files
 from raftkv.daemon.storage.damage_notes import note
+from raftkv.daemon.storage.member_file import Membership
 from raftkv.daemon.storage.replacement import finish_replacement
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, WrongDataDirectory
 from raftkv.limits import Limits
-from raftkv.repairs import with_repair
+from raftkv.repairs import REPLACE_MEMBER, with_repair
 from raftkv.units import NodeId
 from raftkv.wal import vote
 from raftkv.wal.disk import Disk, RealDisk
@@ -115,6 +116,21 @@ class DataDirectory:
                 f" {stored.cluster_name!r}), not to node id {node_id:x}: the member was removed and added again, so delete"
                 f" the directory or choose another --data-dir"
             )
+
+    def check_parts(self, membership: Membership, log: Identity | None, store_cluster_id: int) -> None:
+        """Check that log and store belong to member.json. Ids come from names, so another cluster has the same ones.
+
+        Raises WrongDataDirectory.
+        """
+        if log is not None and log.incarnation != membership.incarnation:
+            foreign = f"the log in {self.wal_path} belongs to another data directory"
+        elif membership.cluster_id and store_cluster_id not in (0, membership.cluster_id):
+            foreign = f"the store in {self.store_path} belongs to another cluster"
+        else:
+            return
+        raise WrongDataDirectory(
+            f"{foreign} than {self.path / 'member.json'}: put the right one back; or {REPLACE_MEMBER}"
+        )
 
     def is_deleted(self) -> bool:
         """Whether the directory that was locked has been deleted or emptied, wherever it was moved. Raises OSError."""

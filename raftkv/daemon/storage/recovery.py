@@ -34,6 +34,7 @@ from raftkv.store.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
 from raftkv.store.memory_keyspace import MemoryKeyspace
 from raftkv.store.meta import load_cluster
 from raftkv.store.new_cluster import reset_to_new_cluster
+from raftkv.store.page_sums import SUMS_SUFFIX
 from raftkv.store.snapshot import write
 from raftkv.store.store import Store
 from raftkv.units import Index, Revision, Term
@@ -124,7 +125,9 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
         # Recovery is for a cluster without a majority, in which this member cannot be replaced.
         found = error.message.partition(f": {REPLACE_MEMBER}")[0]
         raise Corruption(
-            f"{found}, so this member has lost its store: {OTHER_SOURCES}", details={"found": found}
+            f"{found}, so this member has lost its store: {OTHER_SOURCES}. To go on with the damaged store, which"
+            f" may then give wrong data, delete {directory.store_file}{SUMS_SUFFIX} and run this command again",
+            details={"found": found},
         ) from error
     return Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
 
@@ -168,27 +171,42 @@ def _building(path: Path) -> Iterator[DataDirectory]:
 def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirectory]]:
     if not path.is_dir():
         raise ConfigError(f"there is no data directory {path}")
-    membership = load_membership(path)
-    if membership is None:
-        raise ConfigError(f"{path} is not the data directory of a member: it has no member.json")
+    if not (path / "member.json").exists() and not any(path.glob("wal/*.wal")):
+        raise ConfigError(f"{path} is not the data directory of a member: it has no member.json, and no log")
     with contextlib.closing(DataDirectory(path)) as directory:
         try:
             if not keep_log and not directory.store_file.exists():
                 raise no_data_error(path, keep_log=False)
             if keep_log and directory.is_new():
                 raise ConfigError(f"{path} has no log: there is nothing to recover")
-            yield load_membership(path) or membership, directory  # opening it may have finished a recovery
+            yield _membership_of(directory), directory  # opening it may have finished a recovery
         finally:
             give_to_owner(path)
 
 
+def _membership_of(directory: DataDirectory) -> Membership:
+    """From member.json. If that is damaged or missing, the log says who the member was. Raises Corruption."""
+    error = Corruption(f"{directory.path} has no member.json, and its log does not say whose it is: {OTHER_SOURCES}")
+    try:
+        if (membership := load_membership(directory.path)) is not None:
+            return membership
+    except Corruption as unreadable:
+        error = unreadable
+    disk, wal_path = RealDisk(), str(directory.wal_path)
+    own = Wal.read(disk, wal_path).replay.identity if Wal.exists(disk, wal_path) else None
+    if own is None:
+        raise error
+    return Membership(
+        own.cluster_name, own.name, own.node_id, own.incarnation, {own.name: ""}, ids={own.name: own.node_id}
+    )
+
+
 def _read_log(directory: DataDirectory, membership: Membership, store: Store) -> Recovered:
-    """What the log holds; nothing is changed. Raises Corruption if damage has taken entries that the member does not miss yet."""
+    """What the log holds; nothing is changed. Of a damaged log, what remains. Raises Corruption, WrongDataDirectory."""
     files = Wal.read(RealDisk(), str(directory.wal_path))
+    directory.check_parts(membership, files.replay.identity, store.cluster_id)
     if not files.damage:
         return contents(files)
-    if not files.mark and not damage.loses_nothing(files, store.applied_index):
-        raise files.damage[-1]
     identity = Identity(membership.cluster_name, membership.node_id, membership.name, membership.incarnation)
     return damage.remains(files, identity, store.applied_index, store.applied_term)
 

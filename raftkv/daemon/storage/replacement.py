@@ -71,7 +71,7 @@ def finish_replacement(path: Path) -> None:
                 os.replace(ready / name, path / name)
         for directory in (ready, old, path):
             RealDisk().sync_directory(str(directory))
-        if not (old / "member.json").exists():
+        if not ((old / "member.json").exists() or any(old.glob("wal/*.wal")) or any(old.glob("store/*.lmdb"))):
             shutil.rmtree(old)  # there was no member before
         shutil.rmtree(ready)
 

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from raftkv.client.guarded_blocking import Guarded
+    from raftkv.client.blocking.verbs import Guarded
 
 
 def guard(task: Any) -> "Guarded":

@@ -33,7 +33,8 @@ from raftkv.store.mvcc.records import (
     revision_of,
 )
 from raftkv.units import Revision
-from raftkv.wire.commands import RANGE, SORT_KEY, SORT_NONE, UNCOUNTED, KeyValueItems
+from raftkv.wire import builders
+from raftkv.wire.commands import KeyValueItems
 
 EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
@@ -71,7 +72,7 @@ class ContentHash:
             self._range = self._range_from(b"\0")
 
     def _range_from(self, key: bytes) -> RangeCursor:
-        command = [RANGE, UNCOUNTED, key, b"\0", 0, self.compact_revision, SORT_NONE, SORT_KEY, 0, 0, 0, 0]
+        command = builders.range_(key, b"\0", revision=self.compact_revision, counted=False)
         return RangeCursor(self._mvcc, command, PAGE_BYTES)
 
     def step(self) -> bool:

@@ -12,7 +12,7 @@ from raftkv.store.auth.access import Access
 from raftkv.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, PUT_EVENT, key_of, key_value, revision_of
 from raftkv.store.watch.watch_index import WatchedRange
 from raftkv.units import Milliseconds, Revision
-from raftkv.wire.protocol import WATCH_CREATE
+from raftkv.wire import builders
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV
 
 
@@ -106,7 +106,7 @@ class Watcher:
         """Check whether the user may still read the range. Returns the error if not."""
         start, end = self.watched.start, self.watched.end
         try:
-            access.check([WATCH_CREATE, start, b"\0" if end is None else end, 0, 0], self.user, self.auth_revision)
+            access.check(builders.watch(start, b"\0" if end is None else end), self.user, self.auth_revision)
         except RaftKVError as error:
             return error
         self.access_generation = access.generation

@@ -107,13 +107,9 @@ def install(tools: Sequence[str], packages: Sequence[str]) -> None:
     """Have Debian's packages installed if one of the tools is missing. Raises EngineUnavailable."""
     if all(map(shutil.which, tools)):
         return
-    if shutil.which("apt-get") is None:
-        raise EngineUnavailable(f"{', '.join(tools)} are needed, and there is no apt-get to install them")
-    # Otherwise the package would start an engine on the machine's own network.
-    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}
+    script = Path(__file__).resolve().parents[3] / "tools" / "install_packages.sh"
     try:
-        run(["apt-get", "update", "-qq"], environment)
-        run(["apt-get", "install", "-y", "-qq", "--no-install-recommends", *packages], environment)
+        run([str(script), "--only", *packages], seconds_max=1500)  # it may wait for another apt-get first
     except subprocess.CalledProcessError as error:
         raise EngineUnavailable(f"{' '.join(error.cmd)}: {error.stderr.strip()[-300:]}") from error
 

@@ -11,7 +11,7 @@ from raftkv.raft.state import State
 from raftkv.store import apply
 from raftkv.store.keyspace import SESSIONS
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.sessions import Session, Sessions
+from raftkv.store.sessions import Sessions, StoredSession
 from raftkv.store.steps import Steps
 from raftkv.wire.commands import Answer
 from tests.memory_snapshots import SnapshotBytesReceiver
@@ -68,7 +68,7 @@ def sessions_not_committed() -> Iterator[None]:
     knobs=RETRIES,
 )
 def deduplication_ignored() -> Iterator[None]:
-    def run_once(state: Any, session: Session, commands: list[Any]) -> Steps[list[Answer]]:
+    def run_once(state: Any, session: StoredSession, commands: list[Any]) -> Steps[list[Answer]]:
         answers = []
         for command in commands:
             (answer,) = yield from apply._run_some(state, [command], lambda command: True, [])
@@ -90,7 +90,7 @@ def deduplication_ignored() -> Iterator[None]:
 def unknown_session_made_anew() -> Iterator[None]:
     original = apply._open_session
 
-    def open_session(state: Any, session_id: Any, register: bool, ack_below: Any, user: Any) -> Session:
+    def open_session(state: Any, session_id: Any, register: bool, ack_below: Any, user: Any) -> StoredSession:
         return original(state, session_id, True, ack_below, user)
 
     with swapped(apply, "_open_session", open_session):

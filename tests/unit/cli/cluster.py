@@ -3,9 +3,11 @@
 import inspect
 from typing import Any, Callable
 
+import pytest
+
 from raftkv import testing
 from raftkv.limits import MIB, Limits
-from raftkv.recipes.clients_blocking import Client
+from raftkv.recipes.threads_client import Client
 
 
 class Cluster(testing.Cluster):
@@ -20,9 +22,10 @@ class Cluster(testing.Cluster):
         self.asked: list[tuple[str, dict[str, Any]]] = []
         self.opened: list[dict[str, Any]] = []
         """The arguments of each client."""
-        self.kv = testing._new(self, Client)
-        """For the test itself."""
-        self.kv.__init__()
+        with pytest.MonkeyPatch.context() as patch:
+            self.take_over(patch.setattr)
+            self.kv = Client()
+            """For the test itself."""
 
     def open(self, *args: Any, **options: Any) -> "Recorded":
         """In place of raftkv.Client."""

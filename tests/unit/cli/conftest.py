@@ -9,8 +9,7 @@ import pytest
 import raftkv
 from raftkv.testing import raftkv_cluster  # noqa: F401
 from raftkv_cli.main import main
-
-from .cluster import Cluster
+from tests.unit.cli.cluster import Cluster
 
 
 class Result(NamedTuple):

@@ -2,6 +2,7 @@
 
 import os
 import time
+from hashlib import sha256
 
 import pytest
 
@@ -10,6 +11,7 @@ from raftkv.store.backup import BackupWriter
 from raftkv.store.keyspace import META, TableChange
 from raftkv.store.lmdb_keyspace import LmdbKeyspace
 from raftkv.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
+from raftkv.wire.backup import trailer
 from raftkv.wire.settings import Settings
 from raftkv_cli import backup_folder
 from raftkv_cli.commands import snapshot
@@ -36,7 +38,7 @@ def save(path, cluster_id=OURS, revision=10, index=5):
     keyspace.commit([TableChange(META, [(CLUSTER_KEY, cluster.pack()), (STATE_KEY, state.pack())], [])])
     keyspace.close()
     writer = BackupWriter(str(path))
-    writer.write(store.read_bytes())
+    writer.write(store.read_bytes() + trailer(store.stat().st_size, sha256(store.read_bytes()).digest()))
     writer.finish()
     return path
 

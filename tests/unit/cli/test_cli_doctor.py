@@ -76,7 +76,19 @@ def test_a_healthy_cluster_has_no_findings():
             [row(1, "leader", lacks="store", last_index=9), row(2, leader="n1", lacks="store", last_index=9)],
             MEMBERS,
             "cannot serve, because of damaged data: n1 has its whole log, but no store",
-            "save their data directories, and restore a backup",
+            "stop all members, save their data directories, and restore a backup",
+        ),
+        (
+            [row(1, "leader", lacks="store", first_index=50, last_index=90), row(2, leader="n1", last_index=40)],
+            MEMBERS,
+            "cannot serve",
+            "on n2, which has an intact store, and loses at least 50 entries; or delete store/store.lmdb-sums on n1",
+        ),
+        (
+            [row(1, revision=7), row(2, **SILENT | {"errors": [f"{DIRECTORY_LOST}. Its data is saved"]})],
+            MEMBERS,
+            "n2 lost the data directory",
+            "the highest revision (n1 has revision 7;",
         ),
         (
             [row(1, "leader", damage_found=["a", "a bit"])],
@@ -244,3 +256,8 @@ def test_the_command_line_accepts_the_commands_of_all_repairs(command):
 
 def test_there_are_such_commands():
     assert "raftkv recover --data-dir DIR" in COMMANDS
+
+
+def test_no_recovery_is_advised_while_the_leaders_log_can_bring_a_store_up_to_date():
+    rows = [row(1, "leader", lacks="store", first_index=41, last_index=90), row(2, leader="n1", last_index=40)]
+    assert not [finding for finding in diagnose(rows, MEMBERS) if "recover" in finding.repair]

@@ -84,9 +84,8 @@ def test_users_and_log_are_kept_unless_told_otherwise(cli, tmp_path, monkeypatch
             membership=SimpleNamespace(name="n1", node_id=1), revision=7, applied_index=9, backup=path
         )
 
-    monkeypatch.setattr(
-        recovery, "inspect_survivor", lambda path, limits, keep_log: SimpleNamespace(members=[], has_data=True)
-    )
+    survivor = SimpleNamespace(members=[], has_data=True, lacks_entries=False)
+    monkeypatch.setattr(recovery, "inspect_survivor", lambda path, limits, keep_log: survivor)
     monkeypatch.setattr(recovery, "recover", rebuild)
     code, stdout, _ = cli("recover", "--data-dir", str(tmp_path), "--yes", *words)
     assert (code, asked) == (0, [("--without-users" not in words, "--without-log" not in words)]), stdout

@@ -10,8 +10,7 @@ import pytest
 
 from raftkv.errors import NoSpace, PermissionDenied
 from raftkv.recipes.pool import PoolRequest
-
-from .cluster import Cluster
+from tests.unit.cli.cluster import Cluster
 
 OK, FAILED, USAGE, NOT_FOUND, NOT_DONE = 0, 1, 2, 3, 4
 TARGET = ("endpoints", "cluster_name", "timeout")

@@ -6,8 +6,7 @@ from typing import Any, AsyncIterator, Callable, Iterator
 import pytest
 
 import raftkv
-
-from .fakeserver import FakeCluster, FakeMember
+from tests.unit.client.fakeserver import FakeCluster, FakeMember
 
 
 class ThreadedWatch:

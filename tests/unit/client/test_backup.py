@@ -1,16 +1,30 @@
 """Which member a backup comes from, and how long the client waits for it. The members are scripted, the time is virtual."""
 
+from hashlib import sha256
 from zlib import crc32
 
 import pytest
 
-from raftkv.client import backup_blocking
-from raftkv.errors import Corruption, DeadlineExceeded, NoQuorum, NoSpace, NotLeader, PermissionDenied, Unreachable
+from raftkv.client.backup import AsyncDownload
+from raftkv.client.blocking import backup
+from raftkv.errors import (
+    ClusterMismatch,
+    Corruption,
+    DeadlineExceeded,
+    InvalidRequest,
+    NoQuorum,
+    NoSpace,
+    NotLeader,
+    PermissionDenied,
+    Unreachable,
+)
+from raftkv.wire.backup import trailer
 from raftkv.wire.commands import OK
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT
 from raftkv.wire.users import AUTH_STATUS
 
 DATA = b"0123456789"
+FILE = DATA + trailer(len(DATA), sha256(DATA).digest())
 REVISION = 22
 
 
@@ -38,8 +52,8 @@ class Run:
 
     def __init__(self, monkeypatch):
         self.now_s, self.written, self.shown = 0.0, bytearray(), []
-        monkeypatch.setattr(backup_blocking, "monotonic", lambda: self.now_s)
-        monkeypatch.setattr(backup_blocking, "sleep", self.sleep)
+        monkeypatch.setattr(backup, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(backup, "sleep", self.sleep)
 
     def sleep(self, seconds):
         self.now_s += seconds
@@ -50,7 +64,7 @@ class Run:
             return [OK, members[int(address)].answer(command)]
 
         restart = self.written.clear if can_restart else None
-        download = backup_blocking.Download(
+        download = backup.Download(
             ask, self.written.extend, restart, lambda *shown: self.shown.append(shown), stale=stale, timeout_s=5
         )
         return download.run([str(number) for number in range(len(members))])
@@ -75,7 +89,7 @@ UNFIT = {
 @pytest.mark.parametrize("how", UNFIT)
 def test_an_unfit_member_is_passed_over(fetch, how):
     assert fetch(UNFIT[how](), Member())["endpoint"] == "1"
-    assert fetch.written == DATA
+    assert fetch.written == FILE
 
 
 def test_the_error_names_every_member_with_its_reason(fetch):
@@ -92,7 +106,7 @@ def test_a_stale_backup_needs_no_quorum_but_a_store(fetch):
 
 def test_an_election_is_waited_out(fetch):
     fetch(Member(errors={AUTH_STATUS: [NotLeader()] * 2}))
-    assert fetch.written == DATA
+    assert fetch.written == FILE
 
 
 def test_a_missing_permission_ends_the_search(fetch):
@@ -104,7 +118,7 @@ def test_a_missing_permission_ends_the_search(fetch):
 
 def test_a_copy_may_take_hours_while_it_grows(fetch):
     fetch(Member(reports=range(10_000)))
-    assert fetch.now_s > 10_000 and fetch.written == DATA
+    assert fetch.now_s > 10_000 and fetch.written == FILE
     assert (fetch.shown[1], fetch.shown[-1]) == (("copy", 1, 1_000_000_000), ("download", 10, 10))
 
 
@@ -124,4 +138,34 @@ def test_a_failed_download_begins_again_only_if_its_start_can_be_discarded(fetch
         fetch(failing(), Member())
     fetch.written.clear()
     assert fetch(failing(), Member(), can_restart=True)["endpoint"] == "1"
-    assert fetch.written == DATA
+    assert fetch.written == FILE
+
+
+async def test_an_async_function_is_awaited_or_refused():
+    written = bytearray()
+
+    async def write(data):
+        written.extend(data)
+
+    async def ask(address, command, timeout_s):
+        return [OK, Member().answer(command)]
+
+    made = await AsyncDownload(ask, write, None, None, stale=False, timeout_s=5).run(["0"])
+    assert (written, made["size_bytes"], made["checksum"]) == (FILE, len(FILE), crc32(FILE))
+    for function, text in ((write, "awaitable"), (lambda data: 1, "took 1 of 4 bytes")):
+        download = backup.Download(
+            lambda address, command, timeout_s: [OK, Member().answer(command)],
+            function,
+            None,
+            None,
+            stale=False,
+            timeout_s=5,
+        )
+        with pytest.raises(InvalidRequest, match=text):
+            download.run(["0", "1"])
+
+
+def test_endpoints_of_two_clusters_are_named_as_the_cause(fetch):
+    other = Member(errors={AUTH_STATUS: [Unreachable("1 belongs to cluster 'prod' with another id")] * 9})
+    with pytest.raises(ClusterMismatch, match="different clusters"):
+        fetch(UNFIT["cut off"](), other)

@@ -13,8 +13,7 @@ import raftkv
 from raftkv.errors import ClientClosed, ConfigError, DeadlineExceeded
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.forked import in_child, start
-
-from .conftest import eventually
+from tests.unit.client.conftest import eventually
 
 
 def test_threads_share_a_small_pool(cluster):
@@ -35,7 +34,7 @@ def test_a_connection_is_kept_between_calls(cluster):
 
 
 def test_a_value_warns_of_a_comparison_with_text_in_dev_mode(cluster, monkeypatch):
-    monkeypatch.setattr("raftkv.client.verbs_blocking.DEV_MODE", True)
+    monkeypatch.setattr("raftkv.client.blocking.verbs.DEV_MODE", True)
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("state", "ready")
         state = kv.get("state")
@@ -63,17 +62,34 @@ async def test_closing_ends_the_calls_of_other_threads(cluster):
     kv.close()
 
 
+def test_started_calls_have_the_target_of_their_client(cluster, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", cluster.endpoints)
+    with raftkv.Client(timeout=7) as kv:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", "changed.invalid:1")
+
+        async def settings(other):
+            return other.endpoints, other._timeout_s, other._options.client_name
+
+        assert kv.start(settings).result(20) == (kv.endpoints, 7, "raftkv-python-async")
+
+
 def test_nothing_starts_on_a_closed_client(cluster):
     """Waits, watches and leases have connections of their own, which nothing would close."""
     kv = raftkv.Client(cluster.endpoints)
     kv.put("k", "v")
     kv.close()
     started = lambda: kv.start(lambda kv: kv.get("k"))  # noqa: E731
-    for begin in (lambda: kv.wait("k"), lambda: kv.watch("k"), kv._lease_renewer, kv.lease(10).__enter__, started):
+    for begin in (
+        lambda: kv.wait("k"),
+        lambda: kv.watch("k"),
+        kv._engine.lease_renewer,
+        kv.lease(10).__enter__,
+        started,
+    ):
         with pytest.raises(ClientClosed):
             begin()
-    assert kv._waits is None
-    assert kv._renewer is None
+    assert kv._engine._waits is None
+    assert kv._engine._renewer is None
 
 
 def test_started_calls_run_side_by_side_and_can_be_cancelled(cluster):
@@ -104,7 +120,7 @@ def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster):
         kv.put("k", "v")
 
         def hold() -> None:
-            with kv._dispatcher.lock:
+            with kv._engine._dispatcher.lock:
                 held.set()
                 over.wait(60)
 
@@ -155,7 +171,7 @@ def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster, first):
 def test_writes_wait_for_a_full_window(cluster):
     member = cluster.members[0]
     with raftkv.Client(cluster.endpoints, timeout=30.0, attempt_timeout=30.0) as kv:
-        kv._dispatcher._sessions.current.window = 1
+        kv._engine._dispatcher._sessions.current.window = 1
         member.script.append("slow")
         with ThreadPoolExecutor() as threads:
             first = threads.submit(kv.put, "k", "first")

@@ -9,16 +9,15 @@ import pytest
 from raftkv.client.connection_blocking import BlockingConnection, Borrower, Pool
 from raftkv.client.options import Options
 from raftkv.client.protocol import ClientProtocol
-from raftkv.client.session import Session
+from raftkv.client.session import ClientSession
 from raftkv.errors import ClientClosed, DeadlineExceeded, Unreachable
 from raftkv.wire.commands import GET
-
-from .fakeserver import FakeMember
+from tests.unit.client.fakeserver import FakeMember
 
 OPTIONS = Options(None, 5.0, 1.0, True, 600.0, 30.0, "test")
 
 
-def new_wire(session: Session | None) -> ClientProtocol:
+def new_wire(session: ClientSession | None) -> ClientProtocol:
     return ClientProtocol(cluster_name=None, session=session, client_name="test")
 
 
@@ -54,7 +53,7 @@ class Loan:
         self.pool.give_back(self.place)
 
 
-def borrow(pool: Pool, member: FakeMember, session: Session | None = None, seconds: float = 5.0) -> Loan:
+def borrow(pool: Pool, member: FakeMember, session: ClientSession | None = None, seconds: float = 5.0) -> Loan:
     return Loan(pool, member, session, seconds)
 
 
@@ -77,7 +76,7 @@ def test_a_connection_on_which_an_answer_is_due_is_not_used_again(pool, first):
 
 
 def test_a_connection_serves_the_session_that_it_was_greeted_with(pool, first):
-    one, other = Session(b"1" * 16), Session(b"2" * 16)
+    one, other = ClientSession(b"1" * 16), ClientSession(b"2" * 16)
     with borrow(pool, first, one):
         pass
     with borrow(pool, first, other) as loan:

@@ -11,8 +11,7 @@ import uvloop
 import raftkv
 from raftkv.errors import ClientClosed
 from tests.forked import fork, in_child
-
-from .conftest import eventually
+from tests.unit.client.conftest import eventually
 
 CALLS = {
     "put": lambda kv: kv.put("k", "other"),

@@ -10,8 +10,7 @@ import raftkv
 from raftkv.client.connection_blocking import BlockingConnection
 from raftkv.errors import DeadlineExceeded, OutcomeUnknown
 from raftkv.wire.commands import GET
-
-from .conftest import eventually
+from tests.unit.client.conftest import eventually
 
 
 @pytest.mark.parametrize("loss", ["drop", "lose", "half"])
@@ -139,4 +138,4 @@ def test_a_process_stalled_past_the_deadline_marks_no_member_unreachable(cluster
         leader.script.append("hang")
         with pytest.raises(DeadlineExceeded):
             kv.get("k", timeout=0.1)
-        assert not kv._cluster_view.is_unreachable(leader.address, monotonic())
+        assert not kv._engine.cluster_view.is_unreachable(leader.address, monotonic())

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from importlib.util import find_spec
 
 import pytest
 
@@ -33,7 +34,7 @@ HEAVY = [
     "google",
     "raftkv.limits",
     "raftkv.raft",
-    "raftkv.client.client",
+    "raftkv.client.aio",
 ]
 
 
@@ -49,6 +50,11 @@ print(*sorted(sys.modules))
     return set(ran.stdout.split())
 
 
+def test_our_heavy_modules_exist():
+    """Under a name that has changed, a module would never be found among those that are loaded."""
+    assert all(find_spec(name) for name in HEAVY if name.startswith("raftkv."))
+
+
 def test_the_package_alone_imports_almost_nothing():
     modules = loaded_by("import raftkv")
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
@@ -58,7 +64,7 @@ def test_the_package_alone_imports_almost_nothing():
 
 def test_the_blocking_client_imports_neither_asyncio_nor_the_server():
     modules = loaded_by("import raftkv; raftkv.Client('127.0.0.1:1').close()")
-    assert "raftkv.client.client_blocking" in modules
+    assert "raftkv.client.threads.dispatcher" in modules
     assert modules.isdisjoint(HEAVY), modules & set(HEAVY)
 
 

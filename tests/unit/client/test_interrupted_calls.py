@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.client import connection_blocking
+import raftkv.client
 
-LIBRARY = str(Path(connection_blocking.__file__).parent)
+LIBRARY = str(Path(raftkv.client.__file__).parent)
 
 # A socket that is interrupted while it is made is closed by its destructor.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
@@ -101,7 +101,7 @@ def interrupt(kind, place, call, kept):
 def open_client(cluster):
     """With room for one connection and one write, so that the next call fails if anything of the last one stays in use."""
     kv = raftkv.Client(cluster.endpoints, connections_max=1, timeout=5.0)
-    kv._dispatcher._sessions.current.window = 1
+    kv._engine._dispatcher._sessions.current.window = 1
     return kv
 
 
@@ -214,11 +214,11 @@ def test_what_an_interrupted_program_held_is_not_kept_alive(cluster, kept, holde
                 interrupted = interrupt(AtSignalChecks, place, hold, kept)
             except AssertionError:
                 continue  # the exception ended a generator, whose destructor only reports it
-            if kv._renewer._schedule.unshared_ids():
+            if kv._engine._renewer._schedule.unshared_ids():
                 # By its lines: on a busy machine, a call has more places than the last one, and the same line comes again.
                 stays.add(tuple(frame.lineno for frame in traceback.extract_tb(kept[-1].__traceback__)[2:-1]))
-                for renewal in list(kv._renewer._schedule._renewals.values()):
-                    kv._renewer.remove(renewal)
+                for renewal in list(kv._engine._renewer._schedule._renewals.values()):
+                    kv._engine._renewer.remove(renewal)
             if not interrupted:
                 break
     assert place > 30

@@ -29,9 +29,8 @@ from raftkv.etcdclient.idempotency import is_session
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK
 from raftkv.wire.protocol import FORWARD, KEEP_ALIVE
 from tests.forked import in_child
-
-from .conftest import Threaded, eventually
-from .fakeserver import FakeCluster
+from tests.unit.client.conftest import Threaded, eventually
+from tests.unit.client.fakeserver import FakeCluster
 
 # The verbs.
 

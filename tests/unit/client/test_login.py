@@ -20,9 +20,8 @@ from raftkv.wire.users import (
     USER_CHANGE_PASSWORD,
     USER_GRANT_ROLE,
 )
-
-from .conftest import eventually
-from .fakeserver import FakeCluster
+from tests.unit.client.conftest import eventually
+from tests.unit.client.fakeserver import FakeCluster
 
 ANN = {"user": "ann", "password": "secret"}
 

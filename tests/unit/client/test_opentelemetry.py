@@ -10,9 +10,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import raftkv
 from raftkv.integrations.opentelemetry import CALLS, WAITS, RaftKVInstrumentor
-
-from .test_short_way import CALLS as SHORT_CALLS
-from .test_short_way import way_of
+from tests.unit.client.test_short_way import CALLS as SHORT_CALLS
+from tests.unit.client.test_short_way import way_of
 
 
 @pytest.fixture
@@ -43,6 +42,23 @@ async def test_a_call_has_one_span_with_its_retries(spans, cluster, open_client)
     assert not spans()[-1].status.is_ok
     assert spans()[-1].attributes == {"error.type": "invalid_request"}
     assert "secret" not in "".join(span.to_json() for span in spans())
+
+
+async def test_the_retry_of_a_transaction_is_in_its_span(spans, cluster, open_client):
+    kv = open_client(cluster.endpoints, timeout=3.0)
+    await kv.put("k", "v")
+    cluster.leader = cluster.members[1]
+    await kv.txn().then(raftkv.Put("k", "w")).commit()
+    assert [(span.name, len(span.events)) for span in spans()] == [("raftkv put", 0), ("raftkv txn", 1)]
+
+
+def test_the_watch_of_a_claim_has_no_spans(spans, cluster):
+    with raftkv.Client(cluster.endpoints) as kv, kv.queue("q") as queue:
+        item = queue.put("x")
+        lost = queue.claim(0).lost
+        queue.remove(item)
+        assert lost.wait(20)
+    assert "raftkv wait_for" not in {span.name for span in spans()}
 
 
 def test_off_it_costs_nothing(cluster):

@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from raftkv.client.protocol import ClientProtocol, failure_of, timeout_ms
-from raftkv.client.session import Session
+from raftkv.client.session import ClientSession
 from raftkv.errors import ClusterMismatch, KeyTooLarge, NoQuorum, ProtocolError, RequestTooLarge, ValueTooLarge
 from raftkv.wire.commands import FAILED, OK, failure
 from raftkv.wire.protocol import ACK, FORWARD, HELLO, PREFACE
@@ -22,11 +22,11 @@ GREETING = {
 }
 
 
-def new(cluster_name: str | None = None, session: Session | None = None) -> ClientProtocol:
+def new(cluster_name: str | None = None, session: ClientSession | None = None) -> ClientProtocol:
     return ClientProtocol(cluster_name=cluster_name, session=session, client_name="test")
 
 
-def greeted(session: Session | None = None) -> ClientProtocol:
+def greeted(session: ClientSession | None = None) -> ClientProtocol:
     wire = new(session=session)
     wire.greeting(1.0)
     assert wire.receive(msgpack.packb([1, [OK, GREETING]])) == []
@@ -35,7 +35,7 @@ def greeted(session: Session | None = None) -> ClientProtocol:
 
 
 def test_the_greeting():
-    data = new("prod", Session(b"s" * 16)).greeting(0.5)
+    data = new("prod", ClientSession(b"s" * 16)).greeting(0.5)
     assert data.startswith(PREFACE)
     request_id, timeout, (operation, options) = msgpack.unpackb(data[len(PREFACE) :])
     assert (request_id, timeout, operation) == (1, 500, HELLO)
@@ -137,7 +137,7 @@ def test_a_cluster_mismatch_names_both_clusters():
 
 
 def test_an_acknowledgement_precedes_writes_when_it_has_changed():
-    session = Session(b"s" * 16)
+    session = ClientSession(b"s" * 16)
     wire = greeted(session)
     first = session.open(0.0)
     assert msgpack.unpackb(wire.notice()) == [0, 0, [ACK, 1, True]]
@@ -149,7 +149,7 @@ def test_an_acknowledgement_precedes_writes_when_it_has_changed():
 
 
 def test_forwarding_carries_the_session():
-    session = Session(b"s" * 16)
+    session = ClientSession(b"s" * 16)
     session.open(0.0)
     assert greeted(session).forward([1, 1], session) == [FORWARD, b"s" * 16, True, 1, [1, 1]]
     assert greeted().forward([1, 0], None) == [FORWARD, None, False, 0, [1, 0]]

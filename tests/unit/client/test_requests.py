@@ -22,6 +22,8 @@ from raftkv.errors import InvalidRequest
 from raftkv.wire.commands import (
     COUNT_ONLY,
     DELETE_RANGE,
+    IGNORE_LEASE,
+    IGNORE_VALUE,
     KEYS_ONLY,
     OK,
     PREV_KV,
@@ -143,3 +145,12 @@ def test_a_transaction_as_a_command():
             ],
         ]
     ]
+
+
+def test_a_put_can_keep_the_lease_or_the_value():
+    assert requests.put_keeping_lease("k", "v") == [PUT, 0, b"k", b"v", 0, IGNORE_LEASE]
+    assert requests.put_keeping_value("k") == [PUT, 0, b"k", b"", 0, IGNORE_VALUE]
+
+
+def test_a_range_can_limit_the_create_revisions():
+    assert requests.range_(prefix="a", min_create=3, max_create=7) == [RANGE, 0, b"a", b"b", 0, 0, 0, 0, 0, 0, 3, 7]

@@ -20,7 +20,7 @@ from raftkv.client.retry import (
     connect_error,
     default_attempt_timeout_s,
 )
-from raftkv.client.session import Session
+from raftkv.client.session import ClientSession
 from raftkv.errors import RaftKVError, Unreachable
 
 A, B, C = "a:1", "b:1", "c:1"
@@ -45,7 +45,7 @@ def known_cluster(leader: Peer | None = PEERS[0]) -> ClusterView:
 
 
 def retry(cluster_view: ClusterView, kind: int, *, drawn: float = 0.0, deadline: float = DEADLINE) -> Retry:
-    session = Session(b"s" * 16) if kind == WRITE else None
+    session = ClientSession(b"s" * 16) if kind == WRITE else None
     if session is not None:
         session.open(100.0)
     return Retry(cluster_view, kind, 100.0, deadline, default_attempt_timeout_s(5.0), lambda: drawn, session)
@@ -342,7 +342,7 @@ def test_a_cluster_mismatch_is_the_error_when_no_other_member_answers():
 
 
 def test_an_uncertain_write_ends_with_its_session():
-    session = Session(b"s" * 16, ttl_s=1.0)
+    session = ClientSession(b"s" * 16, ttl_s=1.0)
     session.open(100.0)
     call = Retry(known_cluster(), WRITE, 100.0, DEADLINE, 1.0, lambda: 0.0, session)
     call.start(100.0)
@@ -354,7 +354,7 @@ def test_an_uncertain_write_ends_with_its_session():
 
 
 def test_a_first_write_is_not_repeated_when_its_session_may_have_expired():
-    session = Session(b"s" * 16, ttl_s=2.0)
+    session = ClientSession(b"s" * 16, ttl_s=2.0)
     session.open(100.0)
     call = Retry(known_cluster(), WRITE, 100.0, DEADLINE, 1.0, lambda: 0.0, session)
     call.start(100.0)

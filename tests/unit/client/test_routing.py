@@ -25,9 +25,8 @@ from raftkv.errors import (
 )
 from raftkv.wire.commands import GET, PUT
 from raftkv.wire.protocol import FORWARD
-
-from .conftest import eventually
-from .fakeserver import FakeCluster
+from tests.unit.client.conftest import eventually
+from tests.unit.client.fakeserver import FakeCluster
 
 
 def operations(cluster: FakeCluster, number: int) -> list[int]:
@@ -83,8 +82,8 @@ async def test_after_no_quorum_another_member_is_asked_at_once(kv, cluster, firs
 @pytest.fixture
 def long_pauses(monkeypatch):
     """The last attempt starts half a second before a call of 1.2 s ends, so a stall shorter than that does not end it."""
-    for module in ("client", "client_blocking"):
-        monkeypatch.setattr(f"raftkv.client.{module}.draw", lambda: 1.0)
+    for module in ("aio", "threads"):
+        monkeypatch.setattr(f"raftkv.client.{module}.dispatcher.draw", lambda: 1.0)
 
 
 @pytest.mark.usefixtures("long_pauses")

@@ -3,8 +3,7 @@
 import inspect
 
 import raftkv
-from raftkv.client.client import AsyncClient
-from raftkv.client.client_blocking import Client
+from raftkv import AsyncClient, Client
 
 
 def test_the_options_are_the_same():

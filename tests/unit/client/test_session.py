@@ -3,12 +3,12 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.client.session import Session, Sessions
+from raftkv.client.session import ClientSession, ClientSessions
 from raftkv.errors import OutcomeUnknown, SessionExpired
 
 
 def test_sequences_start_at_one_and_are_acknowledged_in_order():
-    session = Session(b"s" * 16)
+    session = ClientSession(b"s" * 16)
     assert [session.open(0.0) for _ in range(3)] == [1, 2, 3]
     session.finish(2)
     assert (session.ack_below, session.outstanding) == (1, 2)
@@ -19,7 +19,7 @@ def test_sequences_start_at_one_and_are_acknowledged_in_order():
 
 
 def test_the_window_starts_at_the_oldest_unfinished_write():
-    session = Session(b"s" * 16, window=4)
+    session = ClientSession(b"s" * 16, window=4)
     assert [session.open(0.0) for _ in range(5)] == [1, 2, 3, 4, 0]
     session.finish(3)
     assert session.open(0.0) == 0, "the answer of 1 has to stay within the window"
@@ -29,7 +29,7 @@ def test_the_window_starts_at_the_oldest_unfinished_write():
 
 @given(st.lists(st.integers(0, 30), max_size=200))
 def test_the_acknowledgement_is_the_lowest_unfinished_sequence(choices):
-    session, outstanding, opened = Session(b"s" * 16, window=8), [], 0
+    session, outstanding, opened = ClientSession(b"s" * 16, window=8), [], 0
     for choice in choices:
         if choice < 16 and outstanding:
             session.finish(outstanding.pop(choice % len(outstanding)))
@@ -47,7 +47,7 @@ def test_the_acknowledgement_is_the_lowest_unfinished_sequence(choices):
 
 def test_an_idle_session_is_stale_only_without_unfinished_writes():
     ids = iter([b"1" * 16, b"2" * 16, b"3" * 16])
-    sessions = Sessions(lambda: next(ids), ttl_s=10.0)
+    sessions = ClientSessions(lambda: next(ids), ttl_s=10.0)
     first = sessions.current
     assert not sessions.renew_if_stale(1000.0), "never used, never registered: nothing to expire"
     sequence = first.open(0.0)
@@ -63,7 +63,7 @@ def test_an_idle_session_is_stale_only_without_unfinished_writes():
 
 def test_a_gone_session_is_replaced_and_its_writes_are_not_repeated():
     ids = iter([b"1" * 16, b"2" * 16, b"3" * 16])
-    sessions = Sessions(lambda: next(ids))
+    sessions = ClientSessions(lambda: next(ids))
     old = sessions.current
     old.open(0.0)
     assert old.retry_refusal(1.0) is None
@@ -76,7 +76,7 @@ def test_a_gone_session_is_replaced_and_its_writes_are_not_repeated():
 
 
 def test_a_late_retry_does_not_register_a_session():
-    session = Session(b"s" * 16, ttl_s=10.0)
+    session = ClientSession(b"s" * 16, ttl_s=10.0)
     session.open(100.0)
     assert session.retry_refusal(104.9) is None
     refusal = session.retry_refusal(105.1)

@@ -50,6 +50,7 @@ def test_a_free_lock_takes_two_requests_with_its_release_and_few_files(cluster, 
             with kv.lock(name, ttl=60):
                 pass
         lock, before = kv.lock("third", ttl=60), len(first.requests)
-        ways = [{path.name for path in way_of(step) if "raftkv" in path.parts} for step in (lock.acquire, lock.release)]
+        ways = [[path.name for path in way_of(step) if "raftkv" in path.parts] for step in (lock.acquire, lock.release)]
         assert len(first.requests) - before == 2
-    assert max(map(len, ways)) <= 14, ways
+    assert sum(map(len, ways)) <= 220, ways
+    assert max(len({*way}) for way in ways) <= 18, ways

@@ -11,8 +11,7 @@ from raftkv.errors import DeadlineExceeded, Unsupported
 from raftkv.limits import MIB
 from raftkv.wire.commands import GUARDED, OK, RANGE, TAKE, TXN, failure
 from raftkv.wire.protocol import FORWARD
-
-from .conftest import eventually
+from tests.unit.client.conftest import eventually
 
 MOVES = pytest.mark.parametrize("move_to", [None, b"out/"])
 

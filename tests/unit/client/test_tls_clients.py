@@ -17,8 +17,7 @@ import raftkv
 from raftkv.client.connection_blocking import BlockingConnection
 from raftkv.client.protocol import ClientProtocol
 from raftkv.client.tls import Tls, TlsConnector
-
-from .fakeserver import FakeCluster
+from tests.unit.client.fakeserver import FakeCluster
 
 PATIENT = {"timeout": 60.0, "attempt_timeout": 60.0}
 """A busy machine may take long for a handshake: a second attempt would be a further connection."""

@@ -10,9 +10,8 @@ import raftkv
 from raftkv.errors import ClientClosed, Compacted, InvalidRequest, RaftKVError, ShuttingDown
 from raftkv.wire.commands import Answer, failure
 from raftkv.wire.protocol import WAIT, WATCH_CREATE, WATCH_EVENTS
-
-from .conftest import eventually
-from .fakeserver import FakeCluster, FakeMember
+from tests.unit.client.conftest import eventually
+from tests.unit.client.fakeserver import FakeCluster, FakeMember
 
 
 def told(revision: int, *keys: bytes, more: bool = False) -> Answer:
@@ -249,8 +248,8 @@ async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster):
     async with raftkv.connect(cluster.endpoints) as kv:
 
         def is_over() -> bool:
-            assert kv._watches is not None
-            return kv._watches._task is None
+            assert kv._engine._watches is not None
+            return kv._engine._watches._task is None
 
         for _ in range(2):
             async with kv.watch("k") as watch:
@@ -258,11 +257,11 @@ async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster):
                 assert await watched_by(cluster) is cluster.leader
             await eventually(is_over)
             now = asyncio.get_running_loop().time()
-            assert not any(kv._cluster_view.is_unreachable(member.address, now) for member in cluster.members)
+            assert not any(kv._engine.cluster_view.is_unreachable(member.address, now) for member in cluster.members)
 
 
 async def test_many_watches_share_a_connection_and_a_slow_one_delays_none(cluster, monkeypatch):
-    monkeypatch.setattr("raftkv.client.watch.QUEUE_EVENTS_MAX", 3)
+    monkeypatch.setattr("raftkv.client.aio.watch.QUEUE_EVENTS_MAX", 3)
     async with raftkv.connect(cluster.endpoints) as kv:
         slow, quick = kv.watch("a"), kv.watch("b")
         await slow.started()

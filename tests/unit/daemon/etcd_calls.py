@@ -7,14 +7,16 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcHandler
-from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.daemon.api.local import LocalApi
+from raftkv.daemon.etcd.handlers import Reply, RpcHandler
+from raftkv.daemon.etcd.server import EtcdServer, Procedure
 from raftkv.daemon.etcd.services import PROCEDURES
 from raftkv.daemon.observe.member_status import MemberStatus
 from raftkv.etcd.long_ranges import LongRange, protobuf_parts
 from raftkv.etcd.statuses import Status
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.limits import Limits
+from raftkv.replica.service import Service
 from raftkv.store.mvcc.hashing import ContentHash
 from raftkv.wire.identity import ANONYMOUS, Caller
 from tests.unit.replica.minicluster import Member, MiniCluster
@@ -42,6 +44,9 @@ class RigView:
         return self._member.raft.leader != 0
 
     client_scheme = peer_scheme = "http"
+
+    def status(self) -> dict[str, Any]:
+        return {}
 
     def facts(self) -> MemberStatus:
         raft, store = self._member.raft, self._member.storage.store
@@ -76,23 +81,22 @@ class RigView:
         return hashing
 
 
-class RigAdmin:
-    """Its member's turns are the test's `settle`."""
+class RigParts:
+    """The parts that a LocalApi takes from its member. The member's turns are the test's `settle`."""
 
     cluster_name = "mini"
+    backups = defragmentation = None
     authenticator = SimpleNamespace(
         caller_of_certificate=lambda name: ANONYMOUS, look_up=lambda token, found: found(ANONYMOUS)
     )
 
-    def __init__(self, cluster: MiniCluster) -> None:
+    def __init__(self, cluster: MiniCluster, service: Service) -> None:
+        self.service = service
         self._cluster = cluster
         self._is_awake = False
         cluster.on_message = self._wake
         for member in cluster.members.values():
             member.service.run_queue.wake = self._wake
-
-    def status(self) -> dict[str, Any]:
-        return {}
 
     def _wake(self) -> None:
         if not self._is_awake:
@@ -107,6 +111,10 @@ class RigAdmin:
         self._is_awake = False
 
 
+def etcd_server_of(cluster: MiniCluster, member: Member, limits: Limits) -> EtcdServer:
+    return EtcdServer(LocalApi(RigParts(cluster, member.service), RigView(member), limits, 7_000))
+
+
 class ServerRig:
     """A MiniCluster with the EtcdServer of its leader, or of another member."""
 
@@ -118,12 +126,11 @@ class ServerRig:
 
     def of(self, member: Member) -> EtcdServer:
         """The EtcdServer of that member."""
-        control: Any = RigAdmin(self.cluster)
-        return EtcdServer(member.service, control, RigView(member), self.limits, 7_000)
+        return etcd_server_of(self.cluster, member, self.limits)
 
 
 class RecordingCall:
-    """A Call that keeps what the procedure answers."""
+    """An RpcCall that keeps what the procedure answers."""
 
     def __init__(
         self, metadata: Mapping[str, str] | None = None, *, caller: Caller = ANONYMOUS, timeout_ms: int = 0

@@ -75,7 +75,7 @@ class Service:
             group.sink.on_answers(group, self.driver.apply_groups([group.items()])[0])
 
 
-class EtcdServer:
+class Logins:
     """Users ann and cert, and root; authentication is on."""
 
     def __init__(self, limits: Limits = LIMITS) -> None:
@@ -105,13 +105,13 @@ class EtcdServer:
 
 
 @pytest_asyncio.fixture
-async def server() -> AsyncIterator[EtcdServer]:
-    server = EtcdServer()
+async def server() -> AsyncIterator[Logins]:
+    server = Logins()
     yield server
     server.authenticator.close()
 
 
-async def test_a_login(server: EtcdServer) -> None:
+async def test_a_login(server: Logins) -> None:
     caller = await server.authenticator.log_in("ann", "secret")
     assert caller == Caller("ann", server.store.auth.revision)
     assert (server.authenticator.logins, server.authenticator.logins_refused) == (1, 0)
@@ -130,15 +130,13 @@ async def test_a_login(server: EtcdServer) -> None:
         ("\ud800", "\ud800", AuthFailed),
     ],
 )
-async def test_refused_logins_are_counted(
-    server: EtcdServer, name: str, password: str, error: type[RaftKVError]
-) -> None:
+async def test_refused_logins_are_counted(server: Logins, name: str, password: str, error: type[RaftKVError]) -> None:
     with pytest.raises(error):
         await server.authenticator.log_in(name, password)
     assert (server.authenticator.logins, server.authenticator.logins_refused) == (0, 1)
 
 
-async def test_only_the_log_tells_why_a_login_was_refused(server: EtcdServer, caplog: pytest.LogCaptureFixture) -> None:
+async def test_only_the_log_tells_why_a_login_was_refused(server: Logins, caplog: pytest.LogCaptureFixture) -> None:
     messages = set()
     for name in ("ann", "bob", "cert"):
         with pytest.raises(AuthFailed) as refused:
@@ -153,7 +151,7 @@ async def test_only_the_log_tells_why_a_login_was_refused(server: EtcdServer, ca
 
 
 async def test_an_unknown_user_takes_as_long_as_a_wrong_password(
-    server: EtcdServer, monkeypatch: pytest.MonkeyPatch
+    server: Logins, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     compared: list[str] = []
 
@@ -173,7 +171,7 @@ async def test_an_unknown_user_takes_as_long_as_a_wrong_password(
 
 
 async def test_a_refusal_is_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
-    server = EtcdServer(Limits(map_bytes=1 << 26, login_refusal_ms=60_000))
+    server = Logins(Limits(map_bytes=1 << 26, login_refusal_ms=60_000))
     slept: list[float] = []
 
     async def sleep(seconds: float) -> None:
@@ -188,14 +186,14 @@ async def test_a_refusal_is_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
     server.authenticator.close()
 
 
-async def test_no_login_while_authentication_is_disabled(server: EtcdServer) -> None:
+async def test_no_login_while_authentication_is_disabled(server: Logins) -> None:
     server.do([AUTH_DISABLE, 0])
     with pytest.raises(AuthNotEnabled):
         await server.authenticator.log_in("ann", "secret")
     assert server.authenticator.logins_refused == 0
 
 
-async def test_a_member_without_a_quorum_uses_the_users_it_knows(server: EtcdServer) -> None:
+async def test_a_member_without_a_quorum_uses_the_users_it_knows(server: Logins) -> None:
     server.service.refusal = NoQuorum()
     assert (await server.authenticator.log_in("ann", "secret")).user == "ann"
     with pytest.raises(NoQuorum):
@@ -205,9 +203,7 @@ async def test_a_member_without_a_quorum_uses_the_users_it_knows(server: EtcdSer
         await server.authenticator.authenticate("ann", "secret")
 
 
-async def test_a_login_fails_if_the_password_changes_meanwhile(
-    server: EtcdServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_login_fails_if_the_password_changes_meanwhile(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
     def compare(password: str, text: str) -> bool:
         asyncio.run_coroutine_threadsafe(change(), loop).result()
         return True
@@ -221,7 +217,7 @@ async def test_a_login_fails_if_the_password_changes_meanwhile(
         await server.authenticator.log_in("ann", "secret")
 
 
-async def test_too_many_logins_are_refused(server: EtcdServer) -> None:
+async def test_too_many_logins_are_refused(server: Logins) -> None:
     wrong = [server.authenticator.log_in("ann", f"wrong {number}") for number in range(5)]
     results = await asyncio.gather(*wrong, return_exceptions=True)
     assert [type(result) for result in results].count(Overloaded) == 3
@@ -229,9 +225,7 @@ async def test_too_many_logins_are_refused(server: EtcdServer) -> None:
     assert (await server.authenticator.log_in("ann", "secret")).user == "ann", "there is room again"
 
 
-async def test_many_logins_of_one_user_need_one_verification(
-    server: EtcdServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_many_logins_of_one_user_need_one_verification(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failover, all clients log in at once."""
     compared: list[str] = []
 
@@ -254,9 +248,7 @@ async def test_many_logins_of_one_user_need_one_verification(
     assert (await server.authenticator.log_in("ann", "newer")).user == "ann"
 
 
-async def test_concurrent_logins_share_a_failed_verification(
-    server: EtcdServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_concurrent_logins_share_a_failed_verification(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
     server.authenticator._password_verifier.close()
     results = await asyncio.gather(
         *(server.authenticator.log_in("ann", "secret") for _ in range(3)), return_exceptions=True
@@ -264,7 +256,7 @@ async def test_concurrent_logins_share_a_failed_verification(
     assert [type(result) for result in results] == [ShuttingDown] * 3
 
 
-async def test_the_cache_is_limited(server: EtcdServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_cache_is_limited(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(password_verifier, "REMEMBERED_MAX", 1)
     for name in ("ann", "root", "ann"):
         server.do([USER_CHANGE_PASSWORD, 0, name, hash_password("secret")])
@@ -272,7 +264,7 @@ async def test_the_cache_is_limited(server: EtcdServer, monkeypatch: pytest.Monk
     assert len(server.authenticator._password_verifier._verified) == 1
 
 
-async def test_a_token_belongs_to_its_user_and_the_log_has_only_its_digest(server: EtcdServer) -> None:
+async def test_a_token_belongs_to_its_user_and_the_log_has_only_its_digest(server: Logins) -> None:
     token = await server.authenticator.authenticate("ann", "secret")
     assert server.authenticator.caller(token) == Caller("ann", server.store.auth.revision)
     assert index_of(token) == server.store.applied_index
@@ -288,7 +280,7 @@ async def test_a_token_belongs_to_its_user_and_the_log_has_only_its_digest(serve
     assert server.authenticator.caller(other).user == "ann", "the index is no secret"
 
 
-async def test_changes_that_invalidate_tokens(server: EtcdServer) -> None:
+async def test_changes_that_invalidate_tokens(server: Logins) -> None:
     tokens = [await server.authenticator.authenticate(name, "secret") for name in ("ann", "root")]
     server.do([ROLE_ADD, 0, "r"])
     assert server.authenticator.caller(tokens[0]).user == "ann", "not the change of a role"
@@ -315,11 +307,11 @@ class Clock:
         return self.now
 
 
-def tokens_of(server: EtcdServer, clock: Callable[[], float]) -> Tokens:
+def tokens_of(server: Logins, clock: Callable[[], float]) -> Tokens:
     return Tokens(lambda: server.store.auth, clock, ttl_seconds=10, tokens_max=3)
 
 
-async def test_each_use_extends_a_token(server: EtcdServer) -> None:
+async def test_each_use_extends_a_token(server: Logins) -> None:
     clock = Clock()
     tokens = tokens_of(server, clock)
     server.store.auth.issued.append(IssuedToken(digest_of("a.1"), "ann", server.store.auth.revision))
@@ -333,7 +325,7 @@ async def test_each_use_extends_a_token(server: EtcdServer) -> None:
     assert len(tokens) == 0
 
 
-async def test_the_number_of_tokens_is_limited(server: EtcdServer) -> None:
+async def test_the_number_of_tokens_is_limited(server: Logins) -> None:
     tokens = tokens_of(server, Clock())
     issued = [IssuedToken(digest_of(name), "ann", server.store.auth.revision) for name in "abcd"]
     server.store.auth.issued.extend(issued[:3])
@@ -344,7 +336,7 @@ async def test_the_number_of_tokens_is_limited(server: EtcdServer) -> None:
         tokens.use("b")
 
 
-async def test_a_token_that_is_applied_twice_keeps_its_deadline(server: EtcdServer) -> None:
+async def test_a_token_that_is_applied_twice_keeps_its_deadline(server: Logins) -> None:
     """After a defragmentation or a restart, the entry is applied again."""
     clock = Clock()
     tokens = tokens_of(server, clock)
@@ -359,7 +351,7 @@ async def test_a_token_that_is_applied_twice_keeps_its_deadline(server: EtcdServ
         tokens.use("a")
 
 
-async def test_a_lookup_waits_for_a_token_that_is_not_applied_yet(server: EtcdServer) -> None:
+async def test_a_lookup_waits_for_a_token_that_is_not_applied_yet(server: Logins) -> None:
     """A token names the log index at which it was issued. Before a member has applied it, it cannot know whether the token is valid."""
     token = f"{draw_token()}.{server.store.applied_index + 1}"
     found: list[Caller | RaftKVError] = []
@@ -376,7 +368,7 @@ async def test_a_lookup_waits_for_a_token_that_is_not_applied_yet(server: EtcdSe
     assert found[-1] == ANONYMOUS
 
 
-async def test_certificates(server: EtcdServer) -> None:
+async def test_certificates(server: Logins) -> None:
     caller = server.authenticator.caller_of_certificate("cert")
     assert caller.user == "cert"
     server.do([USER_CHANGE_PASSWORD, 0, "cert", HASH])
@@ -389,13 +381,13 @@ async def test_certificates(server: EtcdServer) -> None:
     assert server.authenticator.caller_of_certificate("") == ANONYMOUS, "not the user of members"
 
 
-async def test_hashing_of_new_passwords(server: EtcdServer) -> None:
+async def test_hashing_of_new_passwords(server: Logins) -> None:
     assert verify_password("new", await server.authenticator.hash_password("new"))
     with pytest.raises(InvalidRequest):
         await server.authenticator.hash_password("x" * 5000)
 
 
-async def test_insecure_peers(server: EtcdServer) -> None:
+async def test_insecure_peers(server: Logins) -> None:
     with pytest.raises(InsecurePeers):
         server.authenticator.check_peers()
     server.authenticator.peers_are_secure = lambda: True
@@ -403,7 +395,7 @@ async def test_insecure_peers(server: EtcdServer) -> None:
 
 
 async def test_a_warning_when_members_no_longer_authenticate_each_other(
-    server: EtcdServer, caplog: pytest.LogCaptureFixture
+    server: Logins, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Authentication was enabled with mutual TLS, which was then removed."""
     server.authenticator.start()
@@ -415,7 +407,7 @@ async def test_a_warning_when_members_no_longer_authenticate_each_other(
     assert not caplog.text
 
 
-async def test_issued_tokens_are_read_periodically(server: EtcdServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_issued_tokens_are_read_periodically(server: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the TTL of a token would start with its first use on this member, perhaps hours later."""
     monkeypatch.setattr(authenticator, "REFRESH_SECONDS", 0.001)
     server.authenticator.start()
@@ -425,7 +417,7 @@ async def test_issued_tokens_are_read_periodically(server: EtcdServer, monkeypat
             await asyncio.sleep(0.001)
 
 
-async def test_metrics(server: EtcdServer) -> None:
+async def test_metrics(server: Logins) -> None:
     await server.authenticator.authenticate("ann", "secret")
     with pytest.raises(AuthFailed):
         await server.authenticator.log_in("ann", "wrong")
@@ -435,7 +427,7 @@ async def test_metrics(server: EtcdServer) -> None:
     assert authenticator.auth_revision == server.store.auth.revision
 
 
-async def test_authentication_over_http(server: EtcdServer) -> None:
+async def test_authentication_over_http(server: Logins) -> None:
     token = await server.authenticator.authenticate("ann", "secret")
     for header in (token, f"Bearer {token}", "Basic YW5uOnNlY3JldA=="):
         assert (await caller_of(server.authenticator, header)).user == "ann"

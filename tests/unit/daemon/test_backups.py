@@ -56,10 +56,12 @@ class Member:
         assert self.may_copy.wait(20)
         self._env.copyfd(*arguments, **options)
 
-    def ask(self, *command):
+    def ask(self, *command, is_disconnected=lambda: False):
         answered = self.rig.loop.create_future()
-        request = AdminRequest(list(command), 5_000, answered.set_result, ANONYMOUS, lambda: self.is_abandoned)
-        handle_admin_request(self, self.service, request)
+        request = AdminRequest(
+            list(command), 5_000, answered.set_result, ANONYMOUS, lambda: self.is_abandoned, is_disconnected
+        )
+        handle_admin_request(self, request)
         return answered
 
     async def wait_for_copy(self, answer):
@@ -162,3 +164,32 @@ async def test_a_failed_copy_is_reported_and_frees_its_place(started, monkeypatc
     async with started() as member:
         for _ in range(backups.OPEN_MAX + 1):
             assert (await member.wait_for_copy(await member.ask(BACKUP_OPEN, {})))[1] == "no_space"
+
+
+async def test_a_download_whose_client_has_gone_makes_room_for_a_new_one(started):
+    async with started() as member:
+        member.may_copy.set()
+        kept, left = [(await member.ask(BACKUP_OPEN))[1]["id"] for _ in range(backups.OPEN_MAX)]
+        assert (await member.ask(BACKUP_OPEN))[1] == "overloaded"
+        await member.ask(BACKUP_READ, left, 0, 10, is_disconnected=lambda: True)
+        assert (await member.ask(BACKUP_OPEN))[0] == OK
+        assert (await member.ask(BACKUP_READ, left, 10, 10))[1] == "invalid_request"
+        assert (await member.ask(BACKUP_READ, kept, 0, 10))[0] == OK
+
+
+async def test_a_paused_download_stays_open_while_its_client_is_connected(started, monkeypatch):
+    monkeypatch.setattr(backups, "IDLE_SECONDS_MAX", 0.001)
+    async with started() as member:
+        member.may_copy.set()
+        _, made = await member.ask(BACKUP_OPEN)
+        asked, gone = [], []
+
+        def is_disconnected():
+            asked.append(True)
+            return bool(gone)
+
+        await member.ask(BACKUP_READ, made["id"], 0, 10, is_disconnected=is_disconnected)
+        await eventually(lambda: len(asked) > 3)
+        assert (await member.ask(BACKUP_READ, made["id"], 10, 10, is_disconnected=is_disconnected))[0] == OK
+        gone.append(True)
+        await eventually(lambda: not member.backups._open)

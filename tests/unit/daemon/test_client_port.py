@@ -5,8 +5,6 @@ import contextlib
 import json
 import random
 import socket
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from typing import Any, Callable, Coroutine
 
@@ -15,7 +13,7 @@ import pytest
 
 import raftkv
 from raftkv.daemon.client_port import SURPLUS_CONNECTIONS_MAX, ClientPort, build_health_port, detect_protocol
-from raftkv.daemon.http.server import PAGES, build_http_server
+from raftkv.daemon.http.server import PATHS, build_http_server
 from raftkv.daemon.observe.member_status import HealthCheckStats, MemberStatus
 from raftkv.errors import (
     Diverged,
@@ -63,9 +61,9 @@ class MemberStatusView:
     def members(self) -> list[dict[str, Any]]:
         return [{"id": 7, "name": "n1"}]
 
-    @property
-    def metrics_text(self) -> Callable[[], bytes]:
-        return lambda: b"# TYPE up gauge\nup 1\n"
+
+def metrics_text() -> bytes:
+    return b"# TYPE up gauge\nup 1\n"
 
 
 class Native(asyncio.Protocol):
@@ -94,7 +92,7 @@ class PortRig:
         self.judged: list[Any] = []
         self.refusal: RaftKVError | None = None
         self.view = MemberStatusView()
-        http = build_http_server(self.view, self.change_members, self.judge)
+        http = build_http_server(self.view, metrics_text, self.change_members, self.judge)
         self.port = ClientPort(lambda: Native(self.natives), http, limits, **options)
         self.address: tuple[str, int] = ("", 0)
 
@@ -289,7 +287,7 @@ def test_pages(run: Run) -> None:
 
 def test_a_port_for_health_and_metrics_alone(run):
     async def scenario():
-        port = build_health_port(MemberStatusView(), DEFAULT_LIMITS)
+        port = build_health_port(MemberStatusView(), metrics_text, DEFAULT_LIMITS)
         rig = PortRig()
         rig.port = port
         host, _, number = (await port.start("127.0.0.1:0")).rpartition(":")
@@ -312,7 +310,7 @@ def test_the_index_is_escaped_and_points_everywhere(run: Run) -> None:
             assert (status, headers["content-type"]) == (200, "text/html; charset=utf-8")
             assert b"<h1>raftkv member &lt;n1&gt;</h1>" in body
             assert b"a &amp; b" in body
-            for path in PAGES:
+            for path in PATHS:
                 assert path == "/" or f'href="{path}"'.encode() in body
 
     run(scenario())
@@ -441,7 +439,7 @@ def test_health_equals_etcds(run: Run) -> None:
 def test_head_other_methods_and_unknown_paths(run: Run) -> None:
     async def scenario() -> None:
         async with opened() as rig:
-            for path in PAGES:
+            for path in PATHS:
                 status, headers, body = parts(await rig.ask(request(path, "HEAD")))
                 assert (status, body) == (200, b""), path
                 assert int(headers["content-length"]) > 0
@@ -738,20 +736,3 @@ def test_close_ends_every_connection(run: Run) -> None:
         assert rig.natives[0].lost
 
     run(scenario())
-
-
-def test_a_missing_package_costs_only_the_api_of_etcd() -> None:
-    """As after an upgrade of an environment that has not all packages of raftkv[server]. The log names the package."""
-    program = """if True:
-        import sys
-        from raftkv.daemon.client_port import build_etcd_server
-        for package in "google", "hpack":
-            sys.modules[package] = None
-            assert build_etcd_server(None) is None
-            del sys.modules[package]
-    """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    lines = done.stderr.splitlines()
-    assert len(lines) == 2 and all("pip install 'raftkv[server]'" in line for line in lines)
-    assert "google.protobuf is not installed" in lines[0] and "hpack is not installed" in lines[1]

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
 from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
-from raftkv.daemon.etcd.handlers import Call, RpcError
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
 from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES
 from raftkv.errors import KeyEmpty
@@ -195,10 +195,10 @@ def test_responses_for_a_closed_connection_are_dropped() -> None:
 def test_one_command_can_be_awaited(run: Run) -> None:
     async def scenario() -> None:
         rig = ServerRig()
-        answer = await rig.server.execute([PUT, 0, b"k", b"v", 0, 0])
+        answer = await rig.server.api.execute([PUT, 0, b"k", b"v", 0, 0])
         assert answer[1] == 2
         with pytest.raises(KeyEmpty):
-            await rig.server.execute([PUT, 0, b"", b"v", 0, 0])
+            await rig.server.api.execute([PUT, 0, b"", b"v", 0, 0])
 
     run(scenario())
 
@@ -207,7 +207,7 @@ def test_a_coroutine_responds_fails_and_is_cancelled(run: Run) -> None:
     async def scenario() -> None:
         canceled = asyncio.Event()
 
-        async def answer(server: EtcdServer, call: Call, request: Any) -> rpc.StatusResponse:
+        async def answer(server: EtcdServer, call: RpcCall, request: Any) -> rpc.StatusResponse:
             if request.key == b"refuse":
                 raise RpcError(2, "election: no leader")
             if request.key == b"wait":
@@ -216,7 +216,7 @@ def test_a_coroutine_responds_fails_and_is_cancelled(run: Run) -> None:
                 except asyncio.CancelledError:
                     canceled.set()
                     raise
-            await server.execute([PUT, 0, request.key, b"", 0, 0])
+            await server.api.execute([PUT, 0, request.key, b"", 0, 0])
             return rpc.StatusResponse(version="3")
 
         rig = ServerRig()
@@ -241,7 +241,7 @@ def test_a_coroutine_responds_fails_and_is_cancelled(run: Run) -> None:
 
 def test_a_stream_pauses_while_the_client_does_not_read(run: Run) -> None:
     async def scenario() -> None:
-        async def count(server: EtcdServer, call: Call, request: Any) -> AsyncGenerator[rpc.StatusResponse, None]:
+        async def count(server: EtcdServer, call: RpcCall, request: Any) -> AsyncGenerator[rpc.StatusResponse, None]:
             for number in range(4):
                 yield rpc.StatusResponse(leader=number)
 

@@ -63,7 +63,7 @@ class Users:
             [USER_GRANT_ROLE, 0, "ann", "a"],
             [AUTH_ENABLE, 0],
         ):
-            await self.server.execute(command)
+            await self.server.api.execute(command)
         self.rig.cluster.pass_time(500)
         revision = self.rig.leader.storage.store.auth.revision
         self.root, self.ann = Caller("root", revision), Caller("ann", revision)
@@ -104,7 +104,7 @@ def test_a_user_that_changes_during_its_login_has_no_invalid_token(run: Run) -> 
 
     async def scenario() -> None:
         users = Users()
-        users.server.member.authenticator = SimpleNamespace(authenticate=changed)
+        users.server.api.authenticator = SimpleNamespace(authenticate=changed)
         request = rpc.AuthenticateRequest(name="ann", password="x")
         status = await users.ask("/etcdserverpb.Auth/Authenticate", request, ANONYMOUS)
         assert status == Status(3, "etcdserver: revision of auth store is old")
@@ -116,7 +116,7 @@ def test_locks_and_elections_need_permission_for_their_keys(run: Run) -> None:
     async def scenario() -> None:
         users = Users()
         await users.begin()
-        await users.server.execute([LEASE_GRANT, 0, 9, 60_000], users.ann)
+        await users.server.api.execute([LEASE_GRANT, 0, 9, 60_000], users.ann)
         denied = Status(2, "etcdserver: permission denied")
         path = "/v3lockpb.Lock/Lock"
         assert (await users.ask(path, lock.LockRequest(name=b"a/l", lease=9), users.ann)).key == b"a/l/9"

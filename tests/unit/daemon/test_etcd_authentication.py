@@ -3,11 +3,10 @@
 import asyncio
 from typing import Any
 
-from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.limits import Limits
 from raftkv.wire.identity import ANONYMOUS
 from tests.unit.conftest import Run
-from tests.unit.daemon.etcd_calls import RigAdmin, RigView
+from tests.unit.daemon.etcd_calls import etcd_server_of
 from tests.unit.replica.minicluster import MiniCluster
 
 
@@ -15,7 +14,7 @@ def test_calls_wait_for_the_id_of_the_cluster(run: Run) -> None:
     async def scenario() -> None:
         cluster = MiniCluster(size=1)
         member = cluster.members[1]
-        authenticate = EtcdServer(member.service, RigAdmin(cluster), RigView(member), Limits(), 7_000).authenticate
+        authenticate = etcd_server_of(cluster, member, Limits()).authenticate
         found: list[Any] = []
         authenticate({}, "", found.append)
         authenticate({"token": "t"}, "", found.append)

@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from raftkv.daemon.etcd.handlers import Procedure, RpcError
+from raftkv.daemon.etcd.handlers import RpcError
 from raftkv.daemon.etcd.reflection import WAITING_MAX
+from raftkv.daemon.etcd.server import Procedure
 from raftkv.daemon.etcd.services import PROCEDURES
 from raftkv.etcd.statuses import Status
 from raftkv.etcdpb import health_pb2 as health
@@ -29,7 +30,7 @@ def test_a_member_is_serving_until_it_shuts_down(run: Run) -> None:
         for _ in range(10):
             await asyncio.sleep(0)
         assert call.replies == [SERVING]
-        server.view.closing.set()
+        server.api.view.closing.set()
         while len(call.replies) < 2:
             await asyncio.sleep(0)
         assert call.replies == [SERVING, NOT_SERVING]

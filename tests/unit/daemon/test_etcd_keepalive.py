@@ -76,12 +76,12 @@ def test_a_member_that_stops_answers_and_ends_the_stream(run: Run) -> None:
         idle, busy = RecordingCall(), RecordingCall()
         KeepAliveStream(rig.server, idle)
         keep(KeepAliveStream(rig.server, busy), 5)
-        rig.server.end_waits()
+        rig.server.api.end_waits()
         stopped = (14, "etcdserver: server stopped")
         assert (idle.ended, busy.ended) == ([stopped], [])
         await until(rig, lambda: busy.ended)
         assert (answers(busy), busy.ended) == ([(5, 60)], [stopped])
-        assert not rig.server.on_stop
+        assert not rig.server.api.on_stop
 
     run(scenario())
 
@@ -165,7 +165,7 @@ def test_keep_alives_without_a_leader_end_in_time(run: Run) -> None:
         keep(KeepAliveStream(rig.server, call), 5)
         await until(rig, lambda: call.ended)
         assert call.ended == [(14, "etcdserver: request timed out")]
-        assert not rig.server.service.leader_wait
+        assert not rig.server.api.service.leader_wait
 
     run(scenario())
 
@@ -181,7 +181,7 @@ class Waiters:
         self.batcher = CommandBatcher(self.server, self.writer)
         self.rig.cluster.cut.update(self.rig.cluster.ids)
         self.rig.cluster.pass_time(5_000)
-        assert not self.server.view.knows_leader
+        assert not self.server.api.view.knows_leader
 
     def ask(self, timeout_ms: int = 0) -> None:
         self.batcher.submit(1, PUT_METHOD, rpc.PutRequest(key=b"k", value=b"v"), timeout_ms=timeout_ms)
@@ -194,18 +194,18 @@ def test_commands_wait_for_a_leader_and_are_done_once(run: Run) -> None:
     async def scenario() -> None:
         waiters = Waiters()
         waiters.ask()
-        asked = asyncio.ensure_future(waiters.server.execute([PUT, 0, b"other", b"", 0, 0]))
-        read = asyncio.ensure_future(waiters.server.execute([RANGE, 0, b"k", b"", 0, 0, 0, 0, 0, 0, 0, 0]))
-        given_up = asyncio.ensure_future(waiters.server.execute([PUT, 0, b"given up", b"", 0, 0]))
+        asked = asyncio.ensure_future(waiters.server.api.execute([PUT, 0, b"other", b"", 0, 0]))
+        read = asyncio.ensure_future(waiters.server.api.execute([RANGE, 0, b"k", b"", 0, 0, 0, 0, 0, 0, 0, 0]))
+        given_up = asyncio.ensure_future(waiters.server.api.execute([PUT, 0, b"given up", b"", 0, 0]))
         await asyncio.sleep(0.1)
         given_up.cancel()
-        assert len(waiters.server.service.leader_wait) == 6
+        assert len(waiters.server.api.service.leader_wait) == 6
         assert waiters.batcher.in_flight_bytes
         waiters.rig.cluster.cut.clear()
         await until(waiters.rig, lambda: len(waiters.writer.responses) == 3 and asked.done() and read.done())
         assert waiters.writer.responses[3].grantedTTL == 60
         assert not waiters.writer.failures and not waiters.batcher.in_flight_bytes and not waiters.batcher.in_flight
-        found = await waiters.server.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
+        found = await waiters.server.api.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
         assert sorted((items[0], items[3]) for items in found[2]) == [(b"k", 1), (b"other", 1)]
 
     run(scenario())
@@ -217,11 +217,11 @@ def test_commands_wait_until_their_deadline(run: Run) -> None:
         waiters.ask(timeout_ms=1_000)
         await until(waiters.rig, lambda: len(waiters.writer.failures) == 3)
         assert set(waiters.writer.failures.values()) == {(14, "etcdserver: request timed out")}
-        task = asyncio.ensure_future(waiters.server.execute([PUT, 0, b"k", b"", 0, 0]))
+        task = asyncio.ensure_future(waiters.server.api.execute([PUT, 0, b"k", b"", 0, 0]))
         await until(waiters.rig, task.done)
         with pytest.raises(DeadlineExceeded):
             await task
-        assert not waiters.server.service.leader_wait and not waiters.batcher.in_flight_bytes
+        assert not waiters.server.api.service.leader_wait and not waiters.batcher.in_flight_bytes
 
     run(scenario())
 
@@ -238,7 +238,7 @@ def test_a_cancelled_command_that_waits_for_a_leader_is_not_carried_out(run: Run
         waiters.batcher.forget(3)
         waiters.rig.cluster.cut.clear()
         await until(waiters.rig, lambda: waiters.writer.responses)
-        found = await waiters.server.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
+        found = await waiters.server.api.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
         assert [items[0] for items in found[2]] == [b"b"]
         assert not waiters.batcher.in_flight_bytes
 
@@ -271,15 +271,15 @@ def test_thousands_of_waiting_commands_are_retried_in_portions_and_once_each(run
                 tag, PUT_METHOD, rpc.PutRequest(key=b"k%d" % tag), timeout_ms=0 if tag % 5 else 1_000
             )
             waiters.batcher.flush()
-        assert len(waiters.server.service.leader_wait) == 5_000
+        assert len(waiters.server.api.service.leader_wait) == 5_000
         waiters.rig.cluster.pass_time(2_000)
         await until(waiters.rig, lambda: len(waiters.writer.failures) == 1_000)
         assert {tag % 5 for tag in waiters.writer.failures} == {0}
         waiters.rig.cluster.cut.clear()
         await until(waiters.rig, lambda: len(waiters.writer.responses) == 4_000)
-        found = await waiters.server.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
+        found = await waiters.server.api.execute([RANGE, 1, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
         assert (len(found[2]), {items[3] for items in found[2]}) == (4_000, {1})
-        assert not waiters.batcher.in_flight_bytes and not waiters.server.service.leader_wait
+        assert not waiters.batcher.in_flight_bytes and not waiters.server.api.service.leader_wait
 
     run(scenario())
 

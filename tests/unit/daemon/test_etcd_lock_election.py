@@ -57,26 +57,26 @@ class Scene:
 
     async def grant(self, *leases: int) -> None:
         for lease in leases:
-            await self.server.execute([LEASE_GRANT, 0, lease, 10**12])  # time flies here
+            await self.server.api.execute([LEASE_GRANT, 0, lease, 10**12])  # time flies here
 
     async def revoke(self, lease: int) -> None:
-        await self.server.execute([LEASE_REVOKE, 0, lease])
+        await self.server.api.execute([LEASE_REVOKE, 0, lease])
 
     async def enable_users(self) -> tuple[Caller, Caller]:
         """Root, and ann who may read and write everything."""
         for name in ("root", "ann"):
-            await self.server.execute([USER_ADD, 0, name, HASH, False])
-        await self.server.execute([USER_GRANT_ROLE, 0, "root", "root"])
-        await self.server.execute([ROLE_ADD, 0, "all"])
-        await self.server.execute([ROLE_GRANT_PERMISSION, 0, "all", READWRITE, b"\0", b"\0"])
-        await self.server.execute([USER_GRANT_ROLE, 0, "ann", "all"])
-        await self.server.execute([AUTH_ENABLE, 0])
+            await self.server.api.execute([USER_ADD, 0, name, HASH, False])
+        await self.server.api.execute([USER_GRANT_ROLE, 0, "root", "root"])
+        await self.server.api.execute([ROLE_ADD, 0, "all"])
+        await self.server.api.execute([ROLE_GRANT_PERMISSION, 0, "all", READWRITE, b"\0", b"\0"])
+        await self.server.api.execute([USER_GRANT_ROLE, 0, "ann", "all"])
+        await self.server.api.execute([AUTH_ENABLE, 0])
         revision = self.rig.leader.storage.store.auth.revision
         await self.turns()
         return Caller("root", revision), Caller("ann", revision)
 
     async def keys(self) -> list[bytes]:
-        answer = await self.server.execute([RANGE, 0, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
+        answer = await self.server.api.execute([RANGE, 0, b"\0", b"\0", 0, 0, 0, 0, 0, 0, 0, 0])
         return [items[0] for items in answer[2]]
 
     def begin(self, path: str, request: Any) -> tuple[RecordingCall, RpcHandler]:
@@ -137,7 +137,7 @@ def test_the_key_of_a_lock_and_its_header(on_both: RunOnBoth) -> None:
 def test_a_lock_without_a_lease_gets_one_for_a_minute(on_both: RunOnBoth) -> None:
     async def scenario(scene: Scene) -> None:
         held = await scene.lock(b"lock", 0)
-        (lease,) = (await scene.server.execute([LEASES, 0]))[2]
+        (lease,) = (await scene.server.api.execute([LEASES, 0]))[2]
         assert held.key == b"lock/%x" % lease
         granted = scene.rig.leader.storage.store.leases.get(lease)
         assert granted is not None
@@ -175,7 +175,7 @@ def test_a_client_that_enters_again_is_last(on_both: RunOnBoth) -> None:
         await scene.lock(b"l", 1)
         second, _ = scene.begin_lock(b"l", 2)
         await scene.turns()
-        await scene.server.execute([RANGE, 0, b"l/1", b"", 0, 0, 0, 0, 0, 0, 0, 0])
+        await scene.server.api.execute([RANGE, 0, b"l/1", b"", 0, 0, 0, 0, 0, 0, 0, 0])
         await scene.unlock(b"l/1")
         first, _ = scene.begin_lock(b"l", 1)
         await scene.until(lambda: bool(second.ended))
@@ -237,12 +237,12 @@ def test_a_user_who_loses_the_login_while_waiting_gives_up_the_place(
         await scene.turns()
         third = begin(3, root)
         await scene.turns()
-        await scene.server.execute(CHANGES[change], root)
-        await scene.server.execute([LEASE_REVOKE, 0, 1], root)
+        await scene.server.api.execute(CHANGES[change], root)
+        await scene.server.api.execute([LEASE_REVOKE, 0, 1], root)
         await scene.until(lambda: bool(second.ended) and bool(third.ended))
         assert second.ended != [None]
         assert third.ended == [None]
-        assert [items[0] for items in (await scene.server.execute(everything, root))[2]] == [b"l/3"]
+        assert [items[0] for items in (await scene.server.api.execute(everything, root))[2]] == [b"l/3"]
 
     on_both(scenario)
 
@@ -266,7 +266,7 @@ def test_a_wait_continues_after_its_watches_were_interrupted(on_both: RunOnBoth)
         await scene.lock(b"l", 1)
         second, _ = scene.begin_lock(b"l", 2)
         await scene.turns()
-        scene.server.service.watch_service.end_all(NoQuorum())
+        scene.server.api.service.watch_service.end_all(NoQuorum())
         await scene.unlock(b"l/1")
         await scene.until(lambda: bool(second.ended))
         assert second.ended == [None]
@@ -291,7 +291,7 @@ def test_waiting_calls_end_as_unavailable_before_the_member_stops(on_both: RunOn
             waiting.append(observing)
         await scene.turns()
         assert await scene.keys() == [b"e/1", b"e/2", b"l/1", b"l/2"]
-        scene.server.end_waits()
+        scene.server.api.end_waits()
         for call in waiting:
             await scene.until(lambda: bool(call.ended))  # noqa: B023 - used at once
             assert call.ended == [STOPPED]
@@ -310,7 +310,7 @@ def test_a_member_that_stops_without_notice_ends_the_wait(run: Run) -> None:
         await scene.lock(b"l", 1)
         second, _ = scene.begin_lock(b"l", 2)
         await scene.turns()
-        scene.server.service.begin_shutdown()
+        scene.server.api.service.begin_shutdown()
         await scene.until(lambda: bool(second.ended))
         assert second.ended == [STOPPED]
         await scene.until(lambda: not scene.server.background_tasks)
@@ -386,8 +386,8 @@ def test_observe_streams_every_leader_and_every_value(on_both: RunOnBoth) -> Non
         await scene.turns()
         late, _ = scene.begin("/v3electionpb.Election/Observe", election.LeaderRequest(name=b"e"))
         await scene.until(lambda: late is not None and len(late.replies) == 1)
-        await scene.server.execute([PUT, 0, b"e2/9", b"not of this election", 0, 0])
-        scene.server.service.watch_service.end_all(NoQuorum())
+        await scene.server.api.execute([PUT, 0, b"e2/9", b"not of this election", 0, 0])
+        scene.server.api.service.watch_service.end_all(NoQuorum())
         await scene.election("Resign", election.ResignRequest(leader=won))
         await scene.until(lambda: bool(following.ended))
         await scene.until(lambda: len(observer.replies) == 4 and len(late.replies) == 2)

@@ -118,8 +118,8 @@ def test_hashes_of_members_are_equal(run: Run) -> None:
     async def scenario() -> None:
         rig = ServerRig(size=3)
         for number in range(20):
-            await rig.server.execute([PUT, 0, b"k%d" % (number % 5), b"v%d" % number, 0, 0])
-        await rig.server.execute([COMPACT, 0, 10])
+            await rig.server.api.execute([PUT, 0, b"k%d" % (number % 5), b"v%d" % number, 0, 0])
+        await rig.server.api.execute([COMPACT, 0, 10])
         rig.cluster.pass_time(500)
         houses = [rig.of(member) for member in rig.cluster.members.values()]
         for revision in (0, 10, 15):
@@ -146,7 +146,7 @@ def test_only_the_leader_transfers_leadership_and_only_to_a_voter(run: Run) -> N
             moved.append(target)
             done([OK, {"leader": None}])
 
-        control: Any = rig.server.member
+        control: Any = rig.server.api
         control.move_leader = move_leader
         follower = rig.cluster.followers()[0]
         request = rpc.MoveLeaderRequest(targetID=follower.raft.node_id)
@@ -169,7 +169,7 @@ def test_defragment_responds_when_it_is_done(run: Run) -> None:
             def start(self, done: Any) -> None:
                 asyncio.get_running_loop().call_soon(done, self.answer)
 
-        control: Any = rig.server.member
+        control: Any = rig.server.api
         control.defragmentation = Defragmentation()
         assert await ask(rig.server, "Defragment", rpc.DefragmentRequest()) == rpc.DefragmentResponse()
         Defragmentation.answer = failure(Overloaded("writes came faster"))
@@ -198,6 +198,8 @@ class FileBackups:
     def read(self, backup_id: int, offset: int, size: int, done: Any) -> None:
         done([OK, self.data[offset : offset + size]])
 
+    def note_client(self, backup_id: int, is_disconnected: Any) -> None: ...
+
     def close(self, backup_id: int) -> None:
         self.open_ids.discard(backup_id)
 
@@ -220,7 +222,7 @@ def test_a_snapshot_is_a_backup_that_raftkv_accepts(run: Run, store_file: Path, 
 
     async def scenario() -> None:
         rig = ServerRig()
-        control: Any = rig.server.member
+        control: Any = rig.server.api
         control.backups = backups
         call, _ = opened(rig.server, f"{SERVICE}Snapshot", rpc.SnapshotRequest())
         while not call.ended:
@@ -257,7 +259,7 @@ def test_a_snapshot_waits_for_a_slow_client_and_is_closed_with_its_call(run: Run
 
     async def scenario() -> None:
         rig = ServerRig()
-        control: Any = rig.server.member
+        control: Any = rig.server.api
         control.backups = backups
         call, receiver = opened(rig.server, f"{SERVICE}Snapshot", rpc.SnapshotRequest())
         call.takes_messages = False
@@ -279,11 +281,11 @@ def test_a_snapshot_is_closed_when_its_call_ends_during_the_copy(run: Run) -> No
 
     async def scenario() -> None:
         rig = ServerRig()
-        rig.server.member.backups = backups
+        rig.server.api.backups = backups
         _, receiver = opened(rig.server, f"{SERVICE}Snapshot", rpc.SnapshotRequest())
         while not waiting:
             await asyncio.sleep(0)
-        rig.cluster.pass_time(2 * rig.server.request_timeout_ms)
+        rig.cluster.pass_time(2 * rig.server.api.request_timeout_ms)
         waiting.pop()([OK, {"id": 9, "copied_bytes": 1}])
         assert backups.open_ids, "a copy may take longer than a request"
         receiver.on_abort()

@@ -30,7 +30,7 @@ async def streamed(server: EtcdServer, request: rpc.RangeRequest) -> list[rpc.Ra
 async def filled(limits: Limits | None = None) -> ServerRig:
     rig = ServerRig(limits)
     for key in KEYS:
-        await rig.server.execute([PUT, 0, key, key * 20, 0, 0])
+        await rig.server.api.execute([PUT, 0, key, key * 20, 0, 0])
     return rig
 
 
@@ -77,9 +77,9 @@ def test_all_parts_are_of_one_revision(run: Run) -> None:
         call.takes_messages = False
         while not call.replies:
             await asyncio.sleep(0)
-        deleted = await rig.server.execute([DELETE_RANGE, 0, b"k", b"l", 0])
+        deleted = await rig.server.api.execute([DELETE_RANGE, 0, b"k", b"l", 0])
         if compacts:
-            await rig.server.execute([COMPACT, 0, deleted[1]])
+            await rig.server.api.execute([COMPACT, 0, deleted[1]])
         call.takes_messages = True
         handler.on_writable()
         while not call.ended:

@@ -3,7 +3,7 @@
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 
-from raftkv.daemon.etcd.handlers import Procedure
+from raftkv.daemon.etcd.server import Procedure
 from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES
 from raftkv.etcdpb import election_pb2, health_pb2, lock_pb2, reflection_pb2, reflection_v1alpha_pb2, rpc_pb2
 

@@ -11,8 +11,8 @@ import pytest
 from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
 from raftkv.daemon.etcd.gateway import http as gateway_http
 from raftkv.daemon.etcd.gateway.gateway import Gateway
-from raftkv.daemon.etcd.handlers import Call, Procedure, RpcError
-from raftkv.daemon.etcd.server import EtcdServer, token_of
+from raftkv.daemon.etcd.handlers import RpcCall, RpcError
+from raftkv.daemon.etcd.server import EtcdServer, Procedure, token_of
 from raftkv.daemon.etcd.services import GATEWAY
 from raftkv.daemon.http.server import build_http_server
 from raftkv.errors import InvalidAuthToken
@@ -49,7 +49,7 @@ class Here:
         self._server: asyncio.Server | None = None
         self._http: Any = None
 
-    async def _wait(self, server: EtcdServer, call: Call, request: Any) -> rpc.PutResponse:
+    async def _wait(self, server: EtcdServer, call: RpcCall, request: Any) -> rpc.PutResponse:
         if request.key == b"foo":
             return rpc.PutResponse(prev_kv={"key": (call.caller.user or "").encode()})
         try:
@@ -59,7 +59,7 @@ class Here:
             raise
         raise AssertionError("nobody sets it")
 
-    async def _flood(self, server: EtcdServer, call: Call, request: Any) -> AsyncIterator[rpc.PutResponse]:
+    async def _flood(self, server: EtcdServer, call: RpcCall, request: Any) -> AsyncIterator[rpc.PutResponse]:
         try:
             while True:
                 if request.key == b"end" and self.sent == 2:
@@ -80,7 +80,9 @@ class Here:
         async def judge(command: Any, authorization: str | None) -> None:
             return None
 
-        self._http = build_http_server(view, change_members, judge, Gateway(self.server, self.table))
+        self._http = build_http_server(
+            view, lambda: b"", change_members, judge, gateway=Gateway(self.server, self.table)
+        )
         self._server = await asyncio.get_running_loop().create_server(self._http, "127.0.0.1", 0)
         self.port = self._server.sockets[0].getsockname()[1]
         return self

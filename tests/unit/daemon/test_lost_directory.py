@@ -12,7 +12,7 @@ from raftkv.daemon import lost_directory
 from raftkv.daemon.answer_waiter import AnswerWaiter, ask
 from raftkv.daemon.config import load_config
 from raftkv.daemon.joining import prepare_membership
-from raftkv.daemon.member import Member
+from raftkv.daemon.server import Server
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.daemon.storage.member_file import save_membership
 from raftkv.store.backup import inspect
@@ -26,7 +26,7 @@ async def until(condition):
 
 
 @pytest_asyncio.fixture
-async def member(tmp_path, monkeypatch):
+async def server(tmp_path, monkeypatch):
     """A cluster of one member, whose store on disk lacks its last writes."""
     monkeypatch.setattr(lost_directory, "PAUSE_SECONDS", 0)
     monkeypatch.setattr(lost_directory, "RETRY_SECONDS", 0.01)
@@ -38,16 +38,22 @@ async def member(tmp_path, monkeypatch):
     loop = asyncio.get_running_loop()
     with DataDirectory(path) as directory:
         membership = await prepare_membership(config, directory)
-        member = Member(config, membership, directory, loop=loop, draw_ticks=random.Random(1).randint)
-        await member.start()
-        await until(lambda: member.view.readiness()[0])
+        server = Server(config, membership, directory, draw_ticks=random.Random(1).randint)
+        member = server.member
+        await server.start()
+        await until(lambda: server.view.readiness()[0])
         await put(member)
-        yield member
-        if not member.view.is_closing:
-            await member.shut_down(loop.time())
+        yield server
+        if not server.view.is_closing:
+            await server.shut_down(loop.time())
         if member.directory_watch.loss:
             await member.journal.stop()
             await member.storage.close(0)
+
+
+@pytest.fixture
+def member(server):
+    return server.member
 
 
 async def put(member, value=b"value"):
@@ -71,26 +77,26 @@ def find(member, pattern):
     return max(member.directory.path.glob(pattern)) if pattern else member.directory.path
 
 
-async def hold(member):
+async def hold(server):
     """Go on as the daemon does. Returns the task that holds the data, and the future that ends it."""
     loop = asyncio.get_running_loop()
-    await member.shut_down(loop.time())
+    await server.shut_down(loop.time())
     stopped = loop.create_future()
-    return asyncio.create_task(lost_directory.hold_data(member, stopped)), stopped
+    return asyncio.create_task(lost_directory.hold_data(server.member, stopped)), stopped
 
 
 @pytest.mark.parametrize("slip", [delete, move, exchange_for_copy])
 @pytest.mark.parametrize("pattern", ["", "wal", "wal/*.wal"])
-async def test_the_next_write_is_not_acknowledged(member, pattern, slip):
+async def test_the_next_write_is_not_acknowledged(server, member, pattern, slip):
     for _ in range(3):
         await put(member, bytes(100_000))  # so that the log has begun another file
-    revision = member.view.revision
+    revision = server.view.revision
     slip(find(member, pattern))
     writing = asyncio.create_task(put(member))
     await asyncio.wait([writing, member.replica_loop.failed], return_when=asyncio.FIRST_COMPLETED)
     assert not writing.done()
     writing.cancel()
-    assert member.view.revision == revision
+    assert server.view.revision == revision
     assert member.has_lost_files()
 
 
@@ -102,11 +108,11 @@ async def test_the_next_write_is_not_acknowledged(member, pattern, slip):
         ("member.json", lambda path: path.write_text("{}")),
     ],
 )
-async def test_an_idle_member_notices_it_and_saves_all_that_it_has_answered(member, pattern, slip, caplog):
-    revision = member.view.revision
+async def test_an_idle_member_notices_it_and_saves_all_that_it_has_answered(server, member, pattern, slip, caplog):
+    revision = server.view.revision
     slip(find(member, pattern))
     await until(member.replica_loop.failed.done)
-    holding, stopped = await hold(member)
+    holding, stopped = await hold(server)
     stopped.set_result(None)
     await holding
     rescued = find(member, "rescued-*.rkv")
@@ -114,10 +120,10 @@ async def test_an_idle_member_notices_it_and_saves_all_that_it_has_answered(memb
     assert f"revision {revision} is saved in the backup {rescued}" in caplog.text
 
 
-async def test_a_moved_directory_is_not_created_again_until_it_is_deleted(member, caplog):
+async def test_a_moved_directory_is_not_created_again_until_it_is_deleted(server, member, caplog):
     path = member.directory.path
     move(path)
-    holding, stopped = await hold(member)
+    holding, stopped = await hold(server)
     await until(lambda: "move the directory back" in caplog.text)
     assert not path.exists()
     delete(path.with_name("moved"))
@@ -126,11 +132,22 @@ async def test_a_moved_directory_is_not_created_again_until_it_is_deleted(member
     await holding
 
 
-async def test_saving_is_repeated_until_it_succeeds(member, caplog):
+async def test_a_saved_file_that_is_deleted_too_is_saved_again(server, member):
+    path = member.directory.path
+    delete(path)
+    holding, stopped = await hold(server)
+    await until(lambda: any(path.glob("rescued-*.rkv")))
+    find(member, "rescued-*.rkv").unlink()
+    stopped.set_result(None)
+    await holding
+    assert inspect(str(find(member, "rescued-*.rkv"))).records == 1
+
+
+async def test_saving_is_repeated_until_it_succeeds(server, member, caplog):
     path = member.directory.path
     delete(path)
     path.write_text("in the way")
-    holding, stopped = await hold(member)
+    holding, stopped = await hold(server)
     await until(lambda: "Do not stop this process" in caplog.text)
     path.unlink()
     await until(lambda: "is saved in the backup" in caplog.text)

@@ -15,6 +15,7 @@ from raftkv.daemon.joining import prepare_membership
 from raftkv.daemon.member import Member
 from raftkv.daemon.metrics.etcd_metrics import ETCD_NAMES
 from raftkv.daemon.metrics.histograms import DISK_BUCKETS, Histogram, RecentMaximum
+from raftkv.daemon.server import Server
 from raftkv.daemon.storage.data_directory import DataDirectory
 from raftkv.transport.peers import PeerStatistics
 
@@ -36,11 +37,11 @@ PEERS = {
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
-def scrape(member: Member) -> tuple[Samples, dict[str, str]]:
+def scrape(server: Server) -> tuple[Samples, dict[str, str]]:
     """Samples by name and labels, and types by name."""
     samples: Samples = {}
     types: dict[str, str] = {}
-    for family in text_string_to_metric_families(member.view.metrics_text().decode()):
+    for family in text_string_to_metric_families(server.metrics_text().decode()):
         types[family.name] = family.type
         for sample in family.samples:
             key = (sample.name, tuple(sorted(sample.labels.items())))
@@ -50,7 +51,7 @@ def scrape(member: Member) -> tuple[Samples, dict[str, str]]:
 
 
 @pytest_asyncio.fixture
-async def member(tmp_path):
+async def server(tmp_path):
     """A cluster of one member that has elected itself."""
     flags = {"name": "n1", "data_dir": str(tmp_path), "initial_cluster": "n1=127.0.0.1:1", "election_timeout_ms": "75"}
     config = load_config(
@@ -60,46 +61,46 @@ async def member(tmp_path):
     loop = asyncio.get_running_loop()
     with DataDirectory(tmp_path) as directory:
         membership = await prepare_membership(config, directory)
-        member = Member(config, membership, directory, loop=loop, draw_ticks=random.Random(1).randint)
-        await member.start()
+        server = Server(config, membership, directory, draw_ticks=random.Random(1).randint)
+        await server.start()
         async with asyncio.timeout(20):
-            while not member.view.readiness()[0]:
+            while not server.view.readiness()[0]:
                 await asyncio.sleep(0.005)
-        yield member
-        await member.shut_down(loop.time() + 1)
+        yield server
+        await server.shut_down(loop.time() + 1)
 
 
-async def test_figures_under_our_names_and_etcds(member: Member) -> None:
-    authenticator = member.authenticator
+async def test_figures_under_our_names_and_etcds(server: Server) -> None:
+    authenticator = server.member.authenticator
     authenticator.logins, authenticator.logins_refused = 5, 2
-    member.client_port.connections_refused = 7
-    samples, types = scrape(member)
+    server.client_port.connections_refused = 7
+    samples, types = scrape(server)
     for name, etcd_name in ETCD_NAMES.items():
         assert types[name] == types[etcd_name]
         for suffix in ("", "_total", "_count", "_sum"):
             assert samples.get((name + suffix, ())) == samples.get((etcd_name + suffix, ()))
-    assert samples["etcd_server_proposals_committed_total", ()] == member.raft.commit_index > 0
+    assert samples["etcd_server_proposals_committed_total", ()] == server.member.raft.commit_index > 0
     assert types["etcd_server_proposals_committed_total"] == "gauge"
     assert samples["etcd_server_leader_changes_seen_total", ()] == 1
     assert [samples[f"raftkv_{name}", ()] for name in ("is_leader", "ready", "voters", "learners")] == [1, 1, 1, 0]
     assert samples["raftkv_client_connections_refused_total", ()] == 7
     assert [samples["raftkv_logins_total", (("outcome", outcome),)] for outcome in ("ok", "refused")] == [5, 2]
     assert samples["raftkv_build_info", (("cluster_name", "default"), ("version", raftkv.__version__))] == 1
-    assert samples["etcd_server_id", (("server_id", f"{member.raft.node_id:x}"),)] == 1
+    assert samples["etcd_server_id", (("server_id", f"{server.member.raft.node_id:x}"),)] == 1
 
 
-async def test_the_figures_of_the_process_are_there(member: Member) -> None:
-    samples, _ = scrape(member)
+async def test_the_figures_of_the_process_are_there(server: Server) -> None:
+    samples, _ = scrape(server)
     for name in ("process_resident_memory_bytes", "process_cpu_seconds_total", "process_open_fds", "process_max_fds"):
         assert samples[name, ()] >= 0
 
 
 @pytest.mark.parametrize("name", ["raftkv_wal_sync_seconds", "etcd_disk_wal_fsync_duration_seconds"])
-async def test_histograms(member: Member, name: str) -> None:
-    syncs = member.counters.sync_seconds = Histogram(DISK_BUCKETS)
+async def test_histograms(server: Server, name: str) -> None:
+    syncs = server.member.counters.sync_seconds = Histogram(DISK_BUCKETS)
     syncs.observe(0.0015)
     syncs.observe(100.0)
-    samples, types = scrape(member)
+    samples, types = scrape(server)
     assert types[name] == "histogram"
     assert samples[f"{name}_bucket", (("le", "0.001"),)] == 0
     assert samples[f"{name}_bucket", (("le", "0.002"),)] == 1
@@ -116,9 +117,9 @@ async def test_a_bound_belongs_to_its_bucket() -> None:
     assert len(DISK_BUCKETS) == 14
 
 
-async def test_problems_by_code(member: Member) -> None:
-    member.view.errors = lambda: ["no_space: a", "diverged: b", "no_space: c"]
-    samples, _ = scrape(member)
+async def test_problems_by_code(server: Server) -> None:
+    server.view.errors = lambda: ["no_space: a", "diverged: b", "no_space: c"]
+    samples, _ = scrape(server)
     assert samples["raftkv_problems", (("code", "no_space"),)] == 2
     assert samples["raftkv_problems", (("code", "diverged"),)] == 1
 
@@ -134,10 +135,10 @@ def show_peers(member: Member, peers: dict[int, PeerStatistics]) -> None:
     )
 
 
-async def test_peers(member: Member) -> None:
-    show_peers(member, PEERS)
-    own_id = f"{member.raft.node_id:x}"
-    samples, types = scrape(member)
+async def test_peers(server: Server) -> None:
+    show_peers(server.member, PEERS)
+    own_id = f"{server.member.raft.node_id:x}"
+    samples, types = scrape(server)
     assert samples["etcd_network_peer_sent_bytes_total", (("To", "b"),)] == 10
     assert samples["etcd_network_peer_received_bytes_total", (("From", "b"),)] == 20
     assert samples["etcd_network_peer_sent_failures_total", (("To", "b"),)] == 3
@@ -145,27 +146,27 @@ async def test_peers(member: Member) -> None:
     assert samples["etcd_network_active_peers", (("Local", own_id), ("Remote", "c"))] == 0
     assert samples["raftkv_peer_connected", (("To", "c"),)] == 0
     assert types["etcd_network_peer_round_trip_time_seconds"] == "histogram"
-    samples, _ = scrape(member)
+    samples, _ = scrape(server)
     assert samples["etcd_network_peer_round_trip_time_seconds_count", (("To", "b"),)] == 2, "one per scrape"
     assert samples["etcd_network_peer_round_trip_time_seconds_count", (("To", "c"),)] == 0
 
 
-async def test_a_removed_peer_disappears(member: Member) -> None:
-    show_peers(member, PEERS)
-    scrape(member)
-    show_peers(member, {0xC: PEERS[0xC]})
-    samples, _ = scrape(member)
+async def test_a_removed_peer_disappears(server: Server) -> None:
+    show_peers(server.member, PEERS)
+    scrape(server)
+    show_peers(server.member, {0xC: PEERS[0xC]})
+    samples, _ = scrape(server)
     assert not [key for key in samples if ("To", "b") in key[1]]
 
 
-async def test_the_longest_stall_is_shown_to_all_who_scrape_for_a_minute_or_two(member: Member) -> None:
-    now_s, counters = [90.0], member.counters
+async def test_the_longest_stall_is_shown_to_all_who_scrape_for_a_minute_or_two(server: Server) -> None:
+    now_s, counters = [90.0], server.member.counters
     counters.loop_stall = RecentMaximum(lambda: now_s[0])
     counters.loop_stall.observe(0.25)
     counters.loop_stall.observe(0.1)
     shown = {}
     for now_s[0] in (90.0, 91.0, 179.0, 180.0):
-        shown[now_s[0]] = scrape(member)[0]["raftkv_loop_stall_seconds", ()]
+        shown[now_s[0]] = scrape(server)[0]["raftkv_loop_stall_seconds", ()]
     assert shown == {90.0: 0.25, 91.0: 0.25, 179.0: 0.25, 180.0: 0.0}
     counters.loop_stall.observe(0.2)
     now_s[0] = 1_000.0

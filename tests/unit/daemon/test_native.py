@@ -85,13 +85,21 @@ class FakeBackups:
     def read(self, backup_id, offset, size_bytes, done):
         done([0, b""])
 
+    def note_client(self, backup_id, is_disconnected): ...
+
     def close(self, backup_id): ...
 
 
-class FakeControl:
+class FakeApi:
+    """A LocalApi that is its own status view."""
+
     cluster_name = "mini"
     backups = FakeBackups()
     defragmentation = FakeDefragmentation()
+
+    def __init__(self, service) -> None:
+        self.service = service
+        self.view = self
 
     def hello(self) -> dict[str, Any]:
         return {"member_name": "n1"}
@@ -113,10 +121,10 @@ class NativeClient:
         self.cluster = MiniCluster(limits, size=1)
         self.member: Member = self.cluster.elect()
         self.transport = FakeTransport()
-        self.control = FakeControl()
+        self.api = FakeApi(self.member.service)
         # These scenarios do not leave the event loop a turn, so everything is carried out in the first one.
         buffers = RequestBuffers(limits or Limits(), turns=turns or RequestTurns(slice_s=60))
-        self.connection = NativeConnection(self.member.service, self.control, limits or Limits(), buffers)
+        self.connection = NativeConnection(self.api, limits or Limits(), buffers)
         self.connection.connection_made(self.transport)
         self._unpacker = msgpack.Unpacker(raw=False, strict_map_key=False)
 
@@ -231,7 +239,7 @@ def test_large_requests_that_arrive_in_part_share_a_limit(run: Run) -> None:
         request = msgpack.packb(put(2, 1, b"a", bytes(200_000)))
         connections = []
         for _ in range(3):
-            connection = NativeConnection(client.member.service, FakeControl(), Limits(), buffers)
+            connection = NativeConnection(client.api, Limits(), buffers)
             transport = FakeTransport()
             connection.connection_made(transport)
             connection.data_received(
@@ -456,7 +464,7 @@ async def turns_pass(client: NativeClient, is_done: Callable[[], bool]) -> int:
     raise AssertionError("it is never done")
 
 
-class SlowControl(FakeControl):
+class SlowApi(FakeApi):
     """Each status takes a millisecond."""
 
     statuses = 0
@@ -480,7 +488,7 @@ SLOW_REQUESTS = {
 def test_many_requests_of_one_read_leave_turns_to_others(run: Run, request_of, greets_first):
     async def scenario() -> None:
         client = NativeClient(turns=RequestTurns())
-        client.connection._member = control = SlowControl()
+        client.api.view = view = SlowApi(client.member.service)
         requests = [request_of(number) for number in range(2, 202)]
         if greets_first:
             client.greet()
@@ -488,7 +496,7 @@ def test_many_requests_of_one_read_leave_turns_to_others(run: Run, request_of, g
         else:
             client.connection.data_received(PREFACE)
             client.send([1, 0, [HELLO, hello_options(cluster_name=None, session=None, client="t")]], *requests)
-        assert control.statuses <= 16, "another client would wait for more"
+        assert view.statuses <= 16, "another client would wait for more"
         assert client.transport.is_paused
         answers = []
 
@@ -517,7 +525,7 @@ def test_parts_of_a_backup_wait_until_answers_were_read(run: Run):
     async def scenario() -> None:
         client = NativeClient(turns=RequestTurns())
         client.greet()
-        backups = client.control.backups = Backups()
+        backups = client.api.backups = Backups()
         client.send(*([number, 0, [BACKUP_READ, 1, 0, 1 << 20]] for number in range(2, 1602)))
         answered = 0
         while answered < 1600:

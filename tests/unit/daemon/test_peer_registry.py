@@ -83,11 +83,12 @@ def test_who_has_older_data(version, revision, is_removed, is_older):
     members = [{"id": 3, "name": "n3", "peer_address": "a:3", "version": version}]
     store = SimpleNamespace(cluster_id=7, revision=revision, members=lambda: members, is_removed=lambda _: is_removed)
     registry = object.__new__(PeerRegistry)
-    registry._storage, registry._membership = SimpleNamespace(store=store), SimpleNamespace(peers=dict)
+    registry._storage, registry._membership = SimpleNamespace(store=store), SimpleNamespace(peers=dict, name="n1")
     registry._raft, registry._older = SimpleNamespace(leader=1), {}
     peers = SimpleNamespace(conflicts=Conflicts(lambda: 0.0), statistics=dict)
     told = registry.explain_foreign(replace(OWN, node_id=3, name="n3", cluster_id=8).hello())
     assert ("The older data is on n3" in told) == is_older
+    assert ("n1 began with a backup" in told) == (revision > 1_000_000_000)
     assert [error.partition(":")[0] for error in registry.conflicts(peers)] == ["older_data"] * is_older
     members[0]["version"] = "0.3.0"  # it was emptied on purpose, and has joined
     assert registry.conflicts(peers) == []

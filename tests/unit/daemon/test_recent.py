@@ -2,8 +2,7 @@
 
 import pytest
 
-from raftkv.daemon.metrics.histograms import DISK_BUCKETS
-from raftkv.daemon.metrics.metrics import Counters
+from raftkv.daemon.metrics.histograms import DISK_BUCKETS, Counters
 from raftkv.daemon.metrics.recent import STEP_S, STEPS_KEPT, TIMES_KEPT_MAX, RecentSamples, RevisionTimes, quantile
 from raftkv.store.stats import StoreStats
 

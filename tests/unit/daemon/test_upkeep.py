@@ -19,8 +19,8 @@ from raftkv.wire.identity import MEMBER_USER
 from tests.unit.recipes.conftest import new_cluster
 
 
-class Server:
-    """As much of a member as the upkeep uses. The next `refusals` requests are refused."""
+class FakeApi:
+    """As much of a LocalApi as the upkeep uses. The next `refusals` requests are refused."""
 
     def __init__(self, cluster):
         store = cluster.store
@@ -73,7 +73,7 @@ def jobs(cluster, either_client):
 
 
 def leader(cluster):
-    return JobUpkeep(Server(cluster), lambda: True)
+    return JobUpkeep(FakeApi(cluster), lambda: True)
 
 
 async def until(condition, *members):
@@ -154,7 +154,7 @@ async def test_an_item_of_a_queue_is_announced_to_idle_workers(cluster, either_c
 
 async def test_the_next_leader_does_what_was_left_over(cluster, jobs):
     leads = False
-    follower = JobUpkeep(Server(cluster), lambda: leads)
+    follower = JobUpkeep(FakeApi(cluster), lambda: leads)
     await jobs.submit("x", job_id="a")
     await jobs.claim(0)
     await jobs.close()
@@ -183,7 +183,7 @@ async def test_an_overloaded_leader_tries_again(cluster, jobs):
         await jobs.submit("x", job_id=name)
         await jobs.claim(0)
     await jobs.close()
-    member._server.refusals = 20
+    member._api.refusals = 20
     for name in ("a", "b", "c"):
         await until(is_in(jobs, name, "queued"), member)
 
@@ -198,6 +198,15 @@ async def test_a_damaged_job_does_not_hold_up_others(cluster, jobs):
     await until(is_in(jobs, "b", "queued"), leader(cluster))
 
 
+async def test_other_keys_before_its_jobs_do_not_hide_a_queue(cluster, jobs):
+    kv = cluster.connect()
+    for number in range(50):
+        await kv.put(f"team/c/train/j/a{number}", "of another program")
+    await jobs.submit("x", job_id="z", after=60)
+    cluster.advance(61)
+    await until(is_in(jobs, "z", "queued"), leader(cluster))
+
+
 async def test_without_jobs_it_asks_for_nothing(cluster):
     """Also if other keys on leases look like those of jobs."""
     kv = cluster.connect()
@@ -208,7 +217,7 @@ async def test_without_jobs_it_asks_for_nothing(cluster):
     await quiet(member)
     cluster.advance(10)
     await quiet(member)
-    assert member._server.requests == 0
+    assert member._api.requests == 0
     assert not member._lost
 
 
@@ -220,10 +229,10 @@ async def test_the_cost_does_not_grow_with_the_queue(cluster):
     for _ in range(3):  # the first time, it also makes a lease for the failures of machines
         await jobs.submit("x", job_id=f"first{len(costs)}", priority=1, attempts=1)
         await jobs.claim(0)
-        before = member._server.requests
+        before = member._api.requests
         await jobs.close()
         await quiet(member)
-        costs.append(member._server.requests - before)
+        costs.append(member._api.requests - before)
         await jobs.reinstate("w")
         for number in range(150):
             await jobs.submit("x", after=100 * (number % 2))

@@ -4,7 +4,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.etcd.auth import AUTH_METHODS, change_password_command, has_password, user_add_command
+from raftkv.etcd.auth import (
+    AUTH_METHODS,
+    change_password_command,
+    has_password,
+    user_add_command,
+)
 from raftkv.etcd.responses import HeaderIds
 from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.limits import DEFAULT_LIMITS

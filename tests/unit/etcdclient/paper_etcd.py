@@ -10,7 +10,7 @@ from typing import Any, Callable
 from raftkv.etcd.methods import BY_PATH
 from raftkv.etcd.statuses import Status
 from raftkv.etcdclient.endpoints import EndpointRotation
-from raftkv.etcdclient.idempotency import Sessions
+from raftkv.etcdclient.idempotency import EtcdSessions
 from raftkv.etcdclient.retry import Done, EtcdRetry, Send, Sleep, Step
 from raftkv.etcdclient.rpcs import Rpc
 from raftkv.etcdclient.writes import write
@@ -70,7 +70,7 @@ class PaperClient:
         self.etcd = etcd
         self.rotation = EndpointRotation(["a:1", "b:1"], None)
         draw_id: Callable[[], int] = lambda: etcd.random.randrange(1, 2**62)  # noqa: E731
-        self.sessions = Sessions(draw_id, lambda: etcd.now) if session else None
+        self.sessions = EtcdSessions(draw_id, lambda: etcd.now) if session else None
 
     def begin(self, command: Command, timeout_s: float = 1e6) -> Call:
         program = write(self.sessions, command, self.etcd.random.random)

@@ -8,17 +8,17 @@ import raftkv
 from raftkv.client import requests
 from raftkv.client.retry import READ
 from raftkv.errors import ClientClosed, InvalidRequest, RaftKVError, Unreachable
-from raftkv.recipes.etcd_clients import AsyncEtcdClient
+from raftkv.etcdclient.aio_engine import AsyncEtcdEngine
 from tests.forked import in_child
 
 
 async def test_a_call_on_a_closed_channel_ends_with_client_closed(closed_address: str) -> None:
     """The client is closed between two attempts of a call."""
     kv = raftkv.connect(f"etcd://{closed_address}", timeout=0.5)
-    assert isinstance(kv, AsyncEtcdClient)
+    assert isinstance(kv._engine, AsyncEtcdEngine)
     with pytest.raises(RaftKVError):
         await kv.get("k")  # there is a channel
-    begun = kv._bind().submit(requests.get(b"k"), READ, 5.0)
+    begun = kv._engine.bind()(requests.get(b"k"), READ, 5.0)
     await kv.close()
     with pytest.raises(ClientClosed):
         await begun

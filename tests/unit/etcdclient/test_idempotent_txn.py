@@ -5,10 +5,9 @@ from typing import Any
 import pytest
 
 from raftkv.client import requests
-from raftkv.client.lanes import Lane
+from raftkv.client.blocking.lanes import Lane
+from raftkv.client.blocking.take import Take
 from raftkv.client.retry import WRITE
-from raftkv.client.take_blocking import Take
-from raftkv.client.verbs_blocking import Writes
 from raftkv.errors import (
     AnswerDropped,
     DeadlineExceeded,
@@ -30,9 +29,8 @@ from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import OK, PREV_KV, PUT, RANGE, TAKE, TXN
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_EXISTS
+from tests.unit.etcdclient.paper_etcd import LOST, Call, PaperClient, PaperEtcd
 from tests.unit.seeds import seeds
-
-from .paper_etcd import LOST, Call, PaperClient, PaperEtcd
 
 CLIENTS, CALLS = 4, 12
 
@@ -180,10 +178,8 @@ def test_a_take_returns_its_keys_although_its_answer_is_lost(move_to, is_compact
 
     for name in "abc":
         client.run(requests.put(f"in/{name}", name))
-    writes = Writes()
-    writes._submit, writes._write_kind = submit, WRITE
     command = requests.take((), "in/", 5, move_to)
-    taken = Take(writes, Lane(submit, None), command, 60.0, float("inf")).run(reads_first=True)
+    taken = Take(submit, Lane(submit), command, WRITE, 60.0, float("inf")).run(reads_first=True)
     assert [(pair.key.decode(), pair.text) for pair in taken] == [((move_to or "in/") + name, name) for name in "abc"]
 
 

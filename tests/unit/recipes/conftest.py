@@ -55,13 +55,13 @@ async def queued(recipe, call):
 
 def lose_lease(kv, *, has_ended=True):
     """The client finds its newest lease lost. If it has not ended, the cluster still has its keys."""
-    lease = kv._line.newest_lease
+    lease = kv._engine._dispatcher.newest_lease
     lease.lose()
     if has_ended:
-        kv._cluster.end_lease(lease.lease_id)
+        kv._engine_factory.cluster.end_lease(lease.lease_id)
 
 
 async def kept_leases(kv):
     """The leases that are kept alive. Idle ones expire."""
-    kv._cluster.advance(60)
+    kv._engine_factory.cluster.advance(60)
     return await kv.leases()

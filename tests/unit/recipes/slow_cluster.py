@@ -3,9 +3,8 @@
 import asyncio
 import selectors
 
-from raftkv.recipes import job_upkeep, queue_entry
-
-from .conftest import new_cluster
+from raftkv.recipes import job_upkeep, waiting
+from tests.unit.recipes.conftest import new_cluster
 
 POLL_S = 0.05
 
@@ -41,7 +40,7 @@ def slow_client(cluster, delay):
         await asyncio.sleep(delay())
         try:
             cluster.advance(max(0.0, time() - cluster.now_s))
-            for answer in kv._bind().answers(command, timeout):
+            for answer in kv._engine._bound().answers(command, timeout):
                 if answer is not None:
                     return answer
                 await asyncio.sleep(POLL_S)
@@ -49,7 +48,7 @@ def slow_client(cluster, delay):
         finally:
             await asyncio.sleep(delay())
 
-    kv._submit = submit
+    kv._engine.bind = lambda: submit
     return kv
 
 
@@ -58,6 +57,6 @@ def run_slowly(monkeypatch, chance, main):
     cluster = new_cluster(monkeypatch, chance)
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         loop = runner.get_loop()
-        for module in (queue_entry, job_upkeep):
+        for module in (waiting, job_upkeep):
             monkeypatch.setattr(module, "monotonic", loop.time)
         return runner.run(main(cluster))

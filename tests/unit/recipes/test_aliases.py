@@ -5,21 +5,21 @@ from types import SimpleNamespace
 
 import pytest
 
+import raftkv
 from raftkv.errors import InvalidRequest
-from raftkv.recipes import group, jobs, jobs_blocking, lock, pool, pool_blocking, queue, semaphore
-
-from .conftest import queued
+from raftkv.recipes import group, jobs, lock, pool, queue, semaphore
+from tests.unit.recipes.conftest import queued
 
 ALIASES = [
-    ("at_risk", "doubt", [lock.AsyncLock, lock.Lock]),
+    ("at_risk", "doubt", [lock.AsyncLock, raftkv.Lock]),
     (
         "nack",
         "give_back",
-        [queue.AsyncClaim, queue.Claim, jobs.AsyncJobClaim, jobs_blocking.JobClaim],
+        [queue.AsyncClaim, raftkv.Claim, jobs.AsyncJobClaim, raftkv.JobClaim],
     ),
-    ("status", "standing", [semaphore.AsyncSemaphore, semaphore.Semaphore]),
-    ("update", "say", [group.AsyncGroup, group.Group]),
-    ("explain", "why", [pool.AsyncPool, pool_blocking.Pool]),
+    ("status", "standing", [semaphore.AsyncSemaphore, raftkv.Semaphore]),
+    ("update", "say", [group.AsyncGroup, raftkv.Group]),
+    ("explain", "why", [pool.AsyncPool, raftkv.Pool]),
 ]
 
 
@@ -45,7 +45,7 @@ async def gpus(kv):
 
 async def test_a_grant_has_both_names(gpus):
     async with gpus.acquire({"gpu": 1}) as grant:
-        blocking = pool_blocking.Grant(grant, None)
+        blocking = raftkv.Grant(grant, None)
         assert grant.ending is grant.preempted is blocking.ending is blocking.preempted
 
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import raftkv
+from raftkv.client.blocking.base_client import Recipes
 from raftkv.recipes.client_protocol import Blocking
 
 TWINS = {name.removeprefix("Async") for name in dir(raftkv) if re.match("Async[A-Z]", name)}
@@ -30,7 +31,7 @@ CALLS = [
 def test_all_recipes_are_tested():
     kv = raftkv.Client("a:1")
     made = {"semaphore": (1,), "double_barrier": (1,), "rendezvous": (1,)}
-    recipes = [name for name in vars(raftkv.Client) if not name.startswith("_")]
+    recipes = [name for name in vars(Recipes) if not name.startswith("_")]
     assert {type(getattr(kv, name)("x", *made.get(name, ()))) for name in recipes} <= {*RECIPES}
 
 
@@ -57,7 +58,7 @@ def test_a_client_is_not_made_with_an_unknown_option(cls, endpoints):
         cls(endpoints, tiemout=1)
 
 
-@pytest.mark.parametrize("name", [name for name in vars(raftkv.Client) if not name.startswith("_")])
+@pytest.mark.parametrize("name", [name for name in vars(Recipes) if not name.startswith("_")])
 @pytest.mark.parametrize("cls", [raftkv.Client, raftkv.AsyncClient])
 def test_a_recipe_is_not_made_with_an_unknown_option(cls, name):
     with pytest.raises(TypeError, match="tiemout"):

@@ -52,8 +52,9 @@ async def build(kv):
         await done(take(holder))
         await done(give_back(holder))
         scene.spent[recipe] = holder
-    for idle in kv._take_idle_leases():  # it would expire during the test
+    for idle in kv._idle_lease_ids():  # it would expire during the test
         await done(kv.lease_revoke(idle))
+    kv._idle_leases.clear()
     return scene
 
 

@@ -4,8 +4,7 @@ import pytest
 
 from raftkv.errors import LockLost
 from raftkv.recipes.election import AsyncElection
-
-from .conftest import lose_lease
+from tests.unit.recipes.conftest import lose_lease
 
 
 async def test_a_block_campaigns_and_resigns(kv):

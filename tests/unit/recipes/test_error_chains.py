@@ -4,7 +4,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import ClientClosed, DeadlineExceeded, OutcomeUnknown, Unreachable
-from raftkv.recipes.queue_entry import fail_acquisition
+from raftkv.recipes.holding import fail_acquisition
 
 CALLS = {
     "lock": lambda kv: kv.lock("x").acquire(),

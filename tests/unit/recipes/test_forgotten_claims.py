@@ -5,7 +5,7 @@ import gc
 import pytest
 
 from raftkv.errors import FencingTokenStale
-from raftkv.recipes.jobs import AsyncJobs
+from raftkv.recipes.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.recipes.queue import AsyncQueue
 
 
@@ -67,3 +67,15 @@ async def test_no_lease_stays_after_a_report_by_token(kv, report):
     del jobs
     gc.collect()
     assert lease not in await kv.leases()
+
+
+async def test_a_job_is_given_back_if_an_interrupt_prevents_its_claim_object(jobs, monkeypatch):
+    def interrupted(*_):
+        raise KeyboardInterrupt
+
+    await jobs.submit("x", job_id="a")
+    with monkeypatch.context() as patch:
+        patch.setattr(AsyncJobClaim, "__init__", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            await jobs.claim(0)
+    assert (await jobs.claim(0)).id == "a"

@@ -7,8 +7,7 @@ import pytest
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, JobState, NotAcquired
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.jobs import AsyncJobs
-
-from .conftest import until
+from tests.unit.recipes.conftest import until
 
 
 async def test_many_jobs_by_one_call(jobs):

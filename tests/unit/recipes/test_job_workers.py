@@ -7,8 +7,7 @@ import pytest
 from raftkv.errors import InvalidRequest, NotAcquired
 from raftkv.recipes.job_resources import DEMAND, has_all
 from raftkv.recipes.jobs import AsyncJobs
-
-from .conftest import lose_lease
+from tests.unit.recipes.conftest import lose_lease
 
 
 @pytest.fixture
@@ -187,7 +186,7 @@ async def test_a_job_wakes_a_worker_that_can_do_it(worker):
     waiting = [asyncio.create_task(jobs.claim(100)) for jobs in [*plain[:6], able, *plain[6:]]]
     for _ in range(300):
         await asyncio.sleep(0)
-    cluster = able.kv._cluster
+    cluster = able.kv._engine_factory.cluster
     before = cluster.now_s
     await plain[0].submit("x", job_id="a", resources={"gpu": 1})
     claim = await waiting[6]

@@ -20,8 +20,7 @@ from raftkv.recipes.job_model import DOCUMENT_BYTES_MAX
 from raftkv.recipes.jobs import AsyncJobs
 from raftkv.recipes.queue import CLAIMS_BEFORE_LAST, ITEMS_READ, AsyncQueue
 from raftkv.recipes.semaphore import AsyncSemaphore
-
-from .conftest import new_cluster, until
+from tests.unit.recipes.conftest import new_cluster, until
 
 FIELDS_OF_0_1 = {
     *("id", "payload", "state", "priority", "attempt", "attempts_max", "run_limit", "workers", "labels"),

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from .conftest import new_cluster
+from tests.unit.recipes.conftest import new_cluster
 
 COUNT = 45  # queue entries of 100 bytes: more than 4 KiB
 LARGE = "v" * 300

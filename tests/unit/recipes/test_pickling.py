@@ -6,6 +6,7 @@ from multiprocessing import context
 import pytest
 
 import raftkv
+from raftkv.client.blocking.base_client import Recipes
 from raftkv.errors import InvalidRequest
 
 MADE = {
@@ -79,7 +80,7 @@ def test_recipes_share_the_new_client(cls, name):
 
 
 def test_every_recipe_is_tested():
-    assert set(MADE) == {name for name in vars(raftkv.Client) if not name.startswith("_")}
+    assert set(MADE) == {name for name in vars(Recipes) if not name.startswith("_")}
 
 
 @BOTH

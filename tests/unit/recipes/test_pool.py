@@ -6,8 +6,7 @@ import pytest
 
 from raftkv import AsyncKeptLease
 from raftkv.errors import DemandTooLarge, InvalidRequest, LockLost, NotAcquired, PoolRequestExists
-
-from .conftest import queued
+from tests.unit.recipes.conftest import queued
 
 GPU = {"gpu": 1}
 

@@ -8,8 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import ConfigError, InvalidRequest
-
-from .test_pickling import MADE
+from tests.unit.recipes.test_pickling import MADE
 
 SECONDS = {"timeout", "ttl", "reconnect_timeout", "patience", "run_limit", "after", "every", "pause", "keep"}
 SECONDS |= {"max_wait", "max_run", "grace"}

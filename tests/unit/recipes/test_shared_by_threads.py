@@ -4,17 +4,26 @@ import random
 
 import pytest
 
+from raftkv import testing
 from raftkv.errors import NotAcquired
 from raftkv.recipes.jobs import AsyncJobs
 from raftkv.recipes.queue import AsyncQueue
-
-from .conftest import new_cluster
-from .turns import Turns
+from tests.unit.recipes.conftest import new_cluster
+from tests.unit.recipes.turns import Turns
 
 THREADS = 6
 BURSTS = 4
 BURST = 8
-FILES = ("jobs.py", "job_choice.py", "entry_choice.py", "job_table.py", "queue.py", "queue_entry.py")
+FILES = (
+    "jobs.py",
+    "job_claiming.py",
+    "job_choice.py",
+    "entry_choice.py",
+    "job_table.py",
+    "queue.py",
+    "waiting.py",
+    "names.py",
+)
 
 
 async def work_on_jobs(shared):
@@ -42,7 +51,7 @@ def test_each_thread_gets_jobs_until_there_are_none(monkeypatch, kind, seed):
     turns, cluster = Turns(chance, FILES), new_cluster(monkeypatch, chance)
     make, submit, work_on = KINDS[kind]
     kv = cluster.connect()
-    kv._between = turns.between
+    monkeypatch.setattr(testing._AsyncLine, "between", lambda _: turns.between())
     shared, done = make(kv, "name"), []
 
     async def work():

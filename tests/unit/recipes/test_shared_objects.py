@@ -9,11 +9,10 @@ from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquir
 from raftkv.recipes.barrier import AsyncDoubleBarrier
 from raftkv.recipes.election import AsyncElection
 from raftkv.recipes.group import AsyncGroup
+from raftkv.recipes.holding import Thread
 from raftkv.recipes.lock import AsyncLock
-from raftkv.recipes.queue_entry import Thread
 from raftkv.recipes.semaphore import AsyncSemaphore
-
-from .conftest import kept_leases, lose_lease
+from tests.unit.recipes.conftest import kept_leases, lose_lease
 
 MOST = {
     "lock": (lambda kv: AsyncLock(kv, "x"), 1),
@@ -246,7 +245,7 @@ async def delete_its_key(kv, held):
 
 
 async def revoke_its_lease(kv, held):
-    kv._cluster.end_lease((await kv.get_kv(held.key)).lease)
+    kv._engine_factory.cluster.end_lease((await kv.get_kv(held.key)).lease)
 
 
 @pytest.mark.parametrize("lose", [delete_its_key, revoke_its_lease])

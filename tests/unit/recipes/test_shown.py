@@ -5,6 +5,7 @@ import re
 import pytest
 
 import raftkv
+from raftkv.client.blocking.base_client import Recipes
 from raftkv.recipes.lock import AsyncLock
 from raftkv.recipes.queue import AsyncQueue
 
@@ -14,7 +15,7 @@ def test_each_recipe_shows_its_name(client):
     kv = client("n1:2379,n2:2379", user="ann", password="secret")
     assert repr(kv) == f"<{client.__name__} n1:2379,n2:2379>"
     made = {"semaphore": (1,), "double_barrier": (1,), "rendezvous": (1,)}
-    for name in [name for name in vars(raftkv.Client) if not name.startswith("_")]:
+    for name in [name for name in vars(Recipes) if not name.startswith("_")]:
         recipe = getattr(kv, name)("merge", *made.get(name, ()))
         state = ": not held" if hasattr(type(recipe), "lost") or hasattr(type(recipe), "token") else ""
         assert name == "rendezvous" or repr(recipe) == f"<{type(recipe).__name__} 'merge'{state}>"

@@ -7,8 +7,7 @@ import pytest
 
 from raftkv.errors import NotAcquired
 from raftkv.recipes.jobs import AsyncJobs
-
-from .slow_cluster import run_slowly, slow_client
+from tests.unit.recipes.slow_cluster import run_slowly, slow_client
 
 SECONDS = 40
 

@@ -52,6 +52,22 @@ def test_an_outage(raftkv_cluster):
         assert kv.get("a") is None
 
 
+def test_started_calls_are_disconnected_with_their_client(raftkv_cluster):
+    with raftkv.Client() as kv, raftkv.Client() as other:
+        raftkv_cluster.disconnect(kv)
+        with pytest.raises(raftkv.Unreachable):
+            kv.start(lambda kv: kv.put("a", "lost", timeout=0.1)).result(20)
+        assert other.start(lambda kv: kv.get("a")).result(20) is None
+        raftkv_cluster.reconnect(kv)
+        kv.start(lambda kv: kv.put("a", "b")).result(20)
+        assert other.get("a") == b"b"
+
+
+def test_verbs_have_the_virtual_time_too(raftkv_cluster):
+    with raftkv.Client() as kv:
+        assert kv.ping() == pytest.approx(raftkv_cluster.now_s)
+
+
 def test_a_watch(raftkv_cluster):
     with raftkv.Client() as kv, kv.watch(prefix="a") as watch:
         writing = threading.Timer(0.05, kv.put, ["a/1", "x"])

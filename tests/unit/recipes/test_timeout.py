@@ -7,8 +7,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired
-
-from .conftest import queued
+from tests.unit.recipes.conftest import queued
 
 SHORT_S = 0.2
 TAKE = {

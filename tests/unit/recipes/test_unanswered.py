@@ -11,6 +11,7 @@ from typing import Any, Iterator
 import pytest
 
 import raftkv
+from raftkv.client.retry import WRITE
 from raftkv.errors import FencingTokenStale, OutcomeUnknown, RaftKVError
 
 LONG_S = 100.0
@@ -21,24 +22,24 @@ SOON_S = 30.0
 def deaf(kv: raftkv.AsyncClient, key: str, error: type[BaseException]) -> Iterator[None]:
     """The next write that names a key which begins like this is done, and its answer does not reach the client."""
     lost: list[Any] = []
-    real: Any = kv._write
+    real: Any = kv._engine.bind()
 
     async def lose(answer: "asyncio.Future[Any]") -> Any:
         await answer
         raise error()
 
-    def write(command: Any, timeout: float | None) -> Any:
-        answer = real(command, timeout)
-        if lost or key not in repr(command):
+    def submit(command: Any, kind: int, timeout: float | None) -> Any:
+        answer = real(command, kind, timeout)
+        if lost or kind != WRITE or key not in repr(command):
             return answer
         lost.append(command)
         return lose(answer)
 
-    kv._write = write
+    kv._submit = submit
     try:
         yield
     finally:
-        del kv._write
+        kv._submit = real
     assert lost, "there was no such write"
 
 

@@ -145,3 +145,10 @@ async def test_iteration_with_asyncio(kv):
         async with item:
             break
     assert await queue.length() == 0
+
+
+def test_the_loss_of_the_programs_lease_is_no_outage(raftkv_cluster, jobs):
+    """No later claim could succeed with that lease, so waiting would never end."""
+    jobs.submit("a")
+    with raftkv.Client() as kv, kv.lease(10) as lease, pytest.raises(raftkv.LockLost):
+        kv.jobs("x", lease=lease).work(lambda claim: lease.lost.set())

@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.errors import LeaseNotFound, LockLost, Unreachable
-
-from .conftest import lose_lease
+from tests.unit.recipes.conftest import lose_lease
 
 
 @pytest.fixture(params=["queue", "jobs"])
@@ -23,7 +22,7 @@ async def test_a_claim_that_does_not_wait_gets_work_although_its_lease_was_revok
     await add("first")
     async with work.claim(0):
         pass
-    cluster.end_lease(kv._line.newest_lease.lease_id)
+    cluster.end_lease(kv._engine._dispatcher.newest_lease.lease_id)
     await add("second")
     assert (await work.claim(0)).valid_for > 0
 

@@ -5,8 +5,7 @@ from raftkv.limits import Limits
 from raftkv.replica.groups import Group
 from raftkv.replica.leader_wait import GROUPS_PER_STEP, LeaderWait
 from raftkv.wire.commands import failure
-
-from .response_sinks import ResponseRecorder, put_group
+from tests.unit.replica.response_sinks import ResponseRecorder, put_group
 
 MANY = GROUPS_PER_STEP + 10
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.errors import NoSpace, NotLeader
 from raftkv.limits import Limits
-from raftkv.replica import lessor as lessor
+from raftkv.replica import lessor
 from raftkv.replica.groups import Group
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,

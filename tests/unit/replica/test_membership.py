@@ -11,8 +11,7 @@ from raftkv.replica.groups import Group
 from raftkv.replica.reconfiguration import NewMember, Request, read_request
 from raftkv.wire.commands import OK, Answer, error_of
 from raftkv.wire.protocol import CHANGE_MEMBERS
-
-from .minicluster import Member, MiniCluster
+from tests.unit.replica.minicluster import Member, MiniCluster
 
 N4 = NewMember("n4", "n4:2380", True, None)
 

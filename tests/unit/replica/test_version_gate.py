@@ -9,9 +9,8 @@ from raftkv.replica.service import VersionGate
 from raftkv.store import apply
 from raftkv.wire.commands import PUT
 from raftkv.wire.versions import SINCE
+from tests.unit.replica.minicluster import Member, MemoryStorage, MiniCluster
 from tests.unit.replica.response_sinks import ResponseRecorder
-
-from .minicluster import Member, MemoryStorage, MiniCluster
 
 NEXT = 31
 NEXT_VERSION = (0, 2, 0)

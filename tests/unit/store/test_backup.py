@@ -49,7 +49,7 @@ def test_a_restarted_backup_has_nothing_of_the_first_attempt(tmp_path):
     writer.restart()
     writer.write(b"data")
     writer.finish()
-    assert verify(str(tmp_path / "backup.rkv")) == (4, sha256(b"data").hexdigest())
+    assert (tmp_path / "backup.rkv").read_bytes() == b"data"
 
 
 def test_a_snapshot_of_etcd_is_named_as_such(tmp_path):

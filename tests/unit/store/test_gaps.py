@@ -6,8 +6,7 @@ import pytest
 
 from raftkv.store.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import TAKE, UNCOUNTED
-
-from .stores import Driver, delete, put, ranged
+from tests.unit.store.stores import Driver, delete, put, ranged
 
 
 class CountingKeyspace(MemoryKeyspace):

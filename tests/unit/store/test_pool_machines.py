@@ -23,9 +23,8 @@ from raftkv.wire.pools import (
     grant_key,
     request_key,
 )
-
-from .stores import LIMITS
-from .test_pools import Bench
+from tests.unit.store.stores import LIMITS
+from tests.unit.store.test_pools import Bench
 
 MACHINES = {"small": {"mem": 64, "merge": 1}, "large": {"mem": 512, "merge": 2}}
 

@@ -25,8 +25,7 @@ from raftkv.wire.pools import (
     request_key,
 )
 from tests.memory_snapshots import SnapshotBytesReceiver, dump_memory
-
-from .stores import LIMITS, TWINS, Driver, delete, get, keyspace_of, meta_of, put
+from tests.unit.store.stores import LIMITS, TWINS, Driver, delete, get, keyspace_of, meta_of, put
 
 DEMAND = {"gpus": {"gpu": 1}}
 

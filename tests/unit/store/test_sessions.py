@@ -6,7 +6,7 @@ from raftkv.limits import MIB, Limits
 from raftkv.store.commit import CommitJob
 from raftkv.store.keyspace import SESSIONS
 from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.sessions import Session, answer_bytes
+from raftkv.store.sessions import StoredSession, answer_bytes
 from raftkv.store.store import Store
 from raftkv.wire.commands import EXPIRE_SESSIONS, PREV_KV, Answer
 from raftkv.wire.settings import Settings
@@ -131,7 +131,7 @@ def test_a_too_large_answer_does_not_displace_others() -> None:
 
 
 def test_acknowledged_answers_free_space() -> None:
-    session = Session(None)
+    session = StoredSession(None)
     settings = Settings(session_answer_bytes_max=1000)
     large = [0, 2, [b"x" * 600]]
     session.keep(0, large, settings)

@@ -209,8 +209,8 @@ def test_a_full_disk_delays_the_new_log_and_loses_nothing():
     [
         ("self_repair is off", "replace this member"),
         ("an older version has run", "replace this member"),
-        ("it is alone", "run `raftkv recover --without-log`"),
-        ("the others are learners", "run `raftkv recover --without-log`"),
+        ("it is alone", "run `raftkv recover`"),
+        ("the others are learners", "run `raftkv recover`"),
     ],
 )
 def test_a_member_that_cannot_repair_its_log_stops_and_changes_nothing(how, advice):
@@ -302,3 +302,11 @@ def test_a_vote_that_only_the_copy_has_is_in_the_log_before_the_member_acts_on_i
     start(disk, 20)
     disk.unlink(f"{DIRECTORY}/{vote.NAME}")
     assert recovered(disk).hard_state == HardState(TERM + 1, 9, 0)
+
+
+def test_a_repair_that_the_last_release_has_begun_goes_on():
+    disk = written_log()
+    damage_entry(disk, LAST)
+    disk.unlink(PROOF)
+    vote.write(disk.open(f"{DIRECTORY}/{vote.NAME}"), vote.Vote(TERM + 1, 0, TERM + 1))
+    assert start(disk, 20)[1].lacks_before > TERM

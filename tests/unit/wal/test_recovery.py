@@ -290,7 +290,7 @@ def test_a_segment_of_another_member_is_corruption() -> None:
     header = SegmentHeader(frame.Identity("prod", 8, "n2", 1), 3, SEGMENT_BYTES)
     prefix, body, _ = frame.encode([frame.encode_segment(header)], batch=99, offset=0, seed=0)
     disk.damage(paths[2], 0, prefix + body)
-    assert "it belongs to Identity(cluster_name='prod', node_id=8" in refusal(disk).message
+    assert "it belongs to member 'n2' of cluster 'prod' (id 8," in refusal(disk).message
 
 
 def test_an_empty_directory_is_no_log() -> None:

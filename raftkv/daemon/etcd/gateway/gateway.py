@@ -14,8 +14,8 @@ from google.protobuf.message import Message
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
 from raftkv.daemon.etcd.gateway import http, streams
 from raftkv.daemon.etcd.gateway.large_body import LargeBody
-from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, status_of_exception
-from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.daemon.etcd.handlers import Reply, RpcError, status_of_exception
+from raftkv.daemon.etcd.server import EtcdServer, Procedure
 from raftkv.errors import RaftKVError
 from raftkv.etcd.json_out import range_part, write_message, write_range
 from raftkv.etcd.long_ranges import LongRange
@@ -42,9 +42,9 @@ class Gateway:
         self._next_tag = 0
         self._is_scheduled = False
 
-    def serves(self, path: str) -> bool:
+    def serves(self, request: web.BaseRequest) -> bool:
         """Whether the path belongs to the gateway, even if no method has it."""
-        return path.startswith(PREFIXES)
+        return request.path.startswith(PREFIXES)
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request whose path `serves` accepted."""
@@ -59,7 +59,7 @@ class Gateway:
             return await streams.serve(self.server, procedure, request)
         try:
             metadata, timeout_ms = http.metadata_of(request.headers), http.timeout_of(request.headers)
-            message = await http.read_request(request, procedure.request, self.server.limits)
+            message = await http.read_request(request, procedure.request, self.server.api.limits)
         except http.NOT_STARTED as error:
             return http.refusal_response(error)
         answer = await self.call(procedure, message, metadata, timeout_ms)
@@ -148,7 +148,7 @@ class Gateway:
 
 
 class _UnaryCall:
-    """The Call of a procedure with one request and one response."""
+    """The RpcCall of a procedure with one request and one response."""
 
     takes_messages = True
 

@@ -125,8 +125,8 @@ def too_large(size_bytes: int, limits: Limits) -> RpcError:
 
 async def authenticate_call(server: EtcdServer, message: Message | None, metadata: Mapping[str, str]) -> Caller:
     """The user who calls. Raises RpcError or RaftKVError if the call must not start."""
-    if message is not None and message.ByteSize() > message_bytes_max(server.limits):
-        raise too_large(message.ByteSize(), server.limits)
+    if message is not None and message.ByteSize() > message_bytes_max(server.api.limits):
+        raise too_large(message.ByteSize(), server.api.limits)
     refusal = server.refusal(metadata)
     if refusal is not None:
         raise RpcError(*refusal)

@@ -12,8 +12,8 @@ from aiohttp import HttpVersion11, WSMsgType, web
 from google.protobuf.message import Message
 
 from raftkv.daemon.etcd.gateway import http
-from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcError, RpcHandler, status_of_exception
-from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.daemon.etcd.handlers import Reply, RpcError, RpcHandler, status_of_exception
+from raftkv.daemon.etcd.server import EtcdServer, Procedure
 from raftkv.daemon.http.cors import CORS_HEADERS, SERVER
 from raftkv.daemon.http.received_bytes import check_received, received_by, release_received
 from raftkv.errors import RaftKVError, ShuttingDown
@@ -30,7 +30,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 
 
 class StreamCall:
-    """A Call whose responses are collected until the HTTP handler sends them."""
+    """An RpcCall whose responses are collected until the HTTP handler sends them."""
 
     def __init__(
         self,
@@ -49,14 +49,14 @@ class StreamCall:
         server.calls.note_request(metadata.get("client-api-version"), is_stream=True)
         self._lines: list[str] = []
         self._queued_bytes = 0
-        self.limits = server.limits
-        self._queued_bytes_max = server.limits.watch_buffer_bytes_max
+        self.limits = server.api.limits
+        self._queued_bytes_max = server.api.limits.watch_buffer_bytes_max
         self._changed = asyncio.Event()
         self.status: Status | None = None
         self.has_ended = False
         self.handler: RpcHandler = procedure.open(server, self)
 
-    # Call.
+    # RpcCall.
 
     @property
     def takes_messages(self) -> bool:
@@ -124,9 +124,9 @@ async def serve(server: EtcdServer, procedure: Procedure, request: web.BaseReque
     try:
         timeout_ms = http.timeout_of(request.headers)
         if not procedure.client_streaming:
-            only_message = await http.read_request(request, procedure.request, server.limits)
+            only_message = await http.read_request(request, procedure.request, server.api.limits)
         caller = await http.authenticate_call(server, only_message, metadata)
-        if server.is_stopping:
+        if server.api.is_stopping:
             raise ShuttingDown()
     except http.NOT_STARTED as error:
         return http.refusal_response(error)
@@ -136,7 +136,7 @@ async def serve(server: EtcdServer, procedure: Procedure, request: web.BaseReque
         call.receive(only_message)
         call.half_close()
     else:
-        reader = asyncio.ensure_future(_read(request, call, procedure, http.body_bytes_max(server.limits)))
+        reader = asyncio.ensure_future(_read(request, call, procedure, http.body_bytes_max(server.api.limits)))
     timer = (
         asyncio.get_running_loop().call_later(timeout_ms / 1000, call.abort, DEADLINE_PASSED) if timeout_ms else None
     )
@@ -221,7 +221,10 @@ async def serve_websocket(
     except (RpcError, RaftKVError) as error:
         return http.error_response(status_of_exception(error))
     socket = web.WebSocketResponse(
-        protocols=(BEARER,), timeout=CLOSE_TIMEOUT_S, max_msg_size=http.body_bytes_max(server.limits), compress=False
+        protocols=(BEARER,),
+        timeout=CLOSE_TIMEOUT_S,
+        max_msg_size=http.body_bytes_max(server.api.limits),
+        compress=False,
     )
     socket.headers.update(SERVER)
     await socket.prepare(request)

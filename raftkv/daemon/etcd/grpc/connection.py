@@ -1,10 +1,10 @@
 """One gRPC connection of an etcd client: every HTTP/2 stream becomes a call of the etcd API.
 
 A call that is a single command goes to the CommandBatcher: the commands of one read of the socket become one group, and the
-responses of one log entry leave in one write. Any other call opens its Procedure (daemon/etcd/handlers.py).
+responses of one log entry leave in one write. Any other call opens its Procedure (daemon/etcd/server.py).
 
 No call starts before its caller is authenticated. Bytes that wait for that, or for the rest of their message, are counted and
-limited. Reading from the socket pauses while too many requests are in flight. The framing is in raftkv/http2.
+limited. Reading from the socket pauses while too many requests are in flight. The framing is in raftkv/wire/http2.
 """
 
 import asyncio
@@ -20,15 +20,23 @@ from raftkv.daemon.api.answer_budget import AnswerHolder
 from raftkv.daemon.api.buffer_budget import BufferBudget, BufferingConnection
 from raftkv.daemon.etcd.command_batcher import CommandBatcher
 from raftkv.daemon.etcd.grpc.keepalive import KeepaliveMonitor
-from raftkv.daemon.etcd.handlers import Procedure, Reply, RpcHandler, status_of_exception
+from raftkv.daemon.etcd.handlers import Reply, RpcHandler, status_of_exception
 from raftkv.daemon.etcd.message_items import SMALL_BYTES, check_items, message_bytes_max
 from raftkv.daemon.etcd.rpc_stats import MethodCounts
-from raftkv.daemon.etcd.server import requires_leader
+from raftkv.daemon.etcd.server import Procedure, requires_leader
 from raftkv.daemon.etcd.services import PROCEDURES
 from raftkv.errors import DeadlineExceeded, NotLeader, Overloaded, RaftKVError
 from raftkv.etcd.long_ranges import LongRange, protobuf_parts
 from raftkv.etcd.methods import Method
-from raftkv.etcd.statuses import CANCELED, DEADLINE_PASSED, INTERNAL, RESOURCE_EXHAUSTED, UNKNOWN, Status, status_of
+from raftkv.etcd.statuses import (
+    CANCELED,
+    DEADLINE_PASSED,
+    INTERNAL,
+    RESOURCE_EXHAUSTED,
+    UNKNOWN,
+    Status,
+    status_of,
+)
 from raftkv.http2 import frames
 from raftkv.http2.connection import Connection
 from raftkv.http2.grpc import (
@@ -139,7 +147,7 @@ class CommandCall:
 
 
 class ProcedureCall:
-    """An opened procedure: a Call of daemon/etcd/handlers.py."""
+    """An opened procedure: an RpcCall of daemon/etcd/handlers.py."""
 
     def __init__(
         self, connection: "GrpcConnection", stream: Stream, routed: RoutedRequest, caller: Caller, reader: MessageReader
@@ -182,7 +190,7 @@ class ProcedureCall:
                 return
             self.counts.received += 1
             try:
-                check_items(data, self._procedure.request, self._connection.server.limits)
+                check_items(data, self._procedure.request, self._connection.server.api.limits)
                 message = self._procedure.request.FromString(data)
             except (RaftKVError, DecodeError) as error:
                 self.abort(undecoded_status(error, self._procedure))
@@ -233,12 +241,15 @@ class ProcedureCall:
             self._deadline.cancel()
             self._deadline = None
 
-    # Call.
+    # RpcCall.
 
     @property
     def takes_messages(self) -> bool:
         connection = self._connection
-        return self._stream.queued_bytes <= connection.server.limits.watch_buffer_bytes_max and connection.takes_answers
+        return (
+            self._stream.queued_bytes <= connection.server.api.limits.watch_buffer_bytes_max
+            and connection.takes_answers
+        )
 
     def reply(self, message: Reply) -> None:
         if self._has_ended:
@@ -290,7 +301,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     def __init__(self, grpc_server: "GrpcServer") -> None:
         server = self.server = grpc_server.server
-        limits = self._limits = server.limits
+        limits = self._limits = server.api.limits
         self.loop: Final = asyncio.get_running_loop()
         self._grpc_server = grpc_server
         self._batcher = CommandBatcher(server, self, in_bytes=True)
@@ -409,7 +420,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._update_reading()
         for stream in list(self.http2.streams.values()):
             self.on_writable(stream)
-        self.server.service.run_queue.schedule()
+        self.server.api.service.run_queue.schedule()
 
     # Reading and writing the socket.
 
@@ -472,7 +483,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             )
         )
 
-    # Requests: Listener of raftkv/http2.
+    # Requests: Listener of raftkv/wire/http2.
 
     def _route(self, fields: list[Field]) -> RoutedRequest:
         head = read_head(fields)
@@ -747,7 +758,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if stream is None:
             return
         call = stream.context
-        if status is _TIMED_OUT and 0 < call.timeout_ms <= self.server.request_timeout_ms:
+        if status is _TIMED_OUT and 0 < call.timeout_ms <= self.server.api.request_timeout_ms:
             status = DEADLINE_PASSED  # the client's own deadline was the shorter one
         self._refuse(stream, call.counts.handled, status)
 

@@ -35,8 +35,8 @@ class GrpcServer:
         """
         self.server = server
         self.keepalive = keepalive
-        per_second = server.limits.gzip_bytes_per_second_max
-        self.buffer_budget = buffer_budget or BufferBudget(server.limits.http2_partial_bytes_total_max)
+        per_second = server.api.limits.gzip_bytes_per_second_max
+        self.buffer_budget = buffer_budget or BufferBudget(server.api.limits.http2_partial_bytes_total_max)
         # Of decompressed bytes. The burst is small: a compressed message of 2 KB can block the event loop for 5 ms.
         self.inflate_budget = TokenBucket(per_second // 4, per_second)
         self.turns = turns or RequestTurns()
@@ -84,8 +84,7 @@ class GrpcServer:
             connection.refuse_new()
 
     async def finish_calls(self) -> None:
-        """After `begin_shutdown`: wait until the calls with one response have it. Those that wait for an event end now."""
-        self.server.end_waits()
+        """After `begin_shutdown`: wait until the calls with one response have it."""
         loop = asyncio.get_running_loop()
         ends = loop.time() + FINISH_S_MAX
         while self.server.has_calls and loop.time() < ends:
@@ -95,7 +94,7 @@ class GrpcServer:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(CHECK_INTERVAL_S, self._check)
         self._limit_streams()
-        if self.server.view.knows_leader:
+        if self.server.api.view.knows_leader:
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = loop.time()
@@ -105,7 +104,7 @@ class GrpcServer:
 
     def _limit_streams(self) -> None:
         """While the connections together have more calls open than allowed, limit each of them to an equal share."""
-        limits = self.server.limits
+        limits = self.server.api.limits
         open_streams = sum(len(connection.http2.streams) for connection in self._connections)
         was_over, self._is_over = self._is_over, open_streams > limits.http2_streams_total_max
         if not was_over and not self._is_over:

@@ -1,0 +1,1 @@
+"""The native engine for asyncio, and what all engines for asyncio share."""

@@ -1,0 +1,473 @@
+"""Carries out the calls of the native engine for asyncio: retry.py decides, links.py connects, this file acts.
+
+The hot path is `submit`: while the leader's connection works (`_fast_connection`), a call is sent on it at once. A
+Retry is created only when something fails. One timer serves the deadlines of all calls: it wakes at the earliest
+deadline or a few times a second, and only while calls are in flight.
+
+threads/dispatcher.py is the same for threads. Both are written by hand, because they share little more than retry.py.
+"""
+
+import asyncio
+from _thread import get_ident
+from collections import deque
+from typing import Any, Awaitable, Coroutine, Final, Protocol
+
+from raftkv.client import tracing
+from raftkv.client.connection import AsyncCall, Connection
+from raftkv.client.deadline_timer import NEVER, DeadlineTimer, split_expired
+from raftkv.client.denial import with_subject
+from raftkv.client.endpoints import ClusterView
+from raftkv.client.fork import after_fork
+from raftkv.client.home_loop import PARENTS, check_loop, require_loop
+from raftkv.client.links import Link
+from raftkv.client.options import (
+    Options,
+)
+from raftkv.client.protocol import ClientProtocol, failure_of
+from raftkv.client.requests import check_number, draw
+from raftkv.client.retry import (
+    STALE_LOGINS,
+    WRITE,
+    WRITE_WITHOUT_SESSION,
+    Decision,
+    ExtendAttempt,
+    PinnedRetry,
+    Retry,
+    Send,
+    Stop,
+    Wait,
+    limit_attempt_s,
+    window_full_error,
+)
+from raftkv.client.session import WINDOW, ClientSession, ClientSessions, draw_session_id
+from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
+from raftkv.wire.commands import Answer, Command
+
+TICK_S: Final = 0.25
+CLOSE_TIMEOUT_S: Final = 1.0
+
+
+class AsyncDispatcher(Protocol):
+    """What carries out the calls of an engine for asyncio. AsyncNativeDispatcher describes the members."""
+
+    home: object
+
+    def submit(self, command: Command, kind: int, timeout_s: float | None) -> Awaitable[Answer]: ...
+
+    def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Awaitable[Answer]: ...
+
+    async def close(self) -> None: ...
+
+
+class AsyncNativeDispatcher:
+    """All calls of one asyncio client, in one event loop."""
+
+    def __init__(self, cluster_view: ClusterView, options: Options, *, window: int = WINDOW) -> None:
+        """`window`: how many writes can be under way."""
+        self.cluster_view = cluster_view
+        self.loop = require_loop()
+        self.home: object = self.loop
+        """Calls are taken in this event loop only (home_loop.py)."""
+        self._thread_id = get_ident()
+        self._is_running = self.loop.is_running
+        self._options = options
+        self._sessions = ClientSessions(draw_session_id, window=window) if options.session else None
+        self._time = self.loop.time
+        self._create_future = self.loop.create_future
+        self._links: dict[str, Link] = {}
+        self._fast_connection: Connection | None = None
+        """The leader's connection, while it works."""
+        self._window_queue: deque[AsyncCall] = deque()
+        """Writes that wait until the session's window has room."""
+        self._waiting: dict[AsyncCall, asyncio.TimerHandle] = {}  # calls that wait before their next attempt
+        self._tasks: set[asyncio.Task[None]] = set()
+        tick_s = min(TICK_S, options.attempt_timeout_s / 4)
+        self._timer = DeadlineTimer(self.loop, tick_s, self._sweep_all, self._ping_silent_members)
+        self._timeout_s = options.timeout_s  # of calls without a `timeout`
+        self._attempt_timeout_s = min(options.attempt_timeout_s, options.timeout_s / 3)
+        self._idle_s = options.idle_s
+        self._closed = False
+        after_fork.add(self)
+
+    # New calls.
+
+    def submit(self, command: Command, kind: int, timeout_s: float | None) -> asyncio.Future[Answer]:
+        """Start a call. The future ends with the answer or with a RaftKVError; cancelling it does not affect other calls.
+
+        Raises InvalidRequest in another event loop than the client's.
+        """
+        if get_ident() != self._thread_id or not self._is_running():  # asking for the running loop takes a system call
+            check_loop(self.home)
+        now = self._time()
+        if timeout_s is None:
+            timeout_s, attempt_timeout_s = self._timeout_s, self._attempt_timeout_s
+        else:
+            check_number(timeout_s)
+            attempt_timeout_s = limit_attempt_s(self._options.attempt_timeout_s, kind, timeout_s)
+        deadline = now + timeout_s
+        future: asyncio.Future[Answer] = self._create_future()
+        call = AsyncCall(
+            command, kind, future, now, deadline, now + attempt_timeout_s if kind < WRITE_WITHOUT_SESSION else deadline
+        )
+        if tracing.tracer is not None:
+            call.on_retry = tracing.tracer.retry_listener()  # now, because retries run in callbacks of the event loop
+        connection = self._fast_connection
+        if (
+            connection is None
+            or not connection.usable
+            or (now > connection.received_at + self._idle_s and not connection.waiters)
+        ):
+            self._start(call, now)
+        elif kind != WRITE:
+            connection.send(call, now)
+        else:
+            session = connection.wire.session
+            assert session is not None, "a WRITE goes to connections that greeted with the session"
+            sequence = 0 if self._window_queue else session.open(now)
+            if sequence:
+                command[1] = call.sequence = sequence
+                call.session = session
+                connection.send(call, now)
+            else:
+                self._start(call, now)
+        if call.attempt_deadline < self._timer.at:
+            self._timer.arm(now, call.attempt_deadline)
+        return future
+
+    def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> asyncio.Future[Answer]:
+        """Like submit, but only to this address. `kind` is STALE_READ or LONG_READ."""
+        check_loop(self.home)
+        now = self._time()
+        check_number(timeout_s)
+        timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
+        attempt_timeout_s = min(self._options.attempt_timeout_s, timeout_s)
+        call = AsyncCall(command, kind, self._create_future(), now, now + timeout_s, now + attempt_timeout_s)
+        call.retry = PinnedRetry(self.cluster_view, address, now, call.deadline, attempt_timeout_s, kind)
+        self._start(call, now)
+        self._timer.arm(now, call.attempt_deadline)
+        return call.future
+
+    async def close(self) -> None:
+        """End all calls with ClientClosed, close all connections, and leave nothing pending in the loop."""
+        if self._closed:
+            return
+        self._closed = True
+        self._fast_connection = None
+        self._timer.stop()
+        for timer in self._waiting.values():
+            timer.cancel()
+        unsent = [*self._waiting, *self._window_queue]
+        self._waiting.clear()
+        self._window_queue.clear()
+        closing: list[asyncio.Future[RaftKVError]] = []
+        for link in self._links.values():
+            unsent += link.queue
+            link.queue = []
+            closing += link.close()
+        for call in unsent:
+            self._fail_closed(call)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if closing:
+            await asyncio.wait(closing, timeout=CLOSE_TIMEOUT_S)
+
+    def on_forked(self) -> None:
+        """In a child of os.fork: the event loop, the sessions and the sockets belong to the parent."""
+        self.home = PARENTS
+        self._thread_id = 0
+        self._closed = True
+        self._fast_connection = None
+        for link in self._links.values():
+            for connection in link.connections():
+                connection.let_go()
+
+    # The slow path.
+
+    def _start(self, call: AsyncCall, now: float) -> None:
+        if self._closed:
+            call.fail(ClientClosed())
+            return
+        if call.kind == WRITE and self._assign_sequence(call, now) is None:
+            self._window_queue.append(call)
+            return
+        if call.retry is None:
+            call.retry = self._new_retry(call)
+        self._execute(call, call.retry.start(now), now)
+
+    def _assign_sequence(self, call: AsyncCall, now: float) -> ClientSession | None:
+        """Give the write its sequence in the session that is returned. None: the session's window is full."""
+        sessions = self._sessions
+        assert sessions is not None, "a WRITE is a write under a session"
+        assert not call.sequence, "a write gets one sequence"
+        if self._window_queue and self._window_queue[0] is not call:
+            return None
+        if sessions.renew_if_stale(now):
+            self._retire_links()
+        session = sessions.current
+        sequence = session.open(now)
+        if not sequence:
+            return None
+        call.command[1] = call.sequence = sequence
+        call.session = session
+        return session
+
+    def _new_retry(self, call: AsyncCall) -> Retry:
+        timeout_s = call.deadline - call.started_at
+        attempt_timeout_s = limit_attempt_s(self._options.attempt_timeout_s, call.kind, timeout_s)
+        return Retry(
+            self.cluster_view,
+            call.kind,
+            call.started_at,
+            call.deadline,
+            attempt_timeout_s,
+            draw,
+            call.session,
+            awaits_start=self._options.awaits_start(timeout_s),
+            listener=call.on_retry,
+        )
+
+    def _retry_of(self, call: AsyncCall, link: Link) -> Retry:
+        """The call's Retry. It is created here if the first attempt was sent on the hot path."""
+        if call.retry is None:
+            call.retry = self._new_retry(call)
+            call.retry.adopt_attempt(link.address, call.attempt_deadline)
+        return call.retry
+
+    def _execute(self, call: AsyncCall, decision: Decision, now: float) -> None:
+        if call.retry is not None:
+            call.deadline = call.retry.deadline
+        if self._closed:
+            self._fail_closed(call)
+        elif call.future.done():
+            call.finish()  # cancelled: no further attempt
+        elif type(decision) is Send:
+            if call.kind == WRITE and not self._is_in_session(call, now):
+                return
+            call.attempt_deadline = decision.attempt_deadline
+            link = self._link(decision.address)
+            link.submit(call, now)
+            self._prefer(link)
+            self._timer.arm(now, call.attempt_deadline)
+        elif type(decision) is Wait:
+            self._waiting[call] = self.loop.call_at(decision.until, self._on_wait_over, call)
+        else:
+            assert type(decision) is Stop, "ExtendAttempt is for an attempt under way"
+            call.fail(decision.error)
+
+    def _is_in_session(self, call: AsyncCall, now: float) -> bool:
+        """Connections are greeted with the current session. A write of an older session is started again in the current one, or ends if it may have happened."""
+        sessions, retry = self._sessions, call.retry
+        assert sessions is not None, "a WRITE is a write under a session"
+        assert retry is not None, "the slow path has one"
+        if call.session is sessions.current:
+            return True
+        if retry.uncertain:
+            call.fail(SessionExpired())
+            return False
+        call.finish()
+        session = self._assign_sequence(call, now)
+        if session is None:
+            call.session = None
+            call.retry = None
+            self._window_queue.append(call)
+            return False
+        retry.move_to_session(session)
+        return True
+
+    def _on_wait_over(self, call: AsyncCall) -> None:
+        del self._waiting[call]
+        assert call.retry is not None, "the slow path has one"
+        now = self._time()
+        self._execute(call, call.retry.on_wait_over(now), now)
+
+    def _send_queued_writes(self) -> None:
+        """Send the writes that wait for the window, in their order, as far as it has room."""
+        now = self._time()
+        while self._window_queue:
+            call = self._window_queue[0]
+            if not call.future.done() and self._assign_sequence(call, now) is None:
+                return
+            self._window_queue.popleft()
+            if not call.future.done():
+                call.retry = self._new_retry(call)
+                self._execute(call, call.retry.start(now), now)
+
+    # Connections.
+
+    def new_wire(self) -> ClientProtocol:
+        """The protocol state of a new connection, with the current session."""
+        return self._options.new_wire(None if self._sessions is None else self._sessions.current)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task. `close` cancels and awaits it; its errors go to the loop's exception handler."""
+        task = self.loop.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and task.exception() is not None:
+            self.loop.call_exception_handler(
+                {"message": "raftkv client: a task failed", "exception": task.exception(), "task": task}
+            )
+
+    def _link(self, address: str) -> Link:
+        link = self._links.get(address)
+        if link is None:
+            link = self._links[address] = Link(address, self, self._options)
+        return link
+
+    def _prefer(self, link: Link) -> None:
+        """Use this link's connection for the hot path if it leads to the leader."""
+        connection = link.connection
+        if connection is not None and connection.usable and link.member_id == self.cluster_view.leader_id:
+            self._fast_connection = connection
+
+    def _avoid(self, connection: Connection | None) -> None:
+        if connection is self._fast_connection:
+            self._fast_connection = None
+
+    def _retire_links(self) -> None:
+        self._fast_connection = None
+        for link in self._links.values():
+            link.retire()
+
+    def on_link_ready(self, link: Link, calls: list[AsyncCall]) -> None:
+        """The link has a new connection. These calls waited for it."""
+        connection = link.connection
+        assert connection is not None, "a link that is ready has a connection"
+        handshake = connection.wire.handshake
+        assert handshake is not None, "and the connection was greeted"
+        try:
+            self.cluster_view.on_handshake(link.address, handshake)
+        except ClusterMismatch as error:
+            link.retire()
+            self.on_link_failed(calls, error)
+            return
+        if self._sessions is not None:
+            self._sessions.learn_ttl(handshake.session_ttl_s)
+            if connection.wire.session is not self._sessions.current:
+                link.queue = calls  # the session changed while the connection was made
+                link.retire()
+                return
+        self.on_link_writable(link, calls)
+
+    def on_link_writable(self, link: Link, calls: list[AsyncCall]) -> None:
+        """The connection takes calls. These waited for it."""
+        now = self._time()
+        self._prefer(link)
+        for call in calls:
+            assert call.retry is not None, "the slow path has one"
+            self._execute(call, call.retry.on_connected(now), now)
+
+    def on_link_failed(self, calls: list[AsyncCall], error: RaftKVError) -> None:
+        """No connection could be opened. These calls were not sent."""
+        now = self._time()
+        for call in calls:
+            assert call.retry is not None, "the slow path has one"
+            self._execute(call, call.retry.on_unreachable(now, error), now)
+
+    def on_link_lost(self, link: Link, calls: list[AsyncCall], error: RaftKVError) -> None:
+        """A connection was lost. These calls had been sent on it."""
+        now = self._time()
+        if self._fast_connection is not None and self._fast_connection.closed.done():
+            self._fast_connection = None
+        for call in calls:
+            retry = self._retry_of(call, link)
+            if self._closed:
+                retry.on_abandoned()
+            self._execute(call, retry.on_lost(now, error), now)
+        if self._window_queue:
+            self._send_queued_writes()
+
+    def on_link_answers(
+        self, link: Link, connection: Connection, failed: list[tuple[AsyncCall, Answer]] | None
+    ) -> None:
+        """Answers arrived. Calls whose answer is an error are in `failed`, and still have to be ended or repeated."""
+        if failed is not None:
+            self._on_failures(link, connection, failed)
+        if self._window_queue:
+            self._send_queued_writes()
+
+    def _on_failures(self, link: Link, connection: Connection, failed: list[tuple[AsyncCall, Answer]]) -> None:
+        now = self._time()
+        for call, answer in failed:
+            error = with_subject(failure_of(answer), call.command, self._options.user)
+            if error.code == "session_expired" and self._sessions is not None and call.session is not None:
+                self._sessions.expire(call.session)
+                self._retire_links()
+            retry = self._retry_of(call, link)
+            stale = self._options.login is not None and error.code in STALE_LOGINS
+            if stale:
+                self._avoid(connection)
+                link.retire(connection)
+            self._execute(call, retry.on_stale_login(now, error) if stale else retry.on_refused(now, error), now)
+        if link.member_id != self.cluster_view.leader_id:
+            self._avoid(connection)
+
+    # Deadlines.
+
+    def _sweep_all(self, now: float) -> float:
+        """End the attempts whose time is over. Returns the earliest deadline of the others."""
+        earliest = NEVER
+        for link in list(self._links.values()):
+            for connection in link.connections():
+                earliest = min(earliest, self._sweep(link, connection, now))
+            link.queue, late, queue_earliest = split_expired(link.queue, now)
+            earliest = min(earliest, queue_earliest)
+            self._expire(late, now)
+        kept, late, queue_earliest = split_expired(list(self._window_queue), now)
+        self._window_queue = deque(kept)
+        self._expire(late, now)
+        if self._window_queue:
+            self._send_queued_writes()
+        return min(earliest, queue_earliest)
+
+    def _ping_silent_members(self) -> None:
+        """After a stall of this process: let members show that they are alive before their attempts are ended."""
+        for link in self._links.values():
+            link.ping_if_silent()
+
+    def _sweep(self, link: Link, connection: Connection, now: float) -> float:
+        """The same for one connection."""
+        waiters = connection.waiters
+        if not waiters:
+            return NEVER
+        # Each tick, a quarter of an attempt, sends a ping, so a working member has answered something within half an attempt, however slow the calls are.
+        attempt_s = self._options.attempt_timeout_s
+        connection.ping_if_silent(now - attempt_s / 8)
+        due = [(request_id, call) for request_id, call in waiters.items() if call.attempt_deadline <= now]
+        for request_id, call in due:
+            retry = self._retry_of(call, link)
+            is_alive = connection.received_at > max(call.sent_at, now - attempt_s / 2)
+            decision: Decision
+            if now >= call.deadline:
+                retry.on_abandoned()
+                decision = retry.on_expired(now)
+            else:
+                decision = retry.on_silence(now, is_alive=is_alive)
+            if type(decision) is ExtendAttempt and not call.future.done():
+                call.attempt_deadline = decision.attempt_deadline
+                continue
+            del waiters[request_id]
+            if not is_alive:
+                self._avoid(connection)
+                link.retire(connection)
+            self._execute(call, decision, now)
+        if connection.draining and not waiters:
+            connection.close()
+        return min((call.attempt_deadline for call in waiters.values()), default=NEVER)
+
+    def _expire(self, calls: list[AsyncCall], now: float) -> None:
+        for call in calls:
+            if call.retry is not None:
+                call.fail(call.retry.on_expired(now).error)
+            else:
+                assert self._sessions is not None, "only writes that wait for the window have no Retry"
+                call.fail(window_full_error(call.deadline - call.started_at, self._sessions.current.window))
+
+    def _fail_closed(self, call: AsyncCall) -> None:
+        uncertain = call.retry is not None and call.retry.uncertain
+        call.fail(ClientClosed(may_have_happened=uncertain))

@@ -1,0 +1,163 @@
+"""The native engine for asyncio, and the base that it shares with the other engines for asyncio.
+
+An engine has three parts: a dispatcher for calls, the watches, and a renewer of leases. The base makes each at its
+first use and closes them in order. A subclass says which parts they are. client/engine.py describes the methods.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Awaitable, Generic, Protocol, Sequence, TypeVar
+
+from raftkv.client.aio.dispatcher import AsyncDispatcher, AsyncNativeDispatcher
+from raftkv.client.endpoints import ClusterView
+from raftkv.client.engine import AsyncSubmit, Renewer, Status
+from raftkv.client.home_loop import check_loop, is_over
+from raftkv.client.options import Options
+from raftkv.client.retry import LONG_READ, STALE_READ
+from raftkv.client.watch_state import WatchState
+from raftkv.errors import ClientClosed, RaftKVError
+from raftkv.wire.commands import Answer, Command
+from raftkv.wire.protocol import STATUS
+
+if TYPE_CHECKING:
+    from raftkv.client.aio.watch import AsyncWatch, Watches
+    from raftkv.client.threads.dispatcher import Dispatcher
+
+D = TypeVar("D", bound=AsyncDispatcher)
+
+
+class AsyncClosingRenewer(Renewer, Protocol):
+    """A renewer, as its engine knows it."""
+
+    async def close(self) -> None:
+        """Report all leases as lost, and revoke those that are not shared."""
+
+
+class AsyncBaseEngine(ABC, Generic[D]):
+    """An engine that belongs to the event loop of its first use."""
+
+    def __init__(self, addresses: Sequence[str], options: Options) -> None:
+        self.options = options
+        self.cluster_view = ClusterView(addresses)
+        self._dispatcher: D | None = None
+        self._session_dispatchers: list[D] = []
+        self._watches: Watches | None = None
+        self._renewer: AsyncClosingRenewer | None = None
+        self._closed = False
+
+    @abstractmethod
+    def _new_dispatcher(self) -> D: ...
+
+    @abstractmethod
+    def _new_watches(self, dispatcher: D) -> "Watches": ...
+
+    @abstractmethod
+    def _new_renewer(self, dispatcher: D) -> AsyncClosingRenewer: ...
+
+    def _bound(self) -> D:
+        """The dispatcher. Raises ClientClosed, and InvalidRequest in another event loop than its own."""
+        if self._closed:
+            raise ClientClosed()
+        if self._dispatcher is None:
+            self._dispatcher = self._new_dispatcher()
+        check_loop(self._dispatcher.home)
+        return self._dispatcher
+
+    def bind(self) -> AsyncSubmit:
+        return self._bound().submit
+
+    def new_session(self, window: int) -> AsyncSubmit:
+        return self.bind()
+
+    def wait(self, command: Command, timeout_s: float | None) -> Awaitable[Answer]:
+        return self.bind()(command, LONG_READ, timeout_s)
+
+    def ask(self, address: str, command: Command, timeout_s: float | None) -> Awaitable[Answer]:
+        return self._bound().ask(address, command, timeout_s, LONG_READ)
+
+    async def ask_status(self, addresses: Sequence[str], timeout_s: float | None) -> list[Status]:
+        ask = self._bound().ask
+
+        async def ask_one(address: str) -> Status:
+            try:
+                status: Status = (await ask(address, [STATUS], timeout_s, STALE_READ))[1]
+            except RaftKVError as error:
+                return error
+            return status
+
+        return await asyncio.gather(*map(ask_one, addresses))
+
+    def open_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> "AsyncWatch":
+        from raftkv.client.aio.watch import AsyncWatch
+
+        dispatcher = self._bound()
+        if self._watches is None:
+            self._watches = self._new_watches(dispatcher)
+        return AsyncWatch(self._watches, state, timeout_s, reconnect_timeout_s)
+
+    def lease_renewer(self) -> Renewer:
+        dispatcher = self._bound()
+        if self._renewer is None:
+            self._renewer = self._new_renewer(dispatcher)
+        return self._renewer
+
+    async def hash(self, password: str) -> str:
+        from raftkv.wire.passwords import hash_password
+
+        return await asyncio.to_thread(hash_password, password)
+
+    def check_loop(self) -> None:
+        if self._dispatcher is not None:
+            check_loop(self._dispatcher.home)
+
+    async def close(self, idle_leases: Sequence[int]) -> None:
+        if self._dispatcher is not None and is_over(self._dispatcher.home):
+            # The event loop is closed, or belongs to the parent process. The sockets close with what is dropped here.
+            self._dispatcher = self._renewer = self._watches = None
+            self._session_dispatchers = []
+        elif not self._closed:
+            self.check_loop()
+        self._closed = True
+        if self._renewer is not None:  # first, because it may revoke its leases through the dispatcher
+            for lease_id in idle_leases:
+                self._renewer.drop(lease_id)
+            await self._renewer.close()
+        if self._watches is not None:
+            await self._watches.close()
+        if self._dispatcher is not None:
+            await self._dispatcher.close()
+        for dispatcher in self._session_dispatchers:
+            await dispatcher.close()
+
+
+class AsyncNativeEngine(AsyncBaseEngine[AsyncNativeDispatcher]):
+    """Speaks raftkv's own protocol. All calls share one connection per member."""
+
+    def new_session(self, window: int) -> AsyncSubmit:
+        submit = self.bind()
+        if not self.options.session:
+            return submit
+        dispatcher = AsyncNativeDispatcher(self.cluster_view, self.options, window=window)
+        self._session_dispatchers.append(dispatcher)
+        return dispatcher.submit
+
+    def _new_dispatcher(self) -> AsyncNativeDispatcher:
+        return AsyncNativeDispatcher(self.cluster_view, self.options)
+
+    def _new_watches(self, dispatcher: AsyncNativeDispatcher) -> "Watches":
+        from raftkv.client.aio.watch import AsyncWatches
+
+        return AsyncWatches(self.cluster_view, self.options)
+
+    def _new_renewer(self, dispatcher: AsyncNativeDispatcher) -> AsyncClosingRenewer:
+        from raftkv.client.aio.lease_keepalive import AsyncLeaseRenewer
+
+        # It gets connections of its own, so that renewals do not wait behind large requests.
+        own = AsyncNativeDispatcher(self.cluster_view, self.options._replace(session=False))
+        return AsyncLeaseRenewer(own, self.options.timeout_s, self._new_exit_dispatcher)
+
+    def _new_exit_dispatcher(self) -> "Dispatcher":
+        """For requests without an event loop, at the end of the program."""
+        from raftkv.client.threads.dispatcher import NativeDispatcher
+
+        return NativeDispatcher(ClusterView(self.cluster_view.endpoints), self.options._replace(session=False), 1)

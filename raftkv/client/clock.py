@@ -1,0 +1,62 @@
+"""The one clock of verbs, kept leases and recipes. `raftkv.testing` replaces `source` with its virtual time.
+
+Engines time their sockets and timers by the machine, because those do not follow another clock.
+"""
+
+import time as machine
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+
+class Clock:
+    """The clocks of this machine. The functions below say what each method returns."""
+
+    def monotonic(self) -> float:
+        return machine.monotonic()
+
+    def time(self) -> float:
+        return machine.time()
+
+    # A lease also runs out while the machine is suspended. time.monotonic leaves that time out on Linux and macOS.
+    if hasattr(machine, "clock_gettime"):
+        _LEASE_CLOCK = getattr(machine, "CLOCK_BOOTTIME", machine.CLOCK_MONOTONIC)  # on macOS, the latter counts it
+
+        def lease_clock(self) -> float:
+            return machine.clock_gettime(self._LEASE_CLOCK)
+    else:
+        lease_clock = monotonic
+
+    def lease_clock_of(self, loop: "AbstractEventLoop") -> float:
+        return loop.time() + suspended_s()
+
+
+MACHINE: Final = Clock()
+source = MACHINE
+"""Every reading asks it anew, so the functions below can be imported by name."""
+
+
+def monotonic() -> float:
+    """Seconds since some moment in the past, for deadlines."""
+    return source.monotonic()
+
+
+def time() -> float:
+    """Seconds since 1970, for times that are stored."""
+    return source.time()
+
+
+def lease_clock() -> float:
+    """Seconds since some moment in the past, including those for which the machine was suspended."""
+    return source.lease_clock()
+
+
+def lease_clock_of(loop: "AbstractEventLoop") -> float:
+    """As `lease_clock`, but based on the time of an event loop, which its timers need."""
+    return source.lease_clock_of(loop)
+
+
+def suspended_s() -> float:
+    """How far the machine's clock of leases is ahead of time.monotonic. It grows while the machine is suspended."""
+    return MACHINE.lease_clock() - MACHINE.monotonic()

@@ -1,0 +1,61 @@
+"""The operations on pools as commands: pure functions from arguments to the flat lists of wire/pools.py."""
+
+from typing import Any, Mapping
+
+from raftkv.units import Revision
+from raftkv.wire.commands import Command
+from raftkv.wire.pools import (
+    CREATE,
+    POOL_ASK,
+    POOL_DELETE,
+    POOL_QUEUE,
+    POOL_RELEASE,
+    POOL_REQUEST,
+    POOL_SET,
+    POOL_SET_MACHINES,
+    POOL_WHY,
+    POOLS,
+)
+
+Demands = dict[str, dict[str, int]]
+"""The amount of each resource, by pool."""
+
+
+def set_pool(pool: str, settings: Mapping[str, Any], machines: Mapping[str, Any] | None, *, create: bool) -> Command:
+    """Creates or changes a pool. Times in `settings` are milliseconds. `machines` None leaves the machines alone."""
+    flags = CREATE if create else 0
+    if machines is None:
+        return [POOL_SET, 0, pool, flags, settings]
+    return [POOL_SET_MACHINES, 0, pool, flags, settings, machines]
+
+
+def delete_pool(pool: str) -> Command:
+    return [POOL_DELETE, 0, pool]
+
+
+def request(request_id: str, lease_id: int, demands: Demands, options: Mapping[str, Any]) -> Command:
+    """Requests a grant. Members of every version know this command."""
+    return [POOL_REQUEST, 0, request_id, lease_id, demands, options]
+
+
+def ask(request_id: str, lease_id: int, demands: Demands, options: Mapping[str, Any]) -> Command:
+    """As `request`, but it accepts the option `avoid`, and an existing request gets the new options."""
+    return [POOL_ASK, 0, request_id, lease_id, demands, options]
+
+
+def release(request_id: str, token: Revision = 0) -> Command:
+    """Releases the grant with this token. Token 0 withdraws a request that still waits."""
+    return [POOL_RELEASE, 0, request_id, token]
+
+
+def pools() -> Command:
+    return [POOLS, 0]
+
+
+def queue(pool: str = "") -> Command:
+    """Lists the requests of one pool, or of all pools."""
+    return [POOL_QUEUE, 0, pool]
+
+
+def why(request_id: str) -> Command:
+    return [POOL_WHY, 0, request_id]

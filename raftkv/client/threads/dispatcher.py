@@ -1,0 +1,403 @@
+"""Carries out the calls of the native engine for threads: retry.py decides, a pool connects, this file acts.
+
+While the leader works, a call is sent to it at once, and a Retry is created only when something fails. Nothing here
+imports asyncio or anything else that the command line would wait for.
+
+Thread-safe. One lock protects the sessions and the cluster view; it is never held while waiting for a socket. Threads
+have connections of their own and share the session, so writes of all threads are done exactly once. A forked child
+starts with new connections and a new session.
+
+An exception can come out of a signal handler at any point: an alarm, a time limit, Ctrl-C. So a call owns its
+connection and its sequence only for as long as it runs (`Borrower`), and what it could not give back is free again for
+the next call.
+"""
+
+import threading
+from _weakref import ref  # `weakref` would be one more import for the command line
+from time import monotonic, sleep
+from typing import Any, ContextManager, Coroutine, Protocol, TypeVar
+
+from raftkv.client import tracing
+from raftkv.client.connection_blocking import (
+    RECHECK_S,
+    BlockingConnection,
+    Borrower,
+    ConnectionLost,
+    Pool,
+)
+from raftkv.client.debug_log import debug
+from raftkv.client.denial import with_subject
+from raftkv.client.endpoints import ClusterView
+from raftkv.client.fork import after_fork
+from raftkv.client.options import (
+    Options,
+)
+from raftkv.client.protocol import failure_of
+from raftkv.client.requests import check_number, draw
+from raftkv.client.retry import (
+    LONG_READ,
+    STALE_LOGINS,
+    WRITE,
+    WRITE_WITHOUT_SESSION,
+    Decision,
+    ExtendAttempt,
+    PinnedRetry,
+    Retry,
+    Send,
+    Stop,
+    Wait,
+    connection_lost_error,
+    limit_attempt_s,
+    window_full_error,
+)
+from raftkv.client.session import WINDOW, ClientSession, ClientSessions, draw_session_id
+from raftkv.client.signal_safe_lock import SignalSafeLock
+from raftkv.errors import ClientClosed, ClusterMismatch, DeadlineExceeded, RaftKVError, SessionExpired
+from raftkv.units import NO_NODE
+from raftkv.wire.commands import OK, Answer, Command
+
+T = TypeVar("T")
+
+
+class Dispatcher(Protocol):
+    """What carries out the calls of an engine for threads. NativeDispatcher describes the members."""
+
+    @property
+    def lock(self) -> ContextManager[object]: ...
+
+    def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer: ...
+
+    def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer: ...
+
+    def check_open(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that is written for both clients to its end. For this one, each of its waits blocks."""
+    try:
+        coroutine.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    coroutine.close()
+    raise AssertionError("a coroutine on the blocking client never suspends")
+
+
+class BlockingCall(Borrower):
+    """A call, its place in the session if it is a write, and its Retry once something has failed or has to connect."""
+
+    __slots__ = ("attempt_timeout_s", "deadline", "kind", "retry", "sequence", "session", "started_at")
+
+    def __init__(self, kind: int, started_at: float, timeout_s: float, attempt_timeout_s: float) -> None:
+        self.is_over = False
+        self.kind = kind
+        self.started_at = started_at
+        self.deadline = started_at + timeout_s
+        self.attempt_timeout_s = attempt_timeout_s
+        self.session: ClientSession | None = None
+        self.sequence = 0
+        self.retry: Retry | None = None
+
+
+class NativeDispatcher:
+    """All calls of one blocking client, from any thread."""
+
+    def __init__(
+        self,
+        cluster_view: ClusterView,
+        options: Options,
+        connections_max: int,
+        *,
+        window: int = WINDOW,
+        lock: SignalSafeLock | None = None,
+    ) -> None:
+        """`window`: how many writes can be under way. `lock`: that of another dispatcher with the same cluster view."""
+        self.cluster_view = cluster_view
+        self._options = options
+        self._connections_max = connections_max
+        self._attempt_timeout_s = min(options.attempt_timeout_s, options.timeout_s / 3)
+        """Of calls without a `timeout`."""
+        self._sessions = ClientSessions(draw_session_id, window=window) if options.session else None
+        self._closed = False
+        self._start_process(lock or SignalSafeLock())
+        after_fork.add(self)
+
+    def _start_process(self, lock: SignalSafeLock) -> None:
+        # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it.
+        self._lock = lock
+        self._write_ended = threading.Condition(self._lock)
+        self._is_waited_for = False
+        """A write has had to wait for the end of others, so from now on they tell it."""
+        self._writes: list[ref[BlockingCall]] = []  # in flight, and perhaps some that are over
+        self._pool = Pool(self._options, self._options.new_wire, connections_max=self._connections_max)
+        self._leader = ""
+        """The leader's address while it works: a call is sent there at once, and needs no Retry."""
+
+    def call(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
+        """Run one call to its end. Raises RaftKVError."""
+        started_at = monotonic()
+        if timeout_s is None and kind != LONG_READ:
+            timeout_s, attempt_timeout_s = self._options.timeout_s, self._attempt_timeout_s
+        else:
+            check_number(timeout_s)
+            timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
+            attempt_timeout_s = limit_attempt_s(self._options.attempt_timeout_s, kind, timeout_s)
+        call = BlockingCall(kind, started_at, timeout_s, attempt_timeout_s)
+        try:
+            if kind == WRITE:
+                self._assign_sequence(call, command, timeout_s)
+            session = call.session if kind == WRITE or self._sessions is None else self._sessions.current
+            place = self._pool.take_ready(call, self._leader, session) if self._leader else None
+            if place is not None:
+                assert place.connection is not None, "it is ready"
+                # A write without a session cannot be sent to another member when this one does not answer.
+                attempt_deadline = call.deadline if kind >= WRITE_WITHOUT_SESSION else started_at + attempt_timeout_s
+                try:
+                    decision = self._exchange(call, place.connection, command, attempt_deadline)
+                finally:
+                    self._pool.give_back(place)
+                if isinstance(decision, list):
+                    return decision
+            else:
+                call.retry = self._new_retry(call)
+                with self._lock:
+                    decision = call.retry.start(monotonic())
+            return self._run(call, call.retry, command, decision)
+        finally:
+            call.is_over = True  # one assignment, which no signal handler can interrupt
+            if self._is_waited_for:
+                with self._lock:
+                    self._write_ended.notify()
+
+    def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:
+        """Like call, but only to this address. `kind` is STALE_READ or LONG_READ."""
+        now = monotonic()
+        check_number(timeout_s)
+        timeout_s = self._options.timeout_s if timeout_s is None else timeout_s
+        attempt_timeout_s = min(self._options.attempt_timeout_s, timeout_s)
+        call = BlockingCall(kind, now, timeout_s, attempt_timeout_s)
+        call.retry = PinnedRetry(self.cluster_view, address, now, call.deadline, attempt_timeout_s, kind)
+        try:
+            with self._lock:
+                decision = call.retry.start(now)
+            return self._run(call, call.retry, command, decision)
+        finally:
+            call.is_over = True
+
+    @property
+    def lock(self) -> SignalSafeLock:
+        """Held while the cluster view is read or changed, never while waiting for a socket."""
+        return self._lock
+
+    def check_open(self) -> None:
+        """Call it before something starts that `close` has to end. Raises ClientClosed."""
+        if self._closed:
+            raise ClientClosed()
+
+    def close(self) -> None:
+        """Close all connections. Calls of other threads end with ClientClosed."""
+        with self._lock:
+            self._closed = True
+            self._write_ended.notify_all()
+        self._pool.close()
+
+    # One call.
+
+    def _assign_sequence(self, call: BlockingCall, command: Command, timeout_s: float) -> None:
+        """Give the write its sequence as soon as the session's window has room."""
+        sessions = self._sessions
+        assert sessions is not None, "a WRITE is a write under a session"
+        with self._lock:
+            self._writes.append(ref(call))
+            while True:
+                if self._closed:
+                    raise ClientClosed()
+                now = monotonic()
+                session = call.session = sessions.current
+                # Acknowledge the writes that are over.
+                writes, ack_below = [], session.next_sequence
+                for each in self._writes:
+                    write = each()
+                    if write is not None and not write.is_over:
+                        writes.append(each)
+                        if 0 < write.sequence < ack_below and write.session is session:
+                            ack_below = write.sequence
+                self._writes, session.ack_below = writes, ack_below
+                call.sequence = session.next_sequence  # at least: a signal handler that writes must not acknowledge it
+                call.sequence = command[1] = session.open(now)
+                if call.sequence:
+                    return
+                if sessions.renew_if_stale(now):
+                    continue
+                if now >= call.deadline:
+                    raise window_full_error(timeout_s, session.window)
+                if self._is_waited_for:
+                    self._write_ended.wait(min(call.deadline - now, RECHECK_S))
+                self._is_waited_for = True  # then it looks again: a write may have ended without telling it
+
+    def _new_retry(self, call: BlockingCall) -> Retry:
+        return Retry(
+            *(self.cluster_view, call.kind, call.started_at, call.deadline, call.attempt_timeout_s, draw),
+            call.session,
+            awaits_start=self._options.awaits_start(call.deadline - call.started_at),
+            listener=None if tracing.tracer is None else tracing.tracer.retry_listener(),
+        )
+
+    def _retry_of(self, call: BlockingCall, address: str, attempt_deadline: float) -> Retry:
+        """The call's Retry. It is created here if the first attempt was sent to the leader at once."""
+        if call.retry is None:
+            self._leader = ""
+            call.retry = self._new_retry(call)
+            call.retry.adopt_attempt(address, attempt_deadline)
+        return call.retry
+
+    def _run(self, call: BlockingCall, retry: Retry | None, command: Command, decision: Decision) -> Answer:
+        """Do what the Retry decides, until there is an answer."""
+        assert retry is not None, "it has decided"
+        while True:
+            if self._closed:
+                raise ClientClosed(may_have_happened=retry.uncertain)
+            if type(decision) is Stop:
+                raise with_subject(decision.error, command, self._options.user)
+            if type(decision) is Wait:
+                sleep(max(0.0, decision.until - monotonic()))
+                with self._lock:
+                    decision = retry.on_wait_over(monotonic())
+                continue
+            assert type(decision) is Send, "ExtendAttempt is for an attempt under way"
+            if call.session is not None and call.session.gone:
+                raise SessionExpired(may_have_happened=retry.uncertain)
+            outcome = self._attempt(call, retry, decision, command)
+            if isinstance(outcome, list):
+                return outcome
+            decision = outcome
+
+    def _attempt(self, call: BlockingCall, retry: Retry, send: Send, command: Command) -> Answer | Decision:
+        """One attempt. Returns the answer, or the next decision."""
+        session = call.session if call.kind == WRITE or self._sessions is None else self._sessions.current
+        try:
+            place = self._pool.borrow(
+                call,
+                send.address,
+                session,
+                connect_timeout_s=max(0.0, send.connect_deadline - monotonic()),
+                deadline=retry.deadline,
+            )
+        except (DeadlineExceeded, ClientClosed) as error:
+            error.may_have_happened = retry.uncertain
+            raise
+        except RaftKVError as error:
+            with self._lock:
+                return retry.on_unreachable(monotonic(), error)
+        try:
+            connection = place.connection
+            assert connection is not None, "a borrowed place has a connection"
+            if place.is_new:
+                decision = self._on_connected(retry, connection)
+                if type(decision) is not Send or decision.address != send.address:
+                    return decision
+                send = decision
+            call.deadline = retry.deadline
+            if send.forward:
+                command = connection.wire.forward(command, call.session)
+            outcome = self._exchange(call, connection, command, send.attempt_deadline)
+        finally:
+            self._pool.give_back(place)
+        if isinstance(outcome, list) and not send.forward:
+            view = self.cluster_view
+            self._leader = send.address if view.leader_id == view.member_at(send.address) != NO_NODE else ""
+        return outcome
+
+    def _on_connected(self, retry: Retry, connection: BlockingConnection) -> Decision:
+        handshake = connection.wire.handshake
+        assert handshake is not None, "connections of the pool are greeted"
+        now = monotonic()
+        with self._lock:
+            try:
+                self.cluster_view.on_handshake(connection.address, handshake)
+            except ClusterMismatch as error:
+                connection.close()
+                return retry.on_unreachable(now, error)
+            if self._sessions is not None:
+                self._sessions.learn_ttl(handshake.session_ttl_s)
+            return retry.on_connected(now)
+
+    def _exchange(
+        self, call: BlockingCall, connection: BlockingConnection, command: Command, attempt_deadline: float
+    ) -> Answer | Decision:
+        """Send the command on a connection. Returns the answer, or what the Retry decides."""
+        sent_at = monotonic()
+        try:
+            request_id = connection.send(command, call.deadline - sent_at, attempt_deadline)
+            answer = connection.receive(request_id, (sent_at + attempt_deadline) / 2)
+            outcome = answer or self._await_late_answer(call, connection, request_id, sent_at, attempt_deadline)
+        except (OSError, ConnectionLost) as error:
+            connection.close()
+            reason = error.reason if isinstance(error, ConnectionLost) else connection_lost_error(error)
+            now = monotonic()
+            debug("%s: connection lost %.3f s after a request: %s", connection.address, now - sent_at, reason)
+            with self._lock:
+                return self._retry_of(call, connection.address, attempt_deadline).on_lost(now, reason)
+        if not isinstance(outcome, list):
+            return outcome
+        if outcome[0] != OK:
+            return self._on_refused(call, connection, outcome, attempt_deadline)
+        if call.session is not None:
+            call.session.registered = True
+        return outcome
+
+    def _await_late_answer(
+        self,
+        call: BlockingCall,
+        connection: BlockingConnection,
+        request_id: int,
+        begun_at: float,
+        attempt_deadline: float,
+    ) -> Answer | Decision:
+        """The answer, or the next decision when none arrives. It is called half-way through the attempt, when the member is pinged."""
+        middle = (begun_at + attempt_deadline) / 2
+        while True:
+            if monotonic() < call.deadline:
+                # If this process was stalled, the member still gets its time to answer the ping.
+                attempt_deadline = min(call.deadline, max(attempt_deadline, monotonic() + (middle - begun_at) / 2))
+                connection.ping(attempt_deadline)
+                if answer := connection.receive(request_id, attempt_deadline):
+                    return answer
+            begun_at = monotonic()
+            with self._lock:
+                retry = self._retry_of(call, connection.address, attempt_deadline)
+                if begun_at >= call.deadline:
+                    retry.on_abandoned()
+                    return retry.on_expired(begun_at)
+                decision = retry.on_silence(begun_at, is_alive=connection.received_at > middle)
+            if type(decision) is not ExtendAttempt:
+                return decision
+            attempt_deadline = decision.attempt_deadline
+            middle = (begun_at + attempt_deadline) / 2
+            if answer := connection.receive(request_id, middle):
+                return answer
+
+    def _on_refused(
+        self, call: BlockingCall, connection: BlockingConnection, answer: Answer, attempt_deadline: float
+    ) -> Decision:
+        error = failure_of(answer)
+        is_stale_login = self._options.login is not None and error.code in STALE_LOGINS
+        if is_stale_login:
+            connection.close()
+            self._pool.drop_idle()  # their logins are as old
+        with self._lock:
+            retry = self._retry_of(call, connection.address, attempt_deadline)
+            if is_stale_login:
+                return retry.on_stale_login(monotonic(), error)
+            if error.code == "session_expired" and self._sessions is not None and call.session is not None:
+                self._sessions.expire(call.session)
+            return retry.on_refused(monotonic(), error)
+
+    def on_forked(self) -> None:
+        """In a child of os.fork: the sequences and sockets belong to the parent."""
+        self._pool.abandon()
+        if self._sessions is not None:
+            self._sessions.renew()
+        self._start_process(SignalSafeLock())

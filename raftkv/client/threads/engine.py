@@ -1,0 +1,164 @@
+"""The native engine for threads, and the base that it shares with the other engines for threads.
+
+An engine has a dispatcher for calls, watches, and a renewer of leases. The base keeps track of them and closes them in
+order. A subclass says which parts they are. client/engine.py describes the methods.
+"""
+
+from _weakref import ref  # `weakref` would be one more import for the command line
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Final, Generic, Protocol, Sequence, TypeVar
+
+from raftkv.client.endpoints import ClusterView
+from raftkv.client.options import Options
+from raftkv.client.retry import LONG_READ, STALE_READ
+from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
+from raftkv.errors import ClientClosed, RaftKVError
+from raftkv.wire.commands import Answer, Command
+from raftkv.wire.protocol import STATUS
+
+if TYPE_CHECKING:
+    from raftkv.client.engine import Renewer, Status, Submit
+    from raftkv.client.threads.watch import Watch
+    from raftkv.client.watch_state import WatchState
+
+    class ClosingRenewer(Renewer, Protocol):
+        """A renewer, as its engine knows it."""
+
+        @property
+        def is_of_another_process(self) -> bool:
+            """Whether this is a child of os.fork, which needs a renewer of its own."""
+
+        def close(self) -> None:
+            """Report all leases as lost, and revoke those that are not shared."""
+
+
+D = TypeVar("D", bound=Dispatcher)
+
+WAITS_MAX: Final = 512  # threads of one client that wait at one member at the same time
+
+
+class BaseEngine(ABC, Generic[D]):
+    """An engine for all threads. What `close` has to end starts under the dispatcher's lock, while that is open."""
+
+    def __init__(self, cluster_view: ClusterView, options: Options, dispatcher: D) -> None:
+        self.options = options
+        self.cluster_view = cluster_view
+        self._dispatcher = dispatcher
+        self._renewer: ClosingRenewer | None = None
+        self._watches: set[ref[Watch]] = set()  # one that its program has dropped ends
+
+    @abstractmethod
+    def _new_watch(self, state: "WatchState", timeout_s: float, reconnect_timeout_s: float | None) -> "Watch":
+        """A watch that calls `_forget_watch` when it ends."""
+
+    @abstractmethod
+    def _new_renewer(self) -> "ClosingRenewer": ...
+
+    def bind(self) -> "Submit":
+        self._dispatcher.check_open()
+        return self._dispatcher.call
+
+    def new_session(self, window: int) -> "Submit":
+        return self.bind()
+
+    def wait(self, command: Command, timeout_s: float | None) -> Answer:
+        return self.bind()(command, LONG_READ, timeout_s)
+
+    def ask(self, address: str, command: Command, timeout_s: float | None) -> Answer:
+        return self._dispatcher.ask(address, command, timeout_s, LONG_READ)
+
+    def ask_status(self, addresses: Sequence[str], timeout_s: float | None) -> "list[Status]":
+        replies: list[Status] = []
+        for address in addresses:
+            try:
+                replies.append(self._dispatcher.ask(address, [STATUS], timeout_s, STALE_READ)[1])
+            except RaftKVError as error:
+                replies.append(error)
+        return replies
+
+    def open_watch(self, state: "WatchState", timeout_s: float, reconnect_timeout_s: float | None) -> "Watch":
+        watch = self._new_watch(state, timeout_s, reconnect_timeout_s)
+        with self._dispatcher.lock:
+            self._dispatcher.check_open()
+            self._watches.add(ref(watch, self._watches.discard))
+        return watch
+
+    def _forget_watch(self, watch: "Watch") -> None:
+        self._watches.discard(ref(watch))
+
+    def lease_renewer(self) -> "Renewer":
+        with self._dispatcher.lock:
+            self._dispatcher.check_open()
+            if self._renewer is None or self._renewer.is_of_another_process:
+                self._renewer = self._new_renewer()
+            return self._renewer
+
+    def hash(self, password: str) -> str:
+        from raftkv.wire.passwords import hash_password
+
+        return hash_password(password)
+
+    def check_loop(self) -> None:
+        """It needs no event loop, and works in each."""
+
+    def close(self, idle_leases: Sequence[int]) -> None:
+        self._dispatcher.close()  # first: afterwards no call, watch or lease can start
+        self._close_renewer(idle_leases)
+        for each in list(self._watches):
+            if (watch := each()) is not None:
+                watch.abandon(ClientClosed())
+
+    def _close_renewer(self, idle_leases: Sequence[int]) -> None:
+        if self._renewer is not None:
+            for lease_id in idle_leases:
+                self._renewer.drop(lease_id)
+            self._renewer.close()
+
+
+class NativeEngine(BaseEngine[NativeDispatcher]):
+    """Speaks raftkv's own protocol. Each call holds a connection while it runs."""
+
+    def __init__(self, addresses: Sequence[str], options: Options) -> None:
+        view = ClusterView(addresses)
+        super().__init__(view, options, NativeDispatcher(view, options, options.connections_max))
+        self._waits: NativeDispatcher | None = None
+        self._session_dispatchers: list[NativeDispatcher] = []
+
+    def new_session(self, window: int) -> "Submit":
+        if not self.options.session:
+            return self.bind()
+        with self._dispatcher.lock:
+            self._dispatcher.check_open()
+            dispatcher = NativeDispatcher(self.cluster_view, self.options, 1, window=window, lock=self._dispatcher.lock)
+            self._session_dispatchers.append(dispatcher)
+        return dispatcher.call
+
+    def wait(self, command: Command, timeout_s: float | None) -> Answer:
+        # A wait holds a connection, perhaps for hours, and the call that ends the waiting needs one, too.
+        with self._dispatcher.lock:  # two threads may come at the same time
+            self._dispatcher.check_open()
+            if self._waits is None:
+                self._waits = self._new_second_dispatcher(WAITS_MAX)
+        return self._waits.call(command, LONG_READ, timeout_s)
+
+    def close(self, idle_leases: Sequence[int]) -> None:
+        super().close(idle_leases)
+        if self._waits is not None:
+            self._waits.close()
+        for dispatcher in self._session_dispatchers:
+            dispatcher.close()
+
+    def _new_watch(self, state: "WatchState", timeout_s: float, reconnect_timeout_s: float | None) -> "Watch":
+        from raftkv.client.threads.watch import NativeWatch
+
+        return NativeWatch(self._dispatcher, self.options, state, timeout_s, reconnect_timeout_s, self._forget_watch)
+
+    def _new_renewer(self) -> "ClosingRenewer":
+        from raftkv.client.threads.lease_keepalive import LeaseRenewer
+
+        return LeaseRenewer(self._new_second_dispatcher(1), self.options.timeout_s)
+
+    def _new_second_dispatcher(self, connections_max: int) -> NativeDispatcher:
+        """For requests that must not wait for a connection behind ordinary calls, nor take one from them."""
+        view = ClusterView(self.cluster_view.endpoints)
+        return NativeDispatcher(view, self.options._replace(session=False), connections_max)

@@ -1,0 +1,26 @@
+"""The lock of a lane (client/lanes.py), for threads. aio/lane_lock.py is the same for tasks."""
+
+import threading
+from typing import Callable, TypeVar
+
+T = TypeVar("T")
+
+
+class LaneLock:
+    """Lets one call run at a time. It is reentrant, because a signal handler may make a call of its own."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+
+    def run(self, call: Callable[[], T], timeout_s: float) -> T | None:
+        """The result of `call`, which runs under the lock. None if the lock was not free within the timeout."""
+        try:
+            if not self._lock.acquire(timeout=min(max(timeout_s, 0.0), threading.TIMEOUT_MAX)):
+                return None
+            return call()
+        finally:
+            # After an exception out of a signal handler, only the lock knows whether this thread has acquired it.
+            try:  # `suppress` runs Python code first, which another handler could interrupt
+                self._lock.release()
+            except RuntimeError:
+                pass

@@ -1,0 +1,303 @@
+"""Watches of the blocking client. Each has a connection of its own, which the iterating thread reads. TCP holds back the member when it is slow.
+
+`Watch` is what users see. NativeWatch reads the native protocol; EtcdWatch (etcdclient/watch_blocking.py) reads etcd's streams. Both fill `_batches`.
+It imports little, because the command line waits for every import.
+"""
+
+from abc import ABC, abstractmethod
+from collections import deque
+from time import monotonic, sleep
+from typing import Any, Callable, Final, Iterator, Self
+
+from raftkv.client.connection_blocking import BlockingConnection, ConnectionLost
+from raftkv.client.debug_log import debug
+from raftkv.client.fork import after_fork
+from raftkv.client.options import Options
+from raftkv.client.pickling import refuse_pickle
+from raftkv.client.requests import check_number, draw
+from raftkv.client.retry import connection_lost_error, no_answer_error
+from raftkv.client.signal_safe_lock import SignalSafeLock
+from raftkv.client.threads.dispatcher import NativeDispatcher
+from raftkv.client.watch_state import (
+    FOR_EVER_S,
+    SILENCE_ATTEMPTS,
+    Event,
+    MemberSelector,
+    WatchBatch,
+    WatchState,
+    is_transient,
+)
+from raftkv.errors import ClientClosed, RaftKVError
+from raftkv.units import Revision
+
+POLL_S_MIN: Final = 0.001  # so that `poll(0)` gets what has arrived
+
+
+class Watch(ABC):
+    """A watch: `with kv.watch("k") as watch: for event in watch:`. For one thread; any thread may close it.
+
+    It ends when the program has dropped it, for example by `break` in `for event in kv.watch("k"):`.
+    """
+
+    __reduce__ = refuse_pickle
+    _now: Callable[[], float] = monotonic
+
+    def __init__(
+        self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None, on_closed: "Callable[[Any], None]"
+    ) -> None:
+        self._state = state
+        self._timeout_s = timeout_s
+        self._reconnect_timeout_s = FOR_EVER_S if reconnect_timeout_s is None else reconnect_timeout_s
+        self._on_closed = on_closed
+        self._batches: deque[WatchBatch] = deque()
+        self._events: deque[Event] = deque()
+        self._lock = SignalSafeLock()
+        self._lost_at = 0.0  # since when no member serves it; 0: one does
+        self._closed: RaftKVError | None = None
+        self._quietly = False
+
+    def __repr__(self) -> str:
+        return self._state.shown("Watch", is_closed=self._closed is not None)
+
+    @property
+    def next_revision(self) -> Revision:
+        """Everything before it has been received. A watch that starts there gets the rest."""
+        return self._state.next_revision
+
+    def __enter__(self) -> Self:
+        self.started()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        if self._closed is None:
+            self._release()
+
+    def started(self) -> None:
+        """Wait until a member serves the watch: all later changes will be received. Raises RaftKVError when no member does within the timeout."""
+        self._read_until(lambda: self._state.began, FOR_EVER_S)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Event:
+        if (event := self.poll(FOR_EVER_S)) is None:
+            raise StopIteration
+        return event
+
+    def poll(self, timeout: float) -> Event | None:
+        """The next event; None if there is none within `timeout` seconds, or the watch was closed. The watch goes on."""
+        if not self._events:
+            check_number(timeout)
+            ends_at = self._now() + timeout
+            while not self._events:
+                if (batch := self._next_batch(ends_at - self._now())) is None:
+                    return None
+                self._events.extend(batch.events)
+        return self._events.popleft()
+
+    def batches(self) -> Iterator[WatchBatch]:
+        """The events in batches: each holds all events of one revision."""
+        while (batch := self._next_batch(FOR_EVER_S)) is not None:
+            yield batch
+
+    def close(self) -> None:
+        """End the watch and its iteration, from any thread. A second call does nothing."""
+        self._end(ClientClosed("the watch was closed"), quietly=True)
+
+    def abandon(self, error: RaftKVError) -> None:
+        """End the watch with an error, because the client is closed."""
+        self._end(error, quietly=False)
+
+    def _next_batch(self, timeout_s: float) -> WatchBatch | None:
+        try:
+            self._read_until(lambda: bool(self._batches), timeout_s)
+        except ClientClosed:
+            if not (self._quietly and self._state.began):
+                raise
+        return self._batches.popleft() if self._batches else None
+
+    def _read_until(self, done: Callable[[], bool], timeout_s: float) -> None:
+        """Receive until `done`, from any member, or until the time is over. Raises the error that ended the watch."""
+        ends_at = self._now() + max(POLL_S_MIN, timeout_s)
+        if not self._state.began:
+            self._lost_at = self._lost_at or monotonic()
+        while not done():
+            if self._closed is not None:
+                raise self._closed
+            if (left_s := ends_at - self._now()) <= 0:
+                return
+            self._step(left_s)
+
+    def _end(self, error: RaftKVError, *, quietly: bool) -> None:
+        """End the watch. Only the first call counts. `quietly`: the iteration ends without an error."""
+        with self._lock:
+            if self._closed is None:
+                self._closed, self._quietly = error, quietly
+        self._release()
+        self._on_closed(self)
+
+    def _end_if_too_late(self, error: RaftKVError) -> bool:
+        """End the watch if no member has served it for longer than its timeout. `error` is the last failure."""
+        limit_s = self._reconnect_timeout_s if self._state.began else self._timeout_s
+        if monotonic() - self._lost_at <= limit_s:
+            return False
+        text = f"no member served the watch within {limit_s:.3g} s: {error.message}"
+        self._end(type(error)(text, details=error.details), quietly=False)
+        return True
+
+    @abstractmethod
+    def _step(self, timeout_s: float) -> None:
+        """Try to connect to one member, or wait for its next message."""
+
+    @abstractmethod
+    def _release(self) -> None:
+        """The watch has ended: wake the reading thread, if any, and close the connection."""
+
+
+class NativeWatch(Watch):
+    """A watch on a raftkv cluster. It reconnects by itself."""
+
+    def __init__(
+        self,
+        dispatcher: NativeDispatcher,
+        options: Options,
+        state: WatchState,
+        timeout_s: float,
+        reconnect_timeout_s: float | None,
+        on_closed: "Callable[[NativeWatch], None]",
+    ) -> None:
+        super().__init__(state, timeout_s, reconnect_timeout_s, on_closed)
+        self._dispatcher = dispatcher
+        self._options = options
+        self._selector = MemberSelector(dispatcher.cluster_view, draw)
+        self._connection: BlockingConnection | None = None
+        self._request_id = 0
+        self._pinged_at = 0.0  # 0: the member has sent something since
+        self._reading = False
+        after_fork.add(self)
+
+    def on_forked(self) -> None:
+        """In a child of os.fork: the socket belongs to the parent. The watch goes on with a connection of its own, from the revision it has reached."""
+        self._lock = SignalSafeLock()
+        self._reading = False
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def _release(self) -> None:
+        with self._lock:
+            connection = self._connection
+            if connection is not None:
+                if self._reading:
+                    connection.interrupt()
+                else:
+                    connection.close()
+                    self._connection = None
+
+    # The connection.
+
+    def _step(self, timeout_s: float) -> None:
+        with self._lock:
+            self._reading = True
+        try:
+            if self._connection is not None:
+                self._read(self._connection, timeout_s)
+            elif self._closed is None:
+                self._connect()
+        finally:
+            with self._lock:
+                self._reading = False
+                if self._closed is not None and self._connection is not None:
+                    self._connection.close()
+                    self._connection = None
+
+    def _connect(self) -> None:
+        """One attempt at one member."""
+        with self._dispatcher.lock:
+            address, pause_s = self._selector.choose(monotonic())
+        if pause_s:
+            sleep(pause_s)
+        options = self._options
+        wire = options.new_wire(None)
+        try:
+            connection = BlockingConnection.open(
+                address, wire, monotonic() + options.connect_timeout_s, tls=options.tls
+            )
+        except RaftKVError as error:
+            self._on_failed(address, error)
+            return
+        with self._lock:
+            self._connection, self._pinged_at = connection, 0.0
+        assert wire.handshake is not None, "an open connection is greeted"
+        try:
+            with self._dispatcher.lock:
+                self._dispatcher.cluster_view.on_handshake(address, wire.handshake)
+            self._request_id = connection.send(self._state.command(), 0, monotonic() + options.attempt_timeout_s)
+        except RaftKVError as error:
+            if error.code != "cluster_mismatch":
+                raise
+            self._lose(connection, error)
+        except OSError as error:
+            self._lose(connection, connection_lost_error(error))
+
+    def _read(self, connection: BlockingConnection, timeout_s: float) -> None:
+        every_s = self._options.attempt_timeout_s
+        try:
+            answers = connection.receive_all(monotonic() + min(every_s, timeout_s))
+        except TimeoutError:
+            self._ping_or_leave(connection, every_s)
+            return
+        except ConnectionLost as error:
+            self._lose(connection, error.reason)
+            return
+        except OSError as error:
+            self._lose(connection, connection_lost_error(error))
+            return
+        self._pinged_at = 0.0
+        for request_id, answer in answers:
+            if request_id != self._request_id:
+                continue  # the answer to a ping
+            try:
+                self._batches.extend(self._state.receive(answer))
+            except RaftKVError as error:
+                if not is_transient(error, self._options.login):
+                    self._end(error, quietly=False)
+                    return
+                self._lose(connection, error)
+                return
+            self._lost_at = 0.0
+            self._selector.on_served()
+        if connection.wire.broken is not None:
+            self._lose(connection, connection.wire.broken)
+
+    def _ping_or_leave(self, connection: BlockingConnection, every_s: float) -> None:
+        now = monotonic()
+        if self._pinged_at:
+            if now - self._pinged_at >= (SILENCE_ATTEMPTS - 1) * every_s:
+                self._lose(connection, no_answer_error(False))
+        elif now - connection.received_at >= every_s:
+            self._pinged_at = now
+            try:
+                connection.ping(now + every_s)
+            except OSError as error:
+                self._lose(connection, connection_lost_error(error))
+
+    def _lose(self, connection: BlockingConnection, error: RaftKVError) -> None:
+        with self._lock:
+            self._connection = None
+        connection.close()
+        if self._closed is None:
+            debug("%s: connection lost with a watch at revision %d: %s", connection.address, self.next_revision, error)
+        self._on_failed(connection.address, error)
+
+    def _on_failed(self, address: str, error: RaftKVError) -> None:
+        now = monotonic()
+        self._lost_at = self._lost_at or now
+        with self._dispatcher.lock:
+            fatal = self._selector.on_failed(address, now, error)
+        if fatal is not None:
+            self._end(fatal, quietly=False)
+        self._end_if_too_late(error)

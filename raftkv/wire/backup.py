@@ -1,0 +1,13 @@
+"""The end of a backup file, which the client writes behind the store's file (store/backup.py has the whole format)."""
+
+import struct
+from typing import Final
+
+MAGIC: Final = b"RKVBAK01"
+TRAILER: Final = struct.Struct(">8sQ32s")
+TRAILER_BYTES: Final = TRAILER.size
+
+
+def trailer(size_bytes: int, sha256: bytes) -> bytes:
+    """The trailer for a store's file of this size and hash."""
+    return TRAILER.pack(MAGIC, size_bytes, sha256)

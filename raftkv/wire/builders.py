@@ -1,0 +1,294 @@
+"""Makes the commands of commands.py, users.py and protocol.py from named arguments, so that callers know no positions.
+
+Nothing is converted or checked here: validate.py refuses an invalid command. Writes have no session, so their sequence
+is 0. A command without items, such as [STATUS], needs no builder. The hot path writes its lists itself.
+"""
+
+from typing import Any, Mapping, Sequence
+
+from raftkv.units import Milliseconds, NodeId, Revision, Term
+from raftkv.wire.commands import (
+    ALARM,
+    CHECKPOINT_LEASES,
+    COMPACT,
+    COMPARE_CREATE,
+    CREATE_CLUSTER,
+    DELETE_RANGE,
+    DOWNGRADE,
+    EQUAL,
+    EXPIRE_LEASES,
+    EXPIRE_SESSIONS,
+    FORGET_MEMBER,
+    GET,
+    LEASE_GRANT,
+    PUBLISH_MEMBER,
+    PUT,
+    RANGE,
+    RECORD_MEMBER,
+    SERIALIZABLE,
+    SET_ALARM,
+    SORT_KEY,
+    SORT_NONE,
+    TXN,
+    UNCOUNTED,
+    Command,
+)
+from raftkv.wire.pools import POOL_TICK
+from raftkv.wire.protocol import (
+    AUTHENTICATE,
+    BACKUP_READ,
+    CHANGE_MEMBERS,
+    HELLO,
+    KEEP_ALIVE,
+    MOVE_LEADER,
+    REPORT,
+    WAIT,
+    WATCH_CREATE,
+)
+from raftkv.wire.users import (
+    AUTH_DISABLE,
+    AUTH_ENABLE,
+    AUTH_LIST,
+    AUTH_STATUS,
+    ISSUE_TOKEN,
+    LIST_ROLES,
+    LIST_USERS,
+    ROLE_ADD,
+    ROLE_DELETE,
+    ROLE_GET,
+    ROLE_GRANT_PERMISSION,
+    ROLE_REVOKE_PERMISSION,
+    USER_ADD,
+    USER_CHANGE_PASSWORD,
+    USER_DELETE,
+    USER_GET,
+    USER_GRANT_ROLE,
+    USER_REVOKE_ROLE,
+)
+from raftkv.wire.watching import UNTIL_EXISTS
+
+# Keys and leases.
+
+
+def get(key: bytes, *, serializable: bool = False) -> Command:
+    return [GET, SERIALIZABLE if serializable else 0, key]
+
+
+def range_(
+    key: bytes,
+    range_end: bytes = b"",
+    *,
+    limit: int = 0,
+    revision: Revision = 0,
+    sort_order: int = SORT_NONE,
+    sort_target: int = SORT_KEY,
+    max_create: Revision = 0,
+    counted: bool = True,
+) -> Command:
+    """Read one key, or [key, range_end). `counted` False: the keys behind `limit` are not counted, which is faster."""
+    flags = 0 if counted else UNCOUNTED
+    return [RANGE, flags, key, range_end, limit, revision, sort_order, sort_target, 0, 0, 0, max_create]
+
+
+def put(key: bytes, value: bytes, *, lease: int = 0) -> Command:
+    return [PUT, 0, key, value, lease, 0]
+
+
+def delete(key: bytes) -> Command:
+    return [DELETE_RANGE, 0, key, b"", 0]
+
+
+def txn(compares: Sequence[list[Any]], success: Sequence[Command], failure: Sequence[Command] = ()) -> Command:
+    return [TXN, 0, list(compares), list(success), list(failure)]
+
+
+def created_at(key: bytes, revision: Revision) -> list[Any]:
+    """A compare for `txn`: the key was created at this revision. With 0, the key does not exist."""
+    return [EQUAL, COMPARE_CREATE, key, revision, b""]
+
+
+def compact(revision: Revision) -> Command:
+    return [COMPACT, 0, revision]
+
+
+def lease_grant(ttl_ms: Milliseconds) -> Command:
+    """The cluster draws the id."""
+    return [LEASE_GRANT, 0, 0, ttl_ms]
+
+
+def keep_alive(lease_ids: list[int]) -> Command:
+    return [KEEP_ALIVE, lease_ids]
+
+
+def watch(key: bytes, range_end: bytes, *, start_revision: Revision = 0, flags: int = 0) -> Command:
+    """`start_revision` 0: from now on. The `flags` are in watching.py."""
+    return [WATCH_CREATE, key, range_end, start_revision, flags]
+
+
+def wait_until_all_exist(keys: list[bytes]) -> Command:
+    return [WAIT, UNTIL_EXISTS, True, keys, 0]
+
+
+# Connections and administration.
+
+
+def hello(options: Mapping[str, Any]) -> Command:
+    """`options`: from `hello_options` (protocol.py)."""
+    return [HELLO, options]
+
+
+def authenticate(user: str, password: str) -> Command:
+    return [AUTHENTICATE, user, password]
+
+
+def change_members(change: Mapping[str, Any]) -> Command:
+    """The table in protocol.py has the keys of `change`."""
+    return [CHANGE_MEMBERS, change]
+
+
+def new_member(
+    name: str, peer_address: str, *, learner: bool | None = None, incarnation: int | None = None
+) -> list[Any]:
+    """An item of `add` in the mapping of `change_members`."""
+    return [name, peer_address, learner, incarnation]
+
+
+def move_leader(target: str) -> Command:
+    """`target`: the name or the id of a member."""
+    return [MOVE_LEADER, target]
+
+
+def backup_read(backup_id: int, offset: int, size_bytes: int) -> Command:
+    return [BACKUP_READ, backup_id, offset, size_bytes]
+
+
+def alarm(member_id: int, kind: int, *, is_on: bool) -> Command:
+    """Raise or clear an operator's alarm. The kinds are in alarms.py."""
+    return [ALARM, 0, member_id, kind, is_on]
+
+
+def downgrade(version: str) -> Command:
+    """An empty `version` takes the announcement back."""
+    return [DOWNGRADE, 0, version]
+
+
+# Users and roles.
+
+
+def auth_enable() -> Command:
+    return [AUTH_ENABLE, 0]
+
+
+def auth_disable() -> Command:
+    return [AUTH_DISABLE, 0]
+
+
+def auth_status() -> Command:
+    return [AUTH_STATUS, 0]
+
+
+def user_add(user: str, password_hash: str, *, no_password: bool) -> Command:
+    return [USER_ADD, 0, user, password_hash, no_password]
+
+
+def user_get(user: str) -> Command:
+    return [USER_GET, 0, user]
+
+
+def user_list() -> Command:
+    return [AUTH_LIST, 0, LIST_USERS]
+
+
+def user_delete(user: str) -> Command:
+    return [USER_DELETE, 0, user]
+
+
+def user_change_password(user: str, password_hash: str) -> Command:
+    return [USER_CHANGE_PASSWORD, 0, user, password_hash]
+
+
+def user_grant_role(user: str, role: str) -> Command:
+    return [USER_GRANT_ROLE, 0, user, role]
+
+
+def user_revoke_role(user: str, role: str) -> Command:
+    return [USER_REVOKE_ROLE, 0, user, role]
+
+
+def role_add(role: str) -> Command:
+    return [ROLE_ADD, 0, role]
+
+
+def role_get(role: str) -> Command:
+    return [ROLE_GET, 0, role]
+
+
+def role_list() -> Command:
+    return [AUTH_LIST, 0, LIST_ROLES]
+
+
+def role_delete(role: str) -> Command:
+    return [ROLE_DELETE, 0, role]
+
+
+def role_grant_permission(role: str, kind: int | None, key: bytes, range_end: bytes) -> Command:
+    return [ROLE_GRANT_PERMISSION, 0, role, kind, key, range_end]
+
+
+def role_revoke_permission(role: str, key: bytes, range_end: bytes) -> Command:
+    return [ROLE_REVOKE_PERMISSION, 0, role, key, range_end]
+
+
+# Commands that only members send.
+
+
+def create_cluster(
+    cluster_id: int, cluster_name: str, members: list[list[Any]], settings: Mapping[str, int]
+) -> Command:
+    """`members`: node id, name and peer address of each. `settings`: from `Settings.to_items`."""
+    return [CREATE_CLUSTER, 0, cluster_id, cluster_name, members, settings]
+
+
+def publish_member(
+    node_id: NodeId, name: str, incarnation: int, client_address: str, peer_address: str, version: str, priority: int
+) -> Command:
+    return [PUBLISH_MEMBER, 0, node_id, name, incarnation, client_address, peer_address, version, priority]
+
+
+def record_member(node_id: NodeId, name: str, peer_address: str, wants_vote: bool) -> Command:
+    return [RECORD_MEMBER, 0, node_id, name, peer_address, wants_vote]
+
+
+def forget_member(node_id: NodeId) -> Command:
+    return [FORGET_MEMBER, 0, node_id]
+
+
+def set_alarm(node_id: NodeId, *, is_on: bool) -> Command:
+    """Say whether the store of that member is over its quota."""
+    return [SET_ALARM, 0, node_id, is_on]
+
+
+def expire_sessions() -> Command:
+    return [EXPIRE_SESSIONS, 0]
+
+
+def expire_leases(term: Term, lease_ids: list[int]) -> Command:
+    return [EXPIRE_LEASES, 0, term, lease_ids]
+
+
+def checkpoint_leases(term: Term, rows: list[list[int]]) -> Command:
+    """`rows`: the id of each lease, and its remaining time in milliseconds."""
+    return [CHECKPOINT_LEASES, 0, term, rows]
+
+
+def pool_tick() -> Command:
+    return [POOL_TICK, 0]
+
+
+def issue_token(user: str | None, auth_revision: int, token_digest: bytes) -> Command:
+    return [ISSUE_TOKEN, 0, user, auth_revision, token_digest]
+
+
+def report(*question: Any) -> Command:
+    """Ask another member about itself."""
+    return [REPORT, *question]

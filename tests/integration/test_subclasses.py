@@ -1,0 +1,78 @@
+"""A program's subclass of either client works with every engine: as it is, with its own `__init__`, and pickled."""
+
+import inspect
+import pickle
+
+import pytest
+
+import raftkv
+from raftkv.testing import raftkv_cluster  # noqa: F401
+
+pytestmark = pytest.mark.integration
+
+
+class Plain(raftkv.Client):
+    pass
+
+
+class AsyncPlain(raftkv.AsyncClient):
+    pass
+
+
+class OwnInit:
+    """Its arguments are not those of a client."""
+
+    def __init__(self, team, settings):
+        super().__init__(settings["cluster"], timeout=20)
+        self.team = team
+
+
+class Own(OwnInit, raftkv.Client):
+    pass
+
+
+class AsyncOwn(OwnInit, raftkv.AsyncClient):
+    pass
+
+
+async def done(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+@pytest.mark.parametrize("is_pickled", [False, True], ids=["made", "pickled"])
+@pytest.mark.parametrize("cls", [Plain, AsyncPlain, Own, AsyncOwn])
+@pytest.mark.parametrize(
+    ("scheme", "engine"), [("", "Native"), ("etcd://", "Etcd"), ("", "Memory"), ("etcd://", "Memory")]
+)
+async def test_a_subclass_uses_the_engine_of_its_endpoints(request, healthy, scheme, engine, cls, is_pickled):
+    key, endpoints = request.node.name, scheme + healthy.endpoints
+    with raftkv.Client(healthy.endpoints, timeout=20) as real:
+        real.put(key, "precious")
+        if engine == "Memory":
+            request.getfixturevalue("raftkv_cluster")
+        kv = cls("ml", {"cluster": endpoints}) if issubclass(cls, OwnInit) else cls(endpoints, timeout=20)
+        if is_pickled:
+            original, kv = kv, pickle.loads(pickle.dumps(kv))
+            await done(original.close())
+        try:
+            assert type(kv) is cls
+            assert getattr(kv, "team", None) == ("ml" if issubclass(cls, OwnInit) else None)
+            assert engine in type(kv._engine).__name__
+
+            lock = kv.lock(f"{key}/lock")
+            await done(lock.acquire(20))
+            written = await done(lock.guard().put(key, "changed"))
+            await done(lock.release())
+            watch = kv.watch(key, start_revision=written.revision)
+            assert (await done(watch.poll(20))).value == b"changed"
+
+            async def put_in_background(other):
+                await other.put(f"{key}/in/1", "started")
+                return type(other._engine).__name__
+
+            started = kv.start(put_in_background)
+            assert engine in (await started if inspect.isawaitable(started) else started.result(20))
+            assert [pair.value for pair in await done(kv.take(f"{key}/in/"))] == [b"started"]
+        finally:
+            await done(kv.close())
+        assert real.get(key) == (b"precious" if engine == "Memory" else b"changed")

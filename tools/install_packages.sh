@@ -1,0 +1,81 @@
+#!/bin/sh
+# Installs the system packages that a group of tests needs, if they are missing: tools/install_packages.sh GROUP...
+#
+# That takes root on Debian or Ubuntu. Otherwise it prints the command for it, and the tests that need the packages skip.
+# Only the group `venv` is required, and so fails. PYTHON names the interpreter.
+set -eu
+cd "$(dirname "$0")/.."
+
+LOCK_SECONDS_MAX=600
+PYTHON="${PYTHON:-python3}"
+
+has() {
+    for program; do command -v "$program" >/dev/null || return 1; done
+}
+
+exists() {
+    test -e "$1"  # the first match of a pattern, or the pattern itself
+}
+
+# Another apt-get may be running, such as the system's own updates. `update` cannot wait for its lock, so all is retried.
+apt_get() {
+    deadline=$(($(date +%s) + LOCK_SECONDS_MAX))
+    until output=$(LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get -qq "$@" 2>&1); do
+        case "$output" in
+            *"Could not get lock"* | *"Unable to lock"*) test "$(date +%s)" -lt "$deadline" && sleep 2 && continue ;;
+        esac
+        echo "$output" >&2
+        return 1
+    done
+}
+
+can_install() {
+    test "$(id -u)" = 0 && has apt-get && apt_get update
+}
+
+# install WHO_NEEDS_THEM PACKAGE...
+install() {
+    needed_by=$1
+    shift
+    can_install && apt_get install -y "$@" && return
+    echo "$needed_by need packages that could not be installed; on Debian and Ubuntu: apt install $*" >&2
+    return 1
+}
+
+# Only the program, because the package would start a Prometheus.
+unpack_promtool() {
+    folder=$(mktemp -d)
+    (cd "$folder" && can_install && apt_get download prometheus &&
+        dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x ./usr/bin/promtool) && mv "$folder/usr/bin/promtool" .venv/bin/ ||
+        echo "the tests of the alert rules need promtool, which could not be installed" >&2
+    rm -rf "$folder"
+}
+
+# For tests that name their packages themselves. RUNLEVEL keeps a package from starting its service.
+if test "${1:-}" = --only; then
+    shift
+    export RUNLEVEL=1
+    install "these tests" --no-install-recommends "$@"
+    exit
+fi
+
+for group; do
+    case "$group" in
+        venv)  # Debian and Ubuntu split it off Python
+            "$PYTHON" -c 'import venv, ensurepip' 2>/dev/null || install "virtual environments" python3 python3-venv ;;
+        network)  # namespaces, bad links, bad disks and bad clocks
+            { has ip nft strace iptables && exists /usr/lib/*/faketime/libfaketime.so.1; } ||
+                install "the tests with faults" iproute2 nftables strace iptables libfaketime || true ;;
+        browser)
+            has chromium || install "the tests of the console" chromium || true ;;
+        promtool)
+            has promtool || exists .venv/bin/promtool || unpack_promtool ;;
+        postgresql)
+            exists /usr/lib/postgresql/*/bin/postgres || install "the tests with Patroni" postgresql || true ;;
+        systemd)
+            has systemd-nspawn debootstrap || install "the runbooks" systemd-container debootstrap || true ;;
+        *)
+            echo "usage: $0 venv|network|browser|promtool|postgresql|systemd ..., or $0 --only PACKAGE..." >&2
+            exit 2 ;;
+    esac
+done
