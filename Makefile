@@ -212,7 +212,7 @@ test-other:
 compiled: $(COMPILED)/.installed
 
 check-compiled: compiled
-	@cd / && $(CURDIR)/$(BIN)/python -c "from raftkv.daemon.build import BUILD; print('tests of the build:', BUILD)"
+	@cd / && $(CURDIR)/$(BIN)/python -c "from raftkv.server.member.build import BUILD; print('tests of the build:', BUILD)"
 	$(ON_COMPILED) -n 2 -m "not integration and not long" -k "not failed_once and not hashes" \
 		tests/sim/test_fixed_seeds.py tests/unit/replica/test_digests.py tests/properties/test_plain_puts.py \
 		tests/compatibility

@@ -25,14 +25,14 @@ from processes import Cluster, Member
 from raftkv_cluster import RaftkvKind
 
 import raftkv
-from raftkv.daemon import member
-from raftkv.daemon.storage import journal
-from raftkv.store import lmdb_keyspace
+from raftkv.server.member import member
+from raftkv.server.storage import journal
+from raftkv.server.store.keyspace import lmdb_keyspace
 
 WARM_UP = 400  # the log is written in the event loop after 128 quick syncs
 REQUESTS = 300
 PAUSE_S = 0.002  # so that the acknowledgement of the slower follower belongs to its own put
-REQUEST_ARRIVES = ("daemon/api/native.py", "data_received")
+REQUEST_ARRIVES = ("server/protocols/native/connection.py", "data_received")
 TICK = "_tick"
 TICK_MS = 500  # seldom, so that most requests see none
 PACKAGE = os.path.dirname(raftkv.__file__) + os.sep

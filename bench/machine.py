@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from raftkv.daemon.build import BUILD, is_optimized_python
+from raftkv.server.member.build import BUILD, is_optimized_python
 
 
 def machine() -> dict[str, Any]:
@@ -36,7 +36,9 @@ def machine() -> dict[str, Any]:
 
 def use_optimized_python() -> None:
     """Start this program again with an optimized interpreter of the same version, if only this one is not optimized."""
-    check = "import sys; from raftkv.daemon.build import is_optimized_python; sys.exit(not is_optimized_python())"
+    check = (
+        "import sys; from raftkv.server.member.build import is_optimized_python; sys.exit(not is_optimized_python())"
+    )
     # The standard library is that of the other interpreter.
     paths = os.pathsep.join(path for path in sys.path if not path.startswith(sys.base_prefix))
     environment = {**os.environ, "PYTHONPATH": paths}

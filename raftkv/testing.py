@@ -3,7 +3,7 @@
 It has to be named in conftest.py. If it came with the package, pytest would compile all of raftkv with rewritten assertions, in every project that has it.
 
 All clients that a test opens are on it, whatever their endpoints. The data and their rules are those of a member
-(raftkv.store), without replication, users and members.
+(raftkv.server.store), without replication, users and members.
 
 Time is virtual. It passes only while a client waits, and then about a hundred times as fast: in steps of a millisecond for
 each turn of the event loop, or SPEED times as fast as the clock for threads. So a test with asyncio takes the same course
@@ -29,16 +29,16 @@ from raftkv.client.signal_safe_lock import SignalSafeLock
 from raftkv.client.threads.engine import BaseEngine
 from raftkv.client.threads.watch import Watch
 from raftkv.client.watch_state import WatchState
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError, Unreachable, Unsupported
-from raftkv.limits import MIB, Limits
-from raftkv.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.recipes import engine_choice
 from raftkv.recipes.clients import AsyncClient
 from raftkv.recipes.threads_client import Client
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
-from raftkv.store.watch.delivery import WatchHub
-from raftkv.store.watch.watcher import Batch
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.server.store.watch.watcher import Batch
 from raftkv.wire.commands import (
     CLIENT_WRITES,
     LEASE_GRANT,

@@ -12,7 +12,7 @@ from os.path import basename, dirname
 from random import Random
 from typing import Callable, Sequence, TypeAlias
 
-from raftkv.wal.disk import File
+from raftkv.server.wal.disk import File
 
 Fault: TypeAlias = Callable[[str, str], None]
 """Called with the name of the operation and the path before each one; what it raises, the operation raises."""

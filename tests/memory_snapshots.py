@@ -3,10 +3,10 @@
 import zlib
 from collections.abc import Callable
 
-from raftkv.raft.messages import SnapshotMeta
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.meta import load_cluster, load_state
-from raftkv.store.snapshot import SnapshotFile, verify_bytes, verify_index
+from raftkv.server.raft.messages import SnapshotMeta
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.meta import load_cluster, load_state
+from raftkv.server.store.snapshot import SnapshotFile, verify_bytes, verify_index
 from raftkv.wire.settings import Settings
 
 

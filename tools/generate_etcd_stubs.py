@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parent.parent
-FOLDER = PROJECT / "raftkv/etcdpb"
+FOLDER = PROJECT / "raftkv/wire/etcd"
 
 
 def module_of(proto: str) -> str:
@@ -26,7 +26,7 @@ def python_source(file: object, serialized: bytes) -> str:
     for dependency in sorted(file.dependency):
         package, _, name = module_of(dependency).rpartition(".")
         lines.append(f"from {package} import {name}  # noqa: F401  (registers what this file imports)")
-    lines += ["from raftkv.etcdpb import pool", "", f"DESCRIPTOR = pool.add({serialized!r})", ""]
+    lines += ["from raftkv.wire.etcd import pool", "", f"DESCRIPTOR = pool.add({serialized!r})", ""]
     for enum in file.enum_type:
         lines.append(f'{enum.name} = pool.enum("{file.package}.{enum.name}")')
         lines += [f"{value.name} = {value.number}" for value in enum.value]

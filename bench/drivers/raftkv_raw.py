@@ -6,7 +6,7 @@ No session, no redirection, no retries: the first endpoint must be the leader.
 import asyncio
 from typing import Any, Sequence, cast
 
-from raftkv.limits import DEFAULT_LIMITS
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.wire import commands, protocol
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Callable
 
 from raftkv.errors import RaftKVError
-from raftkv.store.backup import PART_SUFFIX, BackupInfo, delete_abandoned, inspect
+from raftkv.server.store.backup import PART_SUFFIX, BackupInfo, delete_abandoned, inspect
 
 FILE_NAME = "raftkv-%Y-%m-%dT%H%M%SZ.rkv"
 """When the backup was begun, in UTC."""

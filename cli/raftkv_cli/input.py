@@ -1,13 +1,13 @@
 """What the command line reads: files and standard input, as bytes or as text.
 
-Text is read as editors save it (raftkv/input_text.py). Everything has a maximum size, which only protects this process; the
+Text is read as editors save it (raftkv/common/input_text.py). Everything has a maximum size, which only protects this process; the
 cluster checks the exact one.
 """
 
 import sys
 from typing import IO
 
-from raftkv.input_text import decode_text
+from raftkv.common.input_text import decode_text
 from raftkv_cli.exit_codes import Failed
 
 BYTES_MAX = 64 * 1024 * 1024

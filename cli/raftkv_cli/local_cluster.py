@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Callable, NamedTuple, Sequence
 
 from raftkv.client.endpoints import split_address
-from raftkv.transport.addresses import LISTENING_SOCKET
+from raftkv.server.transport.addresses import LISTENING_SOCKET
 from raftkv_cli import parent_death
 from raftkv_cli.probe import probe
 from raftkv_cli.spec import Failed

@@ -1,7 +1,7 @@
 """Everything that the command line prints.
 
 `write_bytes` prints data unchanged, for scripts. All other functions print text for people or JSON, with escapes for what
-is not printable (raftkv/printable.py). Tables do not use rich, because importing it takes longer than the request.
+is not printable (raftkv/common/printable.py). Tables do not use rich, because importing it takes longer than the request.
 """
 
 import errno
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any, Iterable, Iterator, Sequence
 
 from raftkv.client.results import KeyValue
-from raftkv.printable import json_line, printable
+from raftkv.common.printable import json_line, printable
 
 CELL_CHARACTERS_MAX = 80  # on a terminal: enough for a SHA-256 and for most error messages
 COLUMN_WIDTH_MIN = 8  # a column is not made narrower, whatever the terminal

@@ -8,9 +8,9 @@ is tried last for a while, longer each time, but never dropped. retry.py decides
 from typing import Any, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.debug_log import debug
+from raftkv.common.input_text import without_login
+from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import ClusterMismatch, ConfigError, RaftKVError
-from raftkv.input_text import without_login
-from raftkv.units import NO_NODE, NodeId
 
 DEFAULT_PORT: Final = 2379
 

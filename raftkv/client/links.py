@@ -13,8 +13,8 @@ from raftkv.client.debug_log import debug
 from raftkv.client.options import Options
 from raftkv.client.protocol import ClientProtocol
 from raftkv.client.requests import draw
+from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import RaftKVError
-from raftkv.units import NO_NODE, NodeId
 from raftkv.wire.commands import Answer
 
 

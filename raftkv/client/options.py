@@ -8,8 +8,8 @@ from raftkv.client.protocol import ClientProtocol
 from raftkv.client.retry import default_attempt_timeout_s
 from raftkv.client.session import ClientSession
 from raftkv.client.tls import Tls, TlsConnector, connector
+from raftkv.common.input_text import clean_value
 from raftkv.errors import ConfigError
-from raftkv.input_text import clean_value
 
 
 class DefaultTimeout(float):

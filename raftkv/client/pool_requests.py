@@ -2,7 +2,7 @@
 
 from typing import Any, Mapping
 
-from raftkv.units import Revision
+from raftkv.common.units import Revision
 from raftkv.wire.commands import Command
 from raftkv.wire.pools import (
     CREATE,

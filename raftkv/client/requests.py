@@ -9,8 +9,8 @@ from os import urandom
 from typing import Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.results import KeyValue, RangeResult, range_result
+from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LeaseTtlTooLarge
-from raftkv.units import Revision
 from raftkv.wire.commands import (
     APPEND,
     COMPACT,

@@ -7,8 +7,8 @@ in the order of the wire (wire/commands.py), so `KeyValue(*items)` decodes it.
 import sys
 from typing import Any, Callable, Final, NamedTuple, TypeAlias
 
+from raftkv.common.units import NodeId, Revision
 from raftkv.errors import LeaseNotFound, ProtocolError
-from raftkv.units import NodeId, Revision
 from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN, Answer, KeyValueItems
 
 

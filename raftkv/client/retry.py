@@ -16,6 +16,7 @@ from raftkv.client.debug_log import debug
 from raftkv.client.endpoints import ClusterView, hint_of
 from raftkv.client.session import ClientSession
 from raftkv.client.tracing import RetryListener
+from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import (
     ClusterMismatch,
     Compacted,
@@ -31,7 +32,6 @@ from raftkv.errors import (
     RaftKVError,
     Unreachable,
 )
-from raftkv.units import NO_NODE, NodeId
 
 # Kinds of calls.
 READ: Final = 0

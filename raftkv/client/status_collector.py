@@ -7,8 +7,8 @@ answered at two addresses has one row.
 from typing import Any, Final, Mapping
 
 from raftkv.client.endpoints import ClusterView
+from raftkv.common.units import NO_NODE
 from raftkv.errors import RaftKVError
-from raftkv.units import NO_NODE
 
 UNREACHABLE: Final = "unreachable"
 

@@ -10,7 +10,7 @@ from typing import Any, Callable, Final, Generic, TypeAlias, TypeVar
 
 from raftkv.client import requests
 from raftkv.client.requests import Bytes, LeaseId, SortBy, as_bytes
-from raftkv.units import Revision
+from raftkv.common.units import Revision
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_LEASE,

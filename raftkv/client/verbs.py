@@ -58,8 +58,8 @@ from raftkv.client.results import (
     wait_result,
 )
 from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
+from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
-from raftkv.units import Revision
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GET,

@@ -10,8 +10,8 @@ from raftkv.client.endpoints import ClusterView, hint_of
 from raftkv.client.protocol import failure_of
 from raftkv.client.results import KeyValue
 from raftkv.client.retry import BACKOFF_S_MAX, BACKOFF_S_MIN, REFUSED_LOGINS, ROUND_BACKOFF_S_MAX, STALE_LOGINS
+from raftkv.common.units import NO_NODE, Revision
 from raftkv.errors import ClusterMismatch, InvalidRequest, ProtocolError, RaftKVError, WatchCompacted
-from raftkv.units import NO_NODE, Revision
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.protocol import WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY

@@ -1,6 +1,6 @@
 """Errors of users, roles and logins. Import them from raftkv.errors.
 
-The codes correspond to etcd's error texts; raftkv/etcd/statuses.py lists both. All of these errors mean that nothing
+The codes correspond to etcd's error texts; raftkv/wire/etcd/statuses.py lists both. All of these errors mean that nothing
 changed.
 """
 

@@ -5,10 +5,10 @@ from typing import Any
 
 from raftkv.etcdclient.messages import kv_items
 from raftkv.etcdclient.retry import UNAVAILABLE, classify
-from raftkv.etcdpb import kv_pb2
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.etcdpb.pool import POOL, message
 from raftkv.wire.commands import FAILED, OK, Answer, Command
+from raftkv.wire.etcd import kv_pb2
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.pool import POOL, message
 from raftkv.wire.protocol import WATCH_CREATE, WATCH_EVENTS
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV
 

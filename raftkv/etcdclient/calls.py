@@ -21,7 +21,6 @@ from raftkv.etcdclient.messages import kv_items, range_items, range_request, rea
 from raftkv.etcdclient.retry import Uncertain
 from raftkv.etcdclient.rpcs import Program, Rpc, Steps
 from raftkv.etcdclient.writes import is_write_of_keys, write
-from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import (
     COMPACT,
     GET,
@@ -37,6 +36,7 @@ from raftkv.wire.commands import (
     WITH_KEYS,
     Command,
 )
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.pools import POOL_READS, POOL_WRITES
 from raftkv.wire.protocol import (
     BACKUP_OPEN,

@@ -26,8 +26,8 @@ from raftkv.etcdclient.rpcs import Program, Rpc
 from raftkv.etcdclient.url import EtcdTarget, without_scheme
 from raftkv.etcdclient.wait_emulation import WaitEmulation
 from raftkv.etcdclient.writes import contended_key, is_write_of_keys, no_session_error, open_session, turn_timeout_error
-from raftkv.etcdpb import rpc_pb2
 from raftkv.wire.commands import Answer, Command
+from raftkv.wire.etcd import rpc_pb2
 from raftkv.wire.protocol import DEFRAGMENT, WAIT
 
 CLOSE_S_MAX: Final = 1.0

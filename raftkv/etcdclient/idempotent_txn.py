@@ -6,6 +6,7 @@ so that one call tells whether the user's conditions or ours failed.
 
 from typing import Any, Final, NamedTuple, Sequence
 
+from raftkv.common.units import Revision
 from raftkv.errors import (
     AnswerDropped,
     Compacted,
@@ -20,8 +21,6 @@ from raftkv.etcdclient.idempotency import IDEMPOTENCY_PREFIX, EtcdSession, Idemp
 from raftkv.etcdclient.messages import branch_items, equals, kv_items, operation, read, writes
 from raftkv.etcdclient.retry import Uncertain
 from raftkv.etcdclient.rpcs import Rpc, Steps
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.units import Revision
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_MOD,
@@ -33,6 +32,7 @@ from raftkv.wire.commands import (
     Command,
     KeyValueItems,
 )
+from raftkv.wire.etcd import rpc_pb2 as rpc
 
 PART = 64  # operations of an inner transaction count for the outer one, too
 OPERATIONS_MAX: Final = 128  # in a transaction: etcd's default

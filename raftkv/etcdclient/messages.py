@@ -1,10 +1,9 @@
-"""Commands as messages of etcd, and its messages as items of answers. raftkv.etcd does the opposite, for the server."""
+"""Commands as messages of etcd, and its messages as items of answers. raftkv.server.protocols.etcd.translate does the opposite, for the server."""
 
 from typing import Any, Final, Sequence
 
 from raftkv.etcdclient import rpcs
 from raftkv.etcdclient.rpcs import Rpc
-from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_LEASE,
@@ -25,6 +24,7 @@ from raftkv.wire.commands import (
     Command,
     KeyValueItems,
 )
+from raftkv.wire.etcd import rpc_pb2 as rpc
 
 _OPERANDS: Final = {
     COMPARE_VERSION: "version",

@@ -17,8 +17,8 @@ from raftkv.client.watch_state import is_transient
 from raftkv.errors import OutcomeUnknown, RaftKVError, Unreachable, from_code
 from raftkv.etcdclient.endpoints import NO_LOGIN, EndpointRotation
 from raftkv.etcdclient.rpcs import AUTHENTICATE, LOG_IN, Pause, Program, Rpc
-from raftkv.etcdpb import rpc_pb2
 from raftkv.wire.commands import Answer
+from raftkv.wire.etcd import rpc_pb2
 
 CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE = 1, 2, 4, 13, 14
 UNIMPLEMENTED: Final = 12

@@ -4,8 +4,8 @@ from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.endpoints import parse_endpoints, split_endpoints
 from raftkv.client.tls import Tls, check_files
+from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError
-from raftkv.input_text import without_login
 
 PLAIN, ENCRYPTED = "etcd", "etcds"
 _SCHEMES: Final = (PLAIN, ENCRYPTED)

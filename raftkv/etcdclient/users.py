@@ -3,9 +3,9 @@
 from typing import Any, Callable, Final
 
 from raftkv.etcdclient.rpcs import AUTH, Program, Rpc
-from raftkv.etcdpb import auth_pb2
-from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import OK, Command
+from raftkv.wire.etcd import auth_pb2
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.users import (
     AUTH_DISABLE,
     AUTH_ENABLE,

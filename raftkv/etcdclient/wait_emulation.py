@@ -5,14 +5,14 @@ The condition is checked after every revision that changed one of the keys, for 
 
 from typing import Any
 
+from raftkv.common.units import Revision
 from raftkv.errors import Compacted
 from raftkv.etcdclient.answers import watch_request
 from raftkv.etcdclient.messages import kv_items, read
 from raftkv.etcdclient.rpcs import Program
-from raftkv.etcdpb import kv_pb2
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.units import Revision
 from raftkv.wire.commands import OK, Answer, Command, KeyValueItems
+from raftkv.wire.etcd import kv_pb2
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.protocol import WATCH_CREATE
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_EXISTS
 

@@ -6,6 +6,7 @@ INCREMENT and APPEND read the value, compute the new one, and write it if the ke
 import re
 from typing import Callable, Final, Sequence
 
+from raftkv.common.units import Revision
 from raftkv.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -27,8 +28,6 @@ from raftkv.etcdclient.idempotency import (
 from raftkv.etcdclient.idempotent_txn import OPERATIONS_MAX, Applied, Request, SessionGone, attempt, finish_abandoned
 from raftkv.etcdclient.messages import compare, kv_items, read, writes
 from raftkv.etcdclient.rpcs import Pause, Program, Rpc, Steps
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.units import Revision
 from raftkv.wire.commands import (
     APPEND,
     DELETE_RANGE,
@@ -40,6 +39,7 @@ from raftkv.wire.commands import (
     Command,
     KeyValueItems,
 )
+from raftkv.wire.etcd import rpc_pb2 as rpc
 
 RACES_WITHOUT_PAUSE: Final = 3  # after so many lost races there is a pause before each attempt
 PAUSE_S_MAX: Final = 0.1

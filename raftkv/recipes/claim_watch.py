@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Coroutine, Final, Mapping
 
 from raftkv.client.requests import Until
 from raftkv.client.txn import CreateRevision
+from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
 from raftkv.recipes.client_protocol import LeaseHandle, is_blocking, new_event, run, start
 from raftkv.recipes.waiting import Deadline, wait_keys
-from raftkv.units import Revision
 
 if TYPE_CHECKING:
     import asyncio

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Awaitable, Callable, Mapping, Self, TypeV
 
 from raftkv.client.pickling import Remade, refuse_pickle
 from raftkv.client.requests import Bytes
+from raftkv.common.units import Revision
 from raftkv.errors import LeaseNotFound, LockLost, NotAcquired
 from raftkv.recipes.claim_watch import ClaimWatch
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
@@ -16,7 +17,6 @@ from raftkv.recipes.holding import enter_lease
 from raftkv.recipes.idle_workers import IdleWorker
 from raftkv.recipes.names import prefix_of, printable
 from raftkv.recipes.waiting import Deadline, check_seconds
-from raftkv.units import Revision
 
 if TYPE_CHECKING:
     import asyncio

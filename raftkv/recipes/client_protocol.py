@@ -29,8 +29,8 @@ from raftkv.client.requests import Bytes
 from raftkv.client.results import TxnResult
 from raftkv.client.threads.dispatcher import run as run
 from raftkv.client.txn import Txn
+from raftkv.common.units import Revision
 from raftkv.errors import LockLost, RaftKVError
-from raftkv.units import Revision
 from raftkv.wire.commands import Command
 
 if TYPE_CHECKING:

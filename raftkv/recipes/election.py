@@ -13,13 +13,13 @@ from functools import partial
 from typing import Any, AsyncIterator, Coroutine, NamedTuple
 
 from raftkv.client.requests import Bytes, as_bytes
+from raftkv.common.units import Revision
 from raftkv.errors import Compacted
 from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.recipes.holding import TTL_S, AsyncHeld
 from raftkv.recipes.key_queue import CANDIDATE, READER, WRITER, oldest_entry
 from raftkv.recipes.lock import LockQueue
 from raftkv.recipes.waiting import Deadline
-from raftkv.units import Revision
 
 
 class Leader(NamedTuple):

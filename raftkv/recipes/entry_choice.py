@@ -16,10 +16,10 @@ from typing import Final, Sequence
 from raftkv.client.requests import as_integer
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Compare, ModRevision
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest
 from raftkv.recipes.idle_workers import UPKEEP_S, WAKE_UP_KEY
 from raftkv.recipes.waiting import Deadline
-from raftkv.units import Revision
 
 PRIORITY_MAX: Final = 10**9
 SPREAD_MIN: Final = 32

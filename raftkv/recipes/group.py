@@ -16,13 +16,13 @@ from typing import Any, AsyncIterator, Final, Iterable, NamedTuple, Sequence
 from raftkv.client.requests import Bytes, as_bytes
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Put, missing
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest
 from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.recipes.holding import TTL_S, AsyncParticipant, Holdings, Place
 from raftkv.recipes.key_queue import mark_of
 from raftkv.recipes.names import nonce, printable
 from raftkv.recipes.waiting import Deadline
-from raftkv.units import Revision
 
 _QUEUE_TABLES: Final = frozenset({b"a", b"c", b"d", b"f", b"idle", b"j", b"k", b"lookout", b"p", b"t", b"v"})
 """Below which names jobs and queues have keys with a lease (job_table.py, job_workers.py, queue.py, idle_workers.py)."""

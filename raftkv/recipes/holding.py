@@ -27,6 +27,7 @@ from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes, check_number
 from raftkv.client.txn import CreateRevision, Delete
 from raftkv.client.txn import Lease as LeaseOf
+from raftkv.common.units import Revision
 from raftkv.errors import (
     ClientClosed,
     InvalidRequest,
@@ -40,7 +41,6 @@ from raftkv.errors import (
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, is_blocking
 from raftkv.recipes.names import prefix_of, printable
 from raftkv.recipes.waiting import Deadline, check_seconds, own_timeout
-from raftkv.units import Revision
 
 if TYPE_CHECKING:
     import asyncio

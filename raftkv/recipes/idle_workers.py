@@ -16,12 +16,12 @@ from typing import Container, Final
 from raftkv.client.requests import put_keeping_lease
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, Value, exists, missing
+from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
 from raftkv.recipes.names import nonce
 from raftkv.recipes.paging import page, ranges_of, read
 from raftkv.recipes.waiting import Deadline, wait_keys
-from raftkv.units import Revision
 
 IDLE_S: Final = 10.0
 UPKEEP_S: Final = 2.0

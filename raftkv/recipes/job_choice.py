@@ -10,6 +10,7 @@ from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import Get, Operation
+from raftkv.common.units import Revision
 from raftkv.recipes import job_model
 from raftkv.recipes.entry_choice import EntryChoice, random_below
 from raftkv.recipes.job_model import QUEUED, Job
@@ -17,7 +18,6 @@ from raftkv.recipes.job_resources import NO_RESOURCES, has_all
 from raftkv.recipes.job_table import JobTable
 from raftkv.recipes.job_upkeep import LAST_UPKEEP_KEY
 from raftkv.recipes.paging import PAGE_KEYS, after, page, ranges_of, read
-from raftkv.units import Revision
 
 QUEUED_READ: Final = 32
 JOBS_READ: Final = 2

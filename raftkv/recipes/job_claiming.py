@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Compare, Delete, Get, Put, missing
+from raftkv.common.units import Revision
 from raftkv.errors import Compacted, NotAcquired, RaftKVError, RequestTooLarge, ValueTooLarge
 from raftkv.recipes import job_model
 from raftkv.recipes.claims import SharedLease
@@ -23,7 +24,6 @@ from raftkv.recipes.job_workers import FAILURES_MAX, Wanted, WorkerTable
 from raftkv.recipes.names import process_name
 from raftkv.recipes.paging import page, ranges_of
 from raftkv.recipes.waiting import Deadline, wait_keys
-from raftkv.units import Revision
 
 RACES_MAX: Final = 20
 """A claim with a timeout of 0 gives up after so many failed tries."""

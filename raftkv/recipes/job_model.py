@@ -15,12 +15,12 @@ from typing import Any, Final, Mapping, Sequence
 
 from raftkv.client.clock import time
 from raftkv.client.results import KeyValue
+from raftkv.common.limits import DEFAULT_LIMITS, KIB
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, JobState
-from raftkv.limits import DEFAULT_LIMITS, KIB
 from raftkv.recipes.entry_choice import PRIORITY_MAX
 from raftkv.recipes.job_reports import as_text
 from raftkv.recipes.job_resources import DEMAND, demand
-from raftkv.units import Revision
 
 SUBMITTED, QUEUED, RUNNING = "submitted", "queued", "running"
 SUCCEEDED, FAILED, CANCELLED, TIMED_OUT = "succeeded", "failed", "cancelled", "timed_out"

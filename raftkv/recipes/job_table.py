@@ -24,6 +24,7 @@ from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
 from raftkv.client.clock import time
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Range, missing
+from raftkv.common.units import Revision
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, LeaseNotFound, RaftKVError, TooManyKeys
 from raftkv.recipes import job_model
 from raftkv.recipes.client_protocol import ClientOperations
@@ -32,7 +33,6 @@ from raftkv.recipes.job_leases import ExpiryLeases, OwnLease, grant_for, has_own
 from raftkv.recipes.job_model import ENDED, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.recipes.names import printable
 from raftkv.recipes.paging import page, pages, ranges_of, read
-from raftkv.units import Revision
 
 NO_WORKER: Final = "-"
 """Stands in the history for changes that no client has asked for."""

@@ -1,7 +1,7 @@
 """What has to be done in a job queue although no client asks for it: the attempts of lost workers end, and jobs whose time
 has come are queued.
 
-The leader does it (daemon/upkeep.py): the end of a lease tells it which job to `settle`. Workers do it beside their work, too,
+The leader does it (server/upkeep.py): the end of a lease tells it which job to `settle`. Workers do it beside their work, too,
 one of them every few seconds, because the cluster may be one of etcd, or have a leader of version 0.1. `NAME/tended`
 has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only causes an additional upkeep.
 What has to be done is decided by keys alone.
@@ -19,13 +19,13 @@ from typing import Final, NamedTuple, Sequence
 from raftkv.client.clock import monotonic, time
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Get, ModRevision, Put, Range, exists, missing
+from raftkv.common.units import Revision
 from raftkv.recipes import job_model
 from raftkv.recipes.idle_workers import UPKEEP_S, wake_workers
 from raftkv.recipes.job_model import RUNNING, SUBMITTED, TIMED_OUT, Job
 from raftkv.recipes.job_table import NO_WORKER, JobTable, is_own_entry
 from raftkv.recipes.job_workers import WorkerTable
 from raftkv.recipes.paging import after, page, pages, ranges_of, read
-from raftkv.units import Revision
 
 LAST_UPKEEP_KEY: Final = b"tended"
 DUE_MAX: Final = 64

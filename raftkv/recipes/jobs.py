@@ -16,6 +16,7 @@ from typing import Any, AsyncIterator, Awaitable, Callable, Container, Final, It
 from raftkv.client.requests import Bytes
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Delete, Put, exists
+from raftkv.common.units import Revision
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -47,7 +48,6 @@ from raftkv.recipes.names import nonce
 from raftkv.recipes.paging import page, pages
 from raftkv.recipes.waiting import check_duration
 from raftkv.recipes.worker import work_async
-from raftkv.units import Revision
 
 READ_AHEAD_BYTES_MAX: Final = 4096
 """The end of a job with a larger payload reads no other jobs: they may be as large, and each member would read them."""

@@ -10,11 +10,11 @@ from typing import AsyncIterator, Container, Final
 from raftkv.client.requests import range_
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Get, Operation
+from raftkv.common.units import Revision
 from raftkv.errors import LockLost
 from raftkv.recipes.client_protocol import ClientOperations
 from raftkv.recipes.names import printable
 from raftkv.recipes.paging import read
-from raftkv.units import Revision
 
 WRITER: Final = b"-w"
 READER: Final = b"-r"

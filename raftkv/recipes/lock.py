@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Sequence
 from raftkv.client.requests import Bytes, as_bytes
 from raftkv.client.results import KeyValue, PutResult, RangeResult
 from raftkv.client.txn import Put, missing
+from raftkv.common.units import Revision
 from raftkv.errors import NotAcquired
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
 from raftkv.recipes.holding import TTL_S, AsyncAcquirable, Place
 from raftkv.recipes.key_queue import CANDIDATE, READER, WRITER, entries_before, is_entry, mark_of, newest
 from raftkv.recipes.names import printable, process_name
 from raftkv.recipes.waiting import Deadline, wait_keys
-from raftkv.units import Revision
 
 if TYPE_CHECKING:
     import asyncio

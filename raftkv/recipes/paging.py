@@ -8,8 +8,8 @@ from typing import AsyncIterator, Final
 
 from raftkv.client.results import KeyValue, RangeResult, TxnResult
 from raftkv.client.txn import Operation, Range
+from raftkv.common.units import Revision
 from raftkv.recipes.client_protocol import ClientOperations
-from raftkv.units import Revision
 from raftkv.wire.commands import prefix_range_end
 
 PAGE_KEYS: Final = 500

@@ -1,7 +1,7 @@
 """Pools: counted resources whose use the cluster schedules by weight, across several pools at once.
 
 A request is one command. The replicated state machine decides who is granted, in the same log entry in which capacity
-becomes free (raftkv/store/pools/schedule.py), so there is no scheduler process that could fail. Requests and grants
+becomes free (raftkv/server/store/pools/schedule.py), so there is no scheduler process that could fail. Requests and grants
 belong to their owner's lease.
 
 A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. When the cluster ends a grant that
@@ -20,6 +20,7 @@ from raftkv.client.clock import lease_clock
 from raftkv.client.pickling import Remade
 from raftkv.client.pool_requests import Demands
 from raftkv.client.requests import LiveLease, renamed_argument
+from raftkv.common.units import Revision
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -37,7 +38,6 @@ from raftkv.recipes.claims import AsyncHold
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle, new_event
 from raftkv.recipes.holding import TTL_S, enter_lease, fail_acquisition
 from raftkv.recipes.waiting import Deadline, check_duration, check_seconds, wait_keys
-from raftkv.units import Revision
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.pools import check_pool_name, grant_key, request_key
 

@@ -19,6 +19,7 @@ from typing import Any, AsyncIterator, Container, NamedTuple, Sequence
 from raftkv.client.requests import Bytes, as_integer, put_keeping_value
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Value, exists, missing
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired, NotHeld, RaftKVError
 from raftkv.recipes.block import begins_block
 from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue
@@ -31,7 +32,6 @@ from raftkv.recipes.job_reports import is_success
 from raftkv.recipes.names import printable
 from raftkv.recipes.paging import page, ranges_of
 from raftkv.recipes.waiting import check_duration
-from raftkv.units import Revision
 
 ITEMS_READ = 32
 ITEMS_READ_MAX = 2_000

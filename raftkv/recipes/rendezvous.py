@@ -21,6 +21,7 @@ from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes, as_bytes, check_number, wait_values
 from raftkv.client.results import TxnResult, WaitResult
 from raftkv.client.txn import Compare, Delete, Get, Operation, Put, Range, Value, missing
+from raftkv.common.units import Revision
 from raftkv.errors import (
     DeadlineExceeded,
     FencingTokenStale,
@@ -35,7 +36,6 @@ from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations
 from raftkv.recipes.paging import ranges_of, read
 from raftkv.recipes.rendezvous_round import RANKS, RANKS_BYTES_MAX, Round
 from raftkv.recipes.waiting import Deadline, check_seconds, repeat_wait
-from raftkv.units import Revision
 
 if TYPE_CHECKING:
     from raftkv.recipes.lock import AsyncLock

@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 
 from raftkv.client.pickling import Remade
 from raftkv.client.txn import Get, Put, missing
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations, GuardedOperations, LeaseHandle
 from raftkv.recipes.paging import ranges_of
 from raftkv.recipes.waiting import check_seconds
-from raftkv.units import Revision
 
 PREFIX: Final = b"rdzv/"
 CLOSED_PREFIX: Final = b"rdzv-closed/"

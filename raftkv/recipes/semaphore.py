@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 from raftkv.client.requests import Bytes, as_integer
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.txn import CreateRevision, Delete, ModRevision, Put, exists, missing
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
 from raftkv.recipes.holding import TTL_S, AsyncAcquirable, Place
 from raftkv.recipes.key_queue import entries_before, is_entry
 from raftkv.recipes.names import process_name
 from raftkv.recipes.waiting import Deadline, wait_keys
-from raftkv.units import Revision
 
 WATCHED_MAX = 1_000
 RECHECK_S = 1.0

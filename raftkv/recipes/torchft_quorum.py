@@ -17,10 +17,10 @@ from typing import Final, Mapping, NamedTuple
 
 import msgpack
 
+from raftkv.common.units import Milliseconds
+from raftkv.common.varints import varint
 from raftkv.errors import InvalidRequest
 from raftkv.recipes.rendezvous_round import round_prefix
-from raftkv.units import Milliseconds
-from raftkv.varints import varint
 
 CALL_BYTES: Final = 8
 SUFFIX: Final = ".torchft"

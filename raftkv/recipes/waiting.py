@@ -11,9 +11,9 @@ from typing import Any, Awaitable, Callable, Final, Sequence, TypeVar, cast
 from raftkv.client.clock import monotonic
 from raftkv.client.requests import Bytes, Until, check_number
 from raftkv.client.results import WaitResult
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost, RaftKVError
 from raftkv.recipes.client_protocol import ClientOperations, LeaseHandle
-from raftkv.units import Revision
 
 WAIT_S_MAX: Final = 60.0
 OUTAGE_PAUSE_S: Final = 1.0

@@ -9,8 +9,8 @@ from typing import Any, Final, Iterator
 from torch.distributed.constants import default_pg_timeout
 
 from raftkv.client.blocking.rendezvous import Store
+from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError
-from raftkv.input_text import without_login
 from raftkv.torch.meeting import meet
 from raftkv.torch.store import RaftKVStore
 from raftkv.torch.url import RendezvousTarget, read_url

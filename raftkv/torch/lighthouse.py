@@ -20,6 +20,7 @@ from typing import Any, Coroutine, Final
 
 from raftkv.client.kept_lease import AsyncKeptLease
 from raftkv.client.txn import Delete, Operation, Put, Value, missing
+from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, MissingExtra, RaftKVError
 from raftkv.recipes.clients import AsyncClient, connect
 from raftkv.recipes.names import process_name
@@ -39,11 +40,10 @@ from raftkv.recipes.torchft_quorum import (
     read_fields,
     read_member,
 )
-from raftkv.units import Milliseconds, Revision
 
 try:
-    from raftkv.http2.grpc import Failure
     from raftkv.torch.lighthouse_calls import HEARTBEAT, ClientConnection, LighthouseCall
+    from raftkv.wire.http2.grpc import Failure
 except ModuleNotFoundError as error:
     raise MissingExtra(f"a lighthouse needs {error.name}: pip install 'raftkv[torchft]'") from None
 

@@ -7,8 +7,8 @@ import asyncio
 from typing import Any, Final, Protocol
 
 from raftkv.errors import InvalidRequest
-from raftkv.http2.connection import Connection
-from raftkv.http2.grpc import (
+from raftkv.wire.http2.connection import Connection
+from raftkv.wire.http2.grpc import (
     INVALID_ARGUMENT,
     OK_TRAILERS,
     RESPONSE_HEADERS,
@@ -22,7 +22,7 @@ from raftkv.http2.grpc import (
     trailers_only,
     unknown_method,
 )
-from raftkv.http2.streams import Stream
+from raftkv.wire.http2.streams import Stream
 
 SERVICE: Final = "torchft.LighthouseService"
 HEARTBEAT: Final = f"/{SERVICE}/Heartbeat"

@@ -8,8 +8,8 @@ from typing import Any, Mapping, NamedTuple
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from raftkv.client.tls import Tls
+from raftkv.common.input_text import without_login
 from raftkv.errors import ConfigError
-from raftkv.input_text import without_login
 
 TTL_S = 30.0
 _CUT = "; in a password, write / ? # as %2F %3F %23"

@@ -10,7 +10,7 @@ from raftkv.errors import InvalidRequest
 from raftkv.wire.commands import ALARM, DOWNGRADE
 
 if TYPE_CHECKING:  # limits needs dataclasses, 10 ms that the command line does not have
-    from raftkv.limits import Limits
+    from raftkv.common.limits import Limits
     from raftkv.wire.settings import Settings
 
 NOSPACE: Final = 1

@@ -6,7 +6,7 @@ is 0. A command without items, such as [STATUS], needs no builder. The hot path 
 
 from typing import Any, Mapping, Sequence
 
-from raftkv.units import Milliseconds, NodeId, Revision, Term
+from raftkv.common.units import Milliseconds, NodeId, Revision, Term
 from raftkv.wire.commands import (
     ALARM,
     CHECKPOINT_LEASES,

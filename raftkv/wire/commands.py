@@ -70,8 +70,8 @@ from typing import Any, Final, Iterator, Sequence, TypeAlias
 
 import msgpack
 
+from raftkv.common.units import Milliseconds
 from raftkv.errors import Corruption, RaftKVError, from_code
-from raftkv.units import Milliseconds
 from raftkv.wire.pools import POOL_READS, POOL_TICK, POOL_WRITES
 from raftkv.wire.users import AUTH_READS, AUTH_WRITES, ISSUE_TOKEN
 

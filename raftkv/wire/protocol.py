@@ -47,7 +47,7 @@ import msgpack
 from raftkv.errors import InvalidRequest, ProtocolError
 
 if TYPE_CHECKING:  # limits needs dataclasses, 10 ms that the command line does not have
-    from raftkv.limits import Limits
+    from raftkv.common.limits import Limits
 
 PREFACE: Final = b"RKV1"
 PROTOCOL_VERSION: Final = 1
@@ -73,7 +73,7 @@ BACKUP_CLOSE: Final = 120
 DEFRAGMENT: Final = 121
 BACKUP_WAIT: Final = 122
 AUTHENTICATE: Final = 125
-# A question to another member, which is forwarded like a write: op, what is asked (daemon/observe/member_reports.py). Clients
+# A question to another member, which is forwarded like a write: op, what is asked (server/api/reports.py). Clients
 # cannot send it. Members that do not know it refuse it like any unknown write.
 REPORT: Final = 126
 

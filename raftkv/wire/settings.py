@@ -8,14 +8,14 @@ and not in store/, because the proposer (replica/) needs them too and the two pa
 from dataclasses import dataclass, fields
 from typing import Any
 
-from raftkv.limits import DEFAULT_LIMITS, Limits
+from raftkv.common.limits import DEFAULT_LIMITS, Limits
 
 _INT64_MAX = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Bounds used by apply; the names and units are those of raftkv.limits.Limits."""
+    """Bounds used by apply; the names and units are those of raftkv.common.limits.Limits."""
 
     key_bytes_max: int = DEFAULT_LIMITS.key_bytes_max
     value_bytes_max: int = DEFAULT_LIMITS.value_bytes_max

@@ -7,6 +7,7 @@ etcd's (checkTxnRequest and checkIntervals in its server/etcdserver/api/v3rpc/ke
 
 from typing import Any, Callable, Final, Sequence
 
+from raftkv.common.limits import Limits
 from raftkv.errors import (
     InvalidRequest,
     KeyEmpty,
@@ -20,7 +21,6 @@ from raftkv.errors import (
     ValueProvided,
     ValueTooLarge,
 )
-from raftkv.limits import Limits
 from raftkv.wire.alarms import ALARM_CHECKS
 from raftkv.wire.commands import (
     APPEND,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.errors import InvalidRequest, KeyEmpty, KeyTooLarge
 
 if TYPE_CHECKING:  # limits needs dataclasses, 10 ms that the command line does not have
-    from raftkv.limits import Limits
+    from raftkv.common.limits import Limits
 
 # Flags of WATCH_CREATE.
 WATCH_PREV_KV: Final = 1

@@ -6,17 +6,17 @@ So the rules can be compared with etcd's quickly. tests/differential/protocols c
 import asyncio
 from typing import Any
 
-from raftkv.daemon.auth.authenticator import Authenticator
-from raftkv.daemon.etcd import auth as procedures
-from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
-from raftkv.etcd.auth import AUTH_METHODS
-from raftkv.etcd.methods import BY_PATH, Method
-from raftkv.etcd.responses import HeaderIds
-from raftkv.etcd.statuses import Status, status_of
-from raftkv.limits import Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.member.auth.authenticator import Authenticator
+from raftkv.server.protocols.etcd import auth as procedures
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.server.protocols.etcd.translate.auth import AUTH_METHODS
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH, Method
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import FAILED, READS, error_of, failure
+from raftkv.wire.etcd.statuses import Status, status_of
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.validate import validate
 from tests.differential.protocols.clients import Client

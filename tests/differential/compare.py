@@ -6,9 +6,9 @@ A failing story is shrunk: steps are dropped, then parts of transactions, as lon
 import time
 from typing import Any, Callable, Sequence, TypeAlias
 
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import kv_pb2 as kv
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire.etcd import kv_pb2 as kv
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.validate import LEASE_TTL_MS_MAX
 from tests.differential.real import Etcd, EtcdWatch, rpc_range
 from tests.differential.stories import (

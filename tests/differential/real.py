@@ -13,10 +13,10 @@ from typing import Any
 
 import grpc
 
-from raftkv.etcd.methods import BY_PATH, Method
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import kv_pb2 as kv
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH, Method
+from raftkv.wire.etcd import kv_pb2 as kv
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from raftkv_jepsen.machines.ports import PortReservations
 from raftkv_jepsen.machines.process import Process
 

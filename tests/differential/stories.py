@@ -8,9 +8,9 @@ out: unknown sort options, and a put that keeps the value of a key that the same
 from random import Random
 from typing import Any, Callable
 
-from raftkv.etcd.methods import BY_PATH, Method
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH, Method
 from raftkv.wire.commands import prefix_range_end
+from raftkv.wire.etcd import rpc_pb2 as rpc
 
 Step = tuple[Method | None, Any]
 """A method and its request. Without a method: start a watch, raise or clear the alarm for space, or (None) commit and perhaps restart raftkv."""

@@ -11,15 +11,18 @@ import pytest
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
 
-from raftkv.etcd import statuses  # noqa: E402
-from raftkv.etcd.statuses import Status  # noqa: E402
-from raftkv.etcdpb import rpc_pb2 as rpc  # noqa: E402
-from raftkv.store import apply  # noqa: E402
-from raftkv.store.leases import leases  # noqa: E402
-from raftkv.store.mvcc import ranges, transactions
-from raftkv.store.watch import delivery as watches  # noqa: E402
-from raftkv.store.watch import watcher  # noqa: E402
+from raftkv.server.store import apply  # noqa: E402
+from raftkv.server.store.leases import leases  # noqa: E402
+from raftkv.server.store.mvcc import (
+    ranges,  # noqa: E402
+    transactions,  # noqa: E402
+)
+from raftkv.server.store.watch import delivery as watches  # noqa: E402
+from raftkv.server.store.watch import watcher  # noqa: E402
 from raftkv.wire import intervals  # noqa: E402
+from raftkv.wire.etcd import rpc_pb2 as rpc  # noqa: E402
+from raftkv.wire.etcd import statuses  # noqa: E402
+from raftkv.wire.etcd.statuses import Status  # noqa: E402
 from tests.differential.compare import LENGTH, Difference, Pair, difference_in, differs_when_full, run_seed, shrunk  # noqa: E402
 from tests.differential.real import Etcd, binary, rpc_range  # noqa: E402
 from tests.differential.stories import COMPACT, GRANT, PUT, RANGE, TXN, Step, StoryGenerator, alarm, operations_of  # noqa: E402

@@ -3,16 +3,13 @@
 from typing import Any
 
 from raftkv.errors import RaftKVError
-from raftkv.etcd.methods import Method
-from raftkv.etcd.responses import HeaderIds, header
-from raftkv.etcd.statuses import status_of
-from raftkv.etcd.watching import event, refusal, watch_command
-from raftkv.etcdpb import kv_pb2 as kv
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.meta import StoredState
-from raftkv.store.store import Store
-from raftkv.store.watch.delivery import WatchHub
+from raftkv.server.protocols.etcd.translate.methods import Method
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds, header
+from raftkv.server.protocols.etcd.translate.watching import event, refusal, watch_command
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.meta import StoredState
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.commands import (
     FAILED,
     LEASE_TTL,
@@ -25,6 +22,9 @@ from raftkv.wire.commands import (
     Command,
     error_of,
 )
+from raftkv.wire.etcd import kv_pb2 as kv
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import status_of
 from raftkv.wire.protocol import KEEP_ALIVE
 from raftkv.wire.validate import validate
 from raftkv.wire.watching import check_watch

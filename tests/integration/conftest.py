@@ -6,7 +6,7 @@ from typing import Callable, Generator, Iterator
 import pytest
 
 import raftkv
-from raftkv.limits import MIB
+from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.netns import NamespacesUnavailable, Network
 from raftkv_jepsen.machines.node import Node

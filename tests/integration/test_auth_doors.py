@@ -25,11 +25,11 @@ from .test_auth import ANN, ENVIRONMENT, EVE, KEYS, NOTHING, ROOT, THE_ROLE_ROOT
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 'raftkv[dev]'")
 
-from raftkv.daemon.etcd.server import Procedure  # noqa: E402
-from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES  # noqa: E402
-from raftkv.daemon.http.server import PATHS  # noqa: E402
-from raftkv.etcdpb import kv_pb2 as kv  # noqa: E402
-from raftkv.etcdpb import rpc_pb2 as rpc  # noqa: E402
+from raftkv.server.protocols.etcd.server import Procedure  # noqa: E402
+from raftkv.server.protocols.etcd.services import GATEWAY, PROCEDURES  # noqa: E402
+from raftkv.server.protocols.http.server import PATHS  # noqa: E402
+from raftkv.wire.etcd import kv_pb2 as kv  # noqa: E402
+from raftkv.wire.etcd import rpc_pb2 as rpc  # noqa: E402
 
 pytestmark = pytest.mark.integration
 

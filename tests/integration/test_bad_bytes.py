@@ -12,8 +12,8 @@ from typing import Callable
 import msgpack
 import pytest
 
+from raftkv.common.limits import MIB
 from raftkv.errors import ClusterMismatch, RaftKVError
-from raftkv.limits import MIB
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import CLUSTER_NAME
 from raftkv_jepsen.machines.native import ConnectionEnded

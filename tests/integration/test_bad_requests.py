@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import KeyEmpty, KeyTooLarge, RaftKVError, RequestTooLarge, ValueTooLarge
-from raftkv.limits import DEFAULT_LIMITS
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.native import ConnectionEnded, NativeConnection
 from raftkv_jepsen.machines.node import Node

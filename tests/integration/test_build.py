@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.daemon.build import BUILD
+from raftkv.server.member.build import BUILD
 
 pytestmark = pytest.mark.integration
 

@@ -13,8 +13,8 @@ import msgpack
 import pytest
 
 import raftkv
-from raftkv.daemon.host.control_group import THROTTLED_PERCENT_MAX, read_memory_used
-from raftkv.limits import MIB
+from raftkv.common.limits import MIB
+from raftkv.server.host.control_group import THROTTLED_PERCENT_MAX, read_memory_used
 from raftkv.wire import commands
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.process import RAFTKV, Process

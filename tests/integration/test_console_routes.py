@@ -16,13 +16,13 @@ import pytest
 
 import raftkv
 from raftkv.client.txn import Put
-from raftkv.daemon.console.events import STREAMS_PER_USER_MAX
-from raftkv.daemon.console.files import STATIC_PATH
-from raftkv.daemon.console.jobs import RUN_AGAIN
-from raftkv.daemon.console.server import ROUTES
 from raftkv.recipes import job_model
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.rendezvous_runs import TorchrunRecord
+from raftkv.server.console.events import STREAMS_PER_USER_MAX
+from raftkv.server.console.files import STATIC_PATH
+from raftkv.server.console.jobs import RUN_AGAIN
+from raftkv.server.console.server import ROUTES
 from raftkv.torch import Lighthouse
 from raftkv.wire import commands, protocol
 from raftkv.wire.protocol import REPORT

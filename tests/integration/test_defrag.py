@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv.common.limits import MIB
 from raftkv.errors import NoSpace, RaftKVError
-from raftkv.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node

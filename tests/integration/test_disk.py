@@ -6,10 +6,10 @@ import time
 
 import pytest
 
+from raftkv.common.limits import MIB
 from raftkv.errors import DeadlineExceeded, LeadershipLost, NoSpace, RaftKVError
-from raftkv.limits import MIB
-from raftkv.store.keyspace import HEAD, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.wire import commands
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk, SyncFault

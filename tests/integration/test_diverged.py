@@ -9,12 +9,12 @@ from contextlib import closing
 import pytest
 
 import raftkv
-from raftkv.daemon.storage.data_directory import DataDirectory
-from raftkv.limits import DEFAULT_LIMITS
-from raftkv.repairs import REPLACE_MEMBER
-from raftkv.store.keyspace import HEAD, META, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.meta import STATE_KEY, load_state
+from raftkv.common.limits import DEFAULT_LIMITS
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.store.keyspace.keyspace import HEAD, META, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.meta import STATE_KEY, load_state
+from raftkv.server.support.repairs import REPLACE_MEMBER
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until

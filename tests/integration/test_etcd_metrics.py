@@ -9,7 +9,7 @@ import grpc
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from tests.differential.real import Etcd, binary
 
 pytestmark = pytest.mark.integration

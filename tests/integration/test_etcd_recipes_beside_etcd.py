@@ -7,10 +7,10 @@ from typing import Any
 import grpc
 import pytest
 
-from raftkv.daemon.etcd.services import PROCEDURES
-from raftkv.etcdpb import election_pb2 as election
-from raftkv.etcdpb import lock_pb2 as lock
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.server.protocols.etcd.services import PROCEDURES
+from raftkv.wire.etcd import election_pb2 as election
+from raftkv.wire.etcd import lock_pb2 as lock
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.differential.real import Etcd, binary
 

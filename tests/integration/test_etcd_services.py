@@ -11,12 +11,12 @@ from typing import Any
 import grpc
 import pytest
 
-from raftkv.daemon.etcd.services import PROCEDURES
-from raftkv.etcdpb import election_pb2 as election
-from raftkv.etcdpb import health_pb2 as health
-from raftkv.etcdpb import lock_pb2 as lock
-from raftkv.etcdpb import reflection_pb2 as reflection
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.server.protocols.etcd.services import PROCEDURES
+from raftkv.wire.etcd import election_pb2 as election
+from raftkv.wire.etcd import health_pb2 as health
+from raftkv.wire.etcd import lock_pb2 as lock
+from raftkv.wire.etcd import reflection_pb2 as reflection
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment

@@ -10,11 +10,11 @@ import time
 import msgpack
 import pytest
 
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.http2 import frames
-from raftkv.http2.grpc import prefixed
-from raftkv.limits import MIB
+from raftkv.common.limits import MIB
 from raftkv.wire import commands, protocol
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.grpc import prefixed
 from raftkv.wire.protocol import hello_options
 
 from .harness.loop_probe import LoopProbe

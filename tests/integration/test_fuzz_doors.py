@@ -11,11 +11,11 @@ from typing import Callable
 
 import pytest
 
-from raftkv.etcdpb import auth_pb2 as auth
-from raftkv.etcdpb import election_pb2 as election
-from raftkv.etcdpb import lock_pb2 as lock
-from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire import commands, protocol
+from raftkv.wire.etcd import auth_pb2 as auth
+from raftkv.wire.etcd import election_pb2 as election
+from raftkv.wire.etcd import lock_pb2 as lock
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.waiting import wait_until
 
 h2_connection = pytest.importorskip("h2.connection", reason="h2 is not installed: pip install 'raftkv[dev]'")

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 import grpc
 import pytest
 
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.http2 import frames
-from raftkv.http2.grpc import prefixed
-from raftkv.http2.headers import literal
-from raftkv.limits import MIB
+from raftkv.common.limits import MIB
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.grpc import prefixed
+from raftkv.wire.http2.headers import literal
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 

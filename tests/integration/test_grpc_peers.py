@@ -8,8 +8,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.http2 import frames
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.http2 import frames
 from raftkv_jepsen.machines.waiting import wait_until
 
 from .test_grpc import Channel, Stream, refused

@@ -5,8 +5,8 @@ import re
 import pytest
 
 import raftkv
+from raftkv.common.limits import MIB
 from raftkv.errors import Compacted
-from raftkv.limits import MIB
 from raftkv_jepsen.machines.cluster import Cluster
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until

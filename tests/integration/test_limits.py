@@ -1,4 +1,4 @@
-"""Every limit of raftkv/limits.py on real members: it is low, a client sends twice as much, by each protocol that can carry it.
+"""Every limit of raftkv/common/limits.py on real members: it is low, a client sends twice as much, by each protocol that can carry it.
 
 What is over a limit is refused at once, with the limit's name. Clients of etcd get etcd's own text where they know one. Where a limit
 only sets the pace, everything is answered. Either way the member's memory stays bounded, and it goes on answering others.
@@ -18,13 +18,13 @@ from dataclasses import fields
 import grpc
 import pytest
 
+from raftkv.common.limits import KIB, MIB, Limits
 from raftkv.errors import RaftKVError
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.http2 import frames
-from raftkv.http2.grpc import prefixed
-from raftkv.limits import KIB, MIB, Limits
-from raftkv.transport.frames import Hello, encode_frame
+from raftkv.server.transport.frames import Hello, encode_frame
 from raftkv.wire import commands, pools, protocol, users
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.grpc import prefixed
 from raftkv.wire.passwords import hash_password
 from raftkv.wire.protocol import hello_options
 from raftkv.wire.watching import UNTIL_EXISTS

@@ -8,10 +8,10 @@ import grpc
 import pytest
 
 import raftkv
-from raftkv.daemon.console.server import API, ROUTES, SESSION_ROUTES
-from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES
-from raftkv.daemon.http.server import PATHS as PAGES
-from raftkv.replica.no_store import NoStore
+from raftkv.server.console.server import API, ROUTES, SESSION_ROUTES
+from raftkv.server.protocols.etcd.services import GATEWAY, PROCEDURES
+from raftkv.server.protocols.http.server import PATHS as PAGES
+from raftkv.server.replica.no_store import NoStore
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.waiting import wait_until

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.daemon.storage.member_file import load_membership
+from raftkv.server.storage.member_file import load_membership
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.process import Process, raftkv_environment, run_raftkv

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import raftkv
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import RaftKVError, SessionExpired, SessionWindow
-from raftkv.limits import DEFAULT_LIMITS
 from raftkv.wire import commands, protocol
 from raftkv_jepsen.machines.cluster import SMALL_LOG
 from raftkv_jepsen.machines.native import NativeConnection

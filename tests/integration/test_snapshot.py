@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 import raftkv
-from raftkv.limits import MIB
+from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster, Place
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.ports import PortReservations

@@ -11,10 +11,10 @@ import grpc
 import pytest
 
 import raftkv
+from raftkv.common.varints import varint
 from raftkv.errors import InvalidRequest
 from raftkv.recipes.torchft_quorum import LEAD, QUORUM, REPLICA, job_prefix, read_fields, sized
 from raftkv.torch import Lighthouse
-from raftkv.varints import varint
 from raftkv_jepsen.machines.process import RAFTKV, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 

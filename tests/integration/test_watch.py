@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.limits import MIB
+from raftkv.common.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until

@@ -24,8 +24,8 @@ from pathlib import Path
 import trustme
 
 import raftkv
+from raftkv.common.limits import MIB
 from raftkv.errors import NoSpace, RaftKVError
-from raftkv.limits import MIB
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster, ClusterOptions
 from raftkv_jepsen.machines.disk import SmallDisk, SyncFault
 from raftkv_jepsen.machines.netns import Network

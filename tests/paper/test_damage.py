@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv.errors import Corruption
-from raftkv.raft.config import SavedState
-from raftkv.raft.messages import (
+from raftkv.server.raft.config import SavedState
+from raftkv.server.raft.messages import (
     AppendEntriesResponse,
     Configuration,
     HardState,
@@ -12,7 +12,7 @@ from raftkv.raft.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from raftkv.raft.node import Raft
+from raftkv.server.raft.node import Raft
 from tests.unit.raft.cluster import TIMEOUT, Cluster, config_of
 from tests.unit.raft.solo import Solo, entries_of, of_kind
 

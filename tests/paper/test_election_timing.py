@@ -7,7 +7,7 @@ from statistics import mean
 
 import pytest
 
-from raftkv.raft.messages import RequestVote
+from raftkv.server.raft.messages import RequestVote
 from tests.unit.raft.cluster import Cluster
 from tests.unit.raft.solo import cluster_of
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.raft.messages import RequestVote, RequestVoteResponse
+from raftkv.server.raft.messages import RequestVote, RequestVoteResponse
 from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
 from tests.unit.raft.solo import Solo, of_kind
 

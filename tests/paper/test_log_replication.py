@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.errors import Corruption
-from raftkv.raft.messages import AppendEntries, AppendEntriesResponse, Entry, Heartbeat
+from raftkv.server.raft.messages import AppendEntries, AppendEntriesResponse, Entry, Heartbeat
 from tests.unit.raft.cluster import HEARTBEAT, Cluster
 from tests.unit.raft.solo import Solo, cluster_of, entries_of, of_kind, to
 

@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv.errors import Corruption, InvalidRequest
-from raftkv.raft.configurations import decode_configuration, encode_configuration
-from raftkv.raft.messages import ENTRY_CONFIGURATION, AppendEntries, Configuration, Entry, RequestVote
+from raftkv.server.raft.configurations import decode_configuration, encode_configuration
+from raftkv.server.raft.messages import ENTRY_CONFIGURATION, AppendEntries, Configuration, Entry, RequestVote
 from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
 from tests.unit.raft.solo import Solo, of_kind
 

@@ -5,9 +5,9 @@ from itertools import combinations
 
 import pytest
 
-from raftkv.limits import Limits
-from raftkv.raft.configurations import encode_configuration, leave_joint
-from raftkv.raft.messages import (
+from raftkv.common.limits import Limits
+from raftkv.server.raft.configurations import encode_configuration, leave_joint
+from raftkv.server.raft.messages import (
     ENTRY_CONFIGURATION,
     AppendEntries,
     AppendEntriesResponse,
@@ -15,7 +15,7 @@ from raftkv.raft.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from raftkv.raft.quorum import has_quorum
+from raftkv.server.raft.quorum import has_quorum
 from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, Disk, Node, config_of
 from tests.unit.raft.solo import Solo, cluster_of, of_kind
 

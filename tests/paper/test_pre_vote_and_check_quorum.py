@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.raft.messages import AppendEntriesResponse, RequestVote, RequestVoteResponse
+from raftkv.server.raft.messages import AppendEntriesResponse, RequestVote, RequestVoteResponse
 from tests.unit.raft.cluster import TIMEOUT, Cluster
 from tests.unit.raft.solo import Solo, of_kind
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.raft.messages import AppendEntries, Heartbeat, HeartbeatResponse, ReadIndex, ReadIndexResponse
+from raftkv.server.raft.messages import AppendEntries, Heartbeat, HeartbeatResponse, ReadIndex, ReadIndexResponse
 from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, config_of
 from tests.unit.raft.solo import Solo, of_kind
 

@@ -4,7 +4,7 @@ from itertools import combinations
 
 import pytest
 
-from raftkv.raft.messages import (
+from raftkv.server.raft.messages import (
     ENTRY_COMMANDS,
     ENTRY_NOOP,
     AppendEntries,
@@ -13,7 +13,7 @@ from raftkv.raft.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from raftkv.raft.node import Raft
+from raftkv.server.raft.node import Raft
 from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, config_of
 from tests.unit.raft.solo import Solo, cluster_of, of_kind
 

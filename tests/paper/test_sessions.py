@@ -1,7 +1,7 @@
 """Claims of 6.3 about clients: a command is carried out once however often it is sent, and what expires, expires everywhere."""
 
-from raftkv.limits import MIB, Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.common.limits import MIB, Limits
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import EXPIRE_SESSIONS
 from tests.unit.store.stores import SESSION, Driver, get, increment
 

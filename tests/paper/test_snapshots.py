@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.limits import Limits
-from raftkv.raft.configurations import encode_configuration
-from raftkv.raft.effects import SendSnapshotChunk
-from raftkv.raft.messages import (
+from raftkv.common.limits import Limits
+from raftkv.server.raft.configurations import encode_configuration
+from raftkv.server.raft.effects import SendSnapshotChunk
+from raftkv.server.raft.messages import (
     ENTRY_CONFIGURATION,
     AppendEntries,
     AppendEntriesResponse,

@@ -2,9 +2,9 @@
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import NotLeader, TransferRefused
-from raftkv.limits import Limits
-from raftkv.raft.messages import (
+from raftkv.server.raft.messages import (
     AppendEntries,
     AppendEntriesResponse,
     Configuration,

@@ -9,10 +9,10 @@ import random
 
 import pytest
 
-from raftkv.daemon import upkeep
 from raftkv.errors import NotAcquired
 from raftkv.recipes.job_model import Job
 from raftkv.recipes.rendezvous_runs import close_run
+from raftkv.server import upkeep
 from tests.unit.daemon.test_upkeep import leader, quiet, write_as_last_release
 from tests.unit.recipes.conftest import new_cluster
 

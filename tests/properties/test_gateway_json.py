@@ -9,9 +9,9 @@ from google.protobuf.message import Message
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.daemon.etcd.services import GATEWAY
-from raftkv.etcd.json_in import BadJson, MessageStream, read_message
-from raftkv.etcd.json_out import write_message
+from raftkv.server.protocols.etcd.services import GATEWAY
+from raftkv.server.protocols.etcd.translate.json_in import BadJson, MessageStream, read_message
+from raftkv.server.protocols.etcd.translate.json_out import write_message
 
 KINDS = sorted(
     {kind for procedure in GATEWAY.values() for kind in (procedure.request, procedure.response_type)}, key=str

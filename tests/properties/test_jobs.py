@@ -13,13 +13,13 @@ from functools import lru_cache, partial
 import pytest
 
 from raftkv.client.results import KeyValue
-from raftkv.daemon.upkeep import jobs_of
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired, OutcomeUnknown, Unreachable
 from raftkv.recipes import job_model, job_table, job_upkeep, job_workers
 from raftkv.recipes.job_model import unpack_job
 from raftkv.recipes.job_table import JobTable
 from raftkv.recipes.job_upkeep import Upkeep
 from raftkv.recipes.jobs import AsyncJobs
+from raftkv.server.upkeep import jobs_of
 from raftkv.wire.commands import RANGE, prefix_range_end
 from raftkv.wire.protocol import WAIT
 from tests.unit.recipes.conftest import lose_lease, new_cluster
@@ -279,7 +279,7 @@ class Story:
                 await self.between()
 
     async def lead(self):
-        """The leader looks at the jobs whose keys have ended with a lease, as daemon/upkeep.py does."""
+        """The leader looks at the jobs whose keys have ended with a lease, as server/upkeep.py does."""
         kv, lost_keys = self.client(), self.cluster.store.leases.lost_keys
         while True:
             for _ in range(self.chance.randrange(1, 40)):

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.limits import Limits
-from raftkv.raft.messages import ENTRY_COMMANDS, Entry
-from raftkv.store import apply
-from raftkv.store.keyspace import TABLE_NAMES
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
+from raftkv.common.limits import Limits
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.server.store import apply
+from raftkv.server.store.keyspace.keyspace import TABLE_NAMES
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import DELETE_RANGE, LEASE_GRANT, PREV_KV, PUT, encode_batch
 
 LIMITS = Limits(session_window=16, value_bytes_max=1000)

@@ -11,12 +11,12 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.raft.messages import ENTRY_COMMANDS, Entry
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.pools.model import Pool, Request, weight_milli
-from raftkv.store.pools.requests import Requests, deadlines_ms
-from raftkv.store.pools.schedule import BELOW_THRESHOLD, OVER_QUOTA, TOO_LARGE, choose_grants, decide
-from raftkv.store.store import Store
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.pools.model import Pool, Request, weight_milli
+from raftkv.server.store.pools.requests import Requests, deadlines_ms
+from raftkv.server.store.pools.schedule import BELOW_THRESHOLD, OVER_QUOTA, TOO_LARGE, choose_grants, decide
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, encode_batch
 from raftkv.wire.pools import (
     CREATE,

@@ -14,13 +14,13 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import RaftKVError
-from raftkv.etcd.json_in import BadJson, read_message
-from raftkv.etcd.json_out import write_message
-from raftkv.etcd.methods import METHODS, Method
-from raftkv.etcdpb.pool import POOL
-from raftkv.limits import DEFAULT_LIMITS
+from raftkv.server.protocols.etcd.translate.json_in import BadJson, read_message
+from raftkv.server.protocols.etcd.translate.json_out import write_message
+from raftkv.server.protocols.etcd.translate.methods import METHODS, Method
 from raftkv.wire import protocol
+from raftkv.wire.etcd.pool import POOL
 from raftkv.wire.protocol import KEEP_ALIVE
 from raftkv.wire.validate import validate
 from tests.differential.stories import StoryGenerator

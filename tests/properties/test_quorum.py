@@ -6,8 +6,8 @@ from itertools import combinations, product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.raft.messages import Configuration
-from raftkv.raft.quorum import (
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.raft.quorum import (
     UNBOUNDED,
     VOTE_LOST,
     VOTE_PENDING,

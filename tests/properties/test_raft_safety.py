@@ -9,10 +9,10 @@ import random
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import InvalidRequest, NotLeader, TransferRefused
-from raftkv.limits import Limits
-from raftkv.raft.configurations import encode_configuration
-from raftkv.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, Configuration
+from raftkv.server.raft.configurations import encode_configuration
+from raftkv.server.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, Configuration
 from tests.unit.raft.cluster import TIMEOUT, Cluster, Node
 
 TINY = Limits(

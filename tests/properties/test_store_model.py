@@ -17,19 +17,19 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import Compacted, NoSpace, RaftKVError
-from raftkv.limits import MIB, Limits
-from raftkv.raft.messages import ENTRY_COMMANDS, Entry
-from raftkv.store.commit import CommitJob
-from raftkv.store.keyspace import HEAD, LOG, PAST, Keyspace
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.mvcc import compaction, event_pages, mvcc, ranges, version_index
-from raftkv.store.mvcc.event_pages import unpack_page
-from raftkv.store.mvcc.ranges import RangeCursor
-from raftkv.store.mvcc.records import POSITION_BYTES, key_of, revision_of
-from raftkv.store.snapshot import SnapshotFileReader, SnapshotReceiver, install, write
-from raftkv.store.store import Store
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.server.store.commit import CommitJob
+from raftkv.server.store.keyspace.keyspace import HEAD, LOG, PAST, Keyspace
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.mvcc import compaction, event_pages, mvcc, ranges, version_index
+from raftkv.server.store.mvcc.event_pages import unpack_page
+from raftkv.server.store.mvcc.ranges import RangeCursor
+from raftkv.server.store.mvcc.records import POSITION_BYTES, key_of, revision_of
+from raftkv.server.store.snapshot import SnapshotFileReader, SnapshotReceiver, install, write
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,
     COMPACT,
@@ -510,7 +510,7 @@ def _tiny_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc, "_SLICE_BYTES_MAX", 700)
     monkeypatch.setattr(version_index, "_POINTERS_MAX", 2)
     monkeypatch.setattr(event_pages, "PAGE_EVENTS_MAX", 3)
-    monkeypatch.setattr("raftkv.store.store._UNSORTED_MAX", 2)
+    monkeypatch.setattr("raftkv.server.store.store._UNSORTED_MAX", 2)
     monkeypatch.setattr(compaction, "WALK_ITEMS", 3)
     monkeypatch.setattr(compaction, "PAGES_PER_STEP", 2)
     monkeypatch.setattr(compaction, "ROUND_EVENTS_MAX", 4)

@@ -11,9 +11,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.errors import Corruption, RaftKVError
-from raftkv.raft.messages import ENTRY_COMMANDS, Entry
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import CLIENT_WRITES, READS, SYSTEM_WRITES, encode_batch
 from raftkv.wire.validate import validate
 from tests.unit.store.stores import LIMITS, SESSION, Driver, get, increment

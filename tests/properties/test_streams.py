@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from raftkv.client.protocol import ClientProtocol
 from raftkv.errors import ProtocolError
-from raftkv.raft import messages as raft
-from raftkv.transport.frames import FrameReader, PeerMessage, encode_frame
+from raftkv.server.raft import messages as raft
+from raftkv.server.transport.frames import FrameReader, PeerMessage, encode_frame
 from raftkv.wire.commands import OK
 from raftkv.wire.protocol import ACK, HELLO, PREFACE, STATUS, hello_options
 from tests.unit.client.test_protocol import GREETING

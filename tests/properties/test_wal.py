@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.errors import DiskFailure, NoSpace
-from raftkv.raft.messages import HardState
-from raftkv.wal import wal
-from raftkv.wal.wal import Wal
+from raftkv.server.raft.messages import HardState
+from raftkv.server.wal import wal
+from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.properties.wal_model import SMALL, CheckedWal, run_example
 from tests.unit.wal.logs import DIRECTORY, entries, entry

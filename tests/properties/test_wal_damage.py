@@ -9,8 +9,8 @@ from typing import Callable
 import pytest
 
 from raftkv.errors import Corruption
-from raftkv.raft.messages import HardState
-from raftkv.wal import frame
+from raftkv.server.raft.messages import HardState
+from raftkv.server.wal import frame
 from tests.fakedisk import FakeDisk
 from tests.properties.wal_model import SMALL, CheckedWal, Model, finished_example, model_of, run_example
 from tests.unit.wal.logs import DIRECTORY, entries, entry, reopen, segment_paths

@@ -12,15 +12,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import Compacted
-from raftkv.limits import MIB, Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.mvcc import compaction, event_pages
-from raftkv.store.store import Store
-from raftkv.store.watch import delivery as watches
-from raftkv.store.watch import watch_index
-from raftkv.store.watch.delivery import WatchHub
-from raftkv.store.watch.watcher import Watcher
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.mvcc import compaction, event_pages
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch import delivery as watches
+from raftkv.server.store.watch import watch_index
+from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.server.store.watch.watcher import Watcher
 from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT, TXN
 from raftkv.wire.protocol import WATCH_CREATE
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass, field, replace
 
-from raftkv.limits import Limits
-from raftkv.raft.messages import Entry, HardState
-from raftkv.wal.recovery import Recovered
-from raftkv.wal.wal import Wal
+from raftkv.common.limits import Limits
+from raftkv.server.raft.messages import Entry, HardState
+from raftkv.server.wal.recovery import Recovered
+from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.unit.wal.logs import DIRECTORY, IDENTITY, entries, entry, reopen, snapshot
 

@@ -6,11 +6,11 @@ left, and `tick` does so after each tick. Refusals of a member are part of the t
 
 from collections.abc import Callable
 
+from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
-from raftkv.limits import Limits
-from raftkv.raft.configurations import encode_configuration, leave_joint
-from raftkv.raft.effects import Effects
-from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, Message
+from raftkv.server.raft.configurations import encode_configuration, leave_joint
+from raftkv.server.raft.effects import Effects
+from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, Message
 from tests.scenarios.trace import format_effects, format_progress, format_status, show_configuration
 from tests.unit.raft.cluster import Cluster, Disk, Node, config_of
 

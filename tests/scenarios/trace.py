@@ -6,9 +6,9 @@ the order of raft/effects.py. A message after `then` is sent once that member's 
 
 from collections.abc import Callable, Iterable, Sequence
 
-from raftkv.raft.configurations import decode_configuration
-from raftkv.raft.effects import Effects
-from raftkv.raft.messages import (
+from raftkv.server.raft.configurations import decode_configuration
+from raftkv.server.raft.effects import Effects
+from raftkv.server.raft.messages import (
     ENTRY_CONFIGURATION,
     ENTRY_NOOP,
     AppendEntries,

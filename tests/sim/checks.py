@@ -16,11 +16,12 @@ applied, leaders and votes. An event can only break a promise through what it ch
 
 from typing import TYPE_CHECKING, NoReturn
 
+from raftkv.common.limits import Limits
+from raftkv.common.units import NO_NODE, Index, NodeId, Term
 from raftkv.errors import Corruption
-from raftkv.limits import Limits
-from raftkv.raft.config import SavedState
-from raftkv.raft.configurations import decode_configuration
-from raftkv.raft.messages import (
+from raftkv.server.raft.config import SavedState
+from raftkv.server.raft.configurations import decode_configuration
+from raftkv.server.raft.messages import (
     ENTRY_CONFIGURATION,
     AppendEntriesResponse,
     Configuration,
@@ -30,12 +31,11 @@ from raftkv.raft.messages import (
     RequestVoteResponse,
     SnapshotMeta,
 )
-from raftkv.raft.quorum import has_quorum
-from raftkv.raft.state import State
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
-from raftkv.units import NO_NODE, Index, NodeId, Term
-from raftkv.wal.recovery import Recovered
+from raftkv.server.raft.quorum import has_quorum
+from raftkv.server.raft.state import State
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
+from raftkv.server.wal.recovery import Recovered
 
 if TYPE_CHECKING:
     from .journal import Save

@@ -1,4 +1,4 @@
-"""Client connections and the client port of a member: the counterpart of daemon/api/native.py, without bytes.
+"""Client connections and the client port of a member: the counterpart of server/protocols/native/connection.py, without bytes.
 
 One packet makes one write group and one read group. A connection delivers in order, or after a cut nothing, until one
 side gives up. It belongs to one run of a process: a packet for an ended process is answered with a reset.
@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Protocol, Sequence
 
 import msgpack
 
-from raftkv.daemon.api.native import check_lease_request
-from raftkv.daemon.api.native_watch import WATCHING, NativeWatches
 from raftkv.errors import InvalidRequest, RaftKVError
-from raftkv.replica.groups import LEADER_ONLY, Group
+from raftkv.server.protocols.native.connection import check_lease_request
+from raftkv.server.protocols.native.watch import WATCHING, NativeWatches
+from raftkv.server.replica.groups import LEADER_ONLY, Group
 from raftkv.wire.commands import (
     CLIENT_WRITES,
     LEASE_TTL,
@@ -174,7 +174,7 @@ class ClientPort:
         self.connections.clear()
 
     def hello(self) -> dict[str, Any]:
-        """As daemon/observe/member_status.py says it."""
+        """As server/api/status.py says it."""
         process, limits = self._process, self._limits
         return {
             "protocol": PROTOCOL_VERSION,

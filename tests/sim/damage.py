@@ -7,8 +7,8 @@ time. After `damage_old_frame` and `copy_without_deleting` it has everything, so
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftkv.wal import frame, mark
-from raftkv.wal.segment import DAMAGED_SUFFIX, parse_name
+from raftkv.server.wal import frame, mark
+from raftkv.server.wal.segment import DAMAGED_SUFFIX, parse_name
 
 if TYPE_CHECKING:
     from .machine import Machine

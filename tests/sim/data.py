@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.client import requests
 from raftkv.client.retry import WRITE
+from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
-from raftkv.store.mvcc.history import position_of, read_events
-from raftkv.store.mvcc.records import revision_of
-from raftkv.units import Revision
+from raftkv.server.store.mvcc.history import position_of, read_events
+from raftkv.server.store.mvcc.records import revision_of
 from raftkv.wire.commands import RANGE, Answer
 
 from .client import SimClient

@@ -1,13 +1,13 @@
 """A founding member that starts with an empty data directory, because its volume is not mounted.
 
-It runs no consensus core. As daemon/founding.py does, it collects what the other founders answer, and lets `decide_founding`
+It runs no consensus core. As server/member/founding.py does, it collects what the other founders answer, and lets `decide_founding`
 decide. Some member always has its data, so it must never found a cluster.
 """
 
 from typing import TYPE_CHECKING
 
-from raftkv.daemon import founding
-from raftkv.daemon.founding import Action, Answer
+from raftkv.server.member import founding
+from raftkv.server.member.founding import Action, Answer
 
 if TYPE_CHECKING:
     from .machine import Machine

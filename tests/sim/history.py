@@ -7,7 +7,7 @@ was done twice shows itself to the next reader. Keys live for a bounded number o
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.units import Revision
+from raftkv.common.units import Revision
 from raftkv_jepsen.checkers.linearizability import analyse, by_key, evidence_of
 from raftkv_jepsen.checkers.models import APPEND, CAS, DELETE, INCREMENT, READ, WRITE, Model
 from raftkv_jepsen.history import FAIL, INFO, OK, Operation

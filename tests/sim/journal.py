@@ -1,4 +1,4 @@
-"""The twin of daemon/storage/journal.py: the real Wal, its syncs taking virtual time. Saves that gather meanwhile are
+"""The twin of server/storage/journal.py: the real Wal, its syncs taking virtual time. Saves that gather meanwhile are
 synced together.
 
 What is being synced reaches the disk when the sync ends; a power loss in the middle lets the write stop at any
@@ -7,10 +7,10 @@ operation of the disk (machine.py), and what was not synced by then survives in 
 
 from typing import TYPE_CHECKING, Sequence
 
+from raftkv.common.units import Index, Term
 from raftkv.errors import DiskFailure, NoSpace
-from raftkv.raft.messages import Entry, HardState, SnapshotMeta
-from raftkv.units import Index, Term
-from raftkv.wal.wal import Wal
+from raftkv.server.raft.messages import Entry, HardState, SnapshotMeta
+from raftkv.server.wal.wal import Wal
 
 if TYPE_CHECKING:
     from .process import Process

@@ -6,7 +6,7 @@ Limits are tiny, so that each is reached within seconds. Times are virtual; `_us
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from raftkv.limits import Limits
+from raftkv.common.limits import Limits
 
 
 @dataclass(slots=True, kw_only=True)

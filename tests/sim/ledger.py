@@ -8,8 +8,8 @@ depend on a member's watches or history.
 from bisect import bisect_left, bisect_right
 from typing import Any, Sequence
 
-from raftkv.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value, revision_of
-from raftkv.units import Revision
+from raftkv.common.units import Revision
+from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value, revision_of
 
 Items = list[Any]
 """A key-value: [key, create_revision, mod_revision, version, lease, value]."""

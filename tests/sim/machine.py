@@ -9,11 +9,11 @@ import errno
 import os
 from typing import TYPE_CHECKING, Any, Callable
 
+from raftkv.common.units import NodeId
 from raftkv.errors import Corruption, DiskFailure, NoSpace
-from raftkv.units import NodeId
-from raftkv.wal.frame import Identity
-from raftkv.wal.recovery import LogFiles
-from raftkv.wal.wal import Wal
+from raftkv.server.wal.frame import Identity
+from raftkv.server.wal.recovery import LogFiles
+from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 
 from .clock import Clock
@@ -113,7 +113,7 @@ class Machine:
         return Identity(self.world.CLUSTER_NAME, self.node_id, self.name, self.incarnation)
 
     def read_log(self) -> LogFiles:
-        """As daemon/storage/data_directory.py does. Raises Corruption, DiskFailure, NoSpace, PowerLoss."""
+        """As server/storage/data_directory.py does. Raises Corruption, DiskFailure, NoSpace, PowerLoss."""
         disk = disk_of_old_version(self.disk, LOG_DIRECTORY) if self.runs_old_version else self.disk
         if not Wal.exists(disk, LOG_DIRECTORY):
             Wal.create(disk, LOG_DIRECTORY, self.identity, self.world.knobs.limits).close()

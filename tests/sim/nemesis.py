@@ -8,12 +8,12 @@ from functools import partial
 from itertools import combinations
 from typing import TYPE_CHECKING, Callable
 
+from raftkv.common.units import NodeId
 from raftkv.errors import RaftKVError
-from raftkv.raft.messages import Configuration
-from raftkv.raft.quorum import has_quorum
-from raftkv.replica.reconfiguration import NewMember, Request
-from raftkv.replica.service import LEADER
-from raftkv.units import NodeId
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.raft.quorum import has_quorum
+from raftkv.server.replica.reconfiguration import NewMember, Request
+from raftkv.server.replica.service import LEADER
 from raftkv.wire.commands import OK, Answer
 
 from .network import CLIENT_PLACES

@@ -7,8 +7,8 @@ not at all, as TCP does. After a cut a connection is silent until one side gives
 
 from typing import TYPE_CHECKING, Any, Callable, Sequence
 
-from raftkv.raft.messages import Message
-from raftkv.units import NodeId
+from raftkv.common.units import NodeId
+from raftkv.server.raft.messages import Message
 from tests.sim import trace
 
 if TYPE_CHECKING:

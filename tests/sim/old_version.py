@@ -8,8 +8,8 @@ from itertools import pairwise
 from os.path import basename, join
 
 from raftkv.errors import Corruption
-from raftkv.wal import frame
-from raftkv.wal.segment import NEWEST_NAME, NEXT_NAME, PROBE_NAME, parse_name
+from raftkv.server.wal import frame
+from raftkv.server.wal.segment import NEWEST_NAME, NEXT_NAME, PROBE_NAME, parse_name
 from tests.fakedisk import FakeDisk
 
 

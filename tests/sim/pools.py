@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.client import requests
 from raftkv.client.retry import LEADER_READ, READ, WRITE
 from raftkv.errors import RaftKVError
-from raftkv.store.store import Store
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.pools import (
     CREATE,

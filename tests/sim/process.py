@@ -1,4 +1,4 @@
-"""One run of a member's process: the counterpart of daemon/loop.py and of the setup in daemon/member.py.
+"""One run of a member's process: the counterpart of server/member/loop.py and of the setup in server/member/member.py.
 
 As there, inputs only record what happened, and one pump per turn acts on all of it. A turn may take time
 (knobs.turn_us); what arrives meanwhile is one batch. Errors that are fatal in the daemon end the process here, too. A
@@ -8,19 +8,19 @@ broken invariant ends the seed instead, because that is what the simulator looks
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftkv.daemon.startup import open_state
+from raftkv.common.limits import Limits
+from raftkv.common.units import Milliseconds, NodeId
 from raftkv.errors import DiskFailure, Diverged, NoSpace, RaftKVError, TransferRefused
-from raftkv.limits import Limits
-from raftkv.raft.config import RaftConfig
-from raftkv.raft.effects import RoleChange
-from raftkv.raft.messages import AppendEntries, Message, SnapshotMeta
-from raftkv.raft.node import Raft
-from raftkv.replica.leader_transfer import LeaderPriorityPolicy, UnhealthyLeaderPolicy
-from raftkv.replica.ports import SnapshotReader
-from raftkv.replica.replica import Replica
-from raftkv.replica.service import LEADER, Service
-from raftkv.replica.system_proposals import BootstrapRecord
-from raftkv.units import Milliseconds, NodeId
+from raftkv.server.member.startup import open_state
+from raftkv.server.raft.config import RaftConfig
+from raftkv.server.raft.effects import RoleChange
+from raftkv.server.raft.messages import AppendEntries, Message, SnapshotMeta
+from raftkv.server.raft.node import Raft
+from raftkv.server.replica.leader_transfer import LeaderPriorityPolicy, UnhealthyLeaderPolicy
+from raftkv.server.replica.ports import SnapshotReader
+from raftkv.server.replica.replica import Replica
+from raftkv.server.replica.service import LEADER, Service
+from raftkv.server.replica.system_proposals import BootstrapRecord
 from raftkv.wire.settings import settings_of
 from tests.sim import trace
 from tests.sim.client_port import ClientPort

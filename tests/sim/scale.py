@@ -24,7 +24,7 @@ from random import Random
 from statistics import mean
 from typing import Any
 
-from raftkv.limits import Limits
+from raftkv.common.limits import Limits
 from raftkv_jepsen.checkers.models import READ, WRITE
 
 from .client import SimClient

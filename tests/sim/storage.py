@@ -1,4 +1,4 @@
-"""The twin of daemon/storage/storage.py: the real Store on the keyspace in memory, commits and snapshots taking virtual
+"""The twin of server/storage/storage.py: the real Store on the keyspace in memory, commits and snapshots taking virtual
 time.
 
 The keyspace belongs to the machine and plays the disk: what was committed there is what a restart finds. A commit under
@@ -8,14 +8,14 @@ new store.
 
 from typing import TYPE_CHECKING
 
+from raftkv.common.units import Index
 from raftkv.errors import Corruption, NoSpace, Overloaded
-from raftkv.raft.configurations import decode_configuration
-from raftkv.raft.messages import Configuration, Entry, SnapshotMeta
-from raftkv.store.keyspace import TableChange
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import CommitJob, Store
-from raftkv.store.watch.delivery import WatchHub
-from raftkv.units import Index
+from raftkv.server.raft.configurations import decode_configuration
+from raftkv.server.raft.messages import Configuration, Entry, SnapshotMeta
+from raftkv.server.store.keyspace.keyspace import TableChange
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import CommitJob, Store
+from raftkv.server.store.watch.delivery import WatchHub
 from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 
 if TYPE_CHECKING:

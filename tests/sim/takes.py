@@ -15,9 +15,9 @@ from raftkv.client import lanes, requests
 from raftkv.client.results import KeyValue
 from raftkv.client.retry import WRITE
 from raftkv.client.take import AsyncTake
+from raftkv.common.units import Revision
 from raftkv.errors import AnswerDropped, DeadlineExceeded, RaftKVError
-from raftkv.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of
-from raftkv.units import Revision
+from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of
 from raftkv.wire.commands import Answer, Command
 
 from .client import SimClient

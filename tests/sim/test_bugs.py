@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.raft.state import State
+from raftkv.server.raft.state import State
 from tests.sim.planted.scripted_world import Stage, StoryFailed
 
 from .bugs import BUGS, FalseAlarm, run_all, run_bug

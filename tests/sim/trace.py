@@ -6,8 +6,9 @@
 from dataclasses import fields
 from typing import Any, Final
 
-from raftkv.limits import DEFAULT_LIMITS
-from raftkv.raft.messages import (
+from raftkv.common.limits import DEFAULT_LIMITS
+from raftkv.common.units import NO_NODE, NodeId
+from raftkv.server.raft.messages import (
     ENTRY_COMMANDS,
     ENTRY_CONFIGURATION,
     AppendEntries,
@@ -24,7 +25,6 @@ from raftkv.raft.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from raftkv.units import NO_NODE, NodeId
 from raftkv_jepsen.history import INFO, OK, Operation
 
 from .knobs import Knobs

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.client.retry import READ, WRITE
+from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
-from raftkv.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value
-from raftkv.units import Revision
+from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_MOD,

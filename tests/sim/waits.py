@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.client import requests
 from raftkv.client.retry import LONG_READ, WRITE
+from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
-from raftkv.units import Revision
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_EXISTS

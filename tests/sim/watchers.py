@@ -14,9 +14,9 @@ from raftkv.client.protocol import parse_handshake
 from raftkv.client.results import KeyValue
 from raftkv.client.retry import connect_error, connection_lost_error, default_attempt_timeout_s, no_answer_error
 from raftkv.client.watch_state import Event, MemberSelector, Only, WatchBatch, WatchState, watch_command
+from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError, WatchCompacted
-from raftkv.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value
-from raftkv.units import Revision
+from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value
 from raftkv.wire.commands import OK, Answer, prefix_range_end
 from raftkv.wire.protocol import PING, WATCH_CANCEL, WATCH_CREATE
 from tests.sim.client_port import Connection

@@ -8,9 +8,9 @@ import heapq
 from random import Random
 from typing import Any, Callable
 
-from raftkv.raft.messages import Configuration
-from raftkv.store.store import Store
-from raftkv.units import NodeId
+from raftkv.common.units import NodeId
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import RANGE
 from raftkv.wire.identity import ANONYMOUS, Caller
 

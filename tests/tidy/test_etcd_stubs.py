@@ -2,7 +2,7 @@
 
 from google.protobuf import descriptor_pool
 
-from raftkv.etcdpb import election_pb2, kv_pb2, lock_pb2, rpc_pb2
+from raftkv.wire.etcd import election_pb2, kv_pb2, lock_pb2, rpc_pb2
 from tools import generate_etcd_stubs as generate
 
 

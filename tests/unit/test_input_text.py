@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.input_text import clean_value, decode_text, without_login
+from raftkv.common.input_text import clean_value, decode_text, without_login
 
 CLEAN = "größe = 1\nname = 'a'\n"
 

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from raftkv.repairs import with_repair
+from raftkv.server.support.repairs import with_repair
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.shielded import shielded
+from raftkv.common.shielded import shielded
 
 
 async def test_a_failure_after_the_waiting_was_cancelled_is_not_logged() -> None:

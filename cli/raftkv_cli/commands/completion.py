@@ -118,7 +118,7 @@ def next_argument(verb: str, given: Sequence[str]) -> str:
 def options_of(verb: Verb) -> Sequence[Option]:
     if verb.name != "serve":
         return verb_options(verb)
-    from raftkv.daemon.settings import SETTINGS
+    from raftkv.server.config.settings import SETTINGS
 
     rows = [Option(row.flag, row.help, row.metavar) for row in SETTINGS if not row.is_limit]
     return [

@@ -29,7 +29,7 @@ LAST_PORT = 65_535
 
 def cluster_name(text: str) -> str:
     """Checks the name here, because the members would report an invalid one only in their logs."""
-    from raftkv.daemon.settings import read_name
+    from raftkv.server.config.settings import read_name
 
     return read_name(text)
 

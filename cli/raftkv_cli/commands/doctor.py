@@ -12,7 +12,7 @@ from raftkv_cli.extras import names_missing_package
 from raftkv_cli.spec import Option, UsageError, Verb
 
 if TYPE_CHECKING:
-    from raftkv.daemon.storage.recovery import Survivor
+    from raftkv.server.storage.recovery import Survivor
 
 RECOVER = "Without such a majority, `raftkv recover` makes a new cluster of what is left"
 
@@ -52,14 +52,14 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
 def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
     """Like check_cluster. The member may run or not; its log is read only if it does not run."""
     with names_missing_package("raftkv doctor --data-dir"):
-        from raftkv.daemon.storage.damage_notes import read as read_notes
-        from raftkv.daemon.storage.foreign_content import check_no_foreign_content
-        from raftkv.daemon.storage.member_file import Incarnations, load_membership
-        from raftkv.daemon.storage.recovery import inspect_survivor
-        from raftkv.limits import DEFAULT_LIMITS
-        from raftkv.repairs import REPLACE_MEMBER, with_repair
-        from raftkv.wal.disk import RealDisk
-        from raftkv.wal.wal import Wal
+        from raftkv.common.limits import DEFAULT_LIMITS
+        from raftkv.server.storage.damage_notes import read as read_notes
+        from raftkv.server.storage.foreign_content import check_no_foreign_content
+        from raftkv.server.storage.member_file import Incarnations, load_membership
+        from raftkv.server.storage.recovery import inspect_survivor
+        from raftkv.server.support.repairs import REPLACE_MEMBER, with_repair
+        from raftkv.server.wal.disk import RealDisk
+        from raftkv.server.wal.wal import Wal
     subject = str(path)
     if not path.is_dir():
         return subject, [Finding(PROBLEM, subject, "there is no such directory", "see the member's data_dir")], True
@@ -120,8 +120,8 @@ def check_log(survivor: "Survivor", subject: str) -> list[Finding]:
 
 def check_machine(path: Path, subject: str) -> list[Finding]:
     """The checks of disk and memory that a member makes at its start."""
-    from raftkv.daemon.host import preflight
-    from raftkv.limits import DEFAULT_LIMITS
+    from raftkv.common.limits import DEFAULT_LIMITS
+    from raftkv.server.host import preflight
 
     try:
         facts = preflight.measure(path, DEFAULT_LIMITS)
@@ -136,8 +136,8 @@ def check_machine(path: Path, subject: str) -> list[Finding]:
 
 def find_foreign_files(path: Path) -> list[Finding]:
     """Files that belong to another user than the directory: the member cannot use them, but root can."""
-    from raftkv.daemon.storage.replacement import ENTRIES
-    from raftkv.repairs import user_name
+    from raftkv.server.storage.replacement import ENTRIES
+    from raftkv.server.support.repairs import user_name
 
     owner = path.stat().st_uid
     for name in sorted(ENTRIES - {"lost+found"}):

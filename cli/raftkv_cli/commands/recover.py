@@ -18,7 +18,7 @@ from raftkv_cli.parse import GLOBAL_OPTIONS
 from raftkv_cli.spec import Failed, Option, UsageError, Verb
 
 if TYPE_CHECKING:
-    from raftkv.daemon.storage.recovery import Recovery, Survivor
+    from raftkv.server.storage.recovery import Recovery, Survivor
 
 PROBE_TIMEOUT_SECONDS = 2.0
 TLS_OPTIONS = ("--cacert", "--cert", "--key", "--insecure-skip-tls-verify")
@@ -26,8 +26,8 @@ TLS_OPTIONS = ("--cacert", "--cert", "--key", "--insecure-skip-tls-verify")
 
 def run(call: Call) -> None:
     with names_missing_package("raftkv recover"):
-        from raftkv.daemon.storage import recovery
-        from raftkv.limits import DEFAULT_LIMITS
+        from raftkv.common.limits import DEFAULT_LIMITS
+        from raftkv.server.storage import recovery
     if not call.text("--data-dir"):
         raise UsageError("--data-dir is required: the data directory of a remaining member")
     path = Path(call.text("--data-dir")).absolute()

@@ -1,4 +1,4 @@
-"""`raftkv serve`: runs one member. The options are the daemon's settings (raftkv/daemon/config.py).
+"""`raftkv serve`: runs one member. The options are the daemon's settings (raftkv/server/config/config.py).
 
 The settings are checked before the server is imported. So an invalid value is reported at once, even if the packages of
 raftkv[server] are not installed.
@@ -9,7 +9,7 @@ import gc
 import os
 from typing import NoReturn
 
-from raftkv.daemon.config import DaemonConfig, add_arguments, load_config
+from raftkv.server.config.config import DaemonConfig, add_arguments, load_config
 from raftkv_cli import parent_death
 from raftkv_cli.call import Call
 from raftkv_cli.extras import require_server
@@ -56,7 +56,7 @@ def serve(config: DaemonConfig) -> int:
     """Runs the daemon. Raises MissingExtra if a package that it needs is not installed."""
     require_server("raftkv serve")
     gc.disable()  # it takes a sixth of the time of the imports, and finds nothing
-    from raftkv.daemon.main import run as run_daemon
+    from raftkv.server.main import run as run_daemon
 
     gc.enable()
     return run_daemon(config)

@@ -38,7 +38,7 @@ def run(call: Call) -> None:
 
 
 def save(call: Call) -> None:
-    from raftkv.store.backup import BackupWriter
+    from raftkv.server.store.backup import BackupWriter
     from raftkv.wire.backup import TRAILER_BYTES
     from raftkv_cli import backup_folder
 
@@ -129,7 +129,7 @@ class ProgressLine:
 
 
 def status(call: Call) -> None:
-    from raftkv.store.backup import inspect
+    from raftkv.server.store.backup import inspect
 
     info = inspect(existing_file(call.arguments["FILE"]))
     if not info.has_checksum:
@@ -149,8 +149,8 @@ def status(call: Call) -> None:
 
 
 def restore(call: Call) -> None:
-    from raftkv.daemon.storage.recovery import restore as restore_backup
-    from raftkv.limits import DEFAULT_LIMITS
+    from raftkv.common.limits import DEFAULT_LIMITS
+    from raftkv.server.storage.recovery import restore as restore_backup
     from raftkv.wire.names import NAME_RULE, is_name
 
     missing = [name for name in ("--data-dir", "--name") if not call.text(name)]

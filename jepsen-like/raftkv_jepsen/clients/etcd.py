@@ -11,8 +11,8 @@ from typing import Any, AsyncIterator, Final, Mapping, NoReturn, Sequence
 import grpc
 import grpc.aio
 
-from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import prefix_range_end
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.clients.base import Batch, Change, ClientError, Held, Lock, Transacted
 from raftkv_jepsen.clients.elections import Election, GatewayElection
 from raftkv_jepsen.clients.gateway import INVALID_TOKEN, SURELY_NOT, Gateway

@@ -24,7 +24,7 @@ from typing import Mapping, NoReturn, Sequence
 PROGRAM = (sys.executable, "-m", "raftkv_cli")
 REQUEST_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG = 1
-IMPORTED_BY_DAEMONS = ("raftkv.daemon.main", "raftkv_cli.commands.serve")
+IMPORTED_BY_DAEMONS = ("raftkv.server.main", "raftkv_cli.commands.serve")
 READ_AT_START = ("LD_", "PYTHON", "MALLOC_", "FAKETIME")
 
 

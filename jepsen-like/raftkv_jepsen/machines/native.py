@@ -9,8 +9,8 @@ import time
 from types import TracebackType
 from typing import Any
 
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import RaftKVError
-from raftkv.limits import DEFAULT_LIMITS
 from raftkv.wire import commands, protocol
 
 RECEIVE_BYTES = 65_536

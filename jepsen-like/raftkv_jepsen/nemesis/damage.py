@@ -6,7 +6,7 @@ from pathlib import Path
 from random import Random
 from typing import Callable, Final
 
-from raftkv.store.lmdb_pages import META_BYTES, all_trees, changed_pages, read_meta
+from raftkv.server.store.keyspace.lmdb_pages import META_BYTES, all_trees, changed_pages, read_meta
 from raftkv_jepsen.machines.node import Node
 from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext

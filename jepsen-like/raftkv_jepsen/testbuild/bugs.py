@@ -6,22 +6,22 @@
 import time
 from typing import Any, Callable, Final, Sequence, cast
 
-from raftkv.daemon.etcd import election
 from raftkv.recipes import lock, semaphore
 from raftkv.recipes.waiting import wait_keys
-from raftkv.replica.groups import Group
-from raftkv.replica.lessor import Lessor
-from raftkv.replica.reads import ReadExecutor
-from raftkv.replica.service import LEADER, Service
-from raftkv.store import apply
-from raftkv.store.auth.users import Auth
-from raftkv.store.mvcc import transactions
-from raftkv.store.pools import schedule as pool_schedule
-from raftkv.store.steps import Steps
-from raftkv.store.watch.delivery import WatchHub
-from raftkv.store.watch.waits import Condition
-from raftkv.store.watch.watcher import Watcher
-from raftkv.wal.wal import Wal
+from raftkv.server.protocols.etcd import election
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.lessor import Lessor
+from raftkv.server.replica.reads import ReadExecutor
+from raftkv.server.replica.service import LEADER, Service
+from raftkv.server.store import apply
+from raftkv.server.store.auth.users import Auth
+from raftkv.server.store.mvcc import transactions
+from raftkv.server.store.pools import schedule as pool_schedule
+from raftkv.server.store.steps import Steps
+from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.server.store.watch.waits import Condition
+from raftkv.server.store.watch.watcher import Watcher
+from raftkv.server.wal.wal import Wal
 from raftkv.wire.commands import GUARDED, INCREMENT, OK, Answer
 from raftkv.wire.identity import NEVER_OUTDATED
 

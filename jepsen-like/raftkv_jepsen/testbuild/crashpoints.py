@@ -10,16 +10,16 @@ import signal
 from functools import wraps
 from typing import Any, Callable, Final, Sequence
 
-from raftkv.daemon.storage.data_directory import DataDirectory
-from raftkv.replica.replica import Replica
-from raftkv.store import snapshot
-from raftkv.store.commit import CommitJob
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.mvcc.compaction import Compaction
-from raftkv.store.snapshot import SnapshotReceiver
-from raftkv.store.store import Store
-from raftkv.wal.disk import RealDisk, RealFile
-from raftkv.wal.wal import Wal
+from raftkv.server.replica.replica import Replica
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.store import snapshot
+from raftkv.server.store.commit import CommitJob
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.mvcc.compaction import Compaction
+from raftkv.server.store.snapshot import SnapshotReceiver
+from raftkv.server.store.store import Store
+from raftkv.server.wal.disk import RealDisk, RealFile
+from raftkv.server.wal.wal import Wal
 
 ARM: Final = "RAFTKV_JEPSEN_CRASH"
 """`POINT:COUNT`: end at the COUNT-th time."""

@@ -7,7 +7,7 @@ import sys
 from typing import Any, Final
 
 import raftkv
-from raftkv.store import apply
+from raftkv.server.store import apply
 from raftkv.wire import commands, validate, versions
 from raftkv.wire.versions import read_version
 

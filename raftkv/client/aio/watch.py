@@ -28,9 +28,9 @@ from raftkv.client.watch_state import (
     WatchState,
     is_transient,
 )
+from raftkv.common.shielded import shielded
+from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, RaftKVError
-from raftkv.shielded import shielded
-from raftkv.units import Revision
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import WATCH_CANCEL
 

@@ -5,9 +5,9 @@ from typing import Any, Self, cast
 
 from raftkv.client.blocking.verbs import Guarded
 from raftkv.client.pickling import refuse_pickle
+from raftkv.common.units import Revision
 from raftkv.recipes.claims import AsyncHold, AsyncWorkQueue, _shown
 from raftkv.recipes.client_protocol import Blocking, BlockingHold, run
-from raftkv.units import Revision
 
 
 class Hold(BlockingHold):

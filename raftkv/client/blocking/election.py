@@ -5,9 +5,9 @@ from typing import Iterator
 
 from raftkv.client.blocking.holding import Held
 from raftkv.client.requests import Bytes
+from raftkv.common.units import Revision
 from raftkv.recipes.client_protocol import entered, iterate, run, run_or_abandon
 from raftkv.recipes.election import AsyncElection, Leader
-from raftkv.units import Revision
 
 
 class Election(Held):

@@ -4,10 +4,10 @@ import threading
 from typing import Any, Literal, Self, cast, overload
 
 from raftkv.client.blocking.verbs import Guarded
+from raftkv.common.units import Revision
 from raftkv.recipes.client_protocol import Blocking, run_or_abandon
 from raftkv.recipes.holding import AsyncAcquirable, AsyncHeld, AsyncParticipant
 from raftkv.recipes.waiting import own_timeout
-from raftkv.units import Revision
 
 
 class Participant(Blocking):

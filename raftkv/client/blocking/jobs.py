@@ -4,13 +4,13 @@ import builtins
 from typing import Callable, Iterable, Iterator, Mapping, Sequence
 
 from raftkv.client.blocking.claims import Hold, WorkQueue
+from raftkv.common.units import Revision
 from raftkv.recipes.client_protocol import iterate, run
 from raftkv.recipes.job_model import Job
 from raftkv.recipes.job_options import NewJob
 from raftkv.recipes.job_workers import Worker
 from raftkv.recipes.jobs import Action, AsyncJobClaim, AsyncJobs
 from raftkv.recipes.worker import work
-from raftkv.units import Revision
 
 
 class JobClaim(Hold):

@@ -12,8 +12,8 @@ from raftkv.client.results import GrantedLease, TxnResult
 from raftkv.client.shown import shown
 from raftkv.client.threads.lease_keepalive import ANY_FAILURE, Event, clock
 from raftkv.client.txn import CreateRevision, Delete, Txn
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError
-from raftkv.units import Revision
 
 WITHDRAW_S: Final = 2.0  # for revoking a lease that is not needed any more; it also expires by itself
 IDLE_MAX: Final = 8  # leases for each TTL, and TTLs

@@ -5,10 +5,10 @@ from typing import Any, Mapping, Sequence, cast
 
 from raftkv.client.blocking.claims import Hold
 from raftkv.client.requests import LiveLease
+from raftkv.common.units import Revision
 from raftkv.recipes.client_protocol import Blocking, run
 from raftkv.recipes.holding import TTL_S
 from raftkv.recipes.pool import Amounts, AsyncGrant, AsyncPool, PoolInfo, PoolMachine, PoolRequest
-from raftkv.units import Revision
 
 
 class Grant(Hold):

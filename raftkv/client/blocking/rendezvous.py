@@ -4,9 +4,9 @@ from typing import Sequence
 
 from raftkv.client.pickling import Remade
 from raftkv.client.requests import Bytes
+from raftkv.common.units import Revision
 from raftkv.recipes.client_protocol import BlockingHold, run
 from raftkv.recipes.rendezvous import AsyncStore
-from raftkv.units import Revision
 
 
 class Store(Remade, BlockingHold):

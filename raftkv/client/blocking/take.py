@@ -10,8 +10,8 @@ from raftkv.client.engine import Submit
 from raftkv.client.results import KeyValue, RangeResult, range_result, txn_result
 from raftkv.client.retry import READ
 from raftkv.client.txn import Delete, ModRevision, Put, Range, Txn
+from raftkv.common.units import Revision
 from raftkv.errors import AnswerDropped, DeadlineExceeded, FencingTokenStale, Unsupported
-from raftkv.units import Revision
 from raftkv.wire.commands import TAKE, Answer, Command
 
 TXN_KEYS_MAX: Final = 32  # with three of a transaction's 128 operations for each

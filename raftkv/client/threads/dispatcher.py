@@ -52,8 +52,8 @@ from raftkv.client.retry import (
 )
 from raftkv.client.session import WINDOW, ClientSession, ClientSessions, draw_session_id
 from raftkv.client.signal_safe_lock import SignalSafeLock
+from raftkv.common.units import NO_NODE
 from raftkv.errors import ClientClosed, ClusterMismatch, DeadlineExceeded, RaftKVError, SessionExpired
-from raftkv.units import NO_NODE
 from raftkv.wire.commands import OK, Answer, Command
 
 T = TypeVar("T")

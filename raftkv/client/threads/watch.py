@@ -27,8 +27,8 @@ from raftkv.client.watch_state import (
     WatchState,
     is_transient,
 )
+from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, RaftKVError
-from raftkv.units import Revision
 
 POLL_S_MIN: Final = 0.001  # so that `poll(0)` gets what has arrived
 

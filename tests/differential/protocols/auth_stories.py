@@ -7,9 +7,9 @@ Left out are bugs of etcd 3.5.1 that later versions have fixed, because raftkv b
 from random import Random
 from typing import Any
 
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import auth_pb2 as auth
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire.etcd import auth_pb2 as auth
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from tests.differential.compare import Difference, comparable, shown
 from tests.differential.protocols.calls import CALLS
 from tests.differential.protocols.clients import Client, GatewayClient

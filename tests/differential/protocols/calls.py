@@ -2,10 +2,10 @@
 
 from typing import Any, Final, NamedTuple
 
-from raftkv.etcdpb import election_pb2 as election
-from raftkv.etcdpb import lock_pb2 as lock
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.etcdpb.pool import message
+from raftkv.wire.etcd import election_pb2 as election
+from raftkv.wire.etcd import lock_pb2 as lock
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.pool import message
 
 
 class Call(NamedTuple):

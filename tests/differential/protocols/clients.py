@@ -14,11 +14,11 @@ from typing import Any, Iterator
 import grpc
 from google.protobuf import json_format
 
-from raftkv.etcd.methods import BY_PATH, Method
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import kv_pb2 as kv
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.etcdpb.pool import POOL
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH, Method
+from raftkv.wire.etcd import kv_pb2 as kv
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.pool import POOL
+from raftkv.wire.etcd.statuses import Status
 
 CALL_SECONDS_MAX = 30.0
 MESSAGE_BYTES_MAX = 2**31 - 1

@@ -7,7 +7,7 @@ revision catches up by puts. So servers need no restart between stories.
 from random import Random
 from typing import Any, Callable
 
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from tests.differential.compare import LENGTH, Difference, Pair, run_seed, shown
 from tests.differential.protocols.clients import COMPACT, DELETE, PUT, Client, GatewayClient, GrpcClient, MixedClient
 from tests.differential.stories import operations_of

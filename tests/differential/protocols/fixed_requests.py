@@ -6,10 +6,10 @@ sizes and hashes.
 
 from typing import Any
 
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import election_pb2 as election
-from raftkv.etcdpb import lock_pb2 as lock
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire.etcd import election_pb2 as election
+from raftkv.wire.etcd import lock_pb2 as lock
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from tests.differential.compare import comparable
 
 Requests = list[tuple[str, Any]]

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from tests.differential.compare import Difference, shown
 from tests.differential.protocols.clients import CALL_SECONDS_MAX, DELETE, PUT, GrpcClient
 from tests.differential.protocols.compare import align

@@ -15,8 +15,8 @@ grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 
 
 pytest.importorskip("h2", reason="h2 is not installed: pip install 'raftkv[dev]'")
 
-from raftkv.etcd.statuses import Status  # noqa: E402
-from raftkv.etcdpb import rpc_pb2 as rpc  # noqa: E402
+from raftkv.wire.etcd import rpc_pb2 as rpc  # noqa: E402
+from raftkv.wire.etcd.statuses import Status  # noqa: E402
 from tests.differential.compare import Difference, difference_in  # noqa: E402
 from tests.differential.protocols import frames  # noqa: E402
 from tests.differential.protocols.auth_stories import ask, run_auth_seed  # noqa: E402

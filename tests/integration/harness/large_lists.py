@@ -9,7 +9,7 @@ from typing import Callable
 import grpc
 
 import raftkv
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.node import Node
 
 VALUE_BYTES = 60_000

@@ -19,9 +19,9 @@ import aiohttp
 import grpc
 
 import raftkv
-from raftkv.daemon.etcd.services import PROCEDURES
-from raftkv.etcdpb import lock_pb2 as lock
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.server.protocols.etcd.services import PROCEDURES
+from raftkv.wire.etcd import lock_pb2 as lock
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.machines.waiting import wait_until
 
 PERIOD_S = 0.02

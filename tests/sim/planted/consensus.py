@@ -3,11 +3,12 @@
 from collections.abc import Iterator
 from typing import Any
 
-from raftkv.raft import configurations, election, node, replication, snapshot, transfer
-from raftkv.raft import reads as read_rounds
-from raftkv.raft.effects import Effects
-from raftkv.raft.log import RaftLog
-from raftkv.raft.messages import (
+from raftkv.common.units import NO_NODE
+from raftkv.server.raft import configurations, election, node, replication, snapshot, transfer
+from raftkv.server.raft import reads as read_rounds
+from raftkv.server.raft.effects import Effects
+from raftkv.server.raft.log import RaftLog
+from raftkv.server.raft.messages import (
     AppendEntries,
     Heartbeat,
     HeartbeatResponse,
@@ -15,12 +16,11 @@ from raftkv.raft.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from raftkv.raft.node import HANDLERS
-from raftkv.raft.progress import Progress
-from raftkv.raft.quorum import joint_value
-from raftkv.raft.state import FOLLOWER, State
-from raftkv.replica.replica import Replica
-from raftkv.units import NO_NODE
+from raftkv.server.raft.node import HANDLERS
+from raftkv.server.raft.progress import Progress
+from raftkv.server.raft.quorum import joint_value
+from raftkv.server.raft.state import FOLLOWER, State
+from raftkv.server.replica.replica import Replica
 from tests.sim.planted import scripts
 
 from .registry import bug, swapped

@@ -7,22 +7,22 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from raftkv.client.watch_state import WatchState
+from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import RaftKVError
-from raftkv.replica.service import Service
-from raftkv.replica.watch_service import WatchService
-from raftkv.store import apply
-from raftkv.store.auth.access import Access
-from raftkv.store.mvcc import transactions
-from raftkv.store.mvcc.compaction import Compaction
-from raftkv.store.mvcc.mvcc import Mvcc
-from raftkv.store.mvcc.records import HEADER, PUT_EVENT, key_of, value_of
-from raftkv.store.mvcc.transactions import Plan
-from raftkv.store.steps import Steps
-from raftkv.store.watch import delivery as watches_module
-from raftkv.store.watch.delivery import WatchHub
-from raftkv.store.watch.waits import Condition, Waits
-from raftkv.store.watch.watcher import Batch, Watcher
-from raftkv.units import Milliseconds, Revision
+from raftkv.server.replica.service import Service
+from raftkv.server.replica.watch_service import WatchService
+from raftkv.server.store import apply
+from raftkv.server.store.auth.access import Access
+from raftkv.server.store.mvcc import transactions
+from raftkv.server.store.mvcc.compaction import Compaction
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.records import HEADER, PUT_EVENT, key_of, value_of
+from raftkv.server.store.mvcc.transactions import Plan
+from raftkv.server.store.steps import Steps
+from raftkv.server.store.watch import delivery as watches_module
+from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.server.store.watch.waits import Condition, Waits
+from raftkv.server.store.watch.watcher import Batch, Watcher
 from raftkv.wire.commands import PUT, TXN, Answer, Command
 
 from .registry import bug, swapped

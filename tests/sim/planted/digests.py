@@ -6,9 +6,9 @@ where the simulator does not look: in the digests that its member records.
 
 from collections.abc import Iterator
 
-from raftkv.raft.effects import PeerDigest
-from raftkv.replica.digests import Digests
-from raftkv.units import Index
+from raftkv.common.units import Index
+from raftkv.server.raft.effects import PeerDigest
+from raftkv.server.replica.digests import Digests
 
 from .registry import bug, swapped
 

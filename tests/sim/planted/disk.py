@@ -5,19 +5,19 @@ from dataclasses import replace
 from os.path import join
 from typing import Any
 
-from raftkv.limits import Limits
-from raftkv.raft.config import SavedState
-from raftkv.raft.messages import HardState
-from raftkv.raft.state import State
-from raftkv.replica.no_store import NoStore, StoreCheck
-from raftkv.replica.service import Service
-from raftkv.store.store import Store
-from raftkv.wal import damage, frame, mark, recovery, vote
-from raftkv.wal.disk import Disk, File
-from raftkv.wal.frame import Frame
-from raftkv.wal.replay import SegmentEnd
-from raftkv.wal.segment import NEXT_NAME
-from raftkv.wal.wal import Wal
+from raftkv.common.limits import Limits
+from raftkv.server.raft.config import SavedState
+from raftkv.server.raft.messages import HardState
+from raftkv.server.raft.state import State
+from raftkv.server.replica.no_store import NoStore, StoreCheck
+from raftkv.server.replica.service import Service
+from raftkv.server.store.store import Store
+from raftkv.server.wal import damage, frame, mark, recovery, vote
+from raftkv.server.wal.disk import Disk, File
+from raftkv.server.wal.frame import Frame
+from raftkv.server.wal.replay import SegmentEnd
+from raftkv.server.wal.segment import NEXT_NAME
+from raftkv.server.wal.wal import Wal
 
 from . import scripts
 from .registry import bug, swapped

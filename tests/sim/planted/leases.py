@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator
 
-from raftkv.replica import lessor
-from raftkv.replica.groups import Group
-from raftkv.replica.lessor import Lessor
-from raftkv.replica.service import Service
-from raftkv.store import store as store_module
-from raftkv.store.keyspace import Keyspace
-from raftkv.store.leases.leases import Leases, load_leases
-from raftkv.units import Milliseconds, Term
+from raftkv.common.units import Milliseconds, Term
+from raftkv.server.replica import lessor
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.lessor import Lessor
+from raftkv.server.replica.service import Service
+from raftkv.server.store import store as store_module
+from raftkv.server.store.keyspace.keyspace import Keyspace
+from raftkv.server.store.leases.leases import Leases, load_leases
 
 from .registry import bug, swapped
 

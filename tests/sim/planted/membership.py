@@ -5,12 +5,12 @@ and its users.
 from collections.abc import Iterator
 from typing import Any
 
-from raftkv.daemon import founding
-from raftkv.raft import configurations, election, replication
-from raftkv.raft.messages import ENTRY_CONFIGURATION, AppendEntries, Configuration, Entry
-from raftkv.raft.node import HANDLERS, Raft
-from raftkv.raft.quorum import VOTE_WON, joint_vote, majority_value, majority_vote
-from raftkv.raft.state import State
+from raftkv.server.member import founding
+from raftkv.server.raft import configurations, election, replication
+from raftkv.server.raft.messages import ENTRY_CONFIGURATION, AppendEntries, Configuration, Entry
+from raftkv.server.raft.node import HANDLERS, Raft
+from raftkv.server.raft.quorum import VOTE_WON, joint_vote, majority_value, majority_vote
+from raftkv.server.raft.state import State
 from tests.sim.planted import scripts
 
 from .registry import bug, swapped

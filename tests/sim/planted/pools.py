@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator, Sequence
 
-from raftkv.store import store as store_module
-from raftkv.store.keyspace import Keyspace
-from raftkv.store.pools.pools import Pools, load_pools
-from raftkv.store.pools.schedule import _SchedulerState
-from raftkv.units import Milliseconds
+from raftkv.common.units import Milliseconds
+from raftkv.server.store import store as store_module
+from raftkv.server.store.keyspace.keyspace import Keyspace
+from raftkv.server.store.pools.pools import Pools, load_pools
+from raftkv.server.store.pools.schedule import _SchedulerState
 
 from .registry import bug, swapped
 

@@ -2,15 +2,15 @@
 
 from collections.abc import Iterator, Sequence
 
-from raftkv.raft import election
-from raftkv.raft import reads as rounds
-from raftkv.raft.messages import Message, ReadIndexResponse
-from raftkv.raft.node import Raft
-from raftkv.raft.reads import Reader, ReadRounds
-from raftkv.raft.state import State
-from raftkv.replica.groups import Group
-from raftkv.replica.reads import PendingReads
-from raftkv.replica.service import Service
+from raftkv.server.raft import election
+from raftkv.server.raft import reads as rounds
+from raftkv.server.raft.messages import Message, ReadIndexResponse
+from raftkv.server.raft.node import Raft
+from raftkv.server.raft.reads import Reader, ReadRounds
+from raftkv.server.raft.state import State
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.reads import PendingReads
+from raftkv.server.replica.service import Service
 from tests.sim.planted import scripts
 
 from .registry import bug, swapped

@@ -8,14 +8,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from raftkv.common.limits import Limits
+from raftkv.common.units import NodeId
 from raftkv.errors import InvalidRequest
-from raftkv.limits import Limits
-from raftkv.raft import election
-from raftkv.raft.configurations import encode_configuration
-from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, Message
-from raftkv.replica.groups import Group
-from raftkv.replica.service import LEADER
-from raftkv.units import NodeId
+from raftkv.server.raft import election
+from raftkv.server.raft.configurations import encode_configuration
+from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, Message
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.service import LEADER
 from raftkv.wire.commands import GET, OK, PUT, Answer, encode_batch
 from raftkv.wire.commands import INCREMENT as COUNT
 from raftkv_jepsen.checkers.models import INCREMENT

@@ -7,9 +7,9 @@ themselves are only looked after by the checks of every world.
 
 from collections.abc import Callable
 
-from raftkv.raft.messages import AppendEntries, AppendEntriesResponse, Configuration, Heartbeat, Message
-from raftkv.raft.state import TIMEOUTS_WITHOUT_STORE
-from raftkv.replica.service import LEADER
+from raftkv.server.raft.messages import AppendEntries, AppendEntriesResponse, Configuration, Heartbeat, Message
+from raftkv.server.raft.state import TIMEOUTS_WITHOUT_STORE
+from raftkv.server.replica.service import LEADER
 from tests.sim.damage import Damage
 from tests.sim.planted.scripted_world import Stage
 

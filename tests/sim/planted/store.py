@@ -4,15 +4,15 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftkv.errors import RaftKVError
-from raftkv.raft import snapshot
-from raftkv.raft.configurations import History
-from raftkv.raft.messages import SnapshotMeta
-from raftkv.raft.state import State
-from raftkv.store import apply
-from raftkv.store.keyspace import SESSIONS
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.sessions import Sessions, StoredSession
-from raftkv.store.steps import Steps
+from raftkv.server.raft import snapshot
+from raftkv.server.raft.configurations import History
+from raftkv.server.raft.messages import SnapshotMeta
+from raftkv.server.raft.state import State
+from raftkv.server.store import apply
+from raftkv.server.store.keyspace.keyspace import SESSIONS
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.sessions import Sessions, StoredSession
+from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import Answer
 from tests.memory_snapshots import SnapshotBytesReceiver
 from tests.sim.planted import scripts

@@ -5,12 +5,12 @@ replica/forwarding.py.
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from raftkv.replica import forwarding
-from raftkv.replica.groups import Group
-from raftkv.store import store as store_module
-from raftkv.store.auth.access import Access
-from raftkv.store.auth.users import Auth
-from raftkv.store.keyspace import META, Keyspace, TableChange
+from raftkv.server.replica import forwarding
+from raftkv.server.replica.groups import Group
+from raftkv.server.store import store as store_module
+from raftkv.server.store.auth.access import Access
+from raftkv.server.store.auth.users import Auth
+from raftkv.server.store.keyspace.keyspace import META, Keyspace, TableChange
 from raftkv.wire.commands import CLIENT_WRITES
 from raftkv.wire.identity import NEVER_OUTDATED, Caller
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from raftkv.replica.groups import Group
-from raftkv.replica.write_queue import WriteQueue
-from raftkv.units import Milliseconds
+from raftkv.common.units import Milliseconds
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.write_queue import WriteQueue
 
 from .registry import bug, swapped
 

@@ -6,7 +6,7 @@ from typing import Any, Callable
 import pytest
 
 from raftkv import testing
-from raftkv.limits import MIB, Limits
+from raftkv.common.limits import MIB, Limits
 from raftkv.recipes.threads_client import Client
 
 

@@ -6,11 +6,11 @@ from hashlib import sha256
 
 import pytest
 
-from raftkv.limits import MIB, Limits
-from raftkv.store.backup import BackupWriter
-from raftkv.store.keyspace import META, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
+from raftkv.common.limits import MIB, Limits
+from raftkv.server.store.backup import BackupWriter
+from raftkv.server.store.keyspace.keyspace import META, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
 from raftkv.wire.backup import trailer
 from raftkv.wire.settings import Settings
 from raftkv_cli import backup_folder

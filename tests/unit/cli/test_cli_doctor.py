@@ -11,7 +11,7 @@ from raftkv.client import diagnosis
 from raftkv.client.diagnosis import diagnose
 from raftkv.client.results import Member
 from raftkv.errors import AuthFailed, UserEmpty
-from raftkv.repairs import user_name
+from raftkv.server.support.repairs import user_name
 from raftkv.wire.protocol import DIRECTORY_LOST, WAITS_TO_JOIN
 from raftkv_cli.main import GLOBAL_OPTIONS, HELP, make_plan, parse_args, with_verb
 

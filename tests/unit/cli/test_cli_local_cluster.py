@@ -23,7 +23,7 @@ DEADLINE_SECONDS = 20.0
 
 STAND_IN = """
 import socket, sys
-from raftkv.transport.listening import inherited_socket
+from raftkv.server.transport.listening import inherited_socket
 host, port = sys.argv[1].split(":")
 server = inherited_socket() or socket.create_server((host, int(port)))
 server.setblocking(True)

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.storage import recovery
 from raftkv.errors import Unreachable, UserEmpty
+from raftkv.server.storage import recovery
 from raftkv_cli.commands import recover
 from raftkv_cli.spec import Failed
 

@@ -21,6 +21,7 @@ from typing import Any, Callable, Coroutine, TypeAlias, TypeVar
 
 import msgpack
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import (
     AuthFailed,
     AuthNotEnabled,
@@ -31,7 +32,6 @@ from raftkv.errors import (
     RaftKVError,
     UserEmpty,
 )
-from raftkv.limits import MIB, Limits
 from raftkv.testing import Cluster
 from raftkv.wire.commands import CLIENT_WRITES, GET, LEASE_TTL, OK, RANGE, READS, SERIALIZABLE, Answer, Command, failure
 from raftkv.wire.protocol import (

@@ -32,8 +32,8 @@ HEAVY = [
     "unicodedata",
     "grpc",
     "google",
-    "raftkv.limits",
-    "raftkv.raft",
+    "raftkv.common.limits",
+    "raftkv.server.raft",
     "raftkv.client.aio",
 ]
 
@@ -86,7 +86,7 @@ with raftkv.Client({address!r}, timeout=0.05) as kv:
 
 def test_the_asyncio_client_needs_no_extra():
     modules = loaded_by("import raftkv; raftkv.connect")
-    assert modules.isdisjoint({"aiohttp", "lmdb", "uvloop", "rich", "raftkv.raft"})
+    assert modules.isdisjoint({"aiohttp", "lmdb", "uvloop", "rich", "raftkv.server.raft"})
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import pytest
 import raftkv
 from raftkv.client import requests
 from raftkv.client.lanes import LANES_MAX
+from raftkv.common.limits import MIB
 from raftkv.errors import DeadlineExceeded, Unsupported
-from raftkv.limits import MIB
 from raftkv.wire.commands import GUARDED, OK, RANGE, TAKE, TXN, failure
 from raftkv.wire.protocol import FORWARD
 from tests.unit.client.conftest import eventually

@@ -7,17 +7,17 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from raftkv.daemon.api.local import LocalApi
-from raftkv.daemon.etcd.handlers import Reply, RpcHandler
-from raftkv.daemon.etcd.server import EtcdServer, Procedure
-from raftkv.daemon.etcd.services import PROCEDURES
-from raftkv.daemon.observe.member_status import MemberStatus
-from raftkv.etcd.long_ranges import LongRange, protobuf_parts
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import Limits
-from raftkv.replica.service import Service
-from raftkv.store.mvcc.hashing import ContentHash
+from raftkv.common.limits import Limits
+from raftkv.server.api.local import LocalApi
+from raftkv.server.api.status import MemberStatus
+from raftkv.server.protocols.etcd.handlers import Reply, RpcHandler
+from raftkv.server.protocols.etcd.server import EtcdServer, Procedure
+from raftkv.server.protocols.etcd.services import PROCEDURES
+from raftkv.server.protocols.etcd.translate.long_ranges import LongRange, protobuf_parts
+from raftkv.server.replica.service import Service
+from raftkv.server.store.mvcc.hashing import ContentHash
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.identity import ANONYMOUS, Caller
 from tests.unit.replica.minicluster import Member, MiniCluster
 

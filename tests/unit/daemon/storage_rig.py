@@ -5,15 +5,15 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from raftkv.daemon.metrics.histograms import Timings
-from raftkv.daemon.storage.data_directory import DataDirectory
-from raftkv.daemon.storage.defrag import Defragmentation
-from raftkv.daemon.storage.storage import StoreDriver
+from raftkv.common.limits import KIB, MIB, Limits
+from raftkv.common.units import Index
 from raftkv.errors import ShuttingDown
-from raftkv.limits import KIB, MIB, Limits
-from raftkv.raft.messages import ENTRY_COMMANDS, Entry
-from raftkv.store.store import Store
-from raftkv.units import Index
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.defrag import Defragmentation
+from raftkv.server.storage.storage import StoreDriver
+from raftkv.server.store.store import Store
+from raftkv.server.support.histograms import Timings
 from raftkv.wire.commands import COMPACT, LEASE_GRANT, Answer, encode_batch
 from tests.unit.store.stores import SESSION, delete, increment, put, ranged
 

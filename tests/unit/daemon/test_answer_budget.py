@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from raftkv.daemon.api import answer_budget
-from raftkv.daemon.api.answer_budget import READ_BYTES_MIN, AnswerBudget, AnswerHolder, ListTurn
+from raftkv.common.limits import MIB
 from raftkv.errors import Overloaded
-from raftkv.limits import MIB
+from raftkv.server.protocols.budgets import answers as answer_budget
+from raftkv.server.protocols.budgets.answers import READ_BYTES_MIN, AnswerBudget, AnswerHolder, ListTurn
 
 
 class Holder(AnswerHolder):

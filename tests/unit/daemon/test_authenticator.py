@@ -7,10 +7,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftkv.daemon.auth import authenticator, password_verifier
-from raftkv.daemon.auth.authenticator import Authenticator
-from raftkv.daemon.auth.tokens import Tokens, digest_of, draw_token, index_of
-from raftkv.daemon.http.auth import caller_of, make_authorizer
+from raftkv.common.limits import Limits
 from raftkv.errors import (
     AuthFailed,
     AuthNotEnabled,
@@ -25,9 +22,12 @@ from raftkv.errors import (
     ShuttingDown,
     UserEmpty,
 )
-from raftkv.limits import Limits
-from raftkv.store.auth.users import IssuedToken
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.member.auth import authenticator, password_verifier
+from raftkv.server.member.auth.authenticator import Authenticator
+from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, index_of
+from raftkv.server.protocols.http.auth import caller_of, make_authorizer
+from raftkv.server.store.auth.users import IssuedToken
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.passwords import hash_password, is_password_hash, verify_password
 from raftkv.wire.protocol import CHANGE_MEMBERS, STATUS

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.daemon.api.admin import AdminRequest, handle_admin_request
-from raftkv.daemon.storage import backups
 from raftkv.errors import NoQuorum, NoSpace, ProtocolError
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.api.admin import AdminRequest, handle_admin_request
+from raftkv.server.storage import backups
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.wire.commands import OK
 from raftkv.wire.identity import ANONYMOUS
 from raftkv.wire.protocol import BACKUP_CLOSE, BACKUP_OPEN, BACKUP_READ, BACKUP_WAIT

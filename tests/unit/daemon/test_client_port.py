@@ -12,9 +12,7 @@ import msgpack
 import pytest
 
 import raftkv
-from raftkv.daemon.client_port import SURPLUS_CONNECTIONS_MAX, ClientPort, build_health_port, detect_protocol
-from raftkv.daemon.http.server import PATHS, build_http_server
-from raftkv.daemon.observe.member_status import HealthCheckStats, MemberStatus
+from raftkv.common.limits import DEFAULT_LIMITS, Limits
 from raftkv.errors import (
     Diverged,
     MembershipRefused,
@@ -24,8 +22,10 @@ from raftkv.errors import (
     RaftKVError,
     UserEmpty,
 )
-from raftkv.limits import DEFAULT_LIMITS, Limits
-from raftkv.replica.reconfiguration import read_request
+from raftkv.server.api.status import HealthCheckStats, MemberStatus
+from raftkv.server.protocols.client_port import SURPLUS_CONNECTIONS_MAX, ClientPort, build_health_port, detect_protocol
+from raftkv.server.protocols.http.server import PATHS, build_http_server
+from raftkv.server.replica.reconfiguration import read_request
 from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import OK, failure
 from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS, STATUS

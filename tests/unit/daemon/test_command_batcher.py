@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.etcd.command_batcher import CommandBatcher
-from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
-from raftkv.daemon.etcd.handlers import RpcCall, RpcError
-from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES
+from raftkv.common.limits import Limits
 from raftkv.errors import KeyEmpty
-from raftkv.etcd.long_ranges import protobuf_part
-from raftkv.etcd.methods import BY_PATH
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import Limits
+from raftkv.server.protocols.etcd.command_batcher import CommandBatcher
+from raftkv.server.protocols.etcd.coroutine_handlers import server_streaming, unary
+from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.server.protocols.etcd.services import GATEWAY, PROCEDURES
+from raftkv.server.protocols.etcd.translate.long_ranges import protobuf_part
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH
 from raftkv.wire.commands import PUT, decode_batch
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.identity import Caller
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import CLUSTER_ID, RecordingCall, RecordingWriter, ServerRig

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.storage.comparison import Comparison
 from raftkv.errors import Diverged, RaftKVError
-from raftkv.raft.messages import Configuration
-from raftkv.store.keyspace import HEAD, LOG, TableChange
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.storage.comparison import Comparison
+from raftkv.server.store.keyspace.keyspace import HEAD, LOG, TableChange
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import COMPACT
 from tests.unit.conftest import Run
 from tests.unit.store.stores import Driver, delete, put

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from raftkv.daemon.host.control_group import CpuQuota, GroupMemory, folders_of, read_memory, read_memory_used
+from raftkv.server.host.control_group import CpuQuota, GroupMemory, folders_of, read_memory, read_memory_used
 
 GROUP, MOUNTS = "/proc/self/cgroup", "/proc/self/mountinfo"
 V2 = "30 23 0:26 {root} /sys/fs/cgroup ro,nosuid - cgroup2 cgroup rw,nsdelegate\n"

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.config import DaemonConfig, add_arguments, ignored_etcd_variables, load_config
-from raftkv.daemon.settings import BY_NAME, SETTINGS, show_size
+from raftkv.common.limits import DEFAULT_LIMITS, Limits
 from raftkv.errors import ConfigError
-from raftkv.limits import DEFAULT_LIMITS, Limits
+from raftkv.server.config.config import DaemonConfig, add_arguments, ignored_etcd_variables, load_config
+from raftkv.server.config.settings import BY_NAME, SETTINGS, show_size
 
 NEEDED = {"name": "n1", "data_dir": "/var/lib/raftkv"}
 
@@ -367,7 +367,7 @@ def test_the_example_of_the_page_is_accepted(tmp_path: Path) -> None:
 
 def test_nothing_heavy_is_imported() -> None:
     code = (
-        "import sys, raftkv.daemon.config;"
+        "import sys, raftkv.server.config.config;"
         "print([name for name in ('asyncio', 'lmdb', 'aiohttp', 'argparse', 'ssl') if name in sys.modules])"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.daemon.storage.data_directory import DataDirectory
+from raftkv.common.limits import Limits
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, WrongDataDirectory
-from raftkv.limits import Limits
-from raftkv.wal.disk import RealDisk
-from raftkv.wal.frame import Identity
-from raftkv.wal.wal import Wal
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.wal.disk import RealDisk
+from raftkv.server.wal.frame import Identity
+from raftkv.server.wal.wal import Wal
 
 STORED = Identity(cluster_name="prod", node_id=7, name="n1", incarnation=5)
 
 HOLD_THE_LOCK = """
 import sys
-from raftkv.daemon.storage.data_directory import DataDirectory
+from raftkv.server.storage.data_directory import DataDirectory
 directory = DataDirectory(sys.argv[1])
 print("held", flush=True)
 sys.stdin.read()

@@ -10,19 +10,19 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.storage import defrag
-from raftkv.daemon.storage.data_directory import DataDirectory
+from raftkv.common.limits import KIB
+from raftkv.common.units import Index
 from raftkv.errors import DiskFailure, NoSpace, Overloaded, RaftKVError, ShuttingDown
-from raftkv.limits import KIB
-from raftkv.raft.messages import ENTRY_COMMANDS, Entry, SnapshotMeta
-from raftkv.store.lmdb_keyspace import LmdbKeyspace, open_keyspace
-from raftkv.store.lock_file import LOCK_SUFFIX
-from raftkv.store.mvcc.records import revision_of
-from raftkv.store.page_sums import SUMS_SUFFIX
-from raftkv.store.snapshot import replace, write
-from raftkv.store.store import Store
-from raftkv.store.watch.watcher import Batch
-from raftkv.units import Index
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry, SnapshotMeta
+from raftkv.server.storage import defrag
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, open_keyspace
+from raftkv.server.store.keyspace.lock_file import LOCK_SUFFIX
+from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
+from raftkv.server.store.mvcc.records import revision_of
+from raftkv.server.store.snapshot import replace, write
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.watcher import Batch
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK, Answer, encode_batch
 from raftkv.wire.protocol import WATCH_CREATE
 from tests.unit.daemon.storage_rig import LIMITS, VALUE, Rig, content_of, files_size, state_of

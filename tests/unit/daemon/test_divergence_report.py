@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.observe.divergence_report import DivergenceReporter
-from raftkv.raft.effects import PeerDigest
-from raftkv.replica.digests import Digests
+from raftkv.server.member.divergence_report import DivergenceReporter
+from raftkv.server.raft.effects import PeerDigest
+from raftkv.server.replica.digests import Digests
 
 MEMBERS: list[dict[str, Any]] = [{"id": 1, "name": "n1"}, {"id": 2, "name": "n2"}]
 WORDS = "the store of member n2 differs: its digest at index 5 is 000000ff, that of this member is 00000007"

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from raftkv.errors import AuthOldRevision
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import election_pb2 as election
-from raftkv.etcdpb import lock_pb2 as lock
-from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import LEASE_GRANT
+from raftkv.wire.etcd import election_pb2 as election
+from raftkv.wire.etcd import lock_pb2 as lock
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.users import AUTH_ENABLE, READWRITE, ROLE_ADD, ROLE_GRANT_PERMISSION, USER_ADD, USER_GRANT_ROLE
 from tests.unit.conftest import Run

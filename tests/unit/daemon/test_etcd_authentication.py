@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from raftkv.limits import Limits
+from raftkv.common.limits import Limits
 from raftkv.wire.identity import ANONYMOUS
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import etcd_server_of

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.etcd import cluster
-from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.server.protocols.etcd import cluster
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import CLUSTER_ID, ServerRig, unary
 

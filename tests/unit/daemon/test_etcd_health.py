@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from raftkv.daemon.etcd.handlers import RpcError
-from raftkv.daemon.etcd.reflection import WAITING_MAX
-from raftkv.daemon.etcd.server import Procedure
-from raftkv.daemon.etcd.services import PROCEDURES
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import health_pb2 as health
-from raftkv.etcdpb import reflection_pb2 as reflection
+from raftkv.server.protocols.etcd.handlers import RpcError
+from raftkv.server.protocols.etcd.reflection import WAITING_MAX
+from raftkv.server.protocols.etcd.server import Procedure
+from raftkv.server.protocols.etcd.services import PROCEDURES
+from raftkv.wire.etcd import health_pb2 as health
+from raftkv.wire.etcd import reflection_pb2 as reflection
+from raftkv.wire.etcd.statuses import Status
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import RecordingCall, ServerRig, opened, unary
 

@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.etcd.command_batcher import CommandBatcher
-from raftkv.daemon.etcd.handlers import RpcError
-from raftkv.daemon.etcd.keepalive import KeepAliveStream, _Batch
-from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.common.limits import Limits
 from raftkv.errors import DeadlineExceeded, LeadershipLost, NoQuorum, NotLeader, OutcomeUnknown, ShuttingDown
-from raftkv.etcd.methods import BY_PATH
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import Limits
-from raftkv.replica.leader_wait import is_retriable
+from raftkv.server.protocols.etcd.command_batcher import CommandBatcher
+from raftkv.server.protocols.etcd.handlers import RpcError
+from raftkv.server.protocols.etcd.keepalive import KeepAliveStream, _Batch
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH
+from raftkv.server.replica.leader_wait import is_retriable
 from raftkv.wire.commands import PUT, RANGE
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import RecordingCall, RecordingWriter, ServerRig
 

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.etcd.handlers import RpcHandler
-from raftkv.daemon.etcd.server import EtcdServer
 from raftkv.errors import NoQuorum
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import election_pb2 as election
-from raftkv.etcdpb import kv_pb2 as kv
-from raftkv.etcdpb import lock_pb2 as lock
+from raftkv.server.protocols.etcd.handlers import RpcHandler
+from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, LEASES, PUT, RANGE
+from raftkv.wire.etcd import election_pb2 as election
+from raftkv.wire.etcd import kv_pb2 as kv
+from raftkv.wire.etcd import lock_pb2 as lock
+from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.identity import Caller
 from raftkv.wire.users import (
     AUTH_ENABLE,

@@ -6,17 +6,17 @@ from typing import Any, ClassVar
 
 import pytest
 
-from raftkv.daemon.etcd import maintenance
-from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.daemon.observe.member_status import MemberStatus
 from raftkv.errors import Corruption, Overloaded
-from raftkv.etcd.responses import HeaderIds
-from raftkv.etcd.statuses import Status
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.store import backup
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.api.status import MemberStatus
+from raftkv.server.protocols.etcd import maintenance
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds
+from raftkv.server.store import backup
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import COMPACT, OK, PUT, Answer, failure
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import CLUSTER_ID, ServerRig, opened, unary
 from tests.unit.store.stores import LIMITS, Driver, put

@@ -4,10 +4,10 @@ import time
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftkv.daemon.etcd.rpc_stats import CallCounts
-from raftkv.daemon.etcd.services import KINDS, PROCEDURES
-from raftkv.daemon.metrics.etcd_metrics import GRPC_CODES, grpc_text
-from raftkv.daemon.metrics.histograms import SLOW_APPLY_SECONDS, Timings
+from raftkv.server.metrics.etcd_metrics import GRPC_CODES, grpc_text
+from raftkv.server.protocols.etcd.rpc_stats import CallCounts
+from raftkv.server.protocols.etcd.services import KINDS, PROCEDURES
+from raftkv.server.support.histograms import SLOW_APPLY_SECONDS, Timings
 
 
 def test_every_code_of_every_method_is_there_from_the_beginning() -> None:

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.etcd.server import EtcdServer
+from raftkv.common.limits import Limits
 from raftkv.errors import Compacted
-from raftkv.etcd.statuses import Status, status_of
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import Limits
+from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status, status_of
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import ServerRig, opened
 

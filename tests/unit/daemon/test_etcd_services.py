@@ -3,9 +3,9 @@
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 
-from raftkv.daemon.etcd.server import Procedure
-from raftkv.daemon.etcd.services import GATEWAY, PROCEDURES
-from raftkv.etcdpb import election_pb2, health_pb2, lock_pb2, reflection_pb2, reflection_v1alpha_pb2, rpc_pb2
+from raftkv.server.protocols.etcd.server import Procedure
+from raftkv.server.protocols.etcd.services import GATEWAY, PROCEDURES
+from raftkv.wire.etcd import election_pb2, health_pb2, lock_pb2, reflection_pb2, reflection_v1alpha_pb2, rpc_pb2
 
 FILES = (rpc_pb2, lock_pb2, election_pb2, health_pb2, reflection_pb2, reflection_v1alpha_pb2)
 NOT_THERE_YET: frozenset[str] = frozenset()

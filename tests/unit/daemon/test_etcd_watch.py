@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.etcd.command_batcher import CommandBatcher
-from raftkv.daemon.etcd.server import EtcdServer
-from raftkv.daemon.etcd.services import PROCEDURES
-from raftkv.daemon.etcd.watch import DUPLICATE_ID, PROGRESS_REQUESTS_MAX, WatchStream
-from raftkv.etcd.methods import BY_PATH
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import Limits
+from raftkv.common.limits import Limits
+from raftkv.server.protocols.etcd.command_batcher import CommandBatcher
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.server.protocols.etcd.services import PROCEDURES
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH
+from raftkv.server.protocols.etcd.watch import DUPLICATE_ID, PROGRESS_REQUESTS_MAX, WatchStream
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import RecordingCall, RecordingWriter, ServerRig
 

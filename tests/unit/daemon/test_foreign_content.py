@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.daemon.storage.foreign_content import check_no_foreign_content
 from raftkv.errors import ConfigError
+from raftkv.server.storage.foreign_content import check_no_foreign_content
 
 
 def fill(directory, names):

@@ -4,11 +4,11 @@ from itertools import product
 
 import pytest
 
-from raftkv.daemon.founding import Action, Answer, FoundingWait, decide_founding
-from raftkv.daemon.storage.member_file import Membership, node_id_of
-from raftkv.transport.frames import Hello
-from raftkv.transport.handshake import FOUNDED, MISMATCH, UNKNOWN, Refused
-from raftkv.transport.peers import PeerStatistics
+from raftkv.server.member.founding import Action, Answer, FoundingWait, decide_founding
+from raftkv.server.storage.member_file import Membership, node_id_of
+from raftkv.server.transport.frames import Hello
+from raftkv.server.transport.handshake import FOUNDED, MISMATCH, UNKNOWN, Refused
+from raftkv.server.transport.peers import PeerStatistics
 
 EMPTY, HAS_DATA, CLUSTER_EXISTS, LEADS = Answer
 

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.etcd.coroutine_handlers import server_streaming, unary
-from raftkv.daemon.etcd.gateway import http as gateway_http
-from raftkv.daemon.etcd.gateway.gateway import Gateway
-from raftkv.daemon.etcd.handlers import RpcCall, RpcError
-from raftkv.daemon.etcd.server import EtcdServer, Procedure, token_of
-from raftkv.daemon.etcd.services import GATEWAY
-from raftkv.daemon.http.server import build_http_server
+from raftkv.common.limits import Limits
 from raftkv.errors import InvalidAuthToken
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import Limits
+from raftkv.server.protocols.etcd.coroutine_handlers import server_streaming, unary
+from raftkv.server.protocols.etcd.gateway import http as gateway_http
+from raftkv.server.protocols.etcd.gateway.gateway import Gateway
+from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
+from raftkv.server.protocols.etcd.server import EtcdServer, Procedure, token_of
+from raftkv.server.protocols.etcd.services import GATEWAY
+from raftkv.server.protocols.http.server import build_http_server
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.identity import ANONYMOUS, Caller
 from tests.unit.conftest import Run
 from tests.unit.daemon.etcd_calls import ServerRig

@@ -10,20 +10,20 @@ import h2.connection
 import h2.events
 import pytest
 
-from raftkv.daemon.api.request_turns import RequestTurns
-from raftkv.daemon.etcd.grpc import keepalive as grpc_keepalive
-from raftkv.daemon.etcd.grpc.connection import BufferBudget, GrpcConnection
-from raftkv.daemon.etcd.grpc.keepalive import KeepaliveMonitor, KeepaliveParams
-from raftkv.daemon.etcd.grpc.server import GrpcServer
+from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
-from raftkv.etcd.long_ranges import LongRange, protobuf_part
-from raftkv.etcdpb import lock_pb2
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.http2 import frames
-from raftkv.http2.flood_guard import TokenBucket
-from raftkv.http2.grpc import prefixed
-from raftkv.http2.headers import literal
-from raftkv.limits import Limits
+from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.etcd.grpc import keepalive as grpc_keepalive
+from raftkv.server.protocols.etcd.grpc.connection import BufferBudget, GrpcConnection
+from raftkv.server.protocols.etcd.grpc.keepalive import KeepaliveMonitor, KeepaliveParams
+from raftkv.server.protocols.etcd.grpc.server import GrpcServer
+from raftkv.server.protocols.etcd.translate.long_ranges import LongRange, protobuf_part
+from raftkv.wire.etcd import lock_pb2
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.flood_guard import TokenBucket
+from raftkv.wire.http2.grpc import prefixed
+from raftkv.wire.http2.headers import literal
 from raftkv.wire.identity import ANONYMOUS
 from tests.unit.daemon.etcd_calls import ServerRig
 

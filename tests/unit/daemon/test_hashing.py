@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.storage.hashing import REQUESTS_MAX, Hashing
 from raftkv.errors import Diverged, FutureRevision, Overloaded, RaftKVError
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
+from raftkv.server.storage.hashing import REQUESTS_MAX, Hashing
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
 from tests.unit.conftest import Run
 from tests.unit.store.stores import Driver, put
 

@@ -7,8 +7,6 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from raftkv.daemon import joining
-from raftkv.daemon.config import load_config
 from raftkv.errors import (
     ClusterMismatch,
     MembershipBusy,
@@ -18,6 +16,8 @@ from raftkv.errors import (
     QuorumWouldBeLost,
     RaftKVError,
 )
+from raftkv.server.config.config import load_config
+from raftkv.server.member import joining
 from raftkv.wire.commands import Answer, failure
 from tests.unit.conftest import Run
 

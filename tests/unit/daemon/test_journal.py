@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from raftkv.daemon.storage import journal
-from raftkv.daemon.storage.journal import WalJournal
+from raftkv.common.limits import KIB, Limits
 from raftkv.errors import DiskFailure, NoSpace
-from raftkv.limits import KIB, Limits
-from raftkv.raft.messages import Configuration, Entry, HardState, SnapshotMeta
-from raftkv.wal.disk import Disk
-from raftkv.wal.frame import Identity
-from raftkv.wal.wal import Wal
+from raftkv.server.raft.messages import Configuration, Entry, HardState, SnapshotMeta
+from raftkv.server.storage import journal
+from raftkv.server.storage.journal import WalJournal
+from raftkv.server.wal.disk import Disk
+from raftkv.server.wal.frame import Identity
+from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.unit.conftest import Run
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.daemon.storage import json_files
+from raftkv.server.storage import json_files
 
 CONTENT = {"name": "n1", "incarnation": 2**62 + 5, "initial_cluster": {"n1": "a:1", "ü": "b:2"}}
 

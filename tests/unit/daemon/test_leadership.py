@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.leadership import REQUEST_SECONDS_MAX, Leadership
+from raftkv.common.limits import Limits
+from raftkv.common.units import NO_NODE
 from raftkv.errors import NotLeader
-from raftkv.limits import Limits
-from raftkv.raft.effects import RoleChange
-from raftkv.raft.messages import Configuration, RequestVoteResponse, TimeoutNow
-from raftkv.replica.leader_transfer import RETRY_MS
-from raftkv.units import NO_NODE
+from raftkv.server.member.leadership import REQUEST_SECONDS_MAX, Leadership
+from raftkv.server.raft.effects import RoleChange
+from raftkv.server.raft.messages import Configuration, RequestVoteResponse, TimeoutNow
+from raftkv.server.replica.leader_transfer import RETRY_MS
 from raftkv.wire.commands import OK, Answer, error_of
 from tests.unit.raft.cluster import TIMEOUT
 from tests.unit.raft.solo import Solo

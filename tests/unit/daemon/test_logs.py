@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.daemon.observe.logs import LogLimiter, cycle_level, set_up_logging
+from raftkv.server.support.logs import LogLimiter, cycle_level, set_up_logging
 
 
 @pytest.fixture(autouse=True)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.daemon.loop import fatal_error_of
 from raftkv.errors import Corruption, DiskFailure, NoSpace
+from raftkv.server.member.loop import fatal_error_of
 
 
 @pytest.mark.parametrize("error", [AssertionError("3.6"), DiskFailure(), Corruption()])

@@ -8,14 +8,14 @@ from dataclasses import replace
 import pytest
 import pytest_asyncio
 
-from raftkv.daemon import lost_directory
-from raftkv.daemon.answer_waiter import AnswerWaiter, ask
-from raftkv.daemon.config import load_config
-from raftkv.daemon.joining import prepare_membership
-from raftkv.daemon.server import Server
-from raftkv.daemon.storage.data_directory import DataDirectory
-from raftkv.daemon.storage.member_file import save_membership
-from raftkv.store.backup import inspect
+from raftkv.server import lost_directory
+from raftkv.server.config.config import load_config
+from raftkv.server.member.answer_waiter import AnswerWaiter, ask
+from raftkv.server.member.joining import prepare_membership
+from raftkv.server.server import Server
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.member_file import save_membership
+from raftkv.server.store.backup import inspect
 from raftkv.wire.commands import OK, PUT
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.daemon.config import DaemonConfig, load_config
+from raftkv.server.config.config import DaemonConfig, load_config
 
 PROJECT = Path(__file__).parents[3]
 KUBERNETES = PROJECT / "deploy" / "kubernetes"

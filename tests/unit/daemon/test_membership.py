@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.daemon.storage.member_file import Incarnations, Membership, load_membership, node_id_of, save_membership
 from raftkv.errors import Corruption, Overloaded
+from raftkv.server.storage.member_file import Incarnations, Membership, load_membership, node_id_of, save_membership
 
 CLUSTER = {"n1": "a:2380", "n2": "b:2380"}
 

@@ -5,7 +5,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 
 import pytest
 
-from raftkv.daemon.host.memory import INTERVAL_SECONDS, MemoryTrimmer, find_trim
+from raftkv.server.host.memory import INTERVAL_SECONDS, MemoryTrimmer, find_trim
 
 MIB = 1024 * 1024
 

@@ -2,9 +2,9 @@
 
 from dataclasses import fields
 
-from raftkv.daemon.host.control_group import GroupMemory
-from raftkv.daemon.host.memory_limits import MemoryCheck, with_fitting_buffers
-from raftkv.limits import DEFAULT_LIMITS, GIB, MIB
+from raftkv.common.limits import DEFAULT_LIMITS, GIB, MIB
+from raftkv.server.host.control_group import GroupMemory
+from raftkv.server.host.memory_limits import MemoryCheck, with_fitting_buffers
 from raftkv.wire.settings import settings_of
 
 

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from raftkv.daemon.etcd.message_items import check_items, check_json_items
+from raftkv.common.limits import Limits
 from raftkv.errors import RequestTooLarge, TooManyOperations
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import Limits
+from raftkv.server.protocols.etcd.message_items import check_items, check_json_items
+from raftkv.wire.etcd import rpc_pb2 as rpc
 
 LIMITS = Limits()
 MANY = 100_000

@@ -10,14 +10,14 @@ import pytest_asyncio
 from prometheus_client.parser import text_string_to_metric_families
 
 import raftkv
-from raftkv.daemon.config import load_config
-from raftkv.daemon.joining import prepare_membership
-from raftkv.daemon.member import Member
-from raftkv.daemon.metrics.etcd_metrics import ETCD_NAMES
-from raftkv.daemon.metrics.histograms import DISK_BUCKETS, Histogram, RecentMaximum
-from raftkv.daemon.server import Server
-from raftkv.daemon.storage.data_directory import DataDirectory
-from raftkv.transport.peers import PeerStatistics
+from raftkv.server.config.config import load_config
+from raftkv.server.member.joining import prepare_membership
+from raftkv.server.member.member import Member
+from raftkv.server.metrics.etcd_metrics import ETCD_NAMES
+from raftkv.server.server import Server
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.support.histograms import DISK_BUCKETS, Histogram, RecentMaximum
+from raftkv.server.transport.peers import PeerStatistics
 
 pytestmark = pytest.mark.asyncio
 

@@ -9,11 +9,11 @@ from typing import Any, Iterable
 import msgpack
 import pytest
 
-from raftkv.daemon.api import native
-from raftkv.daemon.api.buffer_budget import BufferBudget
-from raftkv.daemon.api.native import NativeConnection, RequestBuffers
-from raftkv.daemon.api.request_turns import RequestTurns
-from raftkv.limits import Limits
+from raftkv.common.limits import Limits
+from raftkv.server.protocols.budgets.buffers import BufferBudget
+from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.native import connection as native
+from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
 from raftkv.wire.commands import GET, LEASE_GRANT, PUT, SERIALIZABLE, Answer, decode_batch
 from raftkv.wire.protocol import (
     ACK,

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from raftkv.limits import Limits
+from raftkv.common.limits import Limits
 from raftkv.wire.commands import GUARDED, LEASE_GRANT, LEASE_REVOKE, LEASE_TTL, LEASES, PUT, WITH_KEYS
 from raftkv.wire.protocol import ACK, FORWARD, KEEP_ALIVE
 from tests.unit.conftest import Run

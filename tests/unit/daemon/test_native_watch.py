@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.limits import Limits
+from raftkv.common.limits import Limits
 from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT, TXN
 from raftkv.wire.protocol import WAIT, WAIT_VALUES, WATCH_CANCEL, WATCH_CREATE, WATCH_EVENTS, WATCH_PROGRESS
 from raftkv.wire.watching import UNTIL_EXISTS, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY

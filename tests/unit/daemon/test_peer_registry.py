@@ -6,10 +6,10 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.daemon.peer_registry import PeerRegistry
-from raftkv.transport.conflicts import Conflicts
-from raftkv.transport.frames import Refusal
-from raftkv.transport.handshake import (
+from raftkv.server.member.peer_registry import PeerRegistry
+from raftkv.server.transport.conflicts import Conflicts
+from raftkv.server.transport.frames import Refusal
+from raftkv.server.transport.handshake import (
     FOUNDED,
     MISMATCH,
     REMOVED,

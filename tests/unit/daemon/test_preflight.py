@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.daemon.host import preflight
-from raftkv.daemon.host.preflight import Facts, Finding
+from raftkv.common.limits import DEFAULT_LIMITS, GIB, MIB, Limits
 from raftkv.errors import ConfigError
-from raftkv.limits import DEFAULT_LIMITS, GIB, MIB, Limits
+from raftkv.server.host import preflight
+from raftkv.server.host.preflight import Facts, Finding
 
 GOOD = Facts(
     open_files=65536,

@@ -4,8 +4,8 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.daemon.observe.quorum_report import LOST_SECONDS, QuorumReporter
-from raftkv.raft.messages import Configuration
+from raftkv.server.member.quorum_report import LOST_SECONDS, QuorumReporter
+from raftkv.server.raft.messages import Configuration
 
 
 class FakeRaft:

@@ -4,10 +4,10 @@ import logging
 
 import pytest
 
-from raftkv.daemon.loop import PeerNetwork, _log_dropped_write
-from raftkv.daemon.observe.raft_trace import log_decisions
 from raftkv.errors import LeadershipLost, NotLeader
-from raftkv.replica.groups import Group
+from raftkv.server.member.loop import PeerNetwork, _log_dropped_write
+from raftkv.server.member.raft_trace import log_decisions
+from raftkv.server.replica.groups import Group
 from tests.unit.raft.cluster import TIMEOUT, Cluster, Disk
 from tests.unit.raft.solo import entries_of
 

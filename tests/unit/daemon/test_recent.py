@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftkv.daemon.metrics.histograms import DISK_BUCKETS, Counters
-from raftkv.daemon.metrics.recent import STEP_S, STEPS_KEPT, TIMES_KEPT_MAX, RecentSamples, RevisionTimes, quantile
-from raftkv.store.stats import StoreStats
+from raftkv.server.member.recent import STEP_S, STEPS_KEPT, TIMES_KEPT_MAX, RecentSamples, RevisionTimes, quantile
+from raftkv.server.store.stats import StoreStats
+from raftkv.server.support.histograms import DISK_BUCKETS, Counters
 
 START = 1_000_000 * STEP_S
 

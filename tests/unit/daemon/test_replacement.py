@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.storage.data_directory import DataDirectory
-from raftkv.daemon.storage.replacement import BUILDING_NAME, begin_replacement
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.replacement import BUILDING_NAME, begin_replacement
 
 PARTS = ("wal/log", "store/data", "snapshots/part", "peers.json", "member.json")
 

@@ -5,9 +5,9 @@ import random
 import msgpack
 import pytest
 
-from raftkv.daemon.api.request_part import OVERHEAD_BYTES, RequestPart, end_of_requests, request_items_max
+from raftkv.common.limits import Limits
 from raftkv.errors import ProtocolError, RequestTooLarge
-from raftkv.limits import Limits
+from raftkv.server.protocols.budgets.request_part import OVERHEAD_BYTES, RequestPart, end_of_requests, request_items_max
 
 LIMITS = Limits()
 

@@ -1,6 +1,6 @@
 """The call counters of the etcd API."""
 
-from raftkv.daemon.etcd.rpc_stats import CLIENT_VERSIONS_MAX, OTHER_VERSIONS, UNKNOWN_VERSION, CallCounts
+from raftkv.server.protocols.etcd.rpc_stats import CLIENT_VERSIONS_MAX, OTHER_VERSIONS, UNKNOWN_VERSION, CallCounts
 
 
 def test_the_counters_of_a_method_are_one_object() -> None:

@@ -2,11 +2,11 @@
 
 import asyncio
 
-from raftkv.daemon.storage.scrub import Scrub
+from raftkv.common.limits import Limits
 from raftkv.errors import Corruption
-from raftkv.limits import Limits
-from raftkv.store.keyspace import HEAD, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.storage.scrub import Scrub
+from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 
 
 async def test_damage_is_found_within_seconds(tmp_path):

@@ -2,14 +2,14 @@
 
 import pytest
 
-from raftkv.daemon.storage import self_repair
-from raftkv.daemon.storage.data_directory import DataDirectory
-from raftkv.daemon.storage.self_repair import DIVERGENCES_PER_DAY_MAX, on_whole, repair, take_store_damage
 from raftkv.errors import Diverged
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.page_sums import damage
-from raftkv.wal.disk import RealDisk
-from raftkv.wal.wal import Wal
+from raftkv.server.storage import self_repair
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.self_repair import DIVERGENCES_PER_DAY_MAX, on_whole, repair, take_store_damage
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.page_sums import damage
+from raftkv.server.wal.disk import RealDisk
+from raftkv.server.wal.wal import Wal
 from tests.unit.wal.logs import IDENTITY, LIMITS, entries, save
 
 

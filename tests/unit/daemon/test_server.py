@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from raftkv.daemon.etcd.event_waiter import EventWaiter, WatchInterrupted
 from raftkv.errors import ShuttingDown
+from raftkv.server.api.event_waiter import EventWaiter, WatchInterrupted
 from raftkv.wire.identity import MEMBER
 from tests.unit.daemon.test_lost_directory import server
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.daemon.storage.snapshots import IncomingSnapshot, ThreadedReader
 from raftkv.errors import DiskFailure
-from raftkv.raft.messages import Configuration, SnapshotMeta
-from raftkv.store.snapshot import SnapshotFileReader
+from raftkv.server.raft.messages import Configuration, SnapshotMeta
+from raftkv.server.storage.snapshots import IncomingSnapshot, ThreadedReader
+from raftkv.server.store.snapshot import SnapshotFileReader
 
 DATA = bytes(range(200))
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemon.storage import storage
-from raftkv.raft.messages import Configuration
-from raftkv.store import snapshot
-from raftkv.store.lmdb_keyspace import LmdbKeyspace, disk_error
-from raftkv.store.store import Store
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.storage import storage
+from raftkv.server.store import snapshot
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, disk_error
+from raftkv.server.store.store import Store
 from tests.unit.daemon.storage_rig import LIMITS, Rig, content_of, state_of
 from tests.unit.store.stores import meta_of, put
 
@@ -57,7 +57,7 @@ async def test_closing_while_a_snapshot_is_installed(
         if step == "before":
             snapshot.install(*arguments)
 
-    monkeypatch.setattr("raftkv.daemon.storage.storage.install", install)
+    monkeypatch.setattr("raftkv.server.storage.storage.install", install)
     monkeypatch.setattr(LmdbKeyspace, "stop_copying", lambda keyspace: closing.set())  # the close has begun
     rig.storage.begin_install(meta)
     await rig.loop.run_in_executor(None, begun.wait, 20)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.daemon.host.systemd import notify
+from raftkv.server.host.systemd import notify
 
 
 def test_the_state_is_sent_to_the_socket_of_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

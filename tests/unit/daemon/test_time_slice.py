@@ -3,7 +3,7 @@
 import os
 import threading
 
-from raftkv.daemon.host.time_slice import shorten_time_slice
+from raftkv.server.host.time_slice import shorten_time_slice
 
 
 def test_policy_and_niceness_stay() -> None:

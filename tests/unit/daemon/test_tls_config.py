@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import trustme
 
-from raftkv.daemon.config import DaemonConfig, load_config
-from raftkv.daemon.tls_config import client_tls, peer_tls
+from raftkv.server.config.config import DaemonConfig, load_config
+from raftkv.server.config.tls import client_tls, peer_tls
 
 
 @pytest.fixture

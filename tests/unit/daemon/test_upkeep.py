@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.daemon import upkeep
-from raftkv.daemon.upkeep import JobUpkeep, jobs_of
 from raftkv.errors import Overloaded
 from raftkv.recipes.idle_workers import MARK
 from raftkv.recipes.job_leases import grant_for
 from raftkv.recipes.job_table import INDEXED
 from raftkv.recipes.jobs import AsyncJobs
 from raftkv.recipes.queue import AsyncQueue
+from raftkv.server import upkeep
+from raftkv.server.upkeep import JobUpkeep, jobs_of
 from raftkv.wire.commands import GET, error_of
 from raftkv.wire.identity import MEMBER_USER
 from tests.unit.recipes.conftest import new_cluster

@@ -4,16 +4,16 @@ from typing import Any
 
 import pytest
 
-from raftkv.etcd.auth import (
+from raftkv.common.limits import DEFAULT_LIMITS
+from raftkv.server.protocols.etcd.translate.auth import (
     AUTH_METHODS,
     change_password_command,
     has_password,
     user_add_command,
 )
-from raftkv.etcd.responses import HeaderIds
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import DEFAULT_LIMITS
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds
 from raftkv.wire import users
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.validate import validate
 from tests.unit.hashes import HASH
 

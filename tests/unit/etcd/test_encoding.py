@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.etcd.encoding import Headers, encoded_put, encoded_read
-from raftkv.etcd.requests import range_command, read_command
-from raftkv.etcd.responses import HeaderIds, put_response, range_response, read_response
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.varints import varint
+from raftkv.common.varints import varint
+from raftkv.server.protocols.etcd.translate.encoding import Headers, encoded_put, encoded_read
+from raftkv.server.protocols.etcd.translate.requests import range_command, read_command
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds, put_response, range_response, read_response
 from raftkv.wire.commands import GET, OK, RANGE, SERIALIZABLE
+from raftkv.wire.etcd import rpc_pb2 as rpc
 
 UINT64 = st.integers(0, 2**64 - 1)
 INT63 = st.integers(0, 2**63 - 1)

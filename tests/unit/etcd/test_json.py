@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from google.protobuf import json_format
 
-from raftkv.etcd.json_in import BadJson, MessageStream, read_message
-from raftkv.etcd.json_out import range_part, write_message, write_range, write_string
-from raftkv.etcd.long_ranges import LongRange, protobuf_part, protobuf_parts
-from raftkv.etcd.responses import HeaderIds, range_response
-from raftkv.etcdpb import kv_pb2 as kv
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.server.protocols.etcd.translate.json_in import BadJson, MessageStream, read_message
+from raftkv.server.protocols.etcd.translate.json_out import range_part, write_message, write_range, write_string
+from raftkv.server.protocols.etcd.translate.long_ranges import LongRange, protobuf_part, protobuf_parts
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds, range_response
+from raftkv.wire.etcd import kv_pb2 as kv
+from raftkv.wire.etcd import rpc_pb2 as rpc
 
 
 def read(text: str, message: Any) -> Any:

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import RequestTooLarge
-from raftkv.etcd.long_ranges import next_page
-from raftkv.limits import Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.protocols.etcd.translate.long_ranges import next_page
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import KEYS_ONLY, SORT_ASCEND, SORT_DESCEND, SORT_KEY, SORT_MOD, SORT_NONE
 from tests.unit.store.stores import LIMITS, Driver, put, ranged
 

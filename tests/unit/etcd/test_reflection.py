@@ -7,8 +7,8 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 
-from raftkv.etcd.reflection import respond
-from raftkv.etcdpb import reflection_pb2, reflection_v1alpha_pb2
+from raftkv.server.protocols.etcd.translate.reflection import respond
+from raftkv.wire.etcd import reflection_pb2, reflection_v1alpha_pb2
 
 
 @pytest.fixture(params=[reflection_pb2, reflection_v1alpha_pb2], ids=["v1", "v1alpha"])

@@ -2,9 +2,10 @@
 
 import pytest
 
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import InvalidRequest, KeyNotFound, LeaseTtlTooLarge
-from raftkv.etcd.methods import BY_PATH, METHODS
-from raftkv.etcd.requests import (
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH, METHODS
+from raftkv.server.protocols.etcd.translate.requests import (
     compact_command,
     delete_range_command,
     lease_grant_command,
@@ -14,7 +15,7 @@ from raftkv.etcd.requests import (
     range_command,
     txn_command,
 )
-from raftkv.etcd.responses import (
+from raftkv.server.protocols.etcd.translate.responses import (
     HeaderIds,
     delete_range_response,
     lease_grant_response,
@@ -25,9 +26,6 @@ from raftkv.etcd.responses import (
     range_response,
     txn_response,
 )
-from raftkv.etcdpb import kv_pb2 as kv
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import DEFAULT_LIMITS
 from raftkv.wire.commands import (
     COMPACT,
     COUNT_ONLY,
@@ -48,6 +46,8 @@ from raftkv.wire.commands import (
     TXN,
     WITH_KEYS,
 )
+from raftkv.wire.etcd import kv_pb2 as kv
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.protocol import KEEP_ALIVE
 from raftkv.wire.validate import validate
 

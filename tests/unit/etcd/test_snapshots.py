@@ -4,7 +4,7 @@ import hashlib
 
 import pytest
 
-from raftkv.etcd.snapshots import BLOB_BYTES, SnapshotStream
+from raftkv.server.protocols.etcd.translate.snapshots import BLOB_BYTES, SnapshotStream
 
 
 @pytest.mark.parametrize("size_bytes", [4096, 100_000, BLOB_BYTES * 3, 4096 * 9 - 48])

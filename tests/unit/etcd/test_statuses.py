@@ -11,7 +11,7 @@ from raftkv.errors import (
     all_codes,
     from_code,
 )
-from raftkv.etcd.statuses import _NUMBERS, _STATUSES, UNAVAILABLE, UNKNOWN, Status, status_of
+from raftkv.wire.etcd.statuses import _NUMBERS, _STATUSES, UNAVAILABLE, UNKNOWN, Status, status_of
 
 # Errors of the client library, of the start, or of sessions. Clients of etcd never get them.
 NEVER_AT_THIS_DOOR = {
@@ -27,7 +27,7 @@ def test_every_error_has_a_status_or_a_reason_to_have_none() -> None:
     inherited = {code for code, cls in all_codes().items() if cls.__mro__[1].__dict__.get("code") in _STATUSES}
     assert len(set(named)) == len(named), "one row per code"
     assert set(named) - set(all_codes()) == set(), "codes that do not exist"
-    assert set(all_codes()) - set(named) - inherited == set(), "give them a row in raftkv/etcd/statuses.py"
+    assert set(all_codes()) - set(named) - inherited == set(), "give them a row in raftkv/wire/etcd/statuses.py"
 
 
 def test_permanent_refusals_are_not_unavailable() -> None:

@@ -2,12 +2,12 @@
 
 import pytest
 
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import Compacted, InvalidRequest, Overloaded, PermissionDenied
-from raftkv.etcd.responses import HeaderIds
-from raftkv.etcd.watching import event, is_empty, refusal, watch_command
-from raftkv.etcdpb import kv_pb2 as kv
-from raftkv.etcdpb import rpc_pb2 as rpc
-from raftkv.limits import DEFAULT_LIMITS
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds
+from raftkv.server.protocols.etcd.translate.watching import event, is_empty, refusal, watch_command
+from raftkv.wire.etcd import kv_pb2 as kv
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.protocol import WATCH_CREATE
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, check_watch
 

@@ -7,14 +7,14 @@ import random
 from dataclasses import dataclass
 from typing import Any, Callable
 
-from raftkv.etcd.methods import BY_PATH
-from raftkv.etcd.statuses import Status
 from raftkv.etcdclient.endpoints import EndpointRotation
 from raftkv.etcdclient.idempotency import EtcdSessions
 from raftkv.etcdclient.retry import Done, EtcdRetry, Send, Sleep, Step
 from raftkv.etcdclient.rpcs import Rpc
 from raftkv.etcdclient.writes import write
+from raftkv.server.protocols.etcd.translate.methods import BY_PATH
 from raftkv.wire.commands import Command
+from raftkv.wire.etcd.statuses import Status
 from tests.differential.twin import Twin
 
 LOST = (14, "Socket closed")

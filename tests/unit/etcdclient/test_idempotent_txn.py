@@ -19,14 +19,14 @@ from raftkv.errors import (
     SessionExpired,
     Unsupported,
 )
-from raftkv.etcd.statuses import Status
 from raftkv.etcdclient.idempotency import TTL_S
 from raftkv.etcdclient.retry import EtcdRetry, Send
 from raftkv.etcdclient.rpcs import COMPACT, LEASE_REVOKE, Rpc
 from raftkv.etcdclient.rpcs import TXN as TXN_PATH
 from raftkv.etcdclient.wait_emulation import WaitEmulation
-from raftkv.etcdpb import rpc_pb2 as rpc
 from raftkv.wire.commands import OK, PREV_KV, PUT, RANGE, TAKE, TXN
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import Status
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_EXISTS
 from tests.unit.etcdclient.paper_etcd import LOST, Call, PaperClient, PaperEtcd

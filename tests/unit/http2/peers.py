@@ -7,9 +7,9 @@ import h2.config
 import h2.connection
 import h2.events
 
-from raftkv.http2.connection import Connection
-from raftkv.http2.grpc import OK_TRAILERS, RESPONSE_HEADERS, RequestHead, prefixed, read_head
-from raftkv.http2.streams import Stream
+from raftkv.wire.http2.connection import Connection
+from raftkv.wire.http2.grpc import OK_TRAILERS, RESPONSE_HEADERS, RequestHead, prefixed, read_head
+from raftkv.wire.http2.streams import Stream
 
 FIELDS = [
     (":method", "POST"),

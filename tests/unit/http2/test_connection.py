@@ -5,10 +5,10 @@ import random
 import h2.events
 import pytest
 
-from raftkv.http2 import frames, limits
-from raftkv.http2.connection import Connection
-from raftkv.http2.grpc import OK_TRAILERS, RESPONSE_HEADERS, prefixed, read_head
-from raftkv.http2.headers import literal
+from raftkv.wire.http2 import frames, limits
+from raftkv.wire.http2.connection import Connection
+from raftkv.wire.http2.grpc import OK_TRAILERS, RESPONSE_HEADERS, prefixed, read_head
+from raftkv.wire.http2.headers import literal
 from tests.unit.http2.peers import FIELDS, Pair, Recorder
 
 BLOCK = b"".join(literal(name.encode(), value.encode()) for name, value in FIELDS)

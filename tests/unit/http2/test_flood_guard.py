@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
-from raftkv.http2 import frames
-from raftkv.http2.connection import Connection
-from raftkv.http2.flood_guard import TokenBucket
-from raftkv.http2.flow_control import Sender
-from raftkv.http2.grpc import OK_TRAILERS, RESPONSE_HEADERS, prefixed, read_head
-from raftkv.http2.headers import CACHE_BYTES_MAX, HeaderDecoder, literal
-from raftkv.http2.streams import Stream
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.connection import Connection
+from raftkv.wire.http2.flood_guard import TokenBucket
+from raftkv.wire.http2.flow_control import Sender
+from raftkv.wire.http2.grpc import OK_TRAILERS, RESPONSE_HEADERS, prefixed, read_head
+from raftkv.wire.http2.headers import CACHE_BYTES_MAX, HeaderDecoder, literal
+from raftkv.wire.http2.streams import Stream
 from tests.unit.http2.peers import FIELDS, Recorder
 
 BLOCK = b"".join(literal(name.encode(), value.encode()) for name, value in FIELDS)

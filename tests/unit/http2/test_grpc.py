@@ -7,7 +7,7 @@ from urllib.parse import unquote
 import hpack
 import pytest
 
-from raftkv.http2.grpc import (
+from raftkv.wire.http2.grpc import (
     OK_TRAILERS,
     RESPONSE_HEADERS,
     Failure,
@@ -19,7 +19,7 @@ from raftkv.http2.grpc import (
     trailers_only,
     unknown_method,
 )
-from raftkv.http2.headers import Field, HeaderDecoder, HeaderError, literal
+from raftkv.wire.http2.headers import Field, HeaderDecoder, HeaderError, literal
 
 BASE = [(b":method", b"POST"), (b":path", b"/a.B/C"), (b"content-type", b"application/grpc")]
 

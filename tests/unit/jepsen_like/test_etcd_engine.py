@@ -10,7 +10,7 @@ pytest.importorskip("grpc")
 import grpc
 import grpc.aio
 
-from raftkv.etcdpb import rpc_pb2 as rpc
+from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv_jepsen.clients.etcd import _batches, error_of
 from raftkv_jepsen.compare_engine import SUMMARY, load
 from raftkv_jepsen.history import HistoryWriter, Operation

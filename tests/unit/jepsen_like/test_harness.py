@@ -9,7 +9,7 @@ from typing import Any, Awaitable
 
 import pytest
 
-from raftkv.wal.disk import RealDisk, RealFile
+from raftkv.server.wal.disk import RealDisk, RealFile
 from raftkv_jepsen.checkers.verdict import INVALID, VALID, Verdict
 from raftkv_jepsen.clients.base import ClientError
 from raftkv_jepsen.history import (

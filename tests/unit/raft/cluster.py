@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 
 import msgpack
 
-from raftkv.limits import Limits
-from raftkv.raft.config import RaftConfig, SavedState
-from raftkv.raft.configurations import decode_configuration
-from raftkv.raft.effects import Effects, ReadReady
-from raftkv.raft.messages import (
+from raftkv.common.limits import Limits
+from raftkv.server.raft.config import RaftConfig, SavedState
+from raftkv.server.raft.configurations import decode_configuration
+from raftkv.server.raft.effects import Effects, ReadReady
+from raftkv.server.raft.messages import (
     ENTRY_COMMANDS,
     ENTRY_CONFIGURATION,
     Configuration,
@@ -24,7 +24,7 @@ from raftkv.raft.messages import (
     Message,
     SnapshotMeta,
 )
-from raftkv.raft.node import Raft
+from raftkv.server.raft.node import Raft
 
 TIMEOUT = 10  # election timeout in ticks; node n draws TIMEOUT + n - 1 unless told otherwise
 HEARTBEAT = 2

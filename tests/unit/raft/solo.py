@@ -3,9 +3,9 @@
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from raftkv.raft.config import SavedState
-from raftkv.raft.effects import Effects
-from raftkv.raft.messages import (
+from raftkv.server.raft.config import SavedState
+from raftkv.server.raft.effects import Effects
+from raftkv.server.raft.messages import (
     ENTRY_COMMANDS,
     AppendEntries,
     AppendEntriesResponse,
@@ -18,7 +18,7 @@ from raftkv.raft.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from raftkv.raft.node import Raft
+from raftkv.server.raft.node import Raft
 from tests.unit.raft.cluster import TIMEOUT, Cluster, Disk, config_of
 
 M = TypeVar("M")

@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from raftkv.errors import MembershipBusy, MembershipRefused, NotLeader, QuorumWouldBeLost
-from raftkv.raft.changes import Change, next_configuration
-from raftkv.raft.messages import Configuration
+from raftkv.server.raft.changes import Change, next_configuration
+from raftkv.server.raft.messages import Configuration
 from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
 from tests.unit.raft.solo import Solo
 

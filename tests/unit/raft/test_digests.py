@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.raft.effects import PeerDigest
-from raftkv.raft.messages import Heartbeat, HeartbeatResponse
+from raftkv.server.raft.effects import PeerDigest
+from raftkv.server.raft.messages import Heartbeat, HeartbeatResponse
 from tests.unit.raft.solo import Solo, of_kind
 
 HEARTBEAT_TICKS = 4  # enough for one at least

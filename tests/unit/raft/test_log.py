@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog
-from raftkv.raft.messages import Entry
+from raftkv.server.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog
+from raftkv.server.raft.messages import Entry
 from tests.unit.raft.solo import entries_of
 
 

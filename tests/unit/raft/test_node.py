@@ -2,12 +2,12 @@
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import NotLeader
-from raftkv.limits import Limits
-from raftkv.raft.config import SavedState
-from raftkv.raft.effects import RoleChange
-from raftkv.raft.messages import Configuration, HardState, Heartbeat, Message
-from raftkv.raft.node import HANDLERS, Raft
+from raftkv.server.raft.config import SavedState
+from raftkv.server.raft.effects import RoleChange
+from raftkv.server.raft.messages import Configuration, HardState, Heartbeat, Message
+from raftkv.server.raft.node import HANDLERS, Raft
 from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, config_of
 from tests.unit.raft.solo import Solo, of_kind
 

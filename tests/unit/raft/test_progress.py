@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.limits import Limits
-from raftkv.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
+from raftkv.common.limits import Limits
+from raftkv.server.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 
 LIMITS = Limits(
     append_messages_in_flight_max=3,

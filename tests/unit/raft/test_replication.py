@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import Corruption
-from raftkv.limits import Limits
-from raftkv.raft.log import ENTRY_OVERHEAD_BYTES
-from raftkv.raft.messages import AppendEntries, AppendEntriesResponse, Heartbeat
+from raftkv.server.raft.log import ENTRY_OVERHEAD_BYTES
+from raftkv.server.raft.messages import AppendEntries, AppendEntriesResponse, Heartbeat
 from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
 from tests.unit.raft.solo import Solo, of_kind, to
 

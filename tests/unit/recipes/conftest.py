@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftkv.limits import MIB, Limits
+from raftkv.common.limits import MIB, Limits
 from raftkv.recipes import claim_watch
 from raftkv.testing import Cluster, raftkv_cluster  # noqa: F401
 

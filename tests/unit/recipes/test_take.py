@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import raftkv
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import DeadlineExceeded, InvalidRequest, KeyTooLarge, Unsupported
-from raftkv.limits import DEFAULT_LIMITS
 from raftkv.wire.commands import TAKE, failure
 
 

@@ -2,14 +2,14 @@
 
 from typing import Any
 
-from raftkv.limits import Limits
-from raftkv.raft.config import RaftConfig, SavedState
-from raftkv.raft.messages import Configuration, Entry
-from raftkv.raft.node import Raft
-from raftkv.replica.groups import Group
-from raftkv.replica.service import Service
-from raftkv.replica.system_proposals import BootstrapRecord
-from raftkv.store.mvcc.ranges import HEAD_ITEMS_PER_STEP
+from raftkv.common.limits import Limits
+from raftkv.server.raft.config import RaftConfig, SavedState
+from raftkv.server.raft.messages import Configuration, Entry
+from raftkv.server.raft.node import Raft
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.service import Service
+from raftkv.server.replica.system_proposals import BootstrapRecord
+from raftkv.server.store.mvcc.ranges import HEAD_ITEMS_PER_STEP
 from raftkv.wire.commands import PUBLISH_MEMBER, RANGE
 from raftkv.wire.settings import Settings
 from tests.unit.replica.minicluster import TICK_MS, MemoryStorage

@@ -4,18 +4,18 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Callable
 
+from raftkv.common.limits import Limits
 from raftkv.errors import Diverged, RaftKVError
-from raftkv.limits import Limits
-from raftkv.raft.config import RaftConfig, SavedState
-from raftkv.raft.messages import Configuration, Entry, HardState, Message, SnapshotMeta
-from raftkv.raft.node import Raft
-from raftkv.replica.ports import SnapshotReader
-from raftkv.replica.replica import Replica
-from raftkv.replica.service import Service
-from raftkv.replica.system_proposals import BootstrapRecord
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
-from raftkv.store.watch.delivery import WatchHub
+from raftkv.server.raft.config import RaftConfig, SavedState
+from raftkv.server.raft.messages import Configuration, Entry, HardState, Message, SnapshotMeta
+from raftkv.server.raft.node import Raft
+from raftkv.server.replica.ports import SnapshotReader
+from raftkv.server.replica.replica import Replica
+from raftkv.server.replica.service import Service
+from raftkv.server.replica.system_proposals import BootstrapRecord
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.settings import settings_of
 from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 

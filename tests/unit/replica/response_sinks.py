@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from raftkv.errors import RaftKVError
-from raftkv.replica.groups import Group
+from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import FAILED, GET, PUT, Answer, error_of
 
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.replica.groups import Group
-from raftkv.replica.watch_service import Waiter
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.watch_service import Waiter
 from raftkv.wire.commands import GET, LEASE_GRANT, LEASE_TTL, LEASES, PUT, RANGE, SERIALIZABLE, WITH_KEYS, Answer
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, WAIT, WATCH_CREATE

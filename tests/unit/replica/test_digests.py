@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.common.limits import Limits
 from raftkv.errors import Diverged
-from raftkv.limits import Limits
-from raftkv.raft.effects import PeerDigest
-from raftkv.raft.messages import Configuration
-from raftkv.replica.digests import REPORTS_KEPT_MAX, Digests, Mismatch, most_aligned_index
+from raftkv.server.raft.effects import PeerDigest
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.replica.digests import REPORTS_KEPT_MAX, Digests, Mismatch, most_aligned_index
 from tests.unit.replica.minicluster import Member, MiniCluster
 from tests.unit.replica.response_sinks import ResponseRecorder, put_group
 

@@ -1,7 +1,7 @@
 """Writes that are refused or given up are reported once each, with the error that the client gets."""
 
-from raftkv.raft.effects import RoleChange
-from raftkv.replica.service import SWEEP_INTERVAL_MS
+from raftkv.server.raft.effects import RoleChange
+from raftkv.server.replica.service import SWEEP_INTERVAL_MS
 from tests.unit.replica.fakes import Bench
 from tests.unit.replica.response_sinks import ResponseRecorder, put_group
 

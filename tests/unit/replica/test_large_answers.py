@@ -1,6 +1,6 @@
 """Reads while there is no room for large answers, and ranges that are read in part."""
 
-from raftkv.replica.reads import CURSORS_MAX
+from raftkv.server.replica.reads import CURSORS_MAX
 from tests.unit.replica.fakes import Bench, range_group, with_big_value, with_long_range
 from tests.unit.replica.response_sinks import ResponseRecorder, get_group
 

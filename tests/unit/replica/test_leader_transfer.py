@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from raftkv.errors import TransferRefused
-from raftkv.raft.messages import Configuration, HeartbeatResponse
-from raftkv.replica.leader_transfer import (
+from raftkv.server.raft.messages import Configuration, HeartbeatResponse
+from raftkv.server.replica.leader_transfer import (
     ALL_TRIED_PAUSE_MS,
     CAUGHT_UP_MS_MIN,
     LED_MS_MIN,

@@ -1,9 +1,9 @@
 """Groups wait for a leader in portions, each until its client has given up or its deadline has passed."""
 
+from raftkv.common.limits import Limits
 from raftkv.errors import NotLeader
-from raftkv.limits import Limits
-from raftkv.replica.groups import Group
-from raftkv.replica.leader_wait import GROUPS_PER_STEP, LeaderWait
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.leader_wait import GROUPS_PER_STEP, LeaderWait
 from raftkv.wire.commands import failure
 from tests.unit.replica.response_sinks import ResponseRecorder, put_group
 

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import NoSpace, NotLeader
-from raftkv.limits import Limits
-from raftkv.replica import lessor
-from raftkv.replica.groups import Group
+from raftkv.server.replica import lessor
+from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,
     EXPIRE_LEASES,

@@ -4,10 +4,10 @@ import time
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import Overloaded
-from raftkv.limits import Limits
-from raftkv.raft.effects import ReadReady
-from raftkv.replica.groups import Group
+from raftkv.server.raft.effects import ReadReady
+from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import PUBLISH_MEMBER
 from raftkv.wire.protocol import KEEP_ALIVE
 from tests.unit.replica.fakes import Bench

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import InvalidRequest
-from raftkv.limits import Limits
-from raftkv.replica.groups import Group
-from raftkv.replica.reconfiguration import NewMember, Request, read_request
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.reconfiguration import NewMember, Request, read_request
 from raftkv.wire.commands import OK, Answer, error_of
 from raftkv.wire.protocol import CHANGE_MEMBERS
 from tests.unit.replica.minicluster import Member, MiniCluster

@@ -3,14 +3,14 @@
 import pytest
 
 from raftkv.client.retry import had_no_leader
+from raftkv.common.limits import Limits
 from raftkv.errors import DeadlineExceeded, NoQuorum, NotLeader, Overloaded, Unreachable
-from raftkv.limits import Limits
-from raftkv.raft.config import RaftConfig, SavedState
-from raftkv.raft.messages import ENTRY_COMMANDS, Configuration, Entry, HardState
-from raftkv.raft.node import Raft
-from raftkv.replica.groups import Group
-from raftkv.replica.no_store import NoStore
-from raftkv.replica.service import BACKUP_CONFIRMATION_MS_MAX, Service
+from raftkv.server.raft.config import RaftConfig, SavedState
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Configuration, Entry, HardState
+from raftkv.server.raft.node import Raft
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.no_store import NoStore
+from raftkv.server.replica.service import BACKUP_CONFIRMATION_MS_MAX, Service
 from raftkv.wire.commands import PUT, encode_batch
 from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE
 from tests.unit.replica.fakes import BOOTSTRAP, FakeForwarder, record_of

@@ -1,7 +1,7 @@
 """Reads share rounds, wait for apply, and end exactly once; a context is never used twice."""
 
 from raftkv.errors import DeadlineExceeded, NotLeader
-from raftkv.replica.reads import PendingReads
+from raftkv.server.replica.reads import PendingReads
 from tests.unit.replica.response_sinks import ResponseRecorder, get_group
 
 

@@ -2,11 +2,11 @@
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import NoQuorum
-from raftkv.limits import Limits
-from raftkv.raft.messages import AppendEntriesResponse, RequestVoteResponse
-from raftkv.replica.replica import DEFERRED_ENTRIES_MAX
-from raftkv.replica.watch_service import Waiter
+from raftkv.server.raft.messages import AppendEntriesResponse, RequestVoteResponse
+from raftkv.server.replica.replica import DEFERRED_ENTRIES_MAX
+from raftkv.server.replica.watch_service import Waiter
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_EXISTS
 from tests.unit.replica.minicluster import TICK_MS, MiniCluster

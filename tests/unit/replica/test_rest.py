@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import NoSpace
-from raftkv.limits import Limits
-from raftkv.replica.groups import Group
+from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import GET, LEASE_GRANT, LEASE_REVOKE, LEASE_TTL, PUT
 from raftkv.wire.protocol import KEEP_ALIVE, WATCH_CREATE
 from tests.unit.replica.minicluster import Member, MiniCluster

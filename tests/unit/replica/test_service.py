@@ -3,6 +3,7 @@
 import msgpack
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import (
     Corruption,
     DeadlineExceeded,
@@ -16,9 +17,8 @@ from raftkv.errors import (
     ShuttingDown,
     Unreachable,
 )
-from raftkv.limits import Limits
-from raftkv.raft.effects import ReadReady, RoleChange
-from raftkv.replica.service import OLD_LEADER_GRACE_DIVISOR, SWEEP_INTERVAL_MS
+from raftkv.server.raft.effects import ReadReady, RoleChange
+from raftkv.server.replica.service import OLD_LEADER_GRACE_DIVISOR, SWEEP_INTERVAL_MS
 from raftkv.wire.commands import CREATE_CLUSTER, EXPIRE_SESSIONS, FAILED, PUBLISH_MEMBER, decode_batch, failure
 from raftkv.wire.pools import POOL_TICK
 from raftkv.wire.settings import Settings

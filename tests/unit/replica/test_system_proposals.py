@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from raftkv.limits import Limits
-from raftkv.replica.system_proposals import AutoCompaction
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.common.limits import Limits
+from raftkv.server.replica.system_proposals import AutoCompaction
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import SET_ALARM, decode_batch
 from tests.unit.replica.fakes import Bench
 from tests.unit.replica.minicluster import MiniCluster

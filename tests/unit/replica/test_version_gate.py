@@ -2,11 +2,11 @@
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import Corruption, Unsupported
-from raftkv.limits import Limits
-from raftkv.replica.groups import Group
-from raftkv.replica.service import VersionGate
-from raftkv.store import apply
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.service import VersionGate
+from raftkv.server.store import apply
 from raftkv.wire.commands import PUT
 from raftkv.wire.versions import SINCE
 from tests.unit.replica.minicluster import Member, MemoryStorage, MiniCluster

@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 from typing import Any
 
+from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
-from raftkv.limits import Limits
-from raftkv.replica.watch_service import Waiter
+from raftkv.server.replica.watch_service import Waiter
 from raftkv.wire.commands import Answer
 from raftkv.wire.protocol import WAIT, WATCH_CREATE
 from raftkv.wire.watching import UNTIL_EXISTS

@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv.errors import DeadlineExceeded, LeadershipLost, NotLeader
-from raftkv.replica.groups import Group
-from raftkv.replica.write_queue import (
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.write_queue import (
     COMMIT_LATENCIES_LEFT_MIN,
     LATENCIES_KEPT,
     SMALLEST_GROUPS_AMONG,

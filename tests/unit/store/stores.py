@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import Any
 
-from raftkv.limits import MIB, Limits
-from raftkv.raft.messages import ENTRY_COMMANDS, Configuration, Entry, SnapshotMeta
-from raftkv.store.keyspace import Keyspace
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import SnapshotFile
-from raftkv.store.store import Store
+from raftkv.common.limits import MIB, Limits
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Configuration, Entry, SnapshotMeta
+from raftkv.server.store.keyspace.keyspace import Keyspace
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.snapshot import SnapshotFile
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import APPEND, DELETE_RANGE, GET, INCREMENT, PUT, RANGE, TXN, Answer, encode_batch
 
 LIMITS = Limits(map_bytes=64 * MIB)

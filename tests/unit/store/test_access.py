@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from raftkv.errors import PermissionDenied, RaftKVError, UserEmpty
-from raftkv.store.auth.access import _RULES, Access
-from raftkv.store.auth.users import Auth, User
-from raftkv.store.leases.leases import Leases
+from raftkv.server.store.auth.access import _RULES, Access
+from raftkv.server.store.auth.users import Auth, User
+from raftkv.server.store.leases.leases import Leases
 from raftkv.wire import commands, pools, protocol
 from raftkv.wire import users as words
 from raftkv.wire.commands import CLIENT_WRITES, PREV_KV, READS, SYSTEM_WRITES
@@ -188,7 +188,7 @@ def operations() -> dict[str, int]:
 def test_every_operation_has_a_rule_and_rows_here() -> None:
     shown = {command[0] for command in DENIED + ALLOWED}
     for name, operation in operations().items():
-        assert operation in _RULES, f"{name}: raftkv/store/auth/access.py has to say who may do it"
+        assert operation in _RULES, f"{name}: raftkv/server/store/auth/access.py has to say who may do it"
         assert operation in shown, f"{name}: show it here"
 
 

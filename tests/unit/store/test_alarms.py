@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.store.alarms import modifies_data, needs_space
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
+from raftkv.server.store.alarms import modifies_data, needs_space
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
 from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import (
     ALARM,

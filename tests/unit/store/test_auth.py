@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.limits import Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.new_cluster import reset_to_new_cluster
-from raftkv.store.store import Store
+from raftkv.common.limits import Limits
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.new_cluster import reset_to_new_cluster
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import COMPACT, CREATE_CLUSTER, EXPIRE_SESSIONS, PUBLISH_MEMBER
 from raftkv.wire.identity import MEMBER_USER
 from raftkv.wire.settings import Settings

@@ -8,9 +8,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from raftkv.store.keyspace import Keyspace
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
+from raftkv.server.store.keyspace.keyspace import Keyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import (
     APPEND,
     DELETE_RANGE,

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import ConfigError, Unsupported
-from raftkv.store.backup import BackupWriter, extract, verify
+from raftkv.server.store.backup import BackupWriter, extract, verify
 from tests.unit.store.test_snapshot import made_snapshot
 
 

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import Compacted
-from raftkv.store.keyspace import LOG, PAST, Keyspace
-from raftkv.store.mvcc import compaction
-from raftkv.store.mvcc.event_pages import unpack_page
-from raftkv.store.mvcc.records import revision_of
-from raftkv.store.store import Store
+from raftkv.server.store.keyspace.keyspace import LOG, PAST, Keyspace
+from raftkv.server.store.mvcc import compaction
+from raftkv.server.store.mvcc.event_pages import unpack_page
+from raftkv.server.store.mvcc.records import revision_of
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import COMPACT
 from tests.unit.store.stores import LIMITS, TWINS, Driver, delete, get, keyspace_of, put, ranged, txn
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.mvcc import creation_order, creation_ranges
-from raftkv.store.mvcc.ranges import RangeCursor
-from raftkv.store.store import Store
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.mvcc import creation_order, creation_ranges
+from raftkv.server.store.mvcc.ranges import RangeCursor
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import KEYS_ONLY, SORT_ASCEND, SORT_CREATE, SORT_DESCEND, UNCOUNTED, Answer
 from tests.unit.seeds import seeds
 from tests.unit.store.stores import LIMITS, Driver, delete, put, ranged, txn

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from raftkv.errors import PermissionDenied, UserEmpty
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import write
-from raftkv.store.store import Store
-from raftkv.store.watch.delivery import WatchHub
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.snapshot import write
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.commands import COMPACT, LEASE_GRANT, PREV_KV, PUT, RANGE
 from raftkv.wire.protocol import WATCH_CREATE
 from raftkv.wire.users import (

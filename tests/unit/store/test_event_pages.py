@@ -1,7 +1,7 @@
 """Pages of events."""
 
-from raftkv.store.mvcc.event_pages import PAGE_BYTES, PAGE_EVENTS_MAX, find_event, pack_pages, unpack_page
-from raftkv.store.mvcc.records import HEADER, POSITION
+from raftkv.server.store.mvcc.event_pages import PAGE_BYTES, PAGE_EVENTS_MAX, find_event, pack_pages, unpack_page
+from raftkv.server.store.mvcc.records import HEADER, POSITION
 
 
 def event(revision: int, sub: int, value_bytes: int = 10) -> bytes:

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import TAKE, UNCOUNTED
 from tests.unit.store.stores import Driver, delete, put, ranged
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import GUARDED, LEASE_GRANT, LEASE_REVOKE, Answer
 from tests.unit.store.stores import LIMITS, SESSION, Driver, append, delete, get, increment, put, txn
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import Compacted, FutureRevision, Overloaded
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.mvcc.hashing import ContentHash
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.mvcc.hashing import ContentHash
 from raftkv.wire.commands import COMPACT, LEASE_GRANT
 from tests.unit.store.stores import TWINS, Driver, delete, keyspace_of, put
 
@@ -118,7 +118,7 @@ def test_pieces_are_those_of_version_0_3_whatever_was_deleted_since() -> None:
 
 
 def test_a_piece_is_refused_if_too_much_was_deleted_since(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.store.mvcc.hashing.LATER_EVENTS_MAX", 100)
+    monkeypatch.setattr("raftkv.server.store.mvcc.hashing.LATER_EVENTS_MAX", 100)
     driver = Driver(MemoryKeyspace())
     fill(driver)
     revision = driver.store.revision

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.store.mvcc import key_counts, mvcc, ranges
+from raftkv.server.store.mvcc import key_counts, mvcc, ranges
 from raftkv.wire.commands import COUNT_ONLY
 from tests.unit.seeds import seeds
 from tests.unit.store.stores import TWINS, Driver, delete, keyspace_of, put, ranged, txn

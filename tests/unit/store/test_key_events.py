@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.store.mvcc.records import value_of
+from raftkv.server.store.mvcc.records import value_of
 from raftkv.wire.commands import COMPACT
 from tests.unit.store.stores import TWINS, Driver, delete, keyspace_of, put
 from tests.unit.store.test_compaction import remove_all

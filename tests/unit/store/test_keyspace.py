@@ -13,12 +13,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import Corruption, DiskFailure, NoSpace
-from raftkv.limits import MIB, Limits
-from raftkv.store.keyspace import HEAD, LOG, META, PAST, Keyspace, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace, check_whole, disk_error, open_keyspace
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import replace
+from raftkv.server.store.keyspace.keyspace import HEAD, LOG, META, PAST, Keyspace, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, disk_error, open_keyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.snapshot import replace
 from tests.unit.store.stores import LIMITS, TWINS, keyspace_of
 
 LONG = b"p" * 478

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.limits import MIB, Limits
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
+from raftkv.common.limits import MIB, Limits
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import (
     CHECKPOINT_LEASES,
     EXPIRE_LEASES,

@@ -6,12 +6,12 @@ import random
 import lmdb
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import Corruption, NoSpace, Unsupported
-from raftkv.limits import Limits
-from raftkv.store import lmdb_keyspace
-from raftkv.store.keyspace import HEAD, TABLE_NAMES, TableChange
-from raftkv.store.lmdb_formats import LMDB_0_9, LMDB_1_0, format_of
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace import lmdb_keyspace
+from raftkv.server.store.keyspace.keyspace import HEAD, TABLE_NAMES, TableChange
+from raftkv.server.store.keyspace.lmdb_formats import LMDB_0_9, LMDB_1_0, format_of
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 
 LIMITS = Limits()
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")

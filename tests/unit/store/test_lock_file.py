@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import NoSpace
-from raftkv.limits import MIB, Limits
-from raftkv.store import lock_file
-from raftkv.store.keyspace import HEAD, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.lock_file import LOCK_SUFFIX
-from raftkv.store.snapshot import install
+from raftkv.server.store.keyspace import lock_file
+from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.lock_file import LOCK_SUFFIX
+from raftkv.server.store.snapshot import install
 
 LIMITS = Limits(map_bytes=256 * MIB)
 

@@ -1,7 +1,7 @@
 """Long keys in shared records."""
 
-from raftkv.store.keyspace import SHARED_KEY_BYTES
-from raftkv.store.long_keys import change_bucket, find_in_bucket, pack_bucket, split_long, unpack_bucket
+from raftkv.server.store.keyspace.keyspace import SHARED_KEY_BYTES
+from raftkv.server.store.keyspace.long_keys import change_bucket, find_in_bucket, pack_bucket, split_long, unpack_bucket
 
 PREFIX = b"p" * SHARED_KEY_BYTES
 

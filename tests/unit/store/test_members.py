@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.raft.configurations import encode_configuration
-from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
+from raftkv.server.raft.configurations import encode_configuration
+from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import CREATE_CLUSTER, FORGET_MEMBER, PUBLISH_MEMBER, RECORD_MEMBER
 from raftkv.wire.settings import Settings, settings_from, settings_of
 from tests.unit.store.stores import LIMITS, Driver, put

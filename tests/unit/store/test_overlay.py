@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.store.mvcc.overlay import Overlay
-from raftkv.store.mvcc.records import HEADER
+from raftkv.server.store.mvcc.overlay import Overlay
+from raftkv.server.store.mvcc.records import HEADER
 
 keys = st.binary(min_size=1, max_size=3)
 

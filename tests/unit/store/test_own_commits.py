@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.limits import Limits
-from raftkv.store import lmdb_keyspace, page_sums
-from raftkv.store.keyspace import HEAD, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
+from raftkv.common.limits import Limits
+from raftkv.server.store.keyspace import lmdb_keyspace, page_sums
+from raftkv.server.store.keyspace.keyspace import HEAD, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 
 FILES = (lmdb_keyspace.__file__, page_sums.__file__)
 FOREIGN = "another program has written"

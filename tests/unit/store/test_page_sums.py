@@ -8,13 +8,13 @@ import shutil
 import lmdb
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import Corruption
-from raftkv.limits import Limits
-from raftkv.store import page_sums
-from raftkv.store.keyspace import HEAD, LOG, META, TABLE_NAMES, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.lmdb_pages import all_trees, changed_pages, read_meta
-from raftkv.store.page_sums import SUMS_SUFFIX
+from raftkv.server.store.keyspace import page_sums
+from raftkv.server.store.keyspace.keyspace import HEAD, LOG, META, TABLE_NAMES, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.lmdb_pages import all_trees, changed_pages, read_meta
+from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
 from raftkv_jepsen.nemesis import damage
 
 LIMITS = Limits()

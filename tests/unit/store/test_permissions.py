@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.store.auth.permissions import Coverage, Grants, is_valid_range
+from raftkv.server.store.auth.permissions import Coverage, Grants, is_valid_range
 from raftkv.wire.users import READ, READWRITE, WRITE
 
 LETTERS = [b"", b"\0", b"a", b"b", b"c"]

@@ -6,9 +6,9 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.pools.model import Pool, Request, unpack_pool, unpack_request
-from raftkv.store.store import Store
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.pools.model import Pool, Request, unpack_pool, unpack_request
+from raftkv.server.store.store import Store
 from raftkv.wire.pools import (
     CREATE,
     POOL_ASK,

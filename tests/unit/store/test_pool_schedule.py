@@ -4,9 +4,9 @@ from typing import Any, Sequence
 
 import pytest
 
-from raftkv.store.pools.model import HOUR_MS, Pool, Request, eligible_ms, weight_milli
-from raftkv.store.pools.requests import Requests
-from raftkv.store.pools.schedule import (
+from raftkv.server.store.pools.model import HOUR_MS, Pool, Request, eligible_ms, weight_milli
+from raftkv.server.store.pools.requests import Requests
+from raftkv.server.store.pools.schedule import (
     BEHIND,
     BELOW_THRESHOLD,
     FITS,

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
-from raftkv.limits import Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import GUARDED, LEASE_GRANT, LEASE_REVOKE, LEASE_TTL, PUT
 from raftkv.wire.pools import (
     CREATE,

@@ -5,13 +5,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.store import Store
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.store import Store
 from tests.unit.store.stores import LIMITS, get
 
 COMMITTING = """
 import sys
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from tests.unit.store.stores import LIMITS, SESSION, Driver, increment, put
 
 driver = Driver(LmdbKeyspace.open(sys.argv[1], LIMITS))
@@ -24,7 +24,7 @@ while True:
 
 DIGESTING = """
 import zlib
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from tests.unit.store.stores import Driver, delete, put, txn
 
 keyspace = MemoryKeyspace()

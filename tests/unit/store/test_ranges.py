@@ -6,12 +6,12 @@ from typing import Any, Callable
 
 import pytest
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import Compacted, FutureRevision, KeyEmpty
-from raftkv.limits import MIB, Limits
-from raftkv.store.keyspace import PAST, Keyspace
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.mvcc import ranges, records
-from raftkv.store.mvcc.version_index import seek_key
+from raftkv.server.store.keyspace.keyspace import PAST, Keyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.mvcc import ranges, records
+from raftkv.server.store.mvcc.version_index import seek_key
 from raftkv.wire.commands import (
     COUNT_ONLY,
     KEYS_ONLY,

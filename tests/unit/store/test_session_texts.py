@@ -2,9 +2,9 @@
 
 import pytest
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import NotANumber
-from raftkv.limits import MIB, Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from tests.unit.store.stores import SESSION, Driver, increment, put
 
 LIMITS = Limits(map_bytes=64 * MIB, session_window=64, session_answer_bytes_max=1000)

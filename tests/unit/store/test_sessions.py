@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftkv.limits import MIB, Limits
-from raftkv.store.commit import CommitJob
-from raftkv.store.keyspace import SESSIONS
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.sessions import StoredSession, answer_bytes
-from raftkv.store.store import Store
+from raftkv.common.limits import MIB, Limits
+from raftkv.server.store.commit import CommitJob
+from raftkv.server.store.keyspace.keyspace import SESSIONS
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.sessions import StoredSession, answer_bytes
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import EXPIRE_SESSIONS, PREV_KV, Answer
 from raftkv.wire.settings import Settings
 from tests.unit.store.stores import SESSION, Driver, append, get, increment, put

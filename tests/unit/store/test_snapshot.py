@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import Corruption, DiskFailure
-from raftkv.raft.configurations import encode_configuration
-from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, SnapshotMeta
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.snapshot import SnapshotFile, SnapshotFileReader, SnapshotReceiver, install, write
-from raftkv.store.store import Store
+from raftkv.server.raft.configurations import encode_configuration
+from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, SnapshotMeta
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.snapshot import SnapshotFile, SnapshotFileReader, SnapshotReceiver, install, write
+from raftkv.server.store.store import Store
 from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
 from tests.unit.store.stores import LIMITS, SESSION, TWINS, Driver, keyspace_of, meta_of, put, ranged
 

@@ -1,8 +1,8 @@
 """The counters of a member's stores."""
 
-from raftkv.limits import Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.watch.delivery import WatchHub
+from raftkv.common.limits import Limits
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.commands import EXPIRE_LEASES, LEASE_GRANT, LEASE_REVOKE
 from tests.unit.store.stores import Driver, delete, get, put, ranged, txn
 

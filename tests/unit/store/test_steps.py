@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.raft.messages import ENTRY_COMMANDS, Entry
-from raftkv.store.store import Store
-from raftkv.store.watch.delivery import WatchHub
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.commands import (
     COMPARE_VERSION,
     EXPIRE_LEASES,

@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import Corruption, InvalidRequest, NoSpace, Unsupported
-from raftkv.limits import MIB, Limits
-from raftkv.raft.configurations import encode_configuration
-from raftkv.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, ENTRY_NOOP, Configuration, Entry
-from raftkv.store.keyspace import META, TableChange
-from raftkv.store.lmdb_keyspace import LmdbKeyspace
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.meta import STATE_KEY
-from raftkv.store.store import Store
+from raftkv.server.raft.configurations import encode_configuration
+from raftkv.server.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, ENTRY_NOOP, Configuration, Entry
+from raftkv.server.store.keyspace.keyspace import META, TableChange
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.meta import STATE_KEY
+from raftkv.server.store.store import Store
 from raftkv.wire.commands import GET, PREV_KV, encode_batch
 from tests.unit.store.stores import (
     LIMITS,

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.store.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import (
     COMPARE_CREATE,
     COMPARE_LEASE,

@@ -5,9 +5,9 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.store.keyspace import SHARED_KEY_BYTES
-from raftkv.store.mvcc.records import POSITION
-from raftkv.store.mvcc.version_index import (
+from raftkv.server.store.keyspace.keyspace import SHARED_KEY_BYTES
+from raftkv.server.store.mvcc.records import POSITION
+from raftkv.server.store.mvcc.version_index import (
     PLAIN_KEY_BYTES,
     decode_item,
     encode_key,

@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import ShuttingDown
-from raftkv.limits import Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
-from raftkv.store.watch.delivery import WatchHub
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.protocol import WAIT
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UNTIL_EXISTS
 from tests.unit.line_count import lines_of

@@ -2,8 +2,8 @@
 
 from random import Random
 
-from raftkv.store.watch import watch_index
-from raftkv.store.watch.watch_index import WatchIndex
+from raftkv.server.store.watch import watch_index
+from raftkv.server.store.watch.watch_index import WatchIndex
 from raftkv.wire.commands import prefix_range_end
 from tests.unit.line_count import lines_of
 

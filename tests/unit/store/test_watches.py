@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
+from raftkv.common.limits import MIB, Limits
 from raftkv.errors import Compacted, InvalidRequest, Overloaded, ShuttingDown
-from raftkv.limits import MIB, Limits
-from raftkv.store.memory_keyspace import MemoryKeyspace
-from raftkv.store.store import Store
-from raftkv.store.watch import delivery as watches
-from raftkv.store.watch.delivery import WatchHub
-from raftkv.store.watch.watcher import Watcher
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch import delivery as watches
+from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.server.store.watch.watcher import Watcher
 from raftkv.wire.commands import COMPACT, prefix_range_end
 from raftkv.wire.protocol import WATCH_CREATE
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY

@@ -3,7 +3,7 @@
 from typing import Any
 
 from raftkv.errors import RaftKVError
-from raftkv.store.watch.watcher import Batch
+from raftkv.server.store.watch.watcher import Batch
 
 
 class RecordingSink:

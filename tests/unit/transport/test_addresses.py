@@ -5,8 +5,8 @@ import socket
 import pytest
 
 from raftkv.errors import ConfigError
-from raftkv.transport.addresses import join_address, remote_host, split_address
-from raftkv.transport.listening import bind_all_addresses
+from raftkv.server.transport.addresses import join_address, remote_host, split_address
+from raftkv.server.transport.listening import bind_all_addresses
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """A second cluster with the same name, and a member that runs twice, as the peer port sees them."""
 
-from raftkv.transport.conflicts import FOREIGN_SECONDS, Conflicts, Origin
-from raftkv.transport.frames import Hello
+from raftkv.server.transport.conflicts import FOREIGN_SECONDS, Conflicts, Origin
+from raftkv.server.transport.frames import Hello
 
 HELLO = Hello(1, 7, "prod", 2, "n2", 102, "0.1.0", "n2:2380")
 FIRST, SECOND = Origin("10.0.0.2", "n2:2380"), Origin("10.0.0.9", "n2:2380")

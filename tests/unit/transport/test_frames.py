@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.errors import ProtocolError
-from raftkv.raft import messages as raft
-from raftkv.transport.frames import (
+from raftkv.server.raft import messages as raft
+from raftkv.server.transport.frames import (
     LAYOUTS,
     Forward,
     ForwardAnswer,

@@ -11,10 +11,10 @@ from typing import Any, AsyncIterator, Callable, Coroutine
 import pytest
 
 import raftkv
+from raftkv.common.limits import DEFAULT_LIMITS, Limits
 from raftkv.errors import Unreachable
-from raftkv.limits import DEFAULT_LIMITS, Limits
-from raftkv.raft import messages as raft
-from raftkv.transport.frames import (
+from raftkv.server.raft import messages as raft
+from raftkv.server.transport.frames import (
     Forward,
     ForwardAnswer,
     FrameReader,
@@ -24,9 +24,9 @@ from raftkv.transport.frames import (
     RoutedMessage,
     encode_frame,
 )
-from raftkv.transport.handshake import UNKNOWN, Identity, Refused
-from raftkv.transport.peers import PeerTransport
-from raftkv.transport.settings import LinkSettings
+from raftkv.server.transport.handshake import UNKNOWN, Identity, Refused
+from raftkv.server.transport.peers import PeerTransport
+from raftkv.server.transport.settings import LinkSettings
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
 

@@ -11,14 +11,14 @@ from typing import Any, AsyncIterator
 import pytest
 import trustme
 
-from raftkv.limits import DEFAULT_LIMITS
-from raftkv.raft import messages as raft
-from raftkv.transport.handshake import Identity
-from raftkv.transport.peer_tls import PeerTls
-from raftkv.transport.peers import PeerTransport
-from raftkv.transport.settings import LinkSettings
-from raftkv.transport.socket_write import socket_of
-from raftkv.transport.tls import TlsFiles
+from raftkv.common.limits import DEFAULT_LIMITS
+from raftkv.server.raft import messages as raft
+from raftkv.server.transport.handshake import Identity
+from raftkv.server.transport.peer_tls import PeerTls
+from raftkv.server.transport.peers import PeerTransport
+from raftkv.server.transport.settings import LinkSettings
+from raftkv.server.transport.socket_write import socket_of
+from raftkv.server.transport.tls import TlsFiles
 from tests.unit.conftest import Run
 
 SETTINGS = LinkSettings(

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from raftkv.transport.settings import LinkSettings, round_trip_seconds, tune_socket
+from raftkv.server.transport.settings import LinkSettings, round_trip_seconds, tune_socket
 
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="these options are Linux's")
 

@@ -15,10 +15,10 @@ from cryptography.hazmat.primitives import serialization
 
 from raftkv.client.tls import Tls, make_context
 from raftkv.errors import ConfigError
-from raftkv.transport import tls
-from raftkv.transport.listening import accept_all, listen
-from raftkv.transport.peer_tls import PeerTls
-from raftkv.transport.tls import TlsContexts, TlsFiles, TlsHandshakes, matches_host
+from raftkv.server.transport import tls
+from raftkv.server.transport.listening import accept_all, listen
+from raftkv.server.transport.peer_tls import PeerTls
+from raftkv.server.transport.tls import TlsContexts, TlsFiles, TlsHandshakes, matches_host
 from tests.unit.conftest import Run
 
 

@@ -2,11 +2,11 @@
 
 from typing import Sequence
 
-from raftkv.limits import Limits
-from raftkv.raft.messages import Configuration, Entry, HardState, SnapshotMeta
-from raftkv.wal.frame import Identity
-from raftkv.wal.recovery import Recovered
-from raftkv.wal.wal import Wal
+from raftkv.common.limits import Limits
+from raftkv.server.raft.messages import Configuration, Entry, HardState, SnapshotMeta
+from raftkv.server.wal.frame import Identity
+from raftkv.server.wal.recovery import Recovered
+from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 
 DIRECTORY = "/data/wal"

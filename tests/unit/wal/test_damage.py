@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.daemon.startup import open_state
 from raftkv.errors import Corruption, NoSpace
-from raftkv.raft.configurations import encode_configuration
-from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, HardState
-from raftkv.wal import frame, mark, vote
-from raftkv.wal.segment import DAMAGED_SUFFIX
-from raftkv.wal.wal import Wal
+from raftkv.server.member.startup import open_state
+from raftkv.server.raft.configurations import encode_configuration
+from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, HardState
+from raftkv.server.wal import frame, mark, vote
+from raftkv.server.wal.segment import DAMAGED_SUFFIX
+from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.unit.wal.logs import DIRECTORY, IDENTITY, LIMITS, create, entries, entry, recovered, save, segment_paths
 from tests.unit.wal.test_recovery import frame_offsets

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.wal.disk import RealDisk, RealFile
+from raftkv.server.wal.disk import RealDisk, RealFile
 
 
 def test_written_buffers_are_read_back_in_order(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from raftkv.wal.frame import padded
+from raftkv.server.wal.frame import padded
 from tests.fakedisk import FakeDisk
 
 

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from raftkv.wal import flipped_bit, frame
+from raftkv.server.wal import flipped_bit, frame
 
 OFFSET = 4096 - 64
 

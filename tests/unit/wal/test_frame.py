@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.wal import frame
+from raftkv.server.wal import frame
 
 
 def frames(*bodies: bytes, batch: int = 1, seed: int = 0) -> bytes:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftkv.raft.messages import Entry, HardState
-from raftkv.wal import frame
-from raftkv.wal.frame import Identity, LogStart, LogState, Record, SegmentHeader, SnapshotMark
+from raftkv.server.raft.messages import Entry, HardState
+from raftkv.server.wal import frame
+from raftkv.server.wal.frame import Identity, LogStart, LogState, Record, SegmentHeader, SnapshotMark
 
 HEADER = SegmentHeader(Identity("klüster", 2**63 - 1, "n1", 2**62), 9, 64 << 20, LogState(5, 2, 90, 80, 4, 100))
 

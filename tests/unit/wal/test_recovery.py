@@ -6,12 +6,12 @@ from random import Random
 import pytest
 
 from raftkv.errors import Corruption, DiskFailure, NoSpace
-from raftkv.raft.messages import HardState
-from raftkv.wal import frame
-from raftkv.wal.frame import SegmentHeader
-from raftkv.wal.recovery import list_segments
-from raftkv.wal.segment import NEWEST_NAME
-from raftkv.wal.wal import Wal
+from raftkv.server.raft.messages import HardState
+from raftkv.server.wal import frame
+from raftkv.server.wal.frame import SegmentHeader
+from raftkv.server.wal.recovery import list_segments
+from raftkv.server.wal.segment import NEWEST_NAME
+from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.unit.wal.logs import (
     DIRECTORY,

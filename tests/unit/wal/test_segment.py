@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.wal.segment import corruption, parse_name, segment_name
+from raftkv.server.wal.segment import corruption, parse_name, segment_name
 
 
 def test_names_are_read_back_and_sort_by_sequence() -> None:

@@ -7,14 +7,14 @@ from typing import Callable
 
 import pytest
 
+from raftkv.common.limits import Limits
 from raftkv.errors import DiskFailure, NoSpace
-from raftkv.limits import Limits
-from raftkv.raft.configurations import decode_configuration, encode_configuration
-from raftkv.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, HardState, SnapshotMeta
-from raftkv.wal import vote
-from raftkv.wal.disk import RealDisk
-from raftkv.wal.recovery import Recovered
-from raftkv.wal.wal import Wal
+from raftkv.server.raft.configurations import decode_configuration, encode_configuration
+from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, HardState, SnapshotMeta
+from raftkv.server.wal import vote
+from raftkv.server.wal.disk import RealDisk
+from raftkv.server.wal.recovery import Recovered
+from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.unit.wal.logs import (
     DIRECTORY,

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.common.limits import Limits
 from raftkv.errors import RaftKVError
-from raftkv.limits import Limits
 from raftkv.wire.commands import (
     APPEND,
     DELETE_RANGE,

@@ -1,0 +1,1 @@
+"""Units, limits and text, for both the client and the server."""

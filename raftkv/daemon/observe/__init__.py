@@ -1,1 +1,0 @@
-"""What a member says about itself: status, reports and logs. Metrics are in daemon/metrics."""

@@ -1,0 +1,179 @@
+"""Requests to one member itself: status, members, leadership, backups, defragmentation. None of them is on the hot path.
+
+Each handler checks the shape of its command and calls `done` once with the answer, now or later. A new request needs a handler and
+a row in HANDLERS.
+"""
+
+from typing import Callable, Final, NamedTuple, TypeAlias
+
+from raftkv.common.units import Milliseconds
+from raftkv.errors import DeadlineExceeded, InvalidRequest, Overloaded, ProtocolError, RaftKVError
+from raftkv.server.api.local import LocalApi
+from raftkv.server.replica.reconfiguration import read_request
+from raftkv.server.storage.backups import PIECE_BYTES_MAX
+from raftkv.wire.commands import OK, Answer, Command, failure
+from raftkv.wire.identity import Caller
+from raftkv.wire.protocol import (
+    BACKUP_CLOSE,
+    BACKUP_OPEN,
+    BACKUP_READ,
+    BACKUP_WAIT,
+    CHANGE_MEMBERS,
+    DEFRAGMENT,
+    MEMBERS,
+    MOVE_LEADER,
+    PING,
+    STATUS,
+)
+
+Done: TypeAlias = Callable[[Answer], None]
+
+
+def answer_bytes(command: Command) -> int:
+    """The size of a large answer, which is made while others wait to be sent; 0 for small ones."""
+    if command[0] != BACKUP_READ or len(command) != 4 or type(command[3]) is not int:
+        return 0
+    return max(0, min(command[3], PIECE_BYTES_MAX))
+
+
+class AdminRequest(NamedTuple):
+    """One command of HANDLERS. `timeout_ms` 0: none. `is_abandoned` says whether its client has gone."""
+
+    command: Command
+    timeout_ms: Milliseconds
+    done: Done
+    caller: Caller
+    is_abandoned: Callable[[], bool]
+    # The same after the answer. etcd's streams do not need it: they close their backups themselves.
+    is_disconnected: Callable[[], bool] = lambda: False
+
+
+def handle_admin_request(api: LocalApi, request: AdminRequest) -> None:
+    """Carry out the request if its caller has the permission. Raises ProtocolError for a malformed command."""
+    operation = request.command[0]
+    # A ping reveals nothing. Without a store nobody can log in, and the status has only what is public.
+    is_public = operation == PING or (operation == STATUS and api.service.no_store is not None)
+    if api.service.access.is_on and not is_public:
+        try:
+            api.service.access.check(request.command, *request.caller)
+        except RaftKVError as error:
+            request.done(failure(error))
+            return
+    HANDLERS[operation](api, request)
+
+
+def _ping(api: LocalApi, request: AdminRequest) -> None:
+    request.done([OK])
+
+
+def _status(api: LocalApi, request: AdminRequest) -> None:
+    request.done([OK, api.view.status()])
+
+
+def _members(api: LocalApi, request: AdminRequest) -> None:
+    request.done([OK, api.view.members()])
+
+
+def _move_leader(api: LocalApi, request: AdminRequest) -> None:
+    command = request.command
+    if len(command) != 2 or type(command[1]) is not str:
+        raise ProtocolError("MOVE_LEADER needs the name of a member")
+    api.move_leader(command[1], request.done)
+
+
+def _change_members(api: LocalApi, request: AdminRequest) -> None:
+    try:
+        change = read_request(request.command[1] if len(request.command) == 2 else None)
+    except InvalidRequest as error:
+        request.done(failure(error))
+        return
+    api.service.change_members(change, request.done, request.timeout_ms)
+
+
+def _open_backup(api: LocalApi, request: AdminRequest) -> None:
+    command = request.command
+    options = command[1] if len(command) == 2 else {}
+    if len(command) > 2 or type(options) is not dict or type(is_stale := options.get("stale", False)) is not bool:
+        raise ProtocolError("BACKUP_OPEN takes a mapping of options, in which `stale` is true or false")
+    deadline_ms = api.service.deadline(request.timeout_ms)
+
+    def begin(refusal: RaftKVError | None) -> None:
+        if refusal is not None:
+            request.done(failure(refusal))
+            return
+        try:
+            backup_id = api.backups.open(is_stale=is_stale)
+        except Overloaded as error:
+            request.done(failure(error))
+        else:
+            # Clients that send no options expect no reports of progress.
+            _await_copy(api, request, backup_id, deadline_ms, reports_progress=len(command) == 2)
+
+    api.service.confirm_backup(begin, stale=is_stale)
+
+
+def _wait_for_backup(api: LocalApi, request: AdminRequest) -> None:
+    command = request.command
+    if len(command) != 2 or type(command[1]) is not int:
+        raise ProtocolError("BACKUP_WAIT needs an id")
+    _await_copy(api, request, command[1], api.service.deadline(request.timeout_ms), reports_progress=True)
+
+
+def _await_copy(
+    api: LocalApi,
+    request: AdminRequest,
+    backup_id: int,
+    deadline_ms: Milliseconds,
+    *,
+    reports_progress: bool,
+) -> None:
+    """Answer the request when the store is copied, or with the next report of progress."""
+
+    api.backups.note_client(backup_id, request.is_disconnected)
+
+    def on_report(answer: Answer) -> None:
+        if answer[0] != OK:
+            request.done(answer)
+        elif request.is_abandoned() or api.service.now_ms >= deadline_ms:
+            api.backups.close(backup_id)  # nobody will download it, and the client may not even know its id
+            request.done(failure(DeadlineExceeded("the store was not copied within the timeout of the request")))
+        elif reports_progress or "size_bytes" in answer[1]:
+            request.done(answer)
+        else:
+            api.backups.wait(backup_id, on_report)
+
+    api.backups.wait(backup_id, on_report)
+
+
+def _read_backup(api: LocalApi, request: AdminRequest) -> None:
+    command = request.command
+    if len(command) != 4 or not all(type(item) is int and item >= 0 for item in command[1:]):
+        raise ProtocolError("BACKUP_READ needs id, offset and size")
+    api.backups.note_client(command[1], request.is_disconnected)
+    api.backups.read(command[1], command[2], command[3], request.done)
+
+
+def _close_backup(api: LocalApi, request: AdminRequest) -> None:
+    command = request.command
+    if len(command) != 2 or type(command[1]) is not int:
+        raise ProtocolError("BACKUP_CLOSE needs an id")
+    api.backups.close(command[1])
+    request.done([OK])
+
+
+def _defragment(api: LocalApi, request: AdminRequest) -> None:
+    api.defragmentation.start(request.done)
+
+
+HANDLERS: Final[dict[int, Callable[[LocalApi, AdminRequest], None]]] = {
+    PING: _ping,
+    STATUS: _status,
+    MEMBERS: _members,
+    MOVE_LEADER: _move_leader,
+    CHANGE_MEMBERS: _change_members,
+    BACKUP_OPEN: _open_backup,
+    BACKUP_WAIT: _wait_for_backup,
+    BACKUP_READ: _read_backup,
+    BACKUP_CLOSE: _close_backup,
+    DEFRAGMENT: _defragment,
+}

@@ -1,0 +1,115 @@
+"""What every protocol, the console and the upkeep of jobs may ask of their own member. It knows no protocol.
+
+admin.py carries out the admin requests on it, such as status and backups. An EventWaiter waits for changes of keys.
+"""
+
+from typing import Any, Callable, Final, Sequence
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Milliseconds
+from raftkv.errors import RaftKVError, ShuttingDown, TransferRefused
+from raftkv.server.api.status import MemberStatusView
+from raftkv.server.member.answer_waiter import AnswerWaiter
+from raftkv.server.member.member import Member
+from raftkv.server.replica.groups import LEADER_ONLY, Group
+from raftkv.server.replica.reconfiguration import read_request
+from raftkv.server.replica.service import Service
+from raftkv.wire.commands import READS, Answer, Command, command_bytes, failure
+from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, check_keep_alive
+from raftkv.wire.validate import validate
+
+CHANGE_TIMEOUT_MS: Final = 10_000  # of `change_members`
+
+_NO_ENTRY: Final = LEADER_ONLY | {CHANGE_MEMBERS}  # the leader carries these out without a log entry for the command
+
+
+class LocalApi:
+    """One member, for the code that runs in its process. Everything runs in the thread of the event loop."""
+
+    def __init__(
+        self, member: Member, view: MemberStatusView, limits: Limits, request_timeout_ms: Milliseconds
+    ) -> None:
+        """`limits` allow the largest values of any protocol; one that allows less checks its requests itself.
+
+        `request_timeout_ms` is the longest time for a command of `execute`. A client may set a shorter one.
+        """
+        self._member = member
+        self.cluster_name = member.cluster_name
+        self.service = member.service
+        self.authenticator = member.authenticator
+        self.backups = member.backups
+        self.defragmentation = member.defragmentation
+        self.view = view
+        self.limits = limits
+        self.request_timeout_ms = request_timeout_ms
+        self.is_stopping = False
+        # Each call that waits for an event has a function here, with which `end_waits` ends it.
+        self.on_stop: set[Callable[[RaftKVError], None]] = set()
+
+    async def execute(self, command: Command, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0) -> Answer:
+        """Carry out one command; a follower forwards it to the leader. Raises RaftKVError."""
+        check_command(command, self.limits)
+        waiter = _PatientWaiter(self.service)
+        deadline_ms = self.service.deadline(self.timeout_ms(timeout_ms))
+        size_bytes = 0 if command[0] in READS or command[0] in _NO_ENTRY else command_bytes(command)
+        self.service.submit(
+            Group(waiter, [0], [command], size_bytes=size_bytes, deadline_ms=deadline_ms, caller=caller)
+        )
+        return await waiter.answer()
+
+    async def change_members(self, wanted: Any) -> Answer:
+        """Change the membership as the mapping of a CHANGE_MEMBERS says. Only the leader does it: nothing is forwarded.
+
+        The caller checks the permission. A refusal is returned as a failure. Raises InvalidRequest for a bad mapping.
+        """
+        waiter = AnswerWaiter()
+        self.service.change_members(read_request(wanted), waiter.set_answer, CHANGE_TIMEOUT_MS)
+        return await waiter.answer_or_failure()
+
+    def move_leader(self, target: str, done: Callable[[Answer], None]) -> None:
+        """Transfer leadership to a member, given by name or id. An empty `target` lets the core choose."""
+        leadership = self._member.replica_loop.leadership
+        if not target:
+            leadership.transfer(None, done)
+            return
+        for record in self._member.storage.store.members():
+            if target in (record["name"], str(record["id"])):
+                leadership.transfer(record["id"], done)
+                return
+        done(failure(TransferRefused(f"there is no member {target!r}")))
+
+    def timeout_ms(self, client_timeout_ms: Milliseconds) -> Milliseconds:
+        """The timeout of a request, given the client's own (0: none)."""
+        return min(client_timeout_ms or self.request_timeout_ms, self.request_timeout_ms)
+
+    def end_waits(self) -> None:
+        """End the calls that wait for an event. Call it early in a shutdown, so their clean-up reaches the leader."""
+        self.is_stopping = True
+        for end in tuple(self.on_stop):
+            end(ShuttingDown())
+
+
+def check_command(command: Command, limits: Limits) -> None:
+    """Raises RaftKVError for an invalid command, by the same rules as the native protocol."""
+    if command[0] == KEEP_ALIVE:
+        check_keep_alive(command, limits.keep_alive_leases_max)
+    elif command[0] == CHANGE_MEMBERS:
+        read_request(command[1])
+    else:
+        validate(command, limits)
+
+
+class _PatientWaiter(AnswerWaiter):
+    """Waits for a leader if there is none."""
+
+    def __init__(self, service: Service) -> None:
+        super().__init__()
+        self._service = service
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        if self.is_done or not self._service.leader_wait.keeps(group, answers[0], self._unless_cancelled):
+            self.set_answer(answers[0])
+
+    def _unless_cancelled(self, group: Group) -> Group | None:
+        return None if self.is_done else group

@@ -1,0 +1,173 @@
+"""What members tell each other for the console: status, disk, clients and recent rates, and when revisions were applied.
+
+A member asks through its peer connections, which are trusted, so that this works with any TLS and any users. It asks
+only while somebody looks at the console, and once after its start. A member of an older version refuses the question,
+and so shows that it runs. Members also compare their stores in this way (storage/comparison.py).
+"""
+
+import asyncio
+import logging
+from dataclasses import dataclass
+from typing import Any, Callable, Final, Mapping
+
+from raftkv.common.units import Milliseconds, NodeId, Revision
+from raftkv.errors import Internal, NotLeader, RaftKVError, Unsupported, UserEmpty
+from raftkv.server.api.status import MemberStatusView
+from raftkv.server.member.answer_waiter import AnswerWaiter
+from raftkv.server.member.member import Member
+from raftkv.server.member.recent import RevisionTimes
+from raftkv.server.replica.groups import Group
+from raftkv.server.storage.comparison import Comparison, Piece
+from raftkv.wire import builders
+from raftkv.wire.commands import OK, Answer, Command, failure
+
+log = logging.getLogger("raftkv.reports")
+
+FIGURES, TIMES, PIECE = "figures", "times", "piece"  # what can be asked for
+
+# Callers wait for so long. After that they get the last report of a member that has not answered yet.
+PATIENCE_S: Final = 0.2
+FIRST_PATIENCE_S: Final = 0.7  # as PATIENCE_S, when the last report of a member is too old
+REPORT_AGE_S_MAX: Final = 3.5
+TIMEOUT_MS: Final[Milliseconds] = 3_000
+_OLDER_VERSION: Final = (NotLeader, Unsupported, UserEmpty)
+_SILENT: Final = "it is connected, but does not react"
+
+
+@dataclass(slots=True)
+class MemberReport:
+    """What is known of one member. `figures`: its report; empty if it has an older version, or has never answered."""
+
+    is_reachable: bool
+    figures: Mapping[str, Any]
+    error: str = ""
+    last_contact_s: float | None = None
+
+
+class _Peer:
+    """What another member has told."""
+
+    def __init__(self) -> None:
+        self.figures: Mapping[str, Any] = {}
+        self.error = ""
+        self.heard_at = float("-inf")
+        self.asking: asyncio.Task[None] | None = None
+
+
+class MemberReports:
+    """The reports of all members, as one of them gets them."""
+
+    def __init__(self, member: Member, view: MemberStatusView, connections_open: Callable[[], int]) -> None:
+        """`connections_open` returns the number of client connections."""
+        self._member, self._view, self._service = member, view, member.service
+        self._connections_open = connections_open
+        self.comparison = Comparison(
+            member.storage, member.membership.node_id, lambda: member.raft.configuration, self._read_piece
+        )
+        self._revision_times = RevisionTimes()
+        self._loop = asyncio.get_running_loop()
+        self._peers: dict[NodeId, _Peer] = {}
+        self._reading_times: asyncio.Task[None] | None = None
+        member.service.answer_report = self._answer
+
+    def tick(self, now: float) -> None:
+        """`now`: Unix time. Call it several times a second."""
+        self._member.recent.tick(now)
+        self._revision_times.tick(now, self._view.revision)
+        if self._reading_times is None and self._view.knows_leader:
+            self._reading_times = self._loop.create_task(self._read_times())
+
+    def time_of(self, revision: Revision, now: float) -> float | None:
+        """The Unix time at which a revision was applied; None if no member knows it."""
+        self._revision_times.tick(now, self._view.revision)
+        return self._revision_times.time_of(revision)
+
+    async def collect(self) -> dict[NodeId, MemberReport]:
+        """The reports of all members."""
+        own_id = self._view.header_ids[1]
+        others = {member["id"] for member in self._view.members()} - {own_id}
+        self._peers = {member: self._peers.get(member) or _Peer() for member in others}
+        for member, peer in self._peers.items():
+            if peer.asking is None:
+                peer.asking = self._loop.create_task(self._ask(member, peer))
+        asking = [peer.asking for peer in self._peers.values() if peer.asking is not None]
+        if asking:
+            oldest = min(peer.heard_at for peer in self._peers.values() if peer.asking is not None)
+            is_recent = self._loop.time() - oldest < REPORT_AGE_S_MAX
+            await asyncio.wait(asking, timeout=PATIENCE_S if is_recent else FIRST_PATIENCE_S)
+        found = {member: self._report_of(peer) for member, peer in self._peers.items()}
+        return {own_id: MemberReport(True, self._figures(), last_contact_s=0.0), **found}
+
+    def _report_of(self, peer: _Peer) -> MemberReport:
+        age_s = self._loop.time() - peer.heard_at
+        error = peer.error or (_SILENT if age_s > REPORT_AGE_S_MAX else "")
+        return MemberReport(not error, peer.figures, error, None if age_s == float("inf") else age_s)
+
+    async def _ask(self, member: NodeId, peer: _Peer) -> None:
+        try:
+            peer.figures, peer.error = await self._read_report(member, FIGURES), ""
+            peer.heard_at = self._loop.time()
+        except _OLDER_VERSION:
+            peer.figures, peer.error = {}, ""
+            peer.heard_at = self._loop.time()
+        except RaftKVError as error:
+            statistics = self._member.peers.statistics().get(member)
+            is_connected = statistics is not None and statistics.connected
+            last_error = "" if statistics is None else statistics.last_error
+            peer.error = last_error or (_SILENT if is_connected else "there is no connection to it")
+            log.debug("no report of %s: %s", statistics and statistics.address, error)
+        finally:
+            peer.asking = None
+
+    async def _read_piece(self, member: NodeId, revision: Revision, place: bytes) -> Piece | None:
+        """What storage/comparison.py compares. None: it has an older version, or cannot answer."""
+        try:
+            piece = await self._read_report(member, PIECE, revision, place)
+        except RaftKVError:
+            return None
+        return (piece[0], piece[1]) if isinstance(piece, list) else None
+
+    async def _read_report(self, member: NodeId, *question: Any) -> Any:
+        waiting = AnswerWaiter()
+        deadline_ms = self._service.deadline(TIMEOUT_MS)
+        group = Group(waiting, [0], [builders.report(*question)], size_bytes=0, deadline_ms=deadline_ms)
+        self._service.ask_member(group, member)
+        return (await waiting.answer())[1]
+
+    async def _read_times(self) -> None:
+        """Learn from another member when the revisions before this start were applied."""
+        own_id = self._view.header_ids[1]
+        for member in [member["id"] for member in self._view.members() if member["id"] != own_id]:
+            try:
+                self._revision_times.add_older(await self._read_report(member, TIMES))
+            except RaftKVError:
+                continue
+
+    def _answer(self, command: Command) -> Answer:
+        """Answer another member. A bug in a report is no reason for this one to stop."""
+        try:
+            if command[1] != FIGURES and (refusal := self._service.refusal_without_store()) is not None:
+                return failure(refusal)
+            if command[1] == PIECE:
+                return [OK, list(self.comparison.answer(*command[2:]))]
+            return [OK, self._revision_times.rows() if TIMES in command else self._figures()]
+        except RaftKVError as error:
+            return failure(error)
+        except Exception:
+            log.exception("cannot report to another member")
+            return failure(Internal())
+
+    def _figures(self) -> Mapping[str, Any]:
+        return {
+            "status": self._view.status(),
+            "clients": self._connections_open(),
+            "samples": self._member.recent.rows(),
+        }
+
+    async def close(self) -> None:
+        """End the questions that nobody waits for any more."""
+        tasks = [peer.asking for peer in self._peers.values()] + [self._reading_times]
+        asking = [task for task in tasks if task is not None]
+        for task in asking:
+            task.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)

@@ -1,0 +1,371 @@
+"""This member's status, readiness, errors and Hello, the same for all client protocols."""
+
+import asyncio
+import time
+from typing import Any, Collection, NamedTuple, Sequence
+
+import raftkv
+from raftkv.common.units import NO_NODE, Index, NodeId, Revision, Term
+from raftkv.errors import RaftKVError
+from raftkv.server.member.answer_waiter import ask
+from raftkv.server.member.build import BUILD
+from raftkv.server.member.member import Member
+from raftkv.server.raft.state import LEARNER
+from raftkv.server.replica.no_store import NoStore
+from raftkv.server.replica.service import LACKS_ENTRIES, LEADER, NO_WHOLE_STORE
+from raftkv.server.storage import damage_notes
+from raftkv.server.storage.hashing import Hashing
+from raftkv.server.store.leases.leases import Leases
+from raftkv.server.store.mvcc.hashing import ContentHash
+from raftkv.server.store.store import Store
+from raftkv.wire import builders
+from raftkv.wire.alarms import CORRUPT
+from raftkv.wire.protocol import PROTOCOL_VERSION
+
+
+class MemberStatus(NamedTuple):
+    """This member's status for the etcd API.
+
+    `leader` 0: unknown. `errors` does not include alarms or the lack of a leader.
+    """
+
+    cluster_id: int
+    leader: NodeId
+    term: Term
+    commit_index: Index
+    applied_index: Index
+    revision: Revision
+    compact_revision: Revision
+    is_leader: bool
+    is_learner: bool
+    takes_writes: bool
+    digest: int
+    db_size_bytes: int
+    db_size_in_use_bytes: int
+    quota_bytes: int
+    alarms: Sequence[tuple[int, int]]  # number of a member, kind (wire/alarms.py)
+    downgrade_target: str
+    errors: Sequence[str]
+
+
+class HealthCheckStats:
+    """Results of health checks, for /metrics. The names of the checks are a fixed set."""
+
+    def __init__(self) -> None:
+        self.healthy = 0  # answers of /health
+        self.unhealthy = 0
+        self.results: dict[tuple[str, str], bool] = {}  # the latest result by kind and name
+        self.counts: dict[tuple[str, str, bool], int] = {}  # by kind, name and result
+
+    def note(self, kind: str, name: str, good: bool) -> None:
+        self.results[kind, name] = good
+        self.counts[kind, name, good] = self.counts.get((kind, name, good), 0) + 1
+
+
+BUSY_POLL_S = 0.01
+READ_TIMEOUT_MS = 5_000
+KEYS_LISTED_MAX = 2_048
+READY_LAG_ENTRIES_MAX = 1_000  # a follower that is further behind would return outdated data
+
+# The fields of the status that the greeting and /metrics tell without a login, and that do not describe the store.
+PUBLIC_FIELDS = frozenset(
+    {
+        *("name", "id", "endpoint", "role", "term", "leader", "leader_id", "version", "cluster_id", "cluster_name"),
+        *("commit_index", "applied_index", "first_index", "last_index", "lacks", "quota_bytes"),
+        *("disk_free_bytes", "disk_size_bytes", "certificate_days_left", "fsync_ms"),
+    }
+)
+
+
+def _without_details(error: str) -> str:
+    """An error of the status for anybody. /metrics has its code, but its text may name files and addresses."""
+    code, _, text = error.partition(": ")
+    return error if not text or code == "repairing" else f"{code}: the log of this member has the details"
+
+
+class MemberStatusView:
+    """Read-only. Every call is answered from memory, except those that read the store."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._raft, self._service, self._storage = member.raft, member.service, member.storage
+        self._limits = member.config.limits
+        self._hashing = Hashing(member.storage)
+        self.health_checks = HealthCheckStats()
+        # Clients of etcd connect to the URLs in the member list.
+        self.client_scheme, self.peer_scheme = (
+            "https" if port in member.tls else "http" for port in ("client", "peer")
+        )
+        self.closing = asyncio.Event()
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether this member is shutting down."""
+        return self.closing.is_set()
+
+    @property
+    def header_ids(self) -> tuple[int, NodeId, Term]:
+        """Cluster id, member id and term for the header of etcd responses."""
+        return self._storage.store.cluster_id, self._raft.node_id, self._raft.term
+
+    @property
+    def is_founded(self) -> bool:
+        """Whether this member has applied the founding of its cluster, and so has the cluster's id."""
+        return self._storage.store.cluster_id != 0
+
+    @property
+    def _cluster_id(self) -> int:
+        """Also known without a store, unless the cluster is new to this member: then 0."""
+        return self._storage.store.cluster_id or self._member.membership.cluster_id
+
+    def refusal_without_store(self) -> RaftKVError | None:
+        """The error for requests while this member has no store; None if it has one."""
+        return self._service.refusal_without_store()
+
+    @property
+    def revision(self) -> Revision:
+        """The revision that is applied here."""
+        return self._storage.store.revision
+
+    @property
+    def leases(self) -> Leases:
+        """The replicated leases. Do not keep a reference: a snapshot replaces the table."""
+        return self._storage.store.leases
+
+    async def list_keys(self, start: bytes) -> tuple[Collection[bytes], bytes | None]:
+        """The next keys from `start` on, in no order, and the key to continue at (None at the end). It takes a few ms."""
+        return (await self._readable_store()).list_keys(start, KEYS_LISTED_MAX)
+
+    async def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
+        """The last events of a key (Mvcc.events_of)."""
+        return (await self._readable_store()).events_of(key, events_max)
+
+    async def has_key(self, key: bytes) -> bool:
+        """Whether the key exists in the state that is applied here."""
+        events = await self.events_of(key, 1)
+        return bool(events) and events[0][1] is not None
+
+    async def _readable_store(self) -> Store:
+        while self._storage.store.is_applying or self._storage.is_replacing:
+            await asyncio.sleep(BUSY_POLL_S)
+        return self._storage.store
+
+    def count_watches(self, key: bytes) -> int:
+        """How many watches of clients at this member include the key."""
+        return self._storage.watches.count_of(key)
+
+    @property
+    def knows_leader(self) -> bool:
+        """Whether a leader is known."""
+        return self._raft.leader != NO_NODE
+
+    def status(self) -> dict[str, Any]:
+        """This member's row of `raftkv status`. Indexes are of the log, `db_size_bytes` is what the store holds.
+
+        A member without a store cannot check logins. So it tells only what is public, and no figure of its store.
+        """
+        status, no_store = self._full_status(), self._service.no_store
+        if no_store is None:
+            return status
+        errors = status["errors"]
+        # Before the first leader there are no users, and the errors are all that says why there is no leader.
+        if no_store is not NoStore.FOUNDING or self.knows_leader:
+            errors = list(dict.fromkeys(map(_without_details, errors)))
+        return {name: value for name, value in status.items() if name in PUBLIC_FIELDS} | {"errors": errors}
+
+    def _full_status(self) -> dict[str, Any]:
+        raft, store = self._raft, self._storage.store
+        hint = self._service.leader_hint()
+        return {
+            "name": self._member.membership.name,
+            "id": raft.node_id,
+            "endpoint": self._member.config.advertise,
+            "role": "candidate" if raft.shown_role == "pre_candidate" else raft.shown_role,
+            "term": raft.term,
+            "leader": (hint["name"] or str(hint["id"])) if hint else "",
+            "leader_id": raft.leader,
+            "commit_index": raft.commit_index,
+            "applied_index": store.applied_index,
+            "first_index": raft.log.start_index + 1,
+            "last_index": raft.log.last_index,
+            "lacks": self._lacks(),
+            "revision": store.revision,
+            "digest": store.digest,
+            "digest_agreed_index": self._member.replica.digests.agreed_index,
+            "db_size_bytes": store.db_size_bytes,
+            "db_size_in_use_bytes": store.db_size_in_use_bytes,
+            "quota_bytes": self._limits.quota_bytes,
+            **self._resources(),
+            "version": raftkv.__version__,
+            "build": BUILD,
+            "priority": self._member.config.priority,
+            "cluster_id": f"{self._cluster_id:x}",
+            "cluster_name": self._member.cluster_name,
+            "errors": self.errors(),
+        }
+
+    def _lacks(self) -> str:
+        """What is missing of this member's data. A store that is rebuilt from a damaged log waits for entries."""
+        if self._raft.lacks_before and not self._raft.lacks_store:
+            return "entries"
+        return "" if self._service.no_store is None else "store"
+
+    def space_bytes(self) -> tuple[int, int] | None:
+        """Free space and size of the disk. None if it does not answer: the log reports that, and the rest is needed all the more."""
+        try:
+            return self._member.directory.space_bytes()
+        except OSError:
+            return None
+
+    def _resources(self) -> dict[str, Any]:
+        """What can run out."""
+        member = self._member
+        space = self.space_bytes()
+        ends = [port.not_after for port in member.tls.values() if port.not_after is not None]
+        return {
+            **({} if space is None else {"disk_free_bytes": space[0], "disk_size_bytes": space[1]}),
+            "certificate_days_left": round((min(ends) - time.time()) / 86_400, 1) if ends else None,
+            "cpu_throttled_percent": member.cpu_quota.throttled_percent,
+            "fsync_ms": member.recent.fsync_ms(),
+            "damage_found": damage_notes.read(member.directory.path),
+        }
+
+    def member_records(self) -> list[dict[str, Any]]:
+        """The members as in the answer to CHANGE_MEMBERS."""
+        voters = self._raft.configuration.voters
+        return [record | {"voter": record["id"] in voters} for record in self._storage.store.members()]
+
+    def facts(self) -> MemberStatus:
+        """This member's status for the etcd API."""
+        raft, store = self._raft, self._storage.store
+        return MemberStatus(
+            cluster_id=store.cluster_id,
+            leader=raft.leader,
+            term=raft.term,
+            commit_index=raft.commit_index,
+            applied_index=store.applied_index,
+            revision=store.revision,
+            compact_revision=store.compact_revision,
+            is_leader=raft.role == LEADER,
+            is_learner=raft.shown_role == LEARNER,
+            takes_writes=self._service.write_block is None,
+            digest=store.digest,
+            db_size_bytes=store.db_size_bytes,
+            db_size_in_use_bytes=store.db_size_in_use_bytes,
+            quota_bytes=self._limits.quota_bytes,
+            alarms=store.cluster.all_alarms(),
+            downgrade_target=store.cluster.downgrade,
+            errors=self._own_errors(),
+        )
+
+    async def read(self, *, serializable: bool) -> None:
+        """Read one key as a client would. Raises the RaftKVError that the client would get."""
+        command = builders.get(b"\0", serializable=serializable)
+        await ask(self._service.submit, command, self._service.deadline(READ_TIMEOUT_MS))
+
+    async def hash_content(self, revision: Revision) -> ContentHash:
+        """The hash of all data at a revision; 0: the current one. Raises RaftKVError."""
+        return await self._hashing.hash_content(revision)
+
+    def errors(self) -> list[str]:
+        """Problems that an operator should look at; empty if there are none."""
+        found = self._own_errors()
+        cluster = self._storage.store.cluster
+        has_store = self._service.no_store is None
+        if has_store and (over := sorted(map(cluster.name_of, cluster.over_quota()))):
+            found.append(f"no_space: over the quota: {', '.join(over)}")
+        if has_store and (alarms := cluster.operator_alarms()):
+            raised = [f"{'corrupt' if kind == CORRUPT else 'no_space'} of {number:x}" for number, kind in alarms]
+            found.append(f"alarm: raised by an operator: {', '.join(sorted(raised))}")
+        if self._raft.leader == NO_NODE:
+            found.append("no_leader" if self._raft.has_quorum_contact() else "no_quorum")
+        return found
+
+    def _own_errors(self) -> list[str]:
+        """Errors of this member itself, without alarms and the lack of a leader."""
+        found = self._member.replica_loop.errors() + self._member.peer_registry.conflicts(self._member.peers)
+        if self._member.founding is not None:
+            found.append(f"founding: {self._member.founding.reason()}")
+        no_store = self._service.no_store
+        if no_store is NoStore.LOST and self._raft.is_leader:
+            found.append(f"repairing: {NO_WHOLE_STORE}")
+        elif no_store is NoStore.LOST or no_store is NoStore.REPLAYING:
+            found.append(f"repairing: {no_store.value}")
+        if self._raft.lacks_before:
+            found.append(f"repairing: {LACKS_ENTRIES}")
+        for refusal in (self._service.write_block, self._storage.full):
+            if refusal is not None and f"{refusal.code}: {refusal.message}" not in found:
+                found.append(f"{refusal.code}: {refusal.message}")
+        if failure := self._storage.snapshot_failure:
+            found.append(f"no_snapshot: a member that catches up waits for a snapshot: {failure}")
+        stalled_seconds = self._member.replica_loop.leadership.stalled_seconds
+        if stalled_seconds:
+            found.append(f"disk_stalled: an fsync of the log has not returned for {stalled_seconds:.1f} s")
+        return found
+
+    def readiness(self) -> tuple[bool, str]:
+        """Whether clients should use this member, and the reason if not."""
+        raft = self._raft
+        if self.is_closing:
+            return False, "shutting down"
+        if self._member.founding is not None:
+            return False, self._member.founding.reason()
+        if self._member.peer_registry.is_outnumbered(self._member.peers):
+            return False, "members of another cluster with this name expect their member here"
+        if raft.leader == NO_NODE:
+            return False, "no leader" if raft.has_quorum_contact() else "no quorum"
+        if raft.role == LEADER and not raft.committed_in_term:
+            return False, "the new leader has not committed an entry yet"
+        if (no_store := self._service.no_store) is not None:
+            return False, no_store.value
+        if raft.lacks_before:
+            return False, LACKS_ENTRIES
+        lag = raft.commit_index - self._storage.store.applied_index
+        if lag > READY_LAG_ENTRIES_MAX:
+            return False, f"{lag} entries behind"
+        if not self._service.is_published:
+            return False, "its address is not in the log yet"
+        return True, "ok"
+
+    def hello(self) -> dict[str, Any]:
+        """The Hello of the native protocol."""
+        limits = self._limits
+        return {
+            "protocol": PROTOCOL_VERSION,
+            "version": raftkv.__version__,
+            "cluster_id": self._cluster_id,
+            "cluster_name": self._member.cluster_name,
+            "member_id": self._raft.node_id,
+            "member_name": self._member.membership.name,
+            "incarnation": self._member.membership.incarnation,
+            "leader": self._service.leader_hint(),
+            "members": self._service.member_hints(),
+            "limits": {
+                "key_bytes_max": limits.key_bytes_max,
+                "value_bytes_max": limits.value_bytes_max,
+                "request_bytes_max": limits.request_bytes_max,
+                "txn_operations_max": limits.txn_operations_max,
+                "session_window": limits.session_window,
+                "session_ttl_ms": limits.session_ttl_ms,
+            },
+        }
+
+    def members(self) -> list[dict[str, Any]]:
+        """Every member with addresses, version and vote.
+
+        Neither voter nor learner: recorded, but not in the configuration yet.
+        """
+        configuration = self._raft.configuration
+        return [
+            {
+                "id": member["id"],
+                "name": member["name"],
+                "address": member["address"],
+                "peer_address": member["peer_address"],
+                "voter": member["id"] in configuration.voters,
+                "learner": member["id"] in configuration.learners | configuration.learners_next,
+                "version": member["version"],
+                "priority": member["priority"],
+            }
+            for member in self._storage.store.members()
+        ]

@@ -1,0 +1,1 @@
+"""The settings of a member: flags, environment, file and certificates."""

@@ -1,0 +1,112 @@
+"""One request to a JSON route: who asks, what was asked, and how names, keys and pages are written.
+
+Names and keys are any bytes. An answer has them twice: as readable text, and as an id, which requests send back.
+"""
+
+import time
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from codecs import getincrementaldecoder
+from dataclasses import dataclass
+from typing import Any, Final, Iterable, Mapping, TypeAlias
+
+from raftkv.common.printable import printable
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, RaftKVError
+from raftkv.server.console.state import ConsoleState
+from raftkv.server.member_client import MemberClient
+from raftkv.server.replica.service import Service
+from raftkv.wire import builders
+from raftkv.wire.identity import Caller
+
+Json: TypeAlias = dict[str, Any]
+
+PAGE_ITEMS: Final = 100
+PAGE_ITEMS_MAX: Final = 1_000
+PAGE_S: Final = 0.15  # after so long a search ends with the items that were found, and `next`
+COUNT_TIMEOUT_S: Final = 0.1
+ALL_KEYS: Final = b"\0", b"\0"  # start and end of the range of all keys
+
+
+@dataclass(slots=True)
+class RouteCall:
+    """`kv` reads the state that is applied here. That includes all acknowledged writes, unless the call is `is_stale`."""
+
+    console: ConsoleState
+    caller: Caller
+    query: Mapping[str, str]
+    body: Json
+    is_stale: bool
+    kv: MemberClient
+
+    @property
+    def limit(self) -> int:
+        """How many items a page has. Raises InvalidRequest."""
+        text = self.query.get("limit", str(PAGE_ITEMS))
+        if not (text.isascii() and text.isdigit() and len(text) < 10 and 1 <= int(text) <= PAGE_ITEMS_MAX):
+            raise InvalidRequest(f"limit must be a number from 1 to {PAGE_ITEMS_MAX}, not {text!r}")
+        return int(text)
+
+    @property
+    def after(self) -> bytes:
+        """Where the page starts, as `next` of the page before; empty for the first one. Raises InvalidRequest."""
+        return from_id(self.query.get("after", ""))
+
+    def time_of(self, revision: Revision) -> float | None:
+        """The Unix time at which the revision was applied; None if no member knows it."""
+        return self.console.reports.time_of(revision, time.time())
+
+    async def count(self, *ranges: tuple[bytes, bytes]) -> int | None:
+        """The number of keys in these ranges; None while they are being counted."""
+
+        async def count() -> int:
+            return sum([(await self.kv.range(*bounds, count_only=True)).count for bounds in ranges])
+
+        return await self.console.within(COUNT_TIMEOUT_S, ("count", self.caller, ranges), count)
+
+
+def may_read(service: Service, caller: Caller, key: bytes, range_end: bytes = b"") -> bool:
+    """Whether the user may read the key, or the range up to `range_end`."""
+    try:
+        service.access.check(builders.range_(key, range_end), *caller)
+    except RaftKVError:
+        return False
+    return True
+
+
+def page(items: Iterable[Json], following: bytes | None, total: int | None) -> Json:
+    """The answer of a list. `following`: where the next page starts; None at the end."""
+    return {"items": list(items), "next": None if following is None else to_id(following), "total": total}
+
+
+def to_id(data: bytes) -> str:
+    """Bytes as text for URLs: URL-safe base64 without padding."""
+    return urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+def from_id(text: str) -> bytes:
+    """Raises InvalidRequest."""
+    try:
+        data = urlsafe_b64decode(text + "=" * (-len(text) % 4))
+    except ValueError:
+        data = b""
+    if to_id(data) != text:
+        raise InvalidRequest(f"{text!r} is not the id of something: ids are URL-safe base64 without padding")
+    return data
+
+
+def readable(data: bytes) -> str:
+    """Bytes as text, escaped as the command line prints them."""
+    return printable(data.decode("utf-8", "backslashreplace"))
+
+
+def text_or_none(data: bytes, *, is_cut: bool = False) -> str | None:
+    """The text of UTF-8; None for other bytes. `is_cut`: it may end within a character."""
+    try:
+        return getincrementaldecoder("utf-8")().decode(data, final=not is_cut)
+    except UnicodeDecodeError:
+        return None
+
+
+def lease_name(lease: int) -> str | None:
+    """The id of a lease, as etcdctl writes it; None for 0."""
+    return f"{lease:016x}" if lease else None

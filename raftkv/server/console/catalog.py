@@ -1,0 +1,272 @@
+"""The names of all locks, semaphores, barriers and queues, which the store does not list.
+
+They are found by the shape of their keys: those of locks among the keys of leases, which are in memory, those of queues
+among all keys, and later ones in every change. This is done only while somebody looks at the console. A user who looks too
+early gets what was found so far.
+"""
+
+import asyncio
+import logging
+import re
+from bisect import bisect_left, bisect_right, insort
+from contextlib import suppress
+from typing import Callable, Final, Iterator, NamedTuple, TypeAlias
+
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted, RaftKVError
+from raftkv.server.api.event_waiter import EventWaiter, WatchInterrupted
+from raftkv.server.api.local import LocalApi
+from raftkv.wire.identity import MEMBER
+from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
+
+logger = logging.getLogger("raftkv.daemon.console.catalog")
+
+LOCKS, JOBS, POOLS, TRAINING = "locks", "jobs", "pools", "training"  # what the events of the console are about
+
+LOCK, SEMAPHORE, BARRIER, QUEUE = "lock", "semaphore", "barrier", "queue"
+
+IDLE_S: Final = 120.0  # so long the names are kept after the last question
+PATIENCE_S: Final = 0.2
+RETRY_S: Final = 0.5
+KEYS_PER_STEP: Final = 1_000
+
+# The last part of the key of a holder or a waiter: its lease, a random number, and a mark (recipes/key_queue.py).
+# In a double barrier the number of participants follows instead.
+_ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
+_KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
+# Where a worker of a queue has its keys, which look like those of a lock.
+_WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
+# How two keys of each queue end. The first one tells the keys of its workers from locks.
+_QUEUE_KEYS: Final = (b"/bell", b"/n")
+_TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
+_NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
+
+Listener: TypeAlias = Callable[[bytes], None]
+
+
+class Name(NamedTuple):
+    """One thing. Lists are in this order."""
+
+    name: bytes
+    kind: str
+
+    @property
+    def prefix(self) -> bytes:
+        """What its keys start with."""
+        return self.name + b"/"
+
+
+class Catalog:
+    """The names that are in use."""
+
+    def __init__(self, api: LocalApi) -> None:
+        self._api = api
+        self._owners: dict[bytes, Name] = {}  # by key
+        self._counts: dict[Name, int] = {}
+        self._bells: set[bytes] = set()  # a key of each queue that comes before those of its workers
+        self._locks: list[Name] = []
+        self._queues: list[Name] = []
+        self._revision: Revision = 0  # the names are those of this revision, or later
+        self._task: asyncio.Task[None] | None = None
+        self._search: asyncio.Task[None] | None = None
+        self._has_found = {LOCKS: asyncio.Event(), JOBS: asyncio.Event()}
+        self._used_at = 0.0
+        self._listeners: dict[str, set[Listener]] = {}  # by subject
+
+    async def open(self, what: str) -> bool:
+        """Keep the names up to date from now on. Returns whether all of LOCKS or JOBS were found."""
+        self._start()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PATIENCE_S):
+                await self._has_found[what].wait()
+        return self._has_found[what].is_set()
+
+    def _start(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._used_at = loop.time()
+        if self._task is None:
+            self._task = loop.create_task(self._run())
+
+    def add_listener(self, subject: str, listener: Listener) -> None:
+        """Have `listener` called with each key that has changed and belongs to the subject (LOCKS, ...)."""
+        self._listeners.setdefault(subject, set()).add(listener)
+        self._start()
+
+    def remove_listener(self, subject: str, listener: Listener) -> None:
+        """It need not be there any more."""
+        listeners = self._listeners.get(subject, set())
+        listeners.discard(listener)
+        if not listeners:
+            self._listeners.pop(subject, None)
+
+    def locks(self, after: Name | None) -> Iterator[Name]:
+        """The locks, semaphores and barriers behind `after`. They may change between two steps."""
+        return _behind(self._locks, after)
+
+    def queues(self, after: Name | None) -> Iterator[Name]:
+        """As `locks`."""
+        return _behind(self._queues, after)
+
+    def count(self, what: str) -> int:
+        """How many names LOCKS or JOBS have."""
+        return len(self._locks if what == LOCKS else self._queues)
+
+    @property
+    def _is_used(self) -> bool:
+        if self._api.view.is_closing:
+            return False
+        return bool(self._listeners) or asyncio.get_running_loop().time() - self._used_at < IDLE_S
+
+    async def _run(self) -> None:
+        try:
+            while self._is_used:
+                try:
+                    if self._search is None:
+                        # Changes during the search may be missing in it, so `_follow` begins with them.
+                        self._revision = self._api.view.revision
+                        self._search = asyncio.get_running_loop().create_task(self._find_all())
+                    await self._follow()
+                except Compacted:
+                    self._clear()
+                except RaftKVError:
+                    await asyncio.sleep(RETRY_S)  # this member has no leader, or is installing a snapshot
+        except Exception:
+            logger.exception("cannot list locks and queues")
+        finally:
+            self._task = None
+            self._clear()
+
+    def _clear(self) -> None:
+        if self._search is not None:
+            self._search.cancel()
+            self._search = None
+        for event in self._has_found.values():
+            event.clear()
+        self._owners, self._counts, self._bells, self._locks, self._queues = {}, {}, set(), [], []
+
+    async def _find_all(self) -> None:
+        try:
+            await self._find_locks()
+            self._has_found[LOCKS].set()
+            await self._find_queues()
+            self._has_found[JOBS].set()
+        except Exception:
+            logger.exception("cannot find all locks and queues")
+
+    async def _find_locks(self) -> None:
+        """Add the names of all keys that have a lease."""
+        leases = self._api.view.leases
+        held = (lease.keys for lease_id in leases if (lease := leases.get(lease_id)) is not None)
+        keys = [key for each in held for key in each if not key.startswith(_NO_NAMES)]
+        of_queues = (key.rpartition(b"/")[0] for key in keys if b"/c/" in key or b"/idle/" in key)
+        workers = map(_WORKER.fullmatch, of_queues)
+        for queue in {worker[1] for worker in workers if worker is not None}:
+            for last in _QUEUE_KEYS:
+                if await self._api.view.has_key(queue + last):
+                    self._add(queue + last)
+            await asyncio.sleep(0)
+        for number, key in enumerate(keys, 1):
+            self._add(key)
+            if not number % KEYS_PER_STEP:
+                await asyncio.sleep(0)
+
+    async def _find_queues(self) -> None:
+        """Add the names of queues, which may have no worker, and so no lease."""
+        start: bytes | None = b"\0"
+        while start is not None:
+            keys, start = await self._api.view.list_keys(start)
+            for key in keys:
+                if key.endswith(_QUEUE_KEYS):
+                    self._add(key)
+            await asyncio.sleep(0)
+
+    async def _follow(self) -> None:
+        """Apply the changes, until nobody looks any more. Raises RaftKVError."""
+        async with EventWaiter(self._api, MEMBER) as waiter:
+            waiter.watch(b"\0", b"\0", self._revision + 1)
+            while self._is_used:
+                try:
+                    async with asyncio.timeout(IDLE_S):
+                        events = await waiter.events()
+                except TimeoutError:
+                    continue
+                except WatchInterrupted as interrupted:
+                    raise interrupted.error from None
+                for is_delete, key_value, _ in events:
+                    key = key_value[0]
+                    if is_delete:
+                        self._remove(key)
+                    else:
+                        self._add(key)
+                    if self._listeners:
+                        self._report(key)
+                    self._revision = key_value[2]
+
+    def _add(self, key: bytes) -> None:
+        if key in self._owners or key.startswith(_NO_NAMES):
+            return
+        name = self._find(key)
+        if name is None:
+            return
+        self._owners[key] = name
+        count = self._counts.get(name, 0)
+        self._counts[name] = count + 1
+        if not count:
+            insort(self._names(name), name)
+
+    def _find(self, key: bytes) -> Name | None:
+        """What exists because of this key."""
+        parent, _, last = key.rpartition(b"/")
+        if not parent:
+            return None
+        if last == b"n":
+            return Name(parent, QUEUE)
+        if last == b"bell":
+            self._bells.add(parent)
+        found = _ENTRY.fullmatch(last)
+        lease = None if found is None else self._api.view.leases.get(int(found[1], 16))
+        if found is None or lease is None or key not in lease.keys:
+            return None
+        if found[2]:
+            if parent[-2:] in _KINDS and len(parent) > 2:
+                return Name(parent[:-2], _KINDS[parent[-2:]])
+            worker = _WORKER.fullmatch(parent)
+            if worker is not None and worker[1] in self._bells:
+                return None
+        return Name(parent, LOCK)
+
+    def _remove(self, key: bytes) -> None:
+        name = self._owners.pop(key, None)
+        if name is None:
+            return
+        self._counts[name] -= 1
+        if not self._counts[name]:
+            del self._counts[name]
+            names = self._names(name)
+            del names[bisect_left(names, name)]
+
+    def _names(self, name: Name) -> list[Name]:
+        return self._queues if name.kind == QUEUE else self._locks
+
+    def _report(self, key: bytes) -> None:
+        for listener in tuple(self._listeners.get(self._subject_of(key), ())):
+            listener(key)
+
+    def _subject_of(self, key: bytes) -> str:
+        if key.startswith(POOLS_PREFIX):
+            return POOLS
+        if key.startswith(_TRAINING_PREFIXES):
+            return TRAINING
+        slash = key.find(b"/")
+        while slash >= 0:
+            if Name(key[:slash], QUEUE) in self._counts:
+                return JOBS
+            slash = key.find(b"/", slash + 1)
+        return LOCKS if _ENTRY.fullmatch(key.rpartition(b"/")[2]) else ""
+
+
+def _behind(names: list[Name], after: Name | None) -> Iterator[Name]:
+    position = 0 if after is None else bisect_right(names, after)
+    while position < len(names):
+        yield names[position]
+        position += 1

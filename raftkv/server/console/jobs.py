@@ -1,0 +1,302 @@
+"""Job queues: their jobs by state, why one of them waits, and what can be done with it.
+
+A queue of `kv.queue` has items in place of jobs (queue_items.py). Both are listed together, and have the same routes.
+"""
+
+import asyncio
+import time
+from functools import partial
+from typing import Final, Sequence
+
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.txn import Range
+from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound
+from raftkv.recipes.job_model import FAILED, QUEUED, RETRIED, RUNNING, STATES, SUBMITTED, TIMED_OUT, Job, unpack_job
+from raftkv.recipes.job_reason import reason
+from raftkv.recipes.jobs import AsyncJobs
+from raftkv.recipes.key_queue import newest
+from raftkv.recipes.paging import ranges_of
+from raftkv.server.console import queue_items
+from raftkv.server.console.call import COUNT_TIMEOUT_S, PAGE_S, Json, RouteCall, from_id, page, readable, to_id
+from raftkv.server.console.catalog import JOBS, QUEUE, Name
+from raftkv.server.console.locks import count_names, find_names
+from raftkv.wire.commands import prefix_range_end
+
+DOCUMENTS_READ: Final = 200
+FAILURES_COUNTED: Final = 1_000
+ORDER_TIMEOUT_S: Final = 0.3
+PAYLOAD_LISTED: Final = 120
+ACTIONS: Final = ("cancel", "retry", "release")
+RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # what the button of that name does
+
+
+async def list_queues(call: RouteCall) -> Json:
+    """The queues by name, each with the number of its jobs by state."""
+    catalog = call.console.catalog
+    is_complete = await catalog.open(JOBS)
+    after = Name(call.after, QUEUE) if call.after else None
+    names, last = await find_names(call, catalog.queues(after))
+    items = [item for item in await asyncio.gather(*(_queue(call, name.name) for name in names)) if item is not None]
+    is_complete &= all(item["counts"] is not None for item in items)
+    return page(items, last and last.name, count_names(call, JOBS)) | {"complete": is_complete}
+
+
+async def _queue(call: RouteCall, name: bytes) -> Json | None:
+    """None for a key that only looks like that of a queue."""
+    prefix = name + b"/"
+    reads = [Range(prefix=prefix + table, limit=1, keys_only=True, counted=False) for table in (b"j/", b"i/", b"x/")]
+    reads += [Range(prefix + key, keys_only=True, counted=False) for key in (b"tended", b"bell")]
+    jobs, items, failed, tended, bell = (found.kvs for found in ranges_of(await call.kv.txn().then(*reads).commit()))
+    if not (jobs or tended or items or failed or bell):
+        return None
+    kind = "jobs" if jobs or tended else "queue"
+    counting = partial(_count_jobs if kind == "jobs" else _count_items, call, prefix)
+    counts = await call.console.within(COUNT_TIMEOUT_S, ("queue", call.caller, name), counting)
+    return {
+        "kind": kind,
+        "name": readable(name),
+        "id": to_id(kind.encode() + b":" + name),
+        "counts": counts,
+    }
+
+
+async def _count_jobs(call: RouteCall, prefix: bytes) -> dict[str, int]:
+    jobs, queued, running = await _count(call, prefix, b"j/", b"q/", b"r/")
+    return {QUEUED: queued, RUNNING: running, "other": max(0, jobs - queued - running)}
+
+
+async def _count_failures(call: RouteCall, prefix: bytes) -> dict[str, int]:
+    """Of the newest jobs: such jobs have no index."""
+    counts, left, before = {FAILED: 0, TIMED_OUT: 0}, FAILURES_COUNTED, 0
+    while left > 0:
+        wanted = newest(prefix + b"j/", min(left, DOCUMENTS_READ), before=before, keys_only=False)
+        (batch,) = ranges_of(await call.kv.txn().then(wanted).commit())
+        for document in batch.kvs:
+            if any(state.encode() in document.value for state in counts):  # most jobs need not be unpacked
+                job = _unpack(document)
+                if job is not None and job.state in counts:
+                    counts[job.state] += 1
+        if not batch.more or not batch.kvs:
+            break
+        left, before = left - len(batch.kvs), batch.kvs[-1].create_revision
+    return counts
+
+
+async def _count_items(call: RouteCall, prefix: bytes) -> dict[str, int]:
+    items, claimed, failed = await _count(call, prefix, b"i/", b"c/", b"x/")
+    return {queue_items.WAITING: items - claimed, RUNNING: claimed, FAILED: failed}
+
+
+async def _count(call: RouteCall, prefix: bytes, *tables: bytes) -> list[int]:
+    reads = (Range(prefix=prefix + table, count_only=True) for table in tables)
+    return [found.count for found in ranges_of(await call.kv.txn().then(*reads).commit())]
+
+
+async def show_queue(call: RouteCall, queue_id: str) -> Json:
+    """One queue. Of jobs: whether it is paused, and the machines that are set aside because job after job fails there."""
+    name = _queue_of(queue_id)[1]
+    found = await _queue(call, name)
+    if found is None:
+        raise KeyNotFound(f"there is no queue {readable(name)!r}")
+    if found["kind"] == "jobs":
+        if found["counts"] is not None:
+            counting = partial(_count_failures, call, name + b"/")
+            found["counts"] |= (
+                await call.console.within(COUNT_TIMEOUT_S, ("failures", call.caller, name), counting) or {}
+            )
+        jobs = AsyncJobs(call.kv, name)
+        aside = {worker.machine for worker in await jobs.workers() if worker.is_set_aside}
+        found |= {"paused": await jobs.is_paused(), "set_aside": sorted(aside)}
+    return found
+
+
+def _queue_of(queue_id: str) -> tuple[str, bytes]:
+    """The kind and the name of a queue. Raises InvalidRequest."""
+    kind, _, name = from_id(queue_id).partition(b":")
+    if kind not in (b"jobs", b"queue") or not name:
+        raise InvalidRequest("this is not the id of a queue")
+    return kind.decode(), name
+
+
+async def list_(call: RouteCall, queue_id: str) -> Json:
+    """The jobs: queued ones in the order in which they will run, others from the newest on."""
+    kind, name = _queue_of(queue_id)
+    if kind == "queue":
+        return await queue_items.list_(call, name)
+    state = call.query.get("state") or None
+    if state is not None and state not in STATES:
+        raise InvalidRequest(f"state must be one of {', '.join(STATES)}, not {state!r}")
+    prefix = name + b"/"
+    table = {QUEUED: b"q/", RUNNING: b"r/", None: b"j/"}.get(state)
+    found = _Page(call.limit, state, call.query.get("search", "").casefold())
+    is_complete = True
+    if state in (QUEUED, RUNNING):
+        following = await _indexed(call, prefix, found, state)
+    else:
+        try:
+            following = await _newest(call, prefix, found)
+        except TimeoutError:  # jobs that have an index of their own are known at once
+            following, is_complete = None, False
+            for known in (RUNNING, QUEUED) if state is None else ():
+                await _indexed(call, prefix, found, known)
+    total = None
+    if table is not None and not found.search:
+        total = await call.count((prefix + table, prefix_range_end(prefix + table)))
+    return page(found.rows, following, total) | {"complete": is_complete}
+
+
+class _Page:
+    """The jobs of one answer. It is full at its limit, or when its time is over."""
+
+    def __init__(self, limit: int, state: str | None, search: str) -> None:
+        self.limit = limit
+        self.state = state
+        self.search = search
+        self.rows: list[Json] = []
+        self._deadline = 0.0  # it begins with the first job
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.rows) >= self.limit or time.monotonic() > self._deadline > 0
+
+    def add(self, document: KeyValue) -> None:
+        """Add the job if it is wanted."""
+        self._deadline = self._deadline or time.monotonic() + PAGE_S
+        if self.state is not None and self.state.encode() not in document.value:
+            return  # most jobs need not be unpacked
+        job = _unpack(document)
+        if job is None or (self.state is not None and job.state != self.state):
+            return
+        texts = (job.id, job.payload, job.error, job.progress, job.result, *job.owners, *job.labels.values())
+        if not self.search or any(self.search in text.casefold() for text in texts):
+            self.rows.append(_row(job))
+
+
+def _unpack(document: KeyValue) -> Job | None:
+    """None if the key holds something else than a job."""
+    try:
+        return unpack_job(document)
+    except (ValueError, TypeError, LookupError, AttributeError):
+        return None
+
+
+async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> bytes | None:
+    """Add queued or running jobs, by the index of that state. Returns where to continue."""
+    table = prefix + (b"q/" if state == QUEUED else b"r/")
+    start, end = max(table, call.after), prefix_range_end(table)
+    while True:
+        index = await call.kv.range(start, end, limit=DOCUMENTS_READ, keys_only=True, counted=False)
+        for entry in index.kvs:
+            job_id = entry.key[len(table) :].split(b"/", 2)[-1]  # behind priority and order in the index of queued jobs
+            document = await call.kv.get_kv(prefix + b"j/" + job_id)
+            if document is not None:
+                found.add(document)
+            if found.is_full:
+                return entry.key + b"\0"
+        if not index.more:
+            return None
+        start = index.kvs[-1].key + b"\0"
+
+
+async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
+    """Add jobs from the one that was submitted last on. Returns where to continue.
+
+    Raises TimeoutError while their order is not known yet.
+    """
+    if not (call.after.isdigit() or not call.after) or len(call.after) > 18:
+        raise InvalidRequest("after must be the next of a page of jobs")
+    before = int(call.after or 0)
+
+    async def read() -> RangeResult:
+        wanted = newest(prefix + b"j/", min(found.limit, DOCUMENTS_READ), before=before, keys_only=False)
+        (batch,) = ranges_of(await call.kv.txn().then(wanted).commit())
+        return batch
+
+    while True:
+        batch = await call.console.within(ORDER_TIMEOUT_S, ("newest", call.caller, prefix, before, found.limit), read)
+        if batch is None:
+            raise TimeoutError
+        for document in batch.kvs:
+            found.add(document)
+            before = document.create_revision
+            if found.is_full:
+                return b"%d" % before
+        if not batch.more:
+            return None
+
+
+def _row(job: Job) -> Json:
+    started = [line for line in job.history if line["state"] == RUNNING]
+    return {
+        "job": readable(job.id.encode()),
+        "id": to_id(job.id.encode()),
+        "state": job.state,
+        "submitted": job.history[0]["when"] if job.history else None,
+        "started": started[-1]["when"] if started else None,
+        "ended": job.history[-1]["when"] if job.has_ended and job.history else None,
+        "worker": ", ".join(job.owners) or (started[-1]["who"] if started else None),
+        "attempts": job.attempt,
+        "attempts_max": job.attempts_max,
+        "progress": job.progress,
+        "priority": job.priority,
+        "error": job.error,
+        "summary": job.payload[:PAYLOAD_LISTED],
+        "link": job.link,
+    }
+
+
+async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
+    """One job, with its history."""
+    kind, name = _queue_of(queue_id)
+    if kind == "queue":
+        return await queue_items.show(call, name, from_id(job_id))
+    document = await call.kv.get_kv(name + b"/j/" + from_id(job_id))
+    job = None if document is None else _unpack(document)
+    if job is None:
+        raise JobNotFound(f"there is no job {readable(from_id(job_id))!r}")
+    return {
+        **_row(job),
+        "payload": job.payload,
+        "result": job.result,
+        "labels": job.labels,
+        "run_limit_s": job.run_limit or None,
+        "workers": job.workers,
+        "resources": job.resources,
+        "why": await _why(call, name + b"/", job),
+        "waits_for": list(job.waits_for) if job.state == SUBMITTED else [],
+        "history": [
+            {"time": line["when"], "state": line["state"], "who": line["who"], "text": line.get("note", "")}
+            for line in job.history
+        ],
+        "actions": _actions(job),
+    }
+
+
+def _actions(job: Job) -> Sequence[str]:
+    """What can be done with a job in its state."""
+    allowed = {
+        "cancel": not job.has_ended,
+        "retry": job.state in RETRIED,
+        "release": job.state == SUBMITTED and not job.every,
+    }
+    return [action for action in ACTIONS if allowed[action]]
+
+
+async def _why(call: RouteCall, prefix: bytes, job: Job) -> str | None:
+    """Why a job does not run, as a sentence; None if it runs or has succeeded."""
+    why = await reason(call.kv, prefix, job)
+    return f"{why} {RUN_AGAIN}" if why and "retry" in _actions(job) else why or None
+
+
+async def change(call: RouteCall, queue_id: str, job_id: str) -> Json:
+    """Cancel, retry or release a job. The answer is the job after that."""
+    kind, name = _queue_of(queue_id)
+    action = call.body.get("action")
+    if action not in ACTIONS:
+        raise InvalidRequest(f"action must be one of {', '.join(ACTIONS)}")
+    if kind == "queue":
+        return await queue_items.change(call, name, from_id(job_id), action)
+    text = from_id(job_id).decode(errors="replace")
+    jobs = AsyncJobs(call.kv, name, worker=f"console {call.caller.user or ''}".strip())
+    await {"cancel": jobs.cancel, "retry": jobs.retry, "release": jobs.release}[action](text)
+    return await show(call, queue_id, job_id)

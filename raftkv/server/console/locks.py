@@ -1,0 +1,209 @@
+"""Locks, semaphores and double barriers: who holds them, since when, and who waits.
+
+An election is a lock whose holder is the leader, and whose owner text is what the leader proclaims. Clients of version 0.1
+do not mark its keys, so theirs is shown as a lock until a leader proclaims something else. A gate barrier is a single key, which nothing distinguishes from others.
+"""
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import Final, Iterator, Sequence
+
+from raftkv.client.results import KeyValue, LeaseInfo, RangeResult
+from raftkv.errors import InvalidRequest, KeyNotFound, RaftKVError
+from raftkv.recipes.key_queue import CANDIDATE, mark_of
+from raftkv.recipes.lock import queue_entries, queue_order
+from raftkv.recipes.semaphore import Entry, semaphore_status
+from raftkv.server.console.call import (
+    ALL_KEYS,
+    PAGE_S,
+    Json,
+    RouteCall,
+    from_id,
+    lease_name,
+    may_read,
+    page,
+    readable,
+    to_id,
+)
+from raftkv.server.console.catalog import BARRIER, LOCK, LOCKS, SEMAPHORE, Name
+from raftkv.wire.commands import prefix_range_end
+
+ELECTION: Final = "election"
+HOLDERS_LISTED: Final = 8
+QUEUE_LISTED: Final = 1_000
+NAMES_PER_STEP: Final = 1_000
+
+
+async def list_(call: RouteCall) -> Json:
+    """The locks by name, optionally those whose name contains `search`."""
+    catalog = call.console.catalog
+    is_complete = await catalog.open(LOCKS)
+    names, last = await find_names(call, catalog.locks(_name_of(call.after) if call.after else None))
+    items = [item for item in await asyncio.gather(*(_summary(call, name) for name in names)) if item is not None]
+    await _add_leases(call, items)
+    items.sort(key=lambda item: not item["waiting"])  # in each page, those that somebody waits for come first
+    return page(items, last and _key_of(last), count_names(call, LOCKS)) | {"complete": is_complete}
+
+
+def count_names(call: RouteCall, what: str) -> int | None:
+    """How many there are; None for a search, and for a user who may not read all keys."""
+    is_open = may_read(call.console.api.service, call.caller, *ALL_KEYS)
+    return call.console.catalog.count(what) if is_open and not call.query.get("search") else None
+
+
+async def find_names(call: RouteCall, names: Iterator[Name]) -> tuple[list[Name], Name | None]:
+    """The first names that the user may read and that contain `search`, and the one to continue behind; None at the end."""
+    search, limit = call.query.get("search", "").encode().lower(), call.limit
+    service, deadline = call.console.api.service, time.monotonic() + PAGE_S
+    is_open = may_read(service, call.caller, *ALL_KEYS)
+    found: list[Name] = []
+    for number, name in enumerate(names, 1):
+        if search in name.name.lower() and (
+            is_open or may_read(service, call.caller, name.prefix, prefix_range_end(name.prefix))
+        ):
+            found.append(name)
+            if len(found) == limit:
+                return found, name
+        if not number % NAMES_PER_STEP:
+            await asyncio.sleep(0)
+            if time.monotonic() > deadline:
+                return found, name
+    return found, None
+
+
+def _key_of(name: Name) -> bytes:
+    return name.kind.encode() + b":" + name.name
+
+
+def _name_of(key: bytes) -> Name:
+    kind, _, name = key.partition(b":")
+    if kind not in (b"lock", b"semaphore", b"barrier") or not name:
+        raise InvalidRequest("this is not the id of a lock")
+    return Name(name, kind.decode())
+
+
+async def show(call: RouteCall, lock_id: str) -> Json:
+    """One of them, with its queue."""
+    name = _name_of(from_id(lock_id))
+    found = await _summary(call, name, QUEUE_LISTED)
+    if found is None:
+        raise KeyNotFound(f"nobody holds {name.kind} {readable(name.name)!r} or waits for it")
+    await _add_leases(call, [found])
+    return found
+
+
+async def _summary(call: RouteCall, name: Name, entries_max: int = HOLDERS_LISTED) -> Json | None:
+    """None if it is not in use any more."""
+    read = {LOCK: _read_lock, SEMAPHORE: _read_semaphore, BARRIER: _read_barrier}[name.kind]
+    try:
+        holders, queue, waiting, figures = await read(call, name, entries_max)
+    except (ValueError, TypeError, LookupError):
+        return None  # the keys only look like those of a semaphore
+    if not holders and not waiting:
+        return None
+    found: Json = {"kind": name.kind, "name": readable(name.name), "id": to_id(_key_of(name)), "holders": holders}
+    found |= {"waiting": waiting, "capacity": None, "used": None} | figures
+    if entries_max == QUEUE_LISTED:
+        found["queue"] = [{"position": position, **waiter} for position, waiter in enumerate(queue, 1)]
+    return found
+
+
+async def _add_leases(call: RouteCall, items: Sequence[Json]) -> None:
+    """Say how long the leases of all holders last."""
+    holders = [holder for item in items for holder in item["holders"]]
+    leases: dict[int, LeaseInfo] = {}
+    with suppress(RaftKVError):  # the leader is not known, or does not answer
+        leases = await call.kv.lease_infos(holder["lease"] for holder in holders)
+    for holder in holders:
+        lease = leases.get(holder["lease"])
+        holder["left_s"] = None if lease is None else lease.remaining
+        holder["lease"] = lease_name(holder["lease"])
+
+
+# Holders, the first waiters in order, the number of waiters, further fields.
+_Parts = tuple[list[Json], list[Json], int, Json]
+
+
+async def _read_lock(call: RouteCall, name: Name, entries_max: int) -> _Parts:
+    found = await call.kv.range(prefix=name.prefix, limit=entries_max, sort_by="create")
+    if found.more and entries_max < QUEUE_LISTED and all(map(_is_reader, found.kvs)):
+        found = await call.kv.range(prefix=name.prefix, limit=QUEUE_LISTED, sort_by="create")
+    entries = queue_entries(found.kvs, name.prefix)
+    order = queue_order(entries)
+    rows = [
+        {
+            "owner": readable(entry.owner),
+            "token": entry.token,
+            "since": call.time_of(entry.token),
+            "lease": entry.lease,
+            "weight": None,
+            "shared": entry.key.endswith(b"-r"),
+        }
+        for entry in order
+    ]
+    held = [row for row, entry in zip(rows, order, strict=True) if entry.holds]
+    waiting = [_waiter(row) for row, entry in zip(rows, order, strict=True) if not entry.holds]
+    others = len(found.kvs) - len(entries)
+    # Leaders of older clients have no mark. Only leaders write their key again.
+    is_election = any(kv.version > 1 or mark_of(kv.key) == CANDIDATE for kv in entries)
+    kind = {"kind": ELECTION} if is_election else {}
+    return held, waiting, max(0, found.count - others - len(held)), kind
+
+
+def _is_reader(kv: KeyValue) -> bool:
+    return kv.key.endswith(b"-r")
+
+
+def _waiter(row: Json) -> Json:
+    return {
+        "owner": row["owner"],
+        "since": row["since"],
+        "weight": row["weight"],
+        "priority": None,
+        "shared": row["shared"],
+    }
+
+
+async def _read_semaphore(call: RouteCall, name: Name, entries_max: int) -> _Parts:
+    held = await call.kv.range(prefix=name.prefix + b"h/", limit=QUEUE_LISTED, counted=False)
+    queued = await call.kv.range(prefix=name.prefix + b"q/", limit=entries_max)
+    limit = await call.kv.range(name.prefix + b"limit")
+    whole = RangeResult([*held.kvs, *queued.kvs, *limit.kvs], False, 0, held.revision)
+    status = semaphore_status(name.prefix, whole)
+
+    def row(entry: Entry) -> Json:
+        return {
+            "owner": entry.owner,
+            "token": entry.created,
+            "since": call.time_of(entry.created),
+            "lease": entry.lease,
+            "weight": entry.weight,
+            "shared": False,
+        }
+
+    waiters = [{**_waiter(row(entry)), "priority": entry.priority} for entry in status.waiting]
+    figures = {"capacity": status.capacity or None, "used": status.used}
+    return list(map(row, status.held)), waiters, queued.count, figures
+
+
+async def _read_barrier(call: RouteCall, name: Name, entries_max: int) -> _Parts:
+    """Participants hold it once all of them have entered."""
+    found = await call.kv.range(prefix=name.prefix + b"m/", limit=entries_max, sort_by="create")
+    is_open = await call.kv.get_kv(name.prefix + b"ready") is not None
+    rows = [
+        {
+            "owner": readable(kv.value) or lease_name(kv.lease),
+            "token": kv.create_revision,
+            "since": call.time_of(kv.create_revision),
+            "lease": kv.lease,
+            "weight": None,
+            "shared": True,
+        }
+        for kv in found.kvs
+    ]
+    expected = found.kvs[0].key[len(name.prefix + b"m/") :].split(b"-")[2:] if found.kvs else []  # not of version 0.1.0
+    figures = {"capacity": int(expected[0]), "used": found.count} if expected else {}
+    if is_open:
+        return rows, [], 0, figures
+    return [], list(map(_waiter, rows)), found.count, figures

@@ -1,0 +1,127 @@
+"""Who asks, and whether a change was meant: login cookie, change token.
+
+A browser that is logged in has a token of the etcd API as its cookie, so that the login holds on every member. Every
+other browser has a random cookie. A change must carry the change token, which is derived from the cookie: pages of
+other origins can neither read the cookie nor the token. Scripts that send an Authorization header need none. A browser
+adds that header by itself once somebody has logged in at /status, so a request that says it is from another site is
+refused in any case.
+"""
+
+import secrets
+from hashlib import blake2b
+from typing import Any, Final
+
+from aiohttp import web
+
+import raftkv
+from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
+from raftkv.server.api.local import LocalApi
+from raftkv.server.console.call import Json
+from raftkv.server.protocols.http.auth import caller_of
+from raftkv.server.transport.tls import common_name_of
+from raftkv.wire.identity import ANONYMOUS, Caller
+
+CHANGE_HEADER: Final = "X-Raftkv-Change"
+
+
+class BrowserSession:
+    """The session of one request."""
+
+    def __init__(self, api: LocalApi, request: web.BaseRequest) -> None:
+        self._api = api
+        self._request = request
+        self._cookie_name = f"raftkv-{api.view.header_ids[0]:x}"  # cookies are shared by the ports of a host
+        self._cookie = request.cookies.get(self._cookie_name, "")
+        self._is_new = False
+
+    async def caller(self) -> Caller:
+        """The user who asks. Raises RaftKVError without a valid login, if one is needed."""
+        access = self._api.service.access
+        if not access.is_on:
+            return ANONYMOUS
+        authorization = self._request.headers.get("Authorization")
+        if self._has_login:
+            # It comes first: a proxy with a login of its own sends its header with every request.
+            try:
+                return await self._check(f"Bearer {self._cookie}")
+            except RaftKVError:
+                if authorization is None:
+                    raise
+        return await self._check(authorization)
+
+    async def _check(self, authorization: str | None) -> Caller:
+        found = await caller_of(self._api.authenticator, authorization, common_name_of(self._request.transport))
+        self._api.service.access.check_caller(*found)
+        return found
+
+    @property
+    def _has_login(self) -> bool:
+        return "." in self._cookie  # only a token has a dot
+
+    def check_change(self) -> None:
+        """Raises PermissionDenied if a page of another origin may have sent the request."""
+        if self._request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
+            raise PermissionDenied("a page of another origin may not change anything")
+        if "Authorization" in self._request.headers and not self._has_login:
+            return
+        sent = self._request.headers.get(CHANGE_HEADER, "")
+        if not self._cookie or not secrets.compare_digest(sent.encode(), self.change_token.encode()):
+            raise PermissionDenied(
+                f"a change needs the header {CHANGE_HEADER} with the change_token of /api/v1/session"
+            )
+
+    @property
+    def change_token(self) -> str:
+        if not self._cookie:
+            self._set_cookie(secrets.token_urlsafe(24))
+        return blake2b(self._cookie.encode(), digest_size=16, person=b"raftkv change").hexdigest()
+
+    async def describe(self, body: Json) -> Json:
+        """The answer of /api/v1/session."""
+        view, access = self._api.view, self._api.service.access
+        user = await self._user()
+        if user is None and self._has_login and common_name_of(self._request.transport):
+            # That login has ended. Without its cookie, the certificate counts again.
+            self._set_cookie(secrets.token_urlsafe(24))
+            user = await self._user()
+        status = view.status()
+        return {
+            "authentication": access.is_on,
+            "user": user,
+            "change_token": self.change_token,
+            "member": status["name"],
+            "cluster": status["cluster_name"],
+            "version": raftkv.__version__,
+            "tls": view.client_scheme == "https",
+        }
+
+    async def _user(self) -> str | None:
+        """The user who asks; None without a valid login."""
+        try:
+            return (await self.caller()).user
+        except RaftKVError:
+            return None
+
+    async def log_in(self, body: Json) -> Json:
+        """Raises AuthFailed and other errors."""
+        user, password = body.get("user"), body.get("password")
+        if not isinstance(user, str) or not isinstance(password, str):
+            raise InvalidRequest("a login needs user and password as text")
+        authenticator = self._api.authenticator
+        self._set_cookie(await authenticator.authenticate(user, password))
+        return await self.describe({}) | {"user": user}
+
+    async def log_out(self, body: Json) -> Json:
+        """Forget the login in this browser."""
+        self._set_cookie(secrets.token_urlsafe(24))
+        return await self.describe({}) | {"user": None}
+
+    def _set_cookie(self, value: str) -> None:
+        self._cookie, self._is_new = value, True
+
+    def finish(self, response: web.StreamResponse) -> None:
+        """Add the cookie if it has changed."""
+        if self._is_new and not response.prepared:
+            attributes: dict[str, Any] = {"httponly": True, "samesite": "Strict", "path": "/"}
+            is_secure = self._api.view.client_scheme == "https"
+            response.set_cookie(self._cookie_name, self._cookie, secure=is_secure, **attributes)

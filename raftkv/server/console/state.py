@@ -1,0 +1,58 @@
+"""What all requests to the console of one member share: the catalog, the open event streams, and slow reads."""
+
+import asyncio
+from collections import Counter
+from typing import Any, Callable, Coroutine, Final, Hashable, Protocol, TypeVar
+
+from raftkv.server.api.local import LocalApi
+from raftkv.server.api.reports import MemberReports
+from raftkv.server.console.catalog import Catalog
+
+SLOW_MAX: Final = 50  # so many reads go on when nobody waits for them any more
+
+T = TypeVar("T")
+
+
+class PageWatches(Protocol):
+    """The watches of one open page that shows keys (events.py)."""
+
+    def includes(self, key: bytes) -> int:
+        """How many of them include the key."""
+        ...
+
+
+class ConsoleState:
+    """The member, and what the console keeps between requests."""
+
+    def __init__(self, api: LocalApi, reports: MemberReports) -> None:
+        self.api = api
+        self.reports = reports
+        self.catalog = Catalog(api)
+        self.streams: Counter[str | None] = Counter()  # the open event streams by user (events.py)
+        # The console's own watches are left out where it shows how many clients watch a key.
+        self.page_watches: set[PageWatches] = set()
+        self._slow: dict[Hashable, asyncio.Task[Any]] = {}
+
+    async def within(self, timeout_s: float, name: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> T | None:
+        """The result of `work`, or None if it takes longer: the first read of a long list builds an index.
+
+        It goes on then, and the next call with the same name waits for its result.
+        """
+        task = self._slow.get(name)
+        if task is None:
+            task = self._slow[name] = asyncio.get_running_loop().create_task(work())
+            task.add_done_callback(lambda _: self._slow.pop(name))
+        done, _ = await asyncio.wait([task], timeout=timeout_s)
+        if done and not task.cancelled():
+            result: T = task.result()
+            return result
+        task.add_done_callback(_ignore_error)
+        if len(self._slow) > SLOW_MAX:
+            task.cancel()
+        return None
+
+
+def _ignore_error(task: asyncio.Task[Any]) -> None:
+    """The next request finds out by itself."""
+    if not task.cancelled():
+        task.exception()

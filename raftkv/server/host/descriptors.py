@@ -1,0 +1,40 @@
+"""File descriptors: the limit is raised at the start, and clients leave a part of them to log, store and peers.
+
+Without a descriptor the log could not begin its next segment. So the member refuses clients before that happens.
+"""
+
+import logging
+import resource
+from dataclasses import replace
+from typing import Final
+
+from raftkv.common.limits import Limits
+
+log = logging.getLogger("raftkv")
+
+# Besides client connections: log segments, the store and its copies, snapshots, peers, listeners, refused clients.
+RESERVED: Final = 256
+
+
+def raise_open_files_limit() -> None:
+    """Raise the soft limit of open files to the hard one, as far as the system allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != hard:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        except (OSError, ValueError) as error:
+            log.warning("cannot raise the limit of open files from %d to %d: %s", soft, hard, error)
+
+
+def soft_limit(which: int) -> int | None:
+    """One of the limits of this process (getrlimit(2)); None if there is none."""
+    soft, _ = resource.getrlimit(which)
+    return None if soft == resource.RLIM_INFINITY else soft
+
+
+def with_fitting_connections(limits: Limits) -> Limits:
+    """The limits with as many client connections as the open files allow."""
+    open_files = soft_limit(resource.RLIMIT_NOFILE)
+    if open_files is None or open_files >= limits.client_connections_max + RESERVED:
+        return limits
+    return replace(limits, client_connections_max=max(1, open_files - RESERVED))

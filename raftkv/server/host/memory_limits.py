@@ -1,0 +1,86 @@
+"""The memory limit of the control group: buffers that fit it, and a shortage that is noticed before memory runs out.
+
+When it has run out, the kernel ends the process. So buffers get a share of what is there at the start, which stops bursts.
+What grows slowly, such as connections and leases, is watched: close to the limit the member refuses writes and new
+connections, and transfers its leadership.
+"""
+
+import os
+from dataclasses import replace
+from typing import Callable, Final
+
+from raftkv.common.limits import MIB, Limits
+from raftkv.errors import Overloaded
+from raftkv.server.host.control_group import GroupMemory, read_memory, read_memory_used
+
+RESERVE_BYTES_MIN: Final = 16 * MIB
+RESERVE_BYTES_MAX: Final = 64 * MIB
+CHECKS_PER_LIMIT: Final = 100
+
+
+def with_fitting_buffers(limits: Limits, left_bytes: int) -> Limits:
+    """The limits with smaller buffers where these could fill the memory that is left at the start.
+
+    Each gets a share, because they are rarely full at the same time. A request and a message between members always fit.
+    """
+
+    def share(bytes_max: int, parts: int, bytes_min: int) -> int:
+        return min(bytes_max, max(left_bytes // parts, bytes_min))
+
+    request_bytes, message_bytes = 2 * limits.request_bytes_max, 2 * limits.append_message_bytes_max
+    log_retained_bytes_max = share(limits.log_retained_bytes_max, 8, message_bytes)
+    overlay_bytes_max = share(limits.overlay_bytes_max, 8, request_bytes)
+    return replace(
+        limits,
+        pending_writes_bytes_max=share(limits.pending_writes_bytes_max, 8, request_bytes),
+        connection_in_flight_bytes_max=share(limits.connection_in_flight_bytes_max, 32, request_bytes),
+        connection_write_buffer_bytes_max=share(limits.connection_write_buffer_bytes_max, 32, request_bytes),
+        http2_partial_bytes_max=share(limits.http2_partial_bytes_max, 16, request_bytes),
+        http2_partial_bytes_total_max=share(limits.http2_partial_bytes_total_max, 8, request_bytes),
+        append_bytes_in_flight_max=share(limits.append_bytes_in_flight_max, 32, message_bytes),
+        peer_send_queue_bytes_max=share(limits.peer_send_queue_bytes_max, 8, limits.peer_frame_bytes_max),
+        log_retained_bytes_max=log_retained_bytes_max,
+        log_held_bytes_max=share(limits.log_held_bytes_max, 4, log_retained_bytes_max),
+        overlay_bytes_max=overlay_bytes_max,
+        commit_bytes=min(limits.commit_bytes, max(1, overlay_bytes_max // 2)),
+    )
+
+
+def answer_bytes_max() -> int:
+    """The memory for large answers: three eighths of the limit, or of the machine's memory."""
+    machine_bytes, group = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), read_memory()
+    return (machine_bytes if group is None else min(machine_bytes, group.limit_bytes)) * 3 // 8
+
+
+class MemoryCheck:
+    """Notices that memory is short. `shortage` is the error for clients meanwhile."""
+
+    def __init__(
+        self,
+        read_group: Callable[[], GroupMemory | None] = read_memory,
+        read_used: Callable[[str], int] = read_memory_used,
+    ) -> None:
+        self._read_group = read_group
+        self._read_used = read_used
+        self._group: GroupMemory | None = None
+        self._checks = 0
+        self.shortage: Overloaded | None = None
+
+    def check(self) -> bool:
+        """Call it several times a second. Returns True when a shortage begins or ends."""
+        was_short, self.shortage = self.shortage is not None, None
+        if was_short or self._checks % CHECKS_PER_LIMIT == 0:
+            self._group = self._read_group()  # the limit can be changed at any time (docker update)
+        self._checks += 1
+        if self._group is None:
+            return was_short
+        limit_bytes = self._group.limit_bytes
+        reserve_bytes = min(max(limit_bytes // 16, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX)
+        if was_short:
+            reserve_bytes += reserve_bytes // 2  # or the shortage would begin and end with every check
+        left_bytes = max(0, limit_bytes - self._read_used(self._group.folder))
+        if left_bytes < reserve_bytes:
+            self.shortage = Overloaded(
+                f"this member is short of memory: {left_bytes // MIB} MiB are left of {limit_bytes // MIB} MiB (the memory limit)"
+            )
+        return was_short != (self.shortage is not None)

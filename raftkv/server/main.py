@@ -1,0 +1,227 @@
+"""Runs one member as a process: start-up, signals and shutdown.
+
+Start: lock the data directory, run the pre-flight checks, join the cluster if requested, open log and store, listen,
+tick.
+
+Shutdown: report not ready, transfer leadership, finish requests in progress, close connections, sync, exit.
+"""
+
+import asyncio
+import contextlib
+import faulthandler
+import gc
+import logging
+import os
+import random
+import secrets
+import signal
+import socket
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import uvloop
+
+from raftkv import __version__
+from raftkv.errors import Corruption, Diverged, NoSpace, RaftKVError
+from raftkv.server.config.config import DaemonConfig, ignored_etcd_variables
+from raftkv.server.config.tls import client_tls
+from raftkv.server.host.control_group import read_memory, read_memory_used
+from raftkv.server.host.descriptors import raise_open_files_limit, with_fitting_connections
+from raftkv.server.host.memory_limits import with_fitting_buffers
+from raftkv.server.host.preflight import run_preflight
+from raftkv.server.host.systemd import notify
+from raftkv.server.host.time_slice import shorten_time_slice
+from raftkv.server.lost_directory import hold_data
+from raftkv.server.member.build import BUILD
+from raftkv.server.member.joining import NoMembership, forget_membership, found, join, prepare_membership
+from raftkv.server.protocols.standby import Standby
+from raftkv.server.server import Server
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.foreign_content import check_no_foreign_content
+from raftkv.server.storage.member_file import Membership, load_membership
+from raftkv.server.storage.self_repair import repair, take_store_damage
+from raftkv.server.support.logs import cycle_level, set_up_logging
+from raftkv.server.support.repairs import with_repair
+from raftkv.wire.protocol import WAITS_TO_JOIN
+
+log = logging.getLogger("raftkv")
+
+SWITCH_INTERVAL_SECONDS = 0.0005
+GC_THRESHOLDS = (50_000, 20, 100)
+FULL_DISK_RETRY_SECONDS = 1.0
+# A terminal that is closed sends SIGHUP. From elsewhere it asks a daemon to read its files again, which members do by themselves.
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, *((signal.SIGHUP,) if os.isatty(2) else ()))
+# For the transfer of leadership and requests in progress.
+# A shutdown may take 5 s: closing and syncing use the rest.
+SHUTDOWN_SECONDS = 4.0
+
+
+def run(config: DaemonConfig) -> int:
+    """Serve until a signal; returns the exit code.
+
+    An error that the operator can fix is one line on stderr, with exit code 1.
+    """
+    if signal.SIGHUP not in STOP_SIGNALS:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    faulthandler.enable(2)  # LMDB ends the process at some damaged pages: then stderr shows that it was in a read
+    before = {number: _exit_at(number) for number in STOP_SIGNALS}
+    set_up_logging(level=config.log_level, format=config.log_format, member_name=config.name)
+    log.info("raftkv %s (%s): starting member %s of cluster %r", __version__, BUILD, config.name, config.cluster_name)
+    if ignored := ignored_etcd_variables(os.environ):
+        log.warning(
+            "these variables of etcd are ignored, including any for TLS and users: %s. See `raftkv serve --help`",
+            ", ".join(ignored),
+        )
+    raise_open_files_limit()
+    shorten_time_slice()
+    try:
+        check_no_foreign_content(Path(config.data_dir))
+        if not config.join and load_membership(Path(config.data_dir)) is None:
+            found(config)  # raises ConfigError before any file is created
+        with contextlib.closing(DataDirectory(Path(config.data_dir))) as directory:
+            run_preflight(directory.path, config.limits)
+            limits = with_fitting_connections(config.limits)
+            if (memory := read_memory()) is not None:
+                limits = with_fitting_buffers(limits, memory.limit_bytes - read_memory_used(memory.folder))
+            config = replace(config, limits=limits)
+            try:
+                with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+                    return runner.run(_serve(config, directory))
+            except RaftKVError as error:
+                _repair(error, config, directory)
+                raise
+    except RaftKVError as error:
+        print(f"raftkv serve: {error.message}", file=sys.stderr)
+        return 1
+    except OSError as error:
+        print(f"raftkv serve: {with_repair(error)}", file=sys.stderr)
+        return 1
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _exit_at(number: signal.Signals) -> Any:
+    """Exit at once at this signal, and return the handler that was set.
+
+    Until the member runs there is nothing to hand over, and nothing that the next start does not repair.
+    """
+    return signal.signal(number, lambda *_: os._exit(0))
+
+
+def _repair(error: BaseException, config: DaemonConfig, directory: DataDirectory) -> None:
+    """If the error is about damaged data that this member can replace, start it again. Otherwise return.
+
+    A new program in this process, because the state in memory may be damaged, too. For a supervisor nothing has ended.
+    """
+    if isinstance(error, Corruption | Diverged) and repair(error, directory, allowed=config.self_repair):
+        logging.shutdown()
+        os.execv(sys.executable, [sys.executable, "-P", "-m", "raftkv_cli", *sys.argv[1:]])
+
+
+async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
+    """Run the member. Returns only if there is none to run: otherwise the process exits here."""
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGUSR2, cycle_level)
+    # Threads release the interpreter lock after this time; by default, the event loop would wait 5 ms for it.
+    sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
+    # The first lookup starts the threads of libuv, which ends the process if it cannot start them later.
+    await loop.getaddrinfo("127.0.0.1", 0, flags=socket.AI_NUMERICHOST)
+    while True:
+        membership = await prepare_membership(config, directory)
+        if membership is NoMembership.REMOVED:
+            log.warning(
+                "member %s was removed from the cluster. To use it again, run `raftkv member add %s %s` and start it with"
+                " --join; otherwise stop it for good and delete %s",
+                *(config.name, config.name, config.advertise_peer, directory.path),
+            )
+            notify("READY=1")  # without it, systemd takes this end for a failure
+            return 0
+        if membership is NoMembership.HAS_TO_JOIN:
+            membership = await _join(config, directory)
+        if config.found_without and membership.cluster_id:
+            log.warning("the cluster exists: remove found_without, or lost disks could lead to a new, empty cluster")
+        server = await _open(config, membership, directory)
+        member = server.member
+        stopped = _on_stop_signals(loop)
+        _tune_garbage_collection()
+        await server.start()
+        notify("READY=1")
+        ends: list[asyncio.Future[Any]] = [stopped, member.replica_loop.failed, member.removed, member.rejected]
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        # A file that is gone causes all kinds of errors, and no repair must take them for damage.
+        if member.replica_loop.failed.done() and not member.has_lost_files():
+            # The state in memory may be damaged, so nothing more is saved. The log has everything that was acknowledged.
+            error = member.replica_loop.failed.result()
+            try:
+                error = member.storage.cause_of(error)
+                _repair(error, config, directory)
+            except (OSError, RaftKVError) as refusal:
+                log.error("the damaged data cannot be replaced: %s", refusal)
+            print(f"raftkv serve: stopped after a fatal error: {error}", file=sys.stderr, flush=True)
+            logging.shutdown()
+            os._exit(1)
+        if stopped.done() or member.removed.done():
+            notify("STOPPING=1")
+        await server.shut_down(loop.time() + SHUTDOWN_SECONDS)
+        if member.directory_watch.loss:
+            await hold_data(member, stopped)
+            logging.shutdown()
+            os._exit(1)
+        if not member.rejected.done() or stopped.done():
+            # Everything is closed and on disk. Closing the loop could wait 10 s for a running name lookup.
+            directory.close()
+            logging.shutdown()
+            os._exit(0)
+        for number in STOP_SIGNALS:
+            loop.remove_signal_handler(number)
+            _exit_at(number)
+        forget_membership(directory, membership)
+
+
+async def _join(config: DaemonConfig, directory: DataDirectory) -> Membership:
+    """Have this member added to the cluster. Meanwhile its ports say why it waits. Raises RaftKVError."""
+    async with Standby(config, client_tls(config), WAITS_TO_JOIN) as standby:
+        return await join(config, directory.path, lambda reason: standby.say(f"{WAITS_TO_JOIN}: {reason}"))
+
+
+async def _open(config: DaemonConfig, membership: Membership, directory: DataDirectory) -> Server:
+    """Open the member. If it has data, wait for space on a disk that is too full to open it."""
+    # Seeded by the system, because members whose election timeouts are the same would split their votes.
+    source = random.Random(secrets.randbits(128))
+    said, store_damage = "", take_store_damage()
+    while True:
+        try:
+            return Server(config, membership, directory, draw_ticks=source.randint, store_damage=store_damage)
+        except NoSpace as error:
+            if directory.is_new():
+                raise
+            if error.message != said:
+                log.error("cannot start yet: %s", error.message)
+            said = error.message
+        await asyncio.sleep(FULL_DISK_RETRY_SECONDS)
+
+
+def _tune_garbage_collection() -> None:
+    """Objects loaded so far stay alive: exclude them from collection, and collect the rest less often than usual."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+
+
+def _on_stop_signals(loop: asyncio.AbstractEventLoop) -> "asyncio.Future[None]":
+    """Resolved by SIGTERM or SIGINT. A second signal exits at once."""
+    stopped: asyncio.Future[None] = loop.create_future()
+
+    def on_signal(name: str) -> None:
+        if stopped.done():
+            log.warning("second signal %s: exiting at once", name)
+            os._exit(1)
+        log.info("%s: shutting down", name)
+        stopped.set_result(None)
+
+    for number in STOP_SIGNALS:
+        loop.add_signal_handler(number, on_signal, signal.Signals(number).name)
+    return stopped

@@ -1,0 +1,1 @@
+"""The parts of a member, and the loop that drives them. Start with member.py."""

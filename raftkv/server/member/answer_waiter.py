@@ -1,0 +1,49 @@
+"""Lets a coroutine await the answer to one command."""
+
+import asyncio
+from typing import Callable, Sequence
+
+from raftkv.common.units import Milliseconds
+from raftkv.server.replica.groups import Group
+from raftkv.wire.commands import FAILED, Answer, Command, error_of
+from raftkv.wire.identity import MEMBER
+
+
+class AnswerWaiter:
+    """The ResponseSink (replica/groups.py) of a group with a single command."""
+
+    takes_answers = True
+
+    def __init__(self) -> None:
+        self._answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+
+    async def answer(self) -> Answer:
+        """The answer, which is not a failure. Raises RaftKVError."""
+        answer = await self._answered
+        if answer[0] == FAILED:
+            raise error_of(answer)
+        return answer
+
+    async def answer_or_failure(self) -> Answer:
+        return await self._answered
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the answer is known, or the coroutine was cancelled."""
+        return self._answered.done()
+
+    def set_answer(self, answer: Answer) -> None:
+        if not self._answered.done():
+            self._answered.set_result(answer)
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        self.set_answer(answers[0])
+
+
+async def ask(
+    submit: Callable[[Group], None], command: Command, deadline_ms: Milliseconds, size_bytes: int = 0
+) -> Answer:
+    """The answer to a command in the member's own name. `submit`: a method of Service. Raises RaftKVError."""
+    waiter = AnswerWaiter()
+    submit(Group(waiter, [0], [command], size_bytes=size_bytes, deadline_ms=deadline_ms, caller=MEMBER))
+    return await waiter.answer()

@@ -1,0 +1,251 @@
+"""Authentication for all protocols: turns passwords, tokens and client certificates into a Caller.
+
+Passwords are verified in a thread (password_verifier.py), with a limited number waiting. A refusal takes at least
+`login_refusal_ms`, and as long for an unknown user as for a wrong password, so that response times do not reveal user
+names. Before it verifies a password, the member catches up with all acknowledged writes. If it has no quorum, it uses
+the users it knows: such a login can only read data that is as old, and its writes are checked by the leader.
+"""
+
+import asyncio
+import logging
+from typing import Callable, Final, Protocol
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Milliseconds
+from raftkv.errors import (
+    AuthFailed,
+    AuthNotEnabled,
+    AuthOldRevision,
+    InsecurePeers,
+    InvalidAuthToken,
+    InvalidRequest,
+    RaftKVError,
+)
+from raftkv.server.member.answer_waiter import ask
+from raftkv.server.member.auth.password_verifier import PasswordVerifier
+from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, index_of
+from raftkv.server.replica.service import Service
+from raftkv.server.replica.watch_service import BARRIER
+from raftkv.server.store.store import Store
+from raftkv.wire import builders
+from raftkv.wire.identity import ANONYMOUS, NEVER_OUTDATED, Caller
+from raftkv.wire.passwords import PASSWORD_BYTES_MAX, hash_password
+
+log = logging.getLogger("raftkv.authn")
+
+# Verified in place of the password of an unknown user. It takes as long, and no password matches it.
+DUMMY_HASH: Final = "scrypt$14$8$1$bm9ib2R5J3Mgc2FsdCEhIQ==$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
+
+STEP_TIMEOUT_MS: Final[Milliseconds] = 5_000
+REFRESH_SECONDS: Final = 1.0
+TOKEN_POLL_SECONDS: Final = 0.01
+TOKEN_WAIT_SECONDS_MAX: Final = 2.0
+WAITING_LOOKUPS_MAX: Final = 1_024
+
+OnCaller = Callable[[Caller | RaftKVError], None]
+
+
+async def caller_from(look_up: Callable[[OnCaller], None]) -> Caller:
+    """Await a look-up that has a callback. Raises RaftKVError."""
+    found: asyncio.Future[Caller | RaftKVError] = asyncio.get_running_loop().create_future()
+    look_up(lambda result: None if found.done() else found.set_result(result))
+    caller = await found
+    if isinstance(caller, RaftKVError):
+        raise caller
+    return caller
+
+
+class HasStore(Protocol):
+    """Has the member's current store, which may be replaced (server/storage/storage.py)."""
+
+    store: Store
+
+
+class Authenticator:
+    """One per member. `logins`, `logins_refused` and `logins_turned_away` are counters."""
+
+    def __init__(
+        self,
+        holder: HasStore,
+        service: Service,
+        limits: Limits,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        allow_insecure_peers: bool,
+    ) -> None:
+        self._holder = holder
+        self._service = service
+        self._limits = limits
+        self._loop = loop
+        self._allow_insecure_peers = allow_insecure_peers
+        # Whether members authenticate each other (mutual TLS on the peer port). Set by the owner.
+        self.peers_are_secure: Callable[[], bool] = lambda: False
+        self.tokens = Tokens(lambda: holder.store.auth, loop.time, limits.token_ttl_ms / 1000, limits.tokens_max)
+        self._password_verifier = PasswordVerifier(loop, limits.logins_pending_max)
+        self._waiting_lookups = 0
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._refresh_timer: asyncio.TimerHandle | None = None
+        self.logins = self.logins_refused = 0
+
+    def start(self) -> None:
+        """Start reading issued tokens from the log."""
+        if self._holder.store.auth.enabled and not (self._allow_insecure_peers or self.peers_are_secure()):
+            log.warning(
+                "authentication is enabled, but members do not authenticate each other: configure mutual TLS on the peer port (docs/auth.md)"
+            )
+        self._refresh()
+
+    def _refresh(self) -> None:
+        self.tokens.refresh()
+        self._refresh_timer = self._loop.call_later(REFRESH_SECONDS, self._refresh)
+
+    def close(self) -> None:
+        """Refuse new logins and cancel the running ones."""
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
+        for task in self._tasks:
+            task.cancel()
+        self._password_verifier.close()
+
+    # Logging in.
+
+    async def log_in(self, name: str, password: str) -> Caller:
+        """Verify a password.
+
+        Raises AuthFailed (delayed), AuthNotEnabled, Overloaded, and NoQuorum or another error of the read.
+        """
+        started_at = self._loop.time()
+        try:
+            caller = await self._compare(name, password)
+        except AuthFailed:
+            self.logins_refused += 1
+            log.warning("login as %.64r was refused: %s", name, self._reason(name))
+            await asyncio.sleep(max(0.0, started_at + self._limits.login_refusal_ms / 1000 - self._loop.time()))
+            raise
+        self.logins += 1
+        return caller
+
+    @property
+    def logins_turned_away(self) -> int:
+        """Logins that were refused because too many were waiting."""
+        return self._password_verifier.turned_away
+
+    def begin_login(self, name: str, password: str, done: OnCaller) -> None:
+        """`log_in` for callers without a coroutine: `done` is called once, later."""
+
+        async def run() -> None:
+            try:
+                found: Caller | RaftKVError = await self.log_in(name, password)
+            except RaftKVError as error:
+                found = error
+            done(found)
+
+        task = self._loop.create_task(run())
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    async def authenticate(self, name: str, password: str) -> str:
+        """Verify a password and issue a token that is valid on every member. Raises like `log_in`."""
+        caller = await self.log_in(name, password)
+        token = draw_token()
+        command = builders.issue_token(caller.user, caller.auth_revision, digest_of(token))
+        await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)
+        await self._catch_up()
+        return f"{token}.{self._holder.store.applied_index}"
+
+    async def hash_password(self, password: str) -> str:
+        """The hash to store for a new password. Raises InvalidRequest, Overloaded."""
+        if len(password.encode(errors="surrogatepass")) > PASSWORD_BYTES_MAX:
+            raise InvalidRequest(f"a password may have at most {PASSWORD_BYTES_MAX} bytes")
+        text: str = await self._password_verifier.run(lambda: hash_password(password))
+        return text
+
+    async def _compare(self, name: str, password: str) -> Caller:
+        behind: RaftKVError | None = None
+        try:
+            await self._catch_up()
+        except RaftKVError as error:
+            behind = error
+        auth = self._holder.store.auth
+        if not auth.enabled:
+            raise behind or AuthNotEnabled()
+        revision = auth.revision
+        user = auth.users.get(name)
+        text = user.password if user is not None and user.password else DUMMY_HASH
+        matches = await self._password_verifier.verify(password, text)
+        if user is None or user.no_password or not matches:
+            raise behind or AuthFailed()
+        if not self._holder.store.auth.is_current(name, revision):
+            raise AuthOldRevision("the user was changed during the login")
+        return Caller(name, revision)
+
+    def _reason(self, name: str) -> str:
+        """Why a login was refused: for the log only, because the answer must not reveal which users exist."""
+        user = self._holder.store.auth.users.get(name)
+        if user is None:
+            return "there is no such user"
+        return "the user has no password and logs in with a certificate" if user.no_password else "wrong password"
+
+    # Tokens and certificates.
+
+    def caller(self, token: str | None) -> Caller:
+        """The user of a token; ANONYMOUS without a token or while authentication is disabled.
+
+        Raises InvalidAuthToken.
+        """
+        if not token or not self._holder.store.auth.enabled:
+            return ANONYMOUS
+        return self.tokens.use(token)
+
+    def look_up(self, token: str | None, found: OnCaller, deadline: float = 0.0) -> None:
+        """Like `caller`, but wait for a token that this member may not have applied yet.
+
+        `found` is called once, usually before this returns.
+        """
+        caller: Caller | RaftKVError
+        try:
+            caller = self.caller(token)
+        except InvalidAuthToken as error:
+            deadline = deadline or self._loop.time() + TOKEN_WAIT_SECONDS_MAX
+            is_ahead = index_of(token or "") > self._holder.store.applied_index
+            if is_ahead and self._loop.time() < deadline and self._waiting_lookups < WAITING_LOOKUPS_MAX:
+                self._waiting_lookups += 1
+                self._loop.call_later(TOKEN_POLL_SECONDS, self._look_up_again, token, found, deadline)
+                return
+            caller = error
+        found(caller)
+
+    def _look_up_again(self, token: str | None, found: OnCaller, deadline: float) -> None:
+        self._waiting_lookups -= 1
+        self.look_up(token, found, deadline)
+
+    def caller_of_certificate(self, common_name: str) -> Caller:
+        """The user named by a client certificate; used if there is no token.
+
+        Whether the user exists is checked with each command.
+        """
+        return Caller(common_name, NEVER_OUTDATED) if common_name else ANONYMOUS
+
+    # Users and roles.
+
+    @property
+    def auth_revision(self) -> int:
+        """The revision of users and roles that is applied here."""
+        return self._holder.store.auth.revision
+
+    def check_peers(self) -> None:
+        """Raises InsecurePeers if anyone could write through the peer port; then authentication cannot be enabled."""
+        if not (self._allow_insecure_peers or self.peers_are_secure()):
+            raise InsecurePeers(
+                "members do not authenticate each other, so anyone who reaches a peer port could write anything: configure"
+                " mutual TLS, or set allow_insecure_peers if only members can reach the peer ports"
+            )
+
+    async def _catch_up(self) -> None:
+        """Apply everything that was acknowledged so far. Raises RaftKVError."""
+        await ask(self._service.submit_reads, BARRIER, self._service.deadline(STEP_TIMEOUT_MS))
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("login failed with an internal error", exc_info=error)

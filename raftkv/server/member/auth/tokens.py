@@ -1,0 +1,89 @@
+"""Login tokens of the etcd API, like etcd's simple tokens. They are kept in memory by their digests.
+
+A token is issued through the log, so it is valid on every member. Each member expires it by itself when it is unused
+there, and forgets all tokens at a restart. A client whose token is unknown or expired logs in again.
+"""
+
+import secrets
+import string
+from collections import OrderedDict
+from hashlib import blake2b
+from typing import Callable, Final
+
+from raftkv.common.units import Index
+from raftkv.errors import InvalidAuthToken
+from raftkv.server.store.auth.users import Auth
+from raftkv.wire.identity import Caller
+from raftkv.wire.users import TOKEN_DIGEST_BYTES
+
+LETTERS: Final = 22  # etcd has 16; 22 letters of 52 are 125 bits
+TOKEN_CHARACTERS_MAX: Final = 128
+
+
+def draw_token() -> str:
+    """The random part of a token."""
+    return "".join(secrets.choice(string.ascii_letters) for _ in range(LETTERS))
+
+
+def digest_of(token: str) -> bytes:
+    """The digest that is stored for a token. The log index after the dot is not part of it."""
+    letters = token.partition(".")[0].encode(errors="surrogatepass")
+    return blake2b(letters, digest_size=TOKEN_DIGEST_BYTES).digest()
+
+
+def index_of(token: str) -> Index:
+    """The log index at which the token was already known; 0 if the text is not such a token."""
+    text = token.rpartition(".")[2]
+    return int(text) if len(text) < 20 and text.isascii() and text.isdigit() else 0
+
+
+class Tokens:
+    """The tokens known to this member, least recently used first."""
+
+    def __init__(
+        self, read_auth: Callable[[], Auth], time: Callable[[], float], ttl_seconds: float, tokens_max: int
+    ) -> None:
+        self._read_auth = read_auth
+        self._time = time
+        self._ttl_seconds = ttl_seconds
+        self._tokens_max = tokens_max
+        self._tokens: OrderedDict[bytes, tuple[Caller, float]] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._tokens)
+
+    def use(self, token: str) -> Caller:
+        """The user of a token. Restarts its TTL. Raises InvalidAuthToken."""
+        self.refresh()
+        auth = self._read_auth()
+        digest = digest_of(token) if len(token) <= TOKEN_CHARACTERS_MAX else b""
+        known = self._tokens.get(digest)
+        if known is None:
+            raise InvalidAuthToken()
+        caller = known[0]
+        assert caller.user is not None, "tokens are issued to users"
+        if not auth.is_current(caller.user, caller.auth_revision):
+            del self._tokens[digest]
+            raise InvalidAuthToken()
+        self._keep(digest, caller)
+        return caller
+
+    def refresh(self) -> None:
+        """Add newly issued tokens and drop expired ones. Also called periodically."""
+        now = self._time()
+        while self._tokens:
+            digest, (_, deadline) = next(iter(self._tokens.items()))
+            if deadline > now:
+                break
+            del self._tokens[digest]
+        auth = self._read_auth()
+        if auth.issued:
+            for issued in auth.take_issued():
+                if issued.digest not in self._tokens:
+                    self._keep(issued.digest, Caller(issued.user, issued.auth_revision))
+
+    def _keep(self, digest: bytes, caller: Caller) -> None:
+        self._tokens[digest] = (caller, self._time() + self._ttl_seconds)
+        self._tokens.move_to_end(digest)
+        if len(self._tokens) > self._tokens_max:
+            self._tokens.popitem(last=False)

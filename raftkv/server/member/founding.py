@@ -1,0 +1,146 @@
+"""Whether a member without data may found a cluster. SANS-IO.
+
+An empty data directory does not prove that the cluster is new: disks get lost, and volumes are not mounted. A majority of
+such members could elect a leader and serve an empty store while the member with the data is down. So with `join` set, a
+founding member neither votes nor campaigns until all members of `initial_cluster` have answered that they are empty.
+
+The answers are the handshakes of the peer connections. These reach every founding member, whatever `join` names, need no
+login, and are the same in all releases. Nothing is saved: after a restart the member asks again.
+"""
+
+import enum
+import logging
+from typing import Callable, Collection, Final, Mapping, NamedTuple
+
+from raftkv.common.units import NO_NODE, NodeId
+from raftkv.server.storage.member_file import Membership
+from raftkv.server.transport.frames import Hello
+from raftkv.server.transport.handshake import FOUNDED, UNKNOWN
+from raftkv.server.transport.peers import PeerStatistics
+
+log = logging.getLogger("raftkv.founding")
+
+QUIET_SECONDS: Final = 2.0  # members that are started together have found each other by then
+REMINDER_SECONDS: Final = 60.0
+
+
+class Answer(enum.Enum):
+    """What another member has said to one without data."""
+
+    EMPTY = enum.auto()  # it belongs to no cluster yet
+    HAS_DATA = enum.auto()  # it has data, but cannot tell whether this member had some: it may have lost its store
+    CLUSTER_EXISTS = enum.auto()  # it belongs to a cluster in which this data directory has no place
+    LEADS = enum.auto()  # it is a leader, and takes this member for a founder that has not started before
+
+
+class Action(enum.Enum):
+    """What a member without data does."""
+
+    FOUND = enum.auto()  # take part in elections, as one of the members of `initial_cluster`
+    JOIN = enum.auto()  # ask the leader of the existing cluster to add this member
+    WAIT = enum.auto()
+
+
+class Decision(NamedTuple):
+    """`members`: the names of those that are waited for, or that have said that the cluster exists."""
+
+    action: Action
+    members: tuple[str, ...] = ()
+
+
+def decide_founding(others: Collection[str], answers: Mapping[str, Answer], without: Collection[str] = ()) -> Decision:
+    """What a member without data does, given the current answers by name. A member that does not answer has no entry.
+
+    `others`: the other members of `initial_cluster`. `without`: those whose answer an operator has declared unnecessary.
+    """
+    if witnesses := sorted(name for name, answer in answers.items() if answer is Answer.CLUSTER_EXISTS):
+        return Decision(Action.JOIN, tuple(witnesses))
+    if Answer.LEADS in answers.values():
+        # A majority has finished waiting and elected it, so a founder that has failed since then is no reason to wait.
+        return Decision(Action.FOUND)
+    silent = {name for name in others if name not in answers and name not in without}
+    with_data = {name for name, answer in answers.items() if answer is Answer.HAS_DATA}
+    awaited = tuple(sorted(silent | with_data))
+    return Decision(Action.WAIT, awaited) if awaited else Decision(Action.FOUND)
+
+
+class FoundingWait:
+    """Collects the answers for `decide_founding` from the peer connections, and says whom this member waits for.
+
+    `links` returns the state of the connections to the peers. `now` is in seconds, monotonic.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        without: Collection[str],
+        links: Callable[[], Mapping[NodeId, PeerStatistics]],
+        now: Callable[[], float],
+    ) -> None:
+        self._others = {
+            node_id: name for node_id, (name, _) in membership.peers().items() if node_id != membership.node_id
+        }
+        self._without = without
+        self._links = links
+        self._now = now
+        self._cluster_ids: dict[NodeId, int] = {}  # from the last Hello of each founding member
+        self._witness = ""
+        self._leader = NO_NODE
+        self._log_at = now() + QUIET_SECONDS
+
+    def on_hello(self, hello: Hello) -> None:
+        """A member with the same cluster name has sent a Hello, on a connection in either direction."""
+        if hello.node_id in self._others:
+            self._cluster_ids[hello.node_id] = hello.cluster_id
+        elif hello.cluster_id:
+            self.on_cluster_found(hello.name)  # it has joined a cluster that has a member at this address
+
+    def on_cluster_found(self, witness: str) -> None:
+        """A cluster exists. `witness` is the name or the address of one of its members."""
+        self._witness = witness
+
+    def on_leader_message(self, leader: NodeId) -> None:
+        """That member has sent entries or a heartbeat."""
+        self._leader = leader
+
+    def decide(self) -> Decision:
+        """The decision with the answers as they are now."""
+        return decide_founding(self._others.values(), self._answers(), self._without)
+
+    def _answers(self) -> dict[str, Answer]:
+        """An answer counts only while its connection is open: a member that was stopped may return with its volume."""
+        answers = {self._witness: Answer.CLUSTER_EXISTS} if self._witness else {}
+        for node_id, link in self._links().items():
+            name, code = self._others[node_id], link.refused.code if link.refused else ""
+            if code == FOUNDED or name == self._witness:
+                answers[name] = Answer.CLUSTER_EXISTS
+            elif node_id == self._leader:
+                answers[name] = Answer.LEADS
+            elif code == UNKNOWN or (link.connected and self._cluster_ids[node_id]):
+                answers[name] = Answer.HAS_DATA
+            elif link.connected:
+                answers[name] = Answer.EMPTY
+        return answers
+
+    def reason(self) -> str:
+        """Whom this member waits for, and why, for its log, its status and /readyz."""
+        answers, links, awaited = self._answers(), self._links(), self.decide().members
+        parts = []
+        for node_id, name in self._others.items():
+            if name in awaited and node_id in links:
+                link = links[node_id]
+                why = "it has data" if name in answers else link.last_error or "no answer yet"
+                parts.append(f"{name} at {link.address} ({why})")
+        return (
+            "this member has no data, and founds a cluster only when all members of initial_cluster have answered that they"
+            f" are empty, too. It waits for {', '.join(parts) or 'their answers'}"
+        )
+
+    def log_reason(self) -> None:
+        """Log the reason from time to time. Call it about twice a second."""
+        if self._now() >= self._log_at:
+            self._log_at = self._now() + REMINDER_SECONDS
+            log.warning(
+                "%s. If the cluster is new and a member cannot be started, name that member in --found-without",
+                self.reason(),
+            )

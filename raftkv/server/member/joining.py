@@ -1,0 +1,343 @@
+"""How a member without data becomes part of a cluster: it founds a new one with others, or joins an existing one.
+
+One configuration serves all starts. `initial_cluster` says which members found the cluster; `join` says where to ask
+whether it exists already. If it does, the member asks the leader to add it. If no cluster is found, the member starts
+as a founder, and waits for the other founders (founding.py).
+
+A member that has lost its data has forgotten its votes and the entries that it acknowledged. If it went on under its old
+id, it could help to elect a leader that lacks acknowledged writes. Two rules prevent that:
+
+- The others know the random incarnation of each member's data directory, and accept no votes and no acknowledgements
+  from another one (PeerRegistry). This holds even if an emptied member reaches no other member and starts as a
+  founder: it is refused, and starts again here.
+- It gets a new id, and only after an operator has removed the old member. The removal is committed by members that have
+  their data. The new one begins as a learner, and votes once it holds the log.
+
+The incarnation is saved before it is sent, so that a crash and restart add one member and not two.
+"""
+
+import asyncio
+import contextlib
+import enum
+import logging
+import secrets
+import shutil
+from itertools import compress, cycle
+from pathlib import Path
+from typing import Any, Callable, Final
+
+import msgpack
+
+from raftkv.errors import (
+    AuthFailed,
+    AuthNotEnabled,
+    ClusterMismatch,
+    ConfigError,
+    Corruption,
+    IncarnationMismatch,
+    InvalidRequest,
+    MembershipRefused,
+    PermissionDenied,
+    ProtocolError,
+    QuorumWouldBeLost,
+    RaftKVError,
+    Unreachable,
+    Unsupported,
+    UserEmpty,
+)
+from raftkv.server.config.config import DaemonConfig
+from raftkv.server.config.tls import client_tls
+from raftkv.server.storage import json_files
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.member_file import Membership, load_membership, save_membership
+from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.transport.addresses import split_address
+from raftkv.wire import builders
+from raftkv.wire.commands import OK, Answer, Command, error_of
+from raftkv.wire.protocol import AUTHENTICATE, MEMBERS, PREFACE, hello_options
+
+log = logging.getLogger("raftkv.joining")
+
+ANSWER_SECONDS_MAX: Final = 10.0
+SEARCH_SECONDS_MAX: Final = 2.0
+RETRY_SECONDS: Final = 0.5
+SEARCH_AGAIN_SECONDS: Final = 2.0
+ANSWER_BYTES_MAX: Final = 1 << 20
+FILE_NAME: Final = "joining.json"
+
+_NO_ANSWER = (OSError, EOFError, TimeoutError, ProtocolError)
+# Errors that a retry does not change.
+_FINAL = (ClusterMismatch, ConfigError, IncarnationMismatch, InvalidRequest, MembershipRefused, Unsupported)
+
+
+class NoMembership(enum.Enum):
+    """Why no member can run on a data directory as it is."""
+
+    REMOVED = enum.auto()  # it was removed from the cluster, and has not been added again
+    HAS_TO_JOIN = enum.auto()  # it has no data, and gets its membership from `join`
+
+
+async def prepare_membership(config: DaemonConfig, directory: DataDirectory) -> Membership | NoMembership:
+    """The membership of this data directory: the saved one, or that of a founding member. Raises RaftKVError.
+
+    The data of a member that was removed and added again is deleted here.
+    """
+    path = directory.path
+    membership, joining = load_membership(path), _load_joining(path)
+    if membership is not None and joining.get("forgets") == membership.incarnation:
+        _delete_data(directory)  # a crash interrupted it
+        membership = None
+    if membership is not None:
+        if not membership.removed:
+            return membership
+        if not await _is_announced(config, membership):
+            return NoMembership.REMOVED
+        log.warning("this member was removed and added again: it deletes its old data")
+        forget_membership(directory, membership)
+    elif not directory.is_new():
+        raise Corruption(f"{path} has a log but no member.json: {REPLACE_MEMBER}")
+    elif not config.join or (not joining and config.name in config.initial_cluster and not await _find_cluster(config)):
+        membership = found(config)
+        save_membership(path, membership)
+        return membership
+    return NoMembership.HAS_TO_JOIN
+
+
+def found(config: DaemonConfig) -> Membership:
+    """The membership of a founding member. Raises ConfigError."""
+    if not config.initial_cluster:
+        raise ConfigError(
+            f"--initial-cluster or --join: is required on an empty data directory, for example {config.name}="
+            f"{config.advertise_peer} for --initial-cluster"
+        )
+    if config.name not in config.initial_cluster:
+        raise ConfigError(
+            f"--initial-cluster does not contain this member, {config.name!r}: it names"
+            f" {', '.join(sorted(config.initial_cluster))}; a further member needs --join"
+        )
+    return Membership.bootstrap(config.cluster_name, config.name, dict(config.initial_cluster))
+
+
+def forget_membership(directory: DataDirectory, membership: Membership) -> None:
+    """Delete the data of a member that the cluster does not accept any more. The next start joins."""
+    incarnation = secrets.randbits(62) or 1
+    json_files.write(directory.path / FILE_NAME, {"incarnation": incarnation, "forgets": membership.incarnation})
+    _delete_data(directory)
+
+
+def _delete_data(directory: DataDirectory) -> None:
+    """member.json goes last, so that the next start continues after a crash."""
+    for folder in (directory.store_path, directory.snapshots_path, directory.wal_path):
+        for path in folder.iterdir():
+            if path.name == "lost+found":
+                continue
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+    for name in ("peers.json", "member.json"):
+        (directory.path / name).unlink(missing_ok=True)
+
+
+async def join(
+    config: DaemonConfig, directory: Path, on_waiting: Callable[[str], None] = lambda reason: None
+) -> Membership:
+    """Have this member added to the cluster and save its membership.
+
+    Retries until there is an answer. Raises RaftKVError if refused. If the configuration serves other starts, too, this
+    member waits until an operator has removed its predecessor. `on_waiting` gets the reason after each attempt that fails.
+    """
+    assert config.join, "there is a member to ask"
+    incarnation = _load_joining(directory).get("incarnation")
+    if incarnation is None:
+        incarnation = secrets.randbits(62) or 1
+        json_files.write(directory / FILE_NAME, {"incarnation": incarnation})
+    new_member = builders.new_member(config.name, config.advertise_peer, incarnation=incarnation)
+    command = builders.change_members({"add": [new_member]})
+    others = [address for address in config.join if address != config.advertise]
+    addresses, leaders, said = cycle(others or config.join), list[str](), set[str]()
+    refused_by = ""  # the address of the last refusal
+    while True:
+        is_named = bool(leaders)  # another member says that this one leads
+        address = leaders.pop() if is_named else next(addresses)
+        try:
+            answer = await _ask(address, config, command)
+        except _NO_ANSWER as error:
+            reason = f"{address} does not answer: {error or type(error).__name__}"
+            # The refusal of a member says more than the silence of another one.
+            is_news = refused_by in ("", address)
+        else:
+            if answer[0] == OK:
+                return _save(config, directory, incarnation, answer[1])
+            refusal = error_of(answer)
+            if isinstance(refusal, UserEmpty | AuthFailed | PermissionDenied):
+                raise type(refusal)(
+                    f"{address} does not let this member join ({refusal.code}): the cluster has users, so set join_user"
+                    " (--join-user, RAFTKV_JOIN_USER) to NAME:PASSWORD of a user with the role root"
+                )
+            if _is_final(refusal, config):
+                raise refusal
+            leader = refusal.details.get("leader")
+            if leader and leader.get("address") and leader["address"] != address:
+                leaders.append(leader["address"])
+                if not is_named:
+                    continue
+                # It names another one in turn. During an election two members may name each other: pause before that.
+            reason = f"{address}: {refusal.message}{_advice(refusal, config)}"
+            is_news, refused_by = True, address
+        _say(said, reason)
+        if is_news:
+            on_waiting(reason)
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+def _is_final(refusal: RaftKVError, config: DaemonConfig) -> bool:
+    # A new learner does not affect the quorum. So this error means that there is none now, which may change.
+    if isinstance(refusal, QuorumWouldBeLost):
+        return False
+    if isinstance(refusal, MembershipRefused) and config.initial_cluster:
+        return False
+    return isinstance(refusal, _FINAL)
+
+
+def _advice(refusal: RaftKVError, config: DaemonConfig) -> str:
+    if not isinstance(refusal, MembershipRefused) or isinstance(refusal, QuorumWouldBeLost):
+        return ""
+    return f". This data directory is empty: run `raftkv member remove {config.name}`, and this member joins by itself"
+
+
+async def wait_for_cluster(config: DaemonConfig, on_found: Callable[[str], None]) -> None:
+    """Ask at the `join` addresses until a member of a cluster answers, and call `on_found` with its address.
+
+    For a founder that waits: the members of `initial_cluster` may all have been replaced by others.
+    """
+    while True:
+        await asyncio.sleep(SEARCH_AGAIN_SECONDS)
+        # A cluster with another name is no reason to end the wait. It ends the next start, with a message.
+        with contextlib.suppress(ClusterMismatch, ConfigError):
+            if address := await _find_cluster(config):
+                on_found(address)
+                return
+
+
+async def _find_cluster(config: DaemonConfig) -> str:
+    """The first `join` address whose member belongs to a cluster; empty if there is none. Raises ClusterMismatch."""
+
+    async def is_member(address: str) -> bool:
+        try:
+            async with asyncio.timeout(SEARCH_SECONDS_MAX):
+                answer = await _ask(address, config)
+        except _NO_ANSWER:
+            return False
+        if answer[0] == OK:
+            return bool(answer[1].get("cluster_id"))
+        error = error_of(answer)
+        if isinstance(error, ClusterMismatch):
+            raise error
+        return False
+
+    found = await asyncio.gather(*map(is_member, config.join))
+    return next(compress(config.join, found), "")
+
+
+async def _is_announced(config: DaemonConfig, removed: Membership) -> bool:
+    """Whether an operator has added this removed member again: there is a record of it that has never started."""
+    for address in config.join:
+        try:
+            async with asyncio.timeout(SEARCH_SECONDS_MAX):
+                answer = await _ask(address, config, [MEMBERS])
+        except _NO_ANSWER:
+            continue
+        if answer[0] == OK:
+            return any(
+                row["id"] != removed.node_id
+                and not row["version"]
+                and (row["name"] == config.name or (not row["name"] and row["peer_address"] == config.advertise_peer))
+                for row in answer[1]
+            )
+    return False
+
+
+async def _ask(address: str, config: DaemonConfig, command: Command | None = None) -> Answer:
+    """Connect, log in, send the command, return the answer; without a command, that to the HELLO.
+
+    The daemon must not depend on the client library, so it speaks the native protocol itself. Raises one of _NO_ANSWER.
+    """
+    host, port = split_address(address)
+    async with asyncio.timeout(ANSWER_SECONDS_MAX):
+        # If this member has a certificate for its client port, the other members use TLS there, too.
+        tls = client_tls(config)
+        reader, writer = await asyncio.open_connection(host, port, ssl=None if tls is None else tls.client())
+        try:
+            hello = hello_options(cluster_name=config.cluster_name, session=None, client="a member that joins")
+            commands: list[Command] = [builders.hello(hello)]
+            if command is not None:
+                if config.join_user is not None:
+                    name, _, password = config.join_user.partition(":")
+                    commands.append(builders.authenticate(name, password))
+                commands.append(command)
+            writer.write(PREFACE)
+            unpacker = msgpack.Unpacker(raw=False, strict_map_key=False, max_buffer_size=ANSWER_BYTES_MAX)
+            answer: Answer = []
+            for request_id, asked in enumerate(commands, start=1):
+                writer.write(msgpack.packb([request_id, int(ANSWER_SECONDS_MAX * 900), asked]))
+                answer = await _answer(reader, unpacker, request_id)
+                if answer[0] != OK and answer[1] == Unreachable.code:
+                    # Its reason must not become part of this one's, or two members that wait would quote each other forever.
+                    raise ConnectionRefusedError("the process there runs no member at present")
+                if answer[0] != OK and not (asked[0] == AUTHENTICATE and answer[1] == AuthNotEnabled.code):
+                    break
+            return answer
+        finally:
+            writer.close()
+
+
+async def _answer(reader: asyncio.StreamReader, unpacker: Any, request_id: int) -> Answer:
+    while data := await reader.read(65536):
+        try:
+            unpacker.feed(data)
+            for answered_id, answer in unpacker:
+                # In this order, so that an empty answer raises LookupError.
+                if answer[0] != OK or answered_id == request_id:
+                    return list(answer)
+        except (ValueError, TypeError, LookupError, msgpack.UnpackException) as error:
+            raise ProtocolError(f"not a raftkv client port: {error or type(error).__name__}") from error
+    raise EOFError("the connection was closed: this may be a peer port, or a client port with TLS")
+
+
+def _load_joining(directory: Path) -> dict[str, int]:
+    """`incarnation`: random, the same for all attempts. `forgets`: that of the membership whose data is deleted.
+
+    Empty if this member is not joining. Raises Corruption.
+    """
+    path = directory / FILE_NAME
+    try:
+        return {key: int(value) for key, value in json_files.read(path).items()}
+    except FileNotFoundError:
+        return {}
+    except (ValueError, TypeError, AttributeError) as error:
+        raise Corruption(f"{path}: cannot be read ({error}): delete it and start again") from error
+
+
+def _save(config: DaemonConfig, directory: Path, incarnation: int, answer: dict[str, Any]) -> Membership:
+    members = answer["members"]
+    membership = Membership(
+        cluster_name=config.cluster_name,
+        name=config.name,
+        node_id=answer["ids"][config.name],
+        incarnation=incarnation,
+        initial_cluster={member["name"]: member["peer_address"] for member in members},
+        cluster_id=answer["cluster_id"],
+        ids={member["name"]: member["id"] for member in members},
+    )
+    save_membership(directory, membership)
+    (directory / FILE_NAME).unlink()
+    log.info("joined cluster %r as member %s (%x)", config.cluster_name, config.name, membership.node_id)
+    return membership
+
+
+def _say(said: set[str], text: str) -> None:
+    """Log a reason for waiting once: the members are asked in turn, and have different reasons."""
+    if text not in said:
+        said.add(text)
+        log.warning("cannot join yet: %s", text)

@@ -1,0 +1,408 @@
+"""Runs one member's Replica in the asyncio event loop: ticks, events and errors.
+
+Events (messages, requests, completed saves and commits, ticks) only schedule work (RunQueue). One turn per
+iteration of the event loop does it, so that everything that arrived together forms one batch; what comes alone gets
+its turn at once. An error in the core stops the
+member, because a replica that broke an invariant must not vote.
+"""
+
+import asyncio
+import logging
+import time
+from typing import Any, Callable, Mapping, Sequence
+
+import lmdb
+
+from raftkv.common.units import NO_NODE, NodeId
+from raftkv.errors import Corruption, DiskFailure, Internal, NoSpace, RaftKVError
+from raftkv.server.host.memory_limits import MemoryCheck
+from raftkv.server.member.divergence_report import DivergenceReporter
+from raftkv.server.member.founding import FoundingWait
+from raftkv.server.member.leadership import Leadership
+from raftkv.server.raft.effects import RoleChange
+from raftkv.server.raft.messages import AppendEntries, Heartbeat, Message, SnapshotMeta
+from raftkv.server.raft.node import Raft
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.ports import SnapshotReader
+from raftkv.server.replica.replica import Replica
+from raftkv.server.replica.service import Service
+from raftkv.server.storage.journal import WalJournal
+from raftkv.server.storage.storage import StoreDriver
+from raftkv.server.support.histograms import Counters
+from raftkv.server.support.logs import LogLimiter
+from raftkv.server.transport.frames import Forward, ForwardAnswer
+from raftkv.server.transport.peers import PeerTransport
+
+log = logging.getLogger("raftkv.loop")
+
+HOUSEKEEPING_TICKS = 20  # half a second at 25 ms
+MEMORY_TICKS = 4
+FIRST_ELECTION_CHECK_SECONDS = 0.05  # the first election begins a heartbeat after the first connection
+
+
+# It also advances while the machine is suspended, when CLOCK_MONOTONIC of Linux stands still. So a leader that wakes up knows
+# that its lease for reads has ended, and that nobody could renew the leases of clients.
+CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def monotonic_ms() -> int:
+    """Time in ms that never goes back."""
+    return time.clock_gettime_ns(CLOCK) // 1_000_000
+
+
+def fatal_error_of(context: Mapping[str, Any]) -> BaseException | None:
+    """The error of an exception handler's context, if it must stop the member.
+
+    Others, like too many open files, need not.
+    """
+    error = context.get("exception")
+    return error if isinstance(error, AssertionError | DiskFailure | Corruption | lmdb.Error) else None
+
+
+class PeerNetwork:
+    """Implements replica.ports.Network and replica.forwarding.Forwarder on the peer transport."""
+
+    def __init__(self, node_id: NodeId) -> None:
+        self._node_id = node_id
+        self.transport: PeerTransport | None = None  # set once it listens; until then messages are dropped
+
+    def send(self, messages: Sequence[Message]) -> None:
+        """Send now: not in the next loop iteration, and before the journal's thread takes the interpreter lock."""
+        if self.transport is not None:
+            self.transport.send(messages, at_once=True)
+
+    def forward(self, request_id: int, target: NodeId, payload: bytes) -> bool:
+        """Forward a client's request to the leader. False: there is no connection to it."""
+        message = Forward(request_id, self._node_id, target, payload)
+        is_sent = self.transport is not None and self.transport.send([message])
+        outcome = "forwarded" if is_sent else "no connection to forward"
+        log.debug("%s request %d (%d bytes) to the leader", outcome, request_id, len(payload))
+        return is_sent
+
+    def answer(self, request_id: int, target: NodeId, payload: bytes) -> None:
+        """Send the leader's answer back."""
+        if self.transport is not None:
+            self.transport.send([ForwardAnswer(request_id, self._node_id, target, payload)])
+
+
+class ReplicaLoop:
+    """Handles the events of one member. `failed` is resolved with the first fatal error."""
+
+    def __init__(
+        self,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        raft: Raft,
+        replica: Replica,
+        service: Service,
+        storage: StoreDriver,
+        journal: WalJournal,
+        tick_ms: int,
+        fsync_stall_ms_max: int,
+        journal_bytes_max: int,
+        counters: Counters,
+        memory: MemoryCheck,
+    ) -> None:
+        self._loop = loop
+        self._raft = raft
+        self._replica = replica
+        self._service = service
+        self._storage = storage
+        self._tick_seconds = tick_ms / 1000
+        self._fsync_stall_seconds_max = fsync_stall_ms_max / 1000
+        self._journal_bytes_max = journal_bytes_max
+        self._counters = counters
+        self._memory = memory
+        self._limiter = LogLimiter()
+        self._journal = journal
+        self._run_queue = service.run_queue
+        self._run_queue.wake, self._run_queue.turn = self._wake, self._turn
+        self._stopped = False
+        self._ticks = 0
+        self._next_tick_at = 0.0
+        self._tick_handle: asyncio.TimerHandle | None = None
+        self._waiting_for_space: NoSpace | None = None
+        self._over_quota: frozenset[int] = frozenset()
+        self.leadership = Leadership(
+            raft,
+            service,
+            now=loop.time,
+            members=lambda: storage.store.members(),  # a snapshot or a defragmentation replaces the store
+            is_stopped=lambda: self._stopped,
+        )
+        self.divergence = DivergenceReporter(raft, replica.digests, lambda: storage.store.members())
+        self.on_housekeeping: Callable[[], None] = lambda: None
+        self.before_first_election: Callable[[], None] = lambda: None  # may end `founding`, or stop this member
+        self.founding: FoundingWait | None = None  # while it is set, the core gets neither ticks nor messages
+        self.failed: asyncio.Future[BaseException] = loop.create_future()
+        loop.set_exception_handler(self._on_unhandled)
+        service.on_leader_change = self._on_leader_change
+        service.report_dropped_writes(_log_dropped_write)
+        service.report_write_latency(counters.write_seconds.observe)
+        service.on_read_confirmed = counters.read_seconds.observe
+        storage.on_progress = self._run_queue.schedule
+        storage.on_failed = self.fail
+        storage.on_store_replaced = service.on_store_replaced
+        storage.on_snapshot_made = self._on_snapshot_made
+        storage.on_snapshot_installed = self._on_snapshot_installed
+        journal.on_saved = self.on_saved
+        journal.on_space = self.on_space
+        journal.on_failed = self.fail
+
+    def start(self) -> None:
+        """Start the journal and the ticks."""
+        self._journal.start()
+        self._next_tick_at = self._loop.time() + self._tick_seconds
+        self._tick_handle = self._loop.call_at(self._next_tick_at, self._on_tick)
+        self._run_queue.schedule()
+
+    def stop(self) -> None:
+        """Stop ticks and turns."""
+        self._stopped = True
+        if self._tick_handle is not None:
+            self._tick_handle.cancel()
+
+    # Events. Each one only updates state; the turn at the end of the iteration acts on it.
+
+    def _wake(self) -> None:
+        if not self._run_queue.is_awake and not self._stopped:
+            self._run_queue.is_awake = True
+            self._loop.call_soon(self._turn)
+
+    def on_messages(self, messages: Sequence[Any]) -> None:
+        """All messages of one read from a peer's socket."""
+        if self._stopped or (self.founding is not None and not self._ends_waiting(self.founding, messages)):
+            return
+        # A turn that is scheduled already takes these messages along. Otherwise it follows here, not in the next iteration.
+        run_queue = self._run_queue
+        was_idle, run_queue.is_awake = not run_queue.is_awake, True
+        try:
+            core: list[Message] = []
+            for message in messages:
+                if type(message) is Forward:
+                    self._service.on_forward(message.request_id, message.source, message.payload)
+                elif type(message) is ForwardAnswer:
+                    self._service.on_forward_answer(message.request_id, message.payload)
+                else:
+                    core.append(message)
+            if core:
+                if self._journal.pending_bytes > self._journal_bytes_max:
+                    # The disk is full or stalled: drop entries that cannot be saved. The leader sends them again.
+                    kept = [message for message in core if type(message) is not AppendEntries]
+                    if len(kept) < len(core):
+                        log.debug(
+                            "dropped entries of the leader: %d bytes wait for the disk", self._journal.pending_bytes
+                        )
+                    core = kept
+                self._replica.receive(core)
+        except BaseException as error:
+            self.fail(error)
+        if was_idle and (run_queue.due or self._raft.has_effects):
+            self._turn()
+        elif was_idle:
+            run_queue.is_awake = False
+
+    def _ends_waiting(self, founding: FoundingWait, messages: Sequence[Any]) -> bool:
+        """A member that waits for the other founders gives no vote. But it follows a leader that they have elected."""
+        if any(type(message) in (AppendEntries, Heartbeat) for message in messages):
+            founding.on_leader_message(messages[0].source)
+            self.before_first_election()
+        return self.founding is None
+
+    def on_peer_connected(self, node_id: NodeId) -> None:
+        """A link to that peer is open: the first election of a new cluster begins soon."""
+        self.before_first_election()
+        self._loop.call_later(FIRST_ELECTION_CHECK_SECONDS, self.before_first_election)
+        if not self._stopped:
+            self._raft.on_peer_connected()
+
+    def on_peer_reset(self, node_id: NodeId) -> None:
+        """A connection from that peer was reset: its process may have failed."""
+        self._raft.on_peer_reset(node_id)
+        self._service.on_peer_reset(node_id)
+        self._run_queue.schedule()
+
+    def on_peer_stopping(self, node_id: NodeId) -> None:
+        """That peer stops soon, and takes no leadership any more."""
+        self._raft.on_peer_stopping(node_id)
+        self._run_queue.schedule()
+
+    def on_peer_started(self, node_id: NodeId) -> None:
+        """That peer runs: it has connected to this member."""
+        self._raft.on_peer_started(node_id)
+
+    def on_peer_unreachable(self, node_id: NodeId) -> None:
+        """Messages to that peer were dropped."""
+        self._raft.on_peer_unreachable(node_id)
+        self._run_queue.schedule()
+
+    def on_saved(self, ticket: int) -> None:
+        """The journal is durable up to this save."""
+        if self._stopped:
+            return
+        try:
+            self._replica.on_journal_saved(ticket)
+        except BaseException as error:
+            self.fail(error)
+
+    def _on_snapshot_made(self, reader: SnapshotReader | None) -> None:
+        if reader is None:
+            self.leadership.on_snapshot_failed()
+        else:
+            self.leadership.on_snapshot_made()
+        self._replica.on_snapshot_made(reader)
+
+    def _on_snapshot_installed(self, meta: SnapshotMeta, ok: bool) -> None:
+        self._replica.on_snapshot_installed(meta, ok=ok)
+
+    def on_space(self, error: NoSpace | None) -> None:
+        """A save waits because the disk is full, or (None) has completed."""
+        self._waiting_for_space = error
+        self._check_resources()
+
+    def fail(self, error: BaseException) -> None:
+        """Stop after a fatal error: this member does not vote or acknowledge anything from now on."""
+        if self._stopped:
+            return
+        self._stopped = True
+        if isinstance(error, MemoryError):
+            error = Internal("there is no memory left, and a part of the state may be missing; start the member again")
+        # Clients stay connected until the process ends. The state in memory may be wrong, so reads are refused.
+        self._storage.refusal = error if isinstance(error, RaftKVError) else Internal("this member stops: see its log")
+        log.critical(
+            "fatal, this member stops: %s", error, exc_info=error if not isinstance(error, RaftKVError) else None
+        )
+        if not self.failed.done():
+            self.failed.set_result(error)
+
+    def errors(self) -> list[str]:
+        """Errors for the status: the fatal error of this member, and members whose store differs."""
+        fatal = self._storage.refusal if self._stopped else None
+        return [f"{fatal.code}: {fatal.message}" for fatal in (fatal,) if fatal is not None] + self.divergence.errors()
+
+    def _on_unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Errors in callbacks outside of a turn. asyncio only logs them, but a broken invariant must stop the member."""
+        error = fatal_error_of(context)
+        if error is not None:
+            self.fail(error)
+        elif isinstance(context.get("exception"), MemoryError):
+            if self._limiter.log_once_per(10, "memory"):
+                log.error("closed a connection: there is no memory for what it sent")
+        else:
+            loop.default_exception_handler(context)
+
+    # One iteration.
+
+    def _turn(self) -> None:
+        """A turn may leave work for the next one, as when its sync has committed entries."""
+        if self._stopped:
+            return
+        try:
+            self._replica.turn(monotonic_ms())
+        except BaseException as error:
+            self.fail(error)
+            return
+        if self._run_queue.due or self._raft.has_effects:
+            self._loop.call_soon(self._turn)
+        else:
+            self._run_queue.is_awake = False
+
+    def _on_tick(self) -> None:
+        now = self._loop.time()
+        late = now - self._next_tick_at
+        self._counters.loop_stall.observe(late)
+        if late > 2 * self._tick_seconds:
+            # After a stall, read the sockets before the tick: they may hold heartbeats that prevent an election.
+            self._next_tick_at = now
+            self._loop.call_soon(self._loop.call_soon, self._tick)
+            return
+        self._tick()
+
+    def _tick(self) -> None:
+        if self._stopped:
+            return
+        self._next_tick_at += self._tick_seconds
+        self._tick_handle = self._loop.call_at(self._next_tick_at, self._on_tick)
+        self._ticks += 1
+        try:
+            self._storage.commit_if_due(self._journal.durable_index)
+            if self._ticks % HOUSEKEEPING_TICKS == 0:
+                # Before the core's tick: it may create heartbeats on each of these ticks, and the log is not compacted
+                # while there are effects to carry out.
+                self._housekeeping()
+            if self._ticks % MEMORY_TICKS == 0 and self._memory.check():
+                self._check_resources()
+            self._replica.compare_digests()
+            if self.founding is None:
+                self._raft.tick()
+            self.leadership.tick()
+            self._service.tick(monotonic_ms())
+        except BaseException as error:
+            self.fail(error)
+
+    def _housekeeping(self) -> None:
+        self._replica.compact_log()
+        self._replica.release_snapshot()
+        self._check_resources()
+        self._check_quota()
+        self.leadership.check_priorities(
+            is_healthy=self._service.write_block is None and not self.leadership.stalled_seconds
+        )
+        self.divergence.report_changes()
+        self.on_housekeeping()
+
+    def _check_resources(self) -> None:
+        """Refuse client writes while there is still room for elections and a transfer of leadership."""
+        full: RaftKVError | None = self._waiting_for_space or self._storage.full
+        if full is None and not self._journal.has_space:
+            full = NoSpace(
+                f"there is no room for the next log file ({self._journal.refusal or 'disk full'}): free space on its disk"
+            )
+        error = full or self._memory.shortage
+        before, self._service.write_block = self._service.write_block, error
+        if error is None and before is not None:
+            log.warning("accepting writes again")
+        elif error is not None and before is None:
+            log.error("writes are refused, reads go on: %s", error.message)
+        self.leadership.check_resources(
+            self._journal.oldest_save_seconds(),
+            self._fsync_stall_seconds_max,
+            is_full=full is not None,
+            is_short_of_memory=self._memory.shortage is not None,
+        )
+
+    def _check_quota(self) -> None:
+        """The quota alarm concerns the whole cluster, so every member logs it."""
+        full = self._storage.store.full_members
+        if full == self._over_quota:
+            return
+        self._over_quota = full
+        if full:
+            names = [str(row["name"]) for row in self._storage.store.members() if row["id"] in full]
+            log.error(
+                "the store is over its quota on %s: puts and grants are refused everywhere, reads and deletes go on; delete keys, compact, or raise quota_bytes",
+                ", ".join(names) or full,
+            )
+        else:
+            log.warning("the store is within its quota again: accepting writes")
+
+    # Leadership.
+
+    def _on_leader_change(self, change: RoleChange) -> None:
+        leader = self._service.leader_hint()
+        self._counters.leader_changes += 1 if change.leader != NO_NODE else 0
+        log.info(
+            "now %s in term %d, leader %s",
+            change.role,
+            change.term,
+            leader["name"] or leader["id"] if leader else "unknown",
+        )
+        self.leadership.on_leader_change(change)
+
+
+def _log_dropped_write(group: Group, error: RaftKVError) -> None:
+    if log.isEnabledFor(logging.DEBUG):
+        outcome = "the next leader may still commit it" if error.may_have_happened else "it was not proposed"
+        log.debug(
+            "dropped a write of %d commands: %s: %s (%s)", len(group.commands), error.code, error.message, outcome
+        )

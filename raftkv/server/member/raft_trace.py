@@ -1,0 +1,27 @@
+"""The debug log of consensus: what the core decides (RaftConfig.trace), with the names of members instead of their ids."""
+
+import logging
+from typing import Any, Callable, Final, Mapping
+
+from raftkv.common.units import NO_NODE, NodeId
+
+log = logging.getLogger("raftkv.raft")
+
+MEMBERS: Final = frozenset({"peer", "leader", "vote", "voters"})
+
+
+def log_decisions(member_names: Callable[[], Mapping[NodeId, str]]) -> Callable[..., None]:
+    """The `trace` for a core. `member_names`: of the known members, by id."""
+
+    def name_of(node_id: NodeId) -> str:
+        return "none" if node_id == NO_NODE else member_names().get(node_id) or f"{node_id:x}"
+
+    def trace(text: str, **values: Any) -> None:
+        if not log.isEnabledFor(logging.DEBUG):
+            return
+        for key in MEMBERS & values.keys():
+            ids = values[key]
+            values[key] = name_of(ids) if isinstance(ids, int) else ", ".join(sorted(map(name_of, ids)))
+        log.debug(text, values)
+
+    return trace

@@ -1,0 +1,140 @@
+"""The last minutes of one member, in memory: rates and latencies for the console's charts, and when revisions were applied.
+
+`tick` reads the counters of the metrics twice a second, so that requests cost nothing more.
+"""
+
+from bisect import bisect_left
+from collections import deque
+from itertools import islice
+from statistics import median_low
+from typing import Final, NamedTuple, Sequence
+
+from raftkv.common.units import Revision
+from raftkv.server.store.stats import StoreStats
+from raftkv.server.support.histograms import Counters, Histogram
+
+STEP_S: Final = 5
+STEPS_PER_MINUTE: Final = 60 // STEP_S
+STEPS_KEPT: Final = 15 * STEPS_PER_MINUTE
+TIMES_KEPT_MAX: Final = 4_096
+TIMES_PRECISION: Final = 0.005  # of the age
+TIMES_SENT_MAX: Final = 512
+
+
+class Sample(NamedTuple):
+    """One step. Rates are per second, latencies the 99th percentile in ms; None if nothing was measured."""
+
+    writes: float
+    reads: float
+    write_ms: float | None
+    fsync_ms: float | None
+
+
+class RecentSamples:
+    """The last steps. Step N is that of the Unix time N * STEP_S, so that those of several members fit together."""
+
+    def __init__(self, counters: Counters, stats: StoreStats) -> None:
+        self._stats = stats
+        self._writes = _Latencies(counters.write_seconds)
+        self._syncs = _Latencies(counters.sync_seconds)
+        self._counts = self._read_counts()
+        self._step = 0
+        self._started_at = 0.0
+        self._samples: deque[tuple[int, Sample]] = deque(maxlen=STEPS_KEPT)
+
+    def tick(self, now: float) -> None:
+        """`now`: Unix time. Call it several times per step."""
+        step = int(now) // STEP_S
+        if step == self._step:
+            return
+        counts = self._read_counts()
+        seconds = now - self._started_at
+        write_ms, fsync_ms = self._writes.take_p99_ms(), self._syncs.take_p99_ms()
+        if self._step and 0 < seconds < 2 * STEP_S:  # otherwise it has just started, or the clock was set
+            writes, reads = (
+                round((count - before) / seconds, 1) for count, before in zip(counts, self._counts, strict=True)
+            )
+            self._samples.append((self._step, Sample(writes, reads, write_ms, fsync_ms)))
+        self._counts, self._step, self._started_at = counts, step, now
+
+    def rows(self) -> list[list[float | None]]:
+        """The steps that are kept, oldest first: number, then the fields of the sample."""
+        return [[step, *sample] for step, sample in self._samples]
+
+    def fsync_ms(self) -> float | None:
+        """The typical 99th percentile of the last minute, so that one slow moment does not count. None: no writes."""
+        recent = [sample.fsync_ms for _, sample in islice(reversed(self._samples), STEPS_PER_MINUTE)]
+        known = [fsync_ms for fsync_ms in recent if fsync_ms is not None]
+        return median_low(known) if known else None
+
+    def _read_counts(self) -> tuple[int, int]:
+        stats = self._stats
+        return stats.puts + stats.deletes, stats.ranges
+
+
+class _Latencies:
+    """The latencies that a histogram has counted since the last call."""
+
+    def __init__(self, histogram: Histogram) -> None:
+        self._histogram = histogram
+        self._before = list(histogram.counts)
+
+    def take_p99_ms(self) -> float | None:
+        counts = list(self._histogram.counts)
+        new = [count - before for count, before in zip(counts, self._before, strict=True)]
+        self._before = counts
+        seconds = quantile(self._histogram.bounds, new, 0.99)
+        return None if seconds is None else round(1000 * seconds, 2)
+
+
+def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> float | None:
+    """The value below which this share of the counted values is, about: within a bucket they count as evenly spread."""
+    rank = share * sum(counts)
+    if not rank:
+        return None
+    for position, count in enumerate(counts[:-1]):
+        if rank <= count:
+            lower = bounds[position - 1] if position else 0.0
+            return lower + (bounds[position] - lower) * rank / count
+        rank -= count
+    return bounds[-1]
+
+
+class RevisionTimes:
+    """At which time this member applied which revision.
+
+    Half a second is the precision of recent times, and TIMES_PRECISION that of older ones.
+    """
+
+    def __init__(self) -> None:
+        self._times: list[float] = []
+        self._revisions: list[Revision] = []
+
+    def tick(self, now: float, revision: Revision) -> None:
+        """`now`: Unix time."""
+        if self._revisions and revision <= self._revisions[-1]:
+            return
+        self._times.append(now)
+        self._revisions.append(revision)
+        if len(self._times) > TIMES_KEPT_MAX:
+            kept: list[tuple[float, Revision]] = []
+            for row in zip(self._times, self._revisions, strict=True):
+                if not kept or row[0] - kept[-1][0] >= TIMES_PRECISION * (now - row[0]):
+                    kept.append(row)
+            self._times, self._revisions = [row[0] for row in kept], [row[1] for row in kept]
+
+    def rows(self) -> list[tuple[Revision, float]]:
+        """Some of the times, for another member."""
+        step = 1 + len(self._times) // TIMES_SENT_MAX
+        return list(zip(self._revisions[::step], self._times[::step], strict=True))
+
+    def add_older(self, rows: Sequence[tuple[Revision, float]]) -> None:
+        """Times of another member, which may have started earlier."""
+        older = [row for row in rows if not self._revisions or row[0] < self._revisions[0]]
+        self._revisions[:0] = [revision for revision, _ in older]
+        self._times[:0] = [when for _, when in older]
+
+    def time_of(self, revision: Revision) -> float | None:
+        """The Unix time at which the revision was applied; None if nobody knows."""
+        position = bisect_left(self._revisions, revision)
+        return self._times[position] if 0 < position < len(self._times) else None

@@ -1,0 +1,109 @@
+"""The engine by which a member itself carries out the verbs of the asyncio client, in the name of one user.
+
+So the console and the upkeep use the recipes, and every access rule, as they are.
+"""
+
+import asyncio
+from typing import Final, Iterable, NoReturn, Sequence
+
+from raftkv.client import requests
+from raftkv.client.engine import AsyncSubmit
+from raftkv.client.options import Options
+from raftkv.client.results import LeaseInfo, lease_info
+from raftkv.client.verbs import AsyncVerbs
+from raftkv.common.units import Milliseconds
+from raftkv.errors import Unsupported
+from raftkv.server.api.local import LocalApi
+from raftkv.server.member.answer_waiter import AnswerWaiter
+from raftkv.server.replica.groups import Group
+from raftkv.wire.commands import LEASE_TTL, OK, READS, SERIALIZABLE, WITH_KEYS, Answer, Command
+from raftkv.wire.identity import Caller
+
+TIMEOUT_S: Final = 5.0
+
+
+class _GroupWaiter(AnswerWaiter):
+    """Waits for the answers of a whole group."""
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        self.set_answer([OK, *answers])
+
+
+class MemberClient(AsyncVerbs):
+    """The verbs on a MemberEngine, which describes the arguments."""
+
+    def __init__(self, api: LocalApi, caller: Caller, *, reads_here: bool) -> None:
+        engine = MemberEngine(api, caller, reads_here=reads_here)
+        self._use_engine(engine)
+        self.lease_infos = engine.lease_infos
+
+
+def _refuse(*_: object) -> NoReturn:
+    raise Unsupported("a member has no waits, watches, kept leases, passwords or endpoints for its own requests")
+
+
+class MemberEngine:
+    """An AsyncEngine (client/engine.py) for single commands.
+
+    `reads_here`: reads are answered from the state that is applied here, without asking the leader.
+    """
+
+    options: Final = Options(timeout_s=TIMEOUT_S, session=False)
+
+    def __init__(self, api: LocalApi, caller: Caller, *, reads_here: bool) -> None:
+        self._api = api
+        self._caller = caller
+        self._reads_here = reads_here
+
+    wait = ask = ask_status = open_watch = lease_renewer = hash = _refuse
+
+    @property
+    def cluster_view(self) -> NoReturn:
+        _refuse()
+
+    def bind(self) -> AsyncSubmit:
+        return self._execute
+
+    def new_session(self, window: int) -> AsyncSubmit:
+        return self._execute
+
+    def check_loop(self) -> None:
+        """The member has one event loop."""
+
+    async def close(self, idle_leases: Sequence[int]) -> None:
+        """It holds nothing."""
+
+    async def _execute(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
+        if self._reads_here and command[0] in READS:
+            command[1] |= SERIALIZABLE
+            await asyncio.sleep(0)  # such a read is answered at once, and a page may need hundreds of them
+        if command[0] == LEASE_TTL and not self._api.view.knows_leader:
+            return self._lease_without_leader(command)
+        timeout_ms: Milliseconds = round(1000 * (TIMEOUT_S if timeout_s is None else timeout_s))
+        return await self._api.execute(command, self._caller, max(1, timeout_ms))
+
+    async def lease_infos(self, leases: Iterable[int]) -> dict[int, LeaseInfo]:
+        """Those of the leases that exist, with one request to the leader. Raises RaftKVError."""
+        commands = [requests.lease_ttl(lease, False) for lease in dict.fromkeys(leases)]
+        if not commands:
+            return {}
+        if self._api.view.knows_leader:
+            waiting, service = _GroupWaiter(), self._api.service
+            deadline_ms = service.deadline(round(1000 * TIMEOUT_S))
+            service.forward(Group(waiting, [0] * len(commands), commands, deadline_ms=deadline_ms, caller=self._caller))
+            answers = (await waiting.answer())[1:]
+        else:
+            answers = list(map(self._lease_without_leader, commands))
+        rows = zip(commands, answers, strict=True)
+        return {
+            command[2]: lease_info(answer, command[2]) for command, answer in rows if answer[0] == OK and answer[2] >= 0
+        }
+
+    def _lease_without_leader(self, command: Command) -> Answer:
+        """No lease expires without a leader: each one has at least the time that the next leader grants it."""
+        self._api.service.access.check(command, *self._caller)
+        lease = self._api.view.leases.get(command[2])
+        if lease is None:
+            return [OK, self._api.view.revision, -1, 0, []]
+        keys = sorted(lease.keys) if command[1] & WITH_KEYS else []
+        return [OK, self._api.view.revision, lease.remaining_ms, lease.ttl_ms, keys]

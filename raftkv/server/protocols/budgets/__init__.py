@@ -1,0 +1,1 @@
+"""The memory and the time that all connections of a member share."""

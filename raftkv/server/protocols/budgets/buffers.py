@@ -1,0 +1,61 @@
+"""Limits the memory of requests that have arrived in part: per connection, and for all connections of a member."""
+
+from typing import Callable, Final
+
+from raftkv.common.limits import KIB
+from raftkv.errors import Overloaded
+
+# A connection that has sent less is not refused for the sake of others: health checks must get through.
+SMALL_BYTES: Final = 16 * KIB
+
+
+class BufferingConnection:
+    """A connection whose requests a BufferBudget counts."""
+
+    __slots__ = ()
+
+    @property
+    def unfinished_bytes(self) -> int:
+        """Counted bytes that wait only for the client to send the rest."""
+        raise NotImplementedError
+
+    def end_unfinished(self, error: Overloaded) -> None:
+        """Refuse what is unfinished."""
+        raise NotImplementedError
+
+
+class BufferBudget:
+    """Counts the request bytes that wait for the rest of their message, for authentication or for their turn."""
+
+    __slots__ = ("_bytes_max", "_name", "_total", "bytes", "on_refused")
+
+    def __init__(
+        self, bytes_max: int, total: "BufferBudget | None" = None, *, name: str = "http2_partial_bytes_total_max"
+    ) -> None:
+        """`name`: of the limit."""
+        self.bytes = 0
+        self.on_refused: Callable[[], None] = lambda: None  # called each time a limit is exceeded
+        self._bytes_max = bytes_max
+        self._total = total
+        self._name = name
+
+    def add(self, size_bytes: int) -> bool:
+        """Count more bytes, or fewer when negative. Returns False when a limit is exceeded."""
+        self.bytes += size_bytes
+        assert self.bytes >= 0, "only counted bytes are released"
+        fits = self.bytes <= self._bytes_max or size_bytes <= 0
+        if not fits:
+            self.on_refused()
+        return (self._total is None or self._total.add(size_bytes)) and fits
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Whether `add` would accept so many bytes."""
+        return self.bytes + size_bytes <= self._bytes_max and (self._total is None or self._total.has_room(size_bytes))
+
+    def refusal(self) -> Overloaded:
+        """The error for a request that exceeds a limit."""
+        if self._total is not None and self.bytes <= self._bytes_max:
+            return self._total.refusal()
+        return Overloaded(
+            f"requests that have arrived in part take more than {self._bytes_max} bytes ({self._name}): try again later"
+        )

@@ -1,0 +1,117 @@
+"""A native request that has arrived in part.
+
+Its bytes are kept as they came until it is complete. Decoded, an item of one byte can take 64 bytes of memory, and the client may
+not even have logged in.
+"""
+
+from typing import Final
+
+from raftkv.common.limits import KIB, Limits
+from raftkv.errors import ProtocolError, RequestTooLarge
+
+OVERHEAD_BYTES: Final = 64 * KIB  # what surrounds the keys and values that request_bytes_max counts
+_ITEMS_MIN: Final = 8_192
+
+# msgpack's types from 0xc0 to 0xdf. The bytes that follow the first one, or the size of the length that follows it.
+_FIXED: Final = {
+    0xC0: 0,
+    0xC2: 0,
+    0xC3: 0,
+    0xCA: 4,
+    0xCB: 8,
+    0xCC: 1,
+    0xCD: 2,
+    0xCE: 4,
+    0xCF: 8,
+    0xD0: 1,
+    0xD1: 2,
+    0xD2: 4,
+    0xD3: 8,
+}
+_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+_ARRAYS: Final = {0xDC: 2, 0xDD: 4}
+_MAPS: Final = {0xDE: 2, 0xDF: 4}
+
+
+def request_items_max(limits: Limits) -> int:
+    """More items than any valid request has."""
+    return max(_ITEMS_MIN, 2 * limits.keep_alive_leases_max, 2 * limits.wait_keys_max, 64 * limits.txn_operations_max)
+
+
+class RequestPart:
+    """The bytes from the beginning of the request on. `add` finds its end without decoding it."""
+
+    __slots__ = ("_bytes_max", "_items_left", "_items_max", "_position", "_request_bytes_max", "data")
+
+    def __init__(self, limits: Limits) -> None:
+        self.data = bytearray()
+        self._request_bytes_max = limits.request_bytes_max
+        self._bytes_max = limits.request_bytes_max + OVERHEAD_BYTES
+        self._items_max = request_items_max(limits)
+        self._items_left = 1  # that are announced and not passed yet
+        self._position = 0  # of the next item, perhaps behind the received bytes
+
+    def add(self, data: bytes | bytearray) -> bool:
+        """Whether the request is complete now. More may follow it in `data`. Raises RequestTooLarge or ProtocolError."""
+        self.data += data
+        received, position, items_left = self.data, self._position, self._items_left
+        size = len(received)
+        while items_left and position < size:
+            first = received[position]
+            if first < 0x80 or first >= 0xE0:  # a small integer
+                position += 1
+                items_left -= 1
+                continue
+            if first < 0xC0:
+                count = first & 0x1F if first >= 0xA0 else first & 0x0F
+                position += 1
+                if first >= 0xA0:
+                    position += count
+                    count = 0
+                elif first < 0x90:
+                    count *= 2
+            elif first in _FIXED:
+                position, count = position + 1 + _FIXED[first], 0
+            else:
+                length_bytes = _BYTES.get(first) or _ARRAYS.get(first) or _MAPS.get(first)
+                if length_bytes is None:
+                    raise ProtocolError(f"not a frame of this protocol: it has the type 0x{first:02x}")
+                begins = position + 1 + length_bytes
+                if begins > size:
+                    break
+                count = int.from_bytes(received[position + 1 : begins], "big")
+                position = begins
+                if first in _BYTES:
+                    if count > self._request_bytes_max:
+                        raise self._too_large()
+                    position, count = position + count, 0
+                elif first in _MAPS:
+                    count *= 2
+            items_left += count - 1
+            self._items_max -= count
+            if self._items_max < 0:
+                raise RequestTooLarge("the request has more items than any valid one")
+        self._position, self._items_left = position, items_left
+        if max(position, size if items_left else 0) > self._bytes_max:
+            raise self._too_large()
+        return not items_left and position <= size
+
+    def _too_large(self) -> RequestTooLarge:
+        return RequestTooLarge(
+            f"the request has more than {self._request_bytes_max} bytes (request_bytes_max): split it"
+        )
+
+    @property
+    def end(self) -> int:
+        """Where the request ends, once `add` has returned True."""
+        return self._position
+
+
+def end_of_requests(data: bytes | bytearray, count: int, limits: Limits) -> int:
+    """Where the first `count` requests in `data` end. All of them are complete."""
+    position = 0
+    for _ in range(count):
+        part = RequestPart(limits)
+        part.add(data[position:])
+        position += part.end
+    return position

@@ -1,0 +1,345 @@
+"""The client port: detects the protocol of each connection by its first bytes, and hands it to that protocol's handler.
+
+    RKV1                  the native protocol (wire/protocol.py); the handler gets every byte, the preface too
+    GET, POST, ...        HTTP/1.1, once the head of the first request is complete
+    PRI * HTTP/2.0        HTTP/2 for gRPC, the API of etcd; refused with a GOAWAY if a package that it needs is not installed
+    anything else         closed
+
+With a certificate the port accepts only TLS, and the first decrypted bytes decide in the same way. ALPN offers the same three.
+The hand-over is transport.set_protocol in the same process: no pipe and no copy, and the handler sees the client's address.
+"""
+
+import asyncio
+import logging
+from dataclasses import replace
+from http import HTTPMethod
+from typing import TYPE_CHECKING, Any, Callable, Final, cast
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Milliseconds
+from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
+from raftkv.server.api.status import MemberStatusView
+from raftkv.server.protocols.budgets.buffers import SMALL_BYTES, BufferBudget, BufferingConnection
+from raftkv.server.protocols.http.server import HttpServer, build_health_server, refusal_bytes
+from raftkv.server.support.logs import LogLimiter
+from raftkv.server.transport.addresses import remote_host
+from raftkv.server.transport.listening import accept_all, inherited_socket, listen
+from raftkv.server.transport.tls import TlsContexts, TlsHandshakes
+from raftkv.wire.commands import failure
+from raftkv.wire.http2 import frames
+from raftkv.wire.protocol import PREFACE, new_packer
+
+if TYPE_CHECKING:
+    from raftkv.server.protocols.etcd.grpc.server import GrpcServer
+
+
+logger = logging.getLogger("raftkv.daemon.client_port")
+
+HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"
+TLS_HANDSHAKE: Final = b"\x16\x03"
+HTTP_HEAD_BYTES_MAX: Final = 64 * 1024  # a longer head is handed over incomplete, and the HTTP handler refuses it
+BACKLOG: Final = 1024
+HANDSHAKES_MAX: Final = 512  # concurrent TLS handshakes
+FIRST_BYTES_DEADLINE_MS: Final = 5_000
+CLOSE_DEADLINE_S: Final = 0.5
+FINAL_WRITE_TURNS: Final = 5  # turns of the event loop
+# Above client_connections_max: for health checks, and to tell clients why they are refused.
+SURPLUS_CONNECTIONS_MAX: Final = 64
+HEALTH_PATHS: Final = (b"/livez", b"/readyz", b"/health", b"/metrics")
+HEALTH_CONNECTIONS_MAX: Final = 64  # on the port for health checks alone
+STALL_S: Final = 1.0  # a client that sends nothing for so long in the middle of a request must make room for others
+_SWEEP_MIN: Final = 64
+_NO_HTTP2: Final = frames.settings({}) + frames.goaway(
+    0, frames.HTTP_1_1_REQUIRED, b"HTTP/2 (gRPC, the etcd v3 API) is not served by this member"
+)
+
+NATIVE, HTTP1, HTTP2 = "native", "http/1.1", "http/2"
+_TOKENS: Final = ((PREFACE, NATIVE), (HTTP2_PREFACE, HTTP2), *((f"{method} ".encode(), HTTP1) for method in HTTPMethod))
+
+
+def detect_protocol(first_bytes: bytes) -> str | None:
+    """The protocol that these bytes start; "" if more bytes are needed, None if it is unknown."""
+    for token, protocol in _TOKENS:
+        if first_bytes.startswith(token):
+            return protocol
+    return "" if any(token.startswith(first_bytes) for token, _ in _TOKENS) else None
+
+
+class ClientPort:
+    """The listening socket for clients, and all connections accepted on it."""
+
+    def __init__(
+        self,
+        native_factory: Callable[[], asyncio.Protocol],
+        http_server: HttpServer,
+        limits: Limits,
+        *,
+        http2_server: "GrpcServer | None" = None,
+        first_bytes_deadline_ms: Milliseconds = FIRST_BYTES_DEADLINE_MS,
+        tls: TlsContexts | None = None,
+        budget: BufferBudget | None = None,
+    ) -> None:
+        """`budget`: of request bytes that wait for the rest of their request, on all connections of the member."""
+        self.connections_accepted = 0
+        self.connections_refused = 0  # over the limit client_connections_max
+        self.connections_unrecognized = 0  # unknown protocol, or no complete first bytes within the deadline
+        self.first_bytes_deadline_ms = first_bytes_deadline_ms
+        self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
+        self.budget.on_refused = self._make_room
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self.factories: Final[dict[str, Callable[[], asyncio.Protocol]]] = {
+            NATIVE: native_factory,
+            HTTP1: http_server,
+            HTTP2: (lambda: Refusal(_NO_HTTP2)) if http2_server is None else http2_server,
+        }
+        self._http_server = http_server
+        self._http2_server = http2_server
+        self._limits = limits
+        self.shortage: Callable[[], Overloaded | None] = lambda: None  # of memory: no new connections meanwhile
+        self.tls = tls
+        self._limiter = LogLimiter()
+        self._server: asyncio.Server | None = None
+        self._factory: Callable[[], asyncio.Protocol] = lambda: ProtocolDetector(self)
+        if tls is not None:
+            self._factory = TlsHandshakes(
+                tls,
+                self._factory,
+                handshakes_max=lambda: min(HANDSHAKES_MAX, limits.client_connections_max - len(self._transports)),
+                on_refused=self.note_unrecognized,
+            )
+        self._transports: set[asyncio.Transport] = set()
+        self._surplus: set[asyncio.Transport] = set()  # connections above the limit
+        self._accepting: set[asyncio.Task[Any]] = set()
+        self._sweep_at = _SWEEP_MIN
+
+    async def start(self, address: str) -> str:
+        """Listen on HOST:PORT; port 0 takes a free one. Returns the bound address. Raises OSError or ConfigError."""
+        assert self._server is None, "started once"
+        self._server, bound = await listen(self._factory, address, BACKLOG, inherited_socket())
+        return bound
+
+    async def begin_shutdown(self) -> None:
+        """Accept no new connections, so that clients go to other members, and ask gRPC clients to open new calls there.
+
+        Requests on open connections are served. HTTP responses end their connection (server/protocols/http/server.py).
+        """
+        self._stop_accepting()
+        if self._http2_server is not None:
+            await self._http2_server.begin_shutdown()
+
+    async def finish_calls(self) -> None:
+        """Answer the calls in progress. Then end HTTP connections."""
+        if self._http2_server is not None:
+            await self._http2_server.finish_calls()
+        await self._http_server.finish_requests()
+
+    def _stop_accepting(self) -> None:
+        """Close the listening sockets. Connections that wait to be accepted are served, or the kernel would reset them."""
+        if self._server is not None:
+            loop = asyncio.get_running_loop()
+            waiting = [sock for listening in self._server.sockets for sock in accept_all(listening.fileno())]
+            self._server.close()
+            for sock in waiting:
+                accepting = loop.create_task(loop.connect_accepted_socket(self._factory, sock))
+                self._accepting.add(accepting)
+                accepting.add_done_callback(self._accepting.discard)
+
+    async def close(self) -> None:
+        """Stop accepting, let HTTP requests finish, then close all connections. Output that clients do not read in time is lost."""
+        if self._server is not None:
+            self._server.close()
+        if isinstance(self._factory, TlsHandshakes):
+            await self._factory.close()
+        for _ in range(FINAL_WRITE_TURNS):
+            await asyncio.sleep(0)  # tasks that see the shutdown still write their last responses
+        self._http_server.pre_shutdown()
+        await self._http_server.shutdown(CLOSE_DEADLINE_S)
+        self._transports |= self._surplus
+        for transport in self._transports:
+            transport.close()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + CLOSE_DEADLINE_S
+        while loop.time() < deadline and any(transport.get_write_buffer_size() for transport in self._transports):
+            await asyncio.sleep(0.005)
+        for transport in self._transports:
+            transport.abort()
+        self._transports.clear()
+        await asyncio.sleep(0)  # asyncio calls connection_lost of each
+
+    @property
+    def connections_open(self) -> int:
+        """Connections of all protocols."""
+        self._sweep()
+        return len(self._transports)
+
+    def admit(self, transport: asyncio.Transport) -> bool:
+        """Register a new connection. Returns False when the limit is reached, or memory is short."""
+        self.connections_accepted += 1
+        # The port is not told when a connection that it handed over closes, so it removes closed ones from time to time.
+        if len(self._transports) >= min(self._sweep_at, self._limits.client_connections_max):
+            self._sweep()
+        if len(self._transports) >= self._limits.client_connections_max or self.shortage() is not None:
+            self.connections_refused += 1
+            if self._limiter.log_once_per(10, "connections"):
+                logger.warning("refused a client connection: %s", self.refusal().message)
+            return False
+        self._transports.add(transport)
+        return True
+
+    def admit_surplus(self, transport: asyncio.Transport) -> bool:
+        """Keep a connection above the limit until it has said what it wants. Returns False if there are too many."""
+        if len(self._surplus) >= SURPLUS_CONNECTIONS_MAX:
+            self._surplus = {one for one in self._surplus if not one.is_closing()}
+        if len(self._surplus) >= SURPLUS_CONNECTIONS_MAX:
+            return False
+        self._surplus.add(transport)
+        return True
+
+    def refusal(self) -> Overloaded:
+        """The error for clients that are refused."""
+        return self.shortage() or Overloaded(
+            f"this member has {len(self._transports)} client connections, as many as client_connections_max and its open"
+            " files allow: use another member"
+        )
+
+    def note_unrecognized(self, why: str, remote: str) -> None:
+        """Count and log a connection that is closed because of its first bytes."""
+        self.connections_unrecognized += 1
+        if self._limiter.log_once_per(60, ("unrecognized", why)):
+            logger.info("closed a client connection from %s: %s", remote, why)
+
+    def _make_room(self) -> None:
+        """A request was refused because of others that have arrived in part: end those that make no progress."""
+        if self._stall_timer is None:
+            self._sweep()
+            connections = [transport.get_protocol() for transport in self._transports]
+            unfinished: dict[BufferingConnection, int] = {
+                one: one.unfinished_bytes for one in connections if isinstance(one, BufferingConnection)
+            }
+            self._stall_timer = asyncio.get_running_loop().call_later(STALL_S, self._end_stalled, unfinished)
+
+    def _end_stalled(self, unfinished: dict[BufferingConnection, int]) -> None:
+        self._stall_timer = None
+        for connection, size_bytes in unfinished.items():
+            if size_bytes >= SMALL_BYTES and connection.unfinished_bytes == size_bytes:
+                connection.end_unfinished(self.budget.refusal())
+
+    def _sweep(self) -> None:
+        self._transports = {transport for transport in self._transports if not transport.is_closing()}
+        self._sweep_at = max(_SWEEP_MIN, 2 * len(self._transports))
+
+
+class ProtocolDetector(asyncio.Protocol):
+    """A new connection, until its first bytes tell the protocol."""
+
+    def __init__(self, port: ClientPort) -> None:
+        self._port = port
+        self._transport: asyncio.Transport | None = None
+        self._deadline: asyncio.TimerHandle | None = None
+        self._seen = b""
+        self._is_surplus = False  # above the limit of connections
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # Not checked by type: the transports of uvloop do not derive from asyncio.Transport. Both loops set TCP_NODELAY.
+        stream = cast(asyncio.Transport, transport)
+        self._is_surplus = not self._port.admit(stream)
+        if self._is_surplus and not self._port.admit_surplus(stream):
+            stream.abort()
+            return
+        self._transport = stream
+        seconds = self._port.first_bytes_deadline_ms / 1000
+        self._deadline = asyncio.get_running_loop().call_later(seconds, self._on_deadline)
+
+    def data_received(self, data: bytes) -> None:
+        if self._transport is None:
+            return
+        self._seen += data
+        protocol = detect_protocol(self._seen)
+        if not self._port.budget.add(len(data)) and protocol and len(self._seen) >= SMALL_BYTES:
+            self._hand_over(refuse(protocol, self._port.budget.refusal()))
+            return
+        if protocol is None:
+            is_tls = self._seen.startswith(TLS_HANDSHAKE)
+            self._refuse("it starts TLS, but this port has no certificate" if is_tls else "unknown protocol")
+        elif protocol and not (protocol == HTTP1 and self._head_is_incomplete()):
+            # A health check that is refused would have this member restarted because of its clients.
+            is_served = not self._is_surplus or (protocol == HTTP1 and _is_health_check(self._seen))
+            self._hand_over(self._port.factories[protocol]() if is_served else refuse(protocol, self._port.refusal()))
+
+    def _head_is_incomplete(self) -> bool:
+        # The head is handed over whole, so that the deadline of this port limits a slow first request, too.
+        seen = self._seen
+        return b"\r\n\r\n" not in seen and b"\n\n" not in seen and len(seen) < HTTP_HEAD_BYTES_MAX
+
+    def _hand_over(self, handler: asyncio.Protocol) -> None:
+        transport, seen = self._transport, self._seen
+        assert transport is not None, "only an open connection is handed over"
+        self._detach()
+        transport.set_protocol(handler)
+        handler.connection_made(transport)
+        handler.data_received(seen)
+
+    def _on_deadline(self) -> None:
+        self._deadline = None
+        self._refuse("no recognizable protocol within the time limit")
+
+    def _refuse(self, why: str) -> None:
+        transport = self._transport
+        assert transport is not None, "only an open connection is refused"
+        self._port.note_unrecognized(why, remote_host(transport.get_extra_info("peername")))
+        self._detach()
+        transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._detach()
+
+    def _detach(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+        self._transport = None
+        self._port.budget.add(-len(self._seen))
+        self._seen = b""
+
+
+def _is_health_check(first_bytes: bytes) -> bool:
+    path = first_bytes.split(b" ", 2)[1]
+    return path.startswith(HEALTH_PATHS)
+
+
+class Refusal(asyncio.Protocol):
+    """Sends the reason why a connection is refused, and closes it."""
+
+    LINGER_S: Final = 1.0
+
+    def __init__(self, reason: bytes) -> None:
+        self._reason = reason
+        self._deadline: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        stream = cast(asyncio.Transport, transport)
+        stream.write(self._reason)
+        # Closing a socket with unread input sends a reset, which can overtake the refusal. So the client closes first.
+        if stream.can_write_eof():
+            stream.write_eof()
+        self._deadline = asyncio.get_running_loop().call_later(self.LINGER_S, stream.abort)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+
+
+def refuse(protocol: str, error: RaftKVError) -> Refusal:
+    """Refuses a connection of this protocol with an error."""
+    if protocol == NATIVE:
+        return Refusal(new_packer().pack((0, failure(error))))  # id 0: about the connection
+    if protocol == HTTP2:
+        return Refusal(frames.settings({}) + frames.goaway(0, frames.ENHANCE_YOUR_CALM, error.message.encode()))
+    return Refusal(refusal_bytes(error))
+
+
+def build_health_port(view: MemberStatusView, metrics_text: Callable[[], bytes], limits: Limits) -> ClientPort:
+    """The port for health checks and metrics alone: plain HTTP without a login."""
+    refusal = InvalidRequest("this port serves only health checks and metrics over HTTP")
+    few = replace(limits, client_connections_max=HEALTH_CONNECTIONS_MAX)
+    return ClientPort(lambda: refuse(NATIVE, refusal), build_health_server(view, metrics_text), few)

@@ -1,0 +1,128 @@
+"""etcd's Cluster service. The leader carries out changes, whichever member receives the request.
+
+raftkv has one peer address per member and adds members by name. etcd adds a member by its peer URL and learns the name when it starts.
+So a member that was added through this service has no name until then. As in etcd, headers have no revision.
+"""
+
+from typing import Any, Final, Iterable, Mapping, Sequence
+from urllib.parse import urlsplit
+
+from raftkv.errors import Internal, MemberNotFound, NotALearner, PeerAddressTaken, RaftKVError
+from raftkv.server.api.status import MemberStatusView
+from raftkv.server.protocols.etcd.admin_requests import authorize, barrier, change_members
+from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.wire import builders
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import FAILED_PRECONDITION, INVALID_ARGUMENT, Status
+from raftkv.wire.protocol import MEMBERS
+
+INVALID_URLS: Final = Status(INVALID_ARGUMENT, "etcdserver: given member URLs are invalid")
+TOO_MANY_LEARNERS: Final = Status(FAILED_PRECONDITION, "etcdserver: too many learner members in cluster")
+LEARNERS_MAX: Final = 1  # etcd's default
+_SCHEMES: Final = ("http", "https")
+_PORT_MAX: Final = 65_535
+
+
+def peer_address(peer_urls: Sequence[str]) -> str | None:
+    """HOST:PORT from the peer URL of a member; None if it is invalid, or not exactly one. etcd accepts several, raftkv does not."""
+    if len(peer_urls) != 1:
+        return None
+    try:
+        parts = urlsplit(peer_urls[0].strip())
+        port = parts.port
+    except ValueError:
+        return None
+    host = parts.hostname
+    if parts.scheme not in _SCHEMES or not host or port is None or not 0 < port <= _PORT_MAX:
+        return None
+    if parts.path or parts.query or parts.fragment or "@" in parts.netloc or not host.isprintable() or " " in host:
+        return None
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def urls(scheme: str, address: str) -> list[str]:
+    """The URLs of one address; none if the address is not known."""
+    return [f"{scheme}://{address}"] if address else []
+
+
+def is_learner(row: Mapping[str, Any]) -> bool:
+    """A member that is being promoted automatically is none: in etcd, a learner stays one until it is promoted."""
+    return not row["voter"] and not row["wants_vote"]
+
+
+def member_messages(rows: Iterable[Mapping[str, Any]], view: MemberStatusView) -> list[rpc.Member]:
+    """The members, sorted by id. One that has not started yet has no version, and is shown without a name."""
+    return [
+        rpc.Member(
+            ID=row["id"],
+            name=row["name"] if row["version"] else "",
+            peerURLs=urls(view.peer_scheme, row["peer_address"]),
+            clientURLs=urls(view.client_scheme, row["address"]) if row["version"] else [],
+            isLearner=is_learner(row),
+        )
+        for row in sorted(rows, key=lambda row: row["id"])
+    ]
+
+
+async def member_add(server: EtcdServer, call: RpcCall, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
+    """Add a member by its peer URL. It gets its name when it starts there."""
+    address = _address(request.peerURLs)
+    authorize(server, builders.change_members({}), call.caller)
+    if request.isLearner:
+        await barrier(server)
+        members = server.api.view.member_records()
+        if any(member["peer_address"] == address for member in members):
+            raise PeerAddressTaken()
+        if sum(map(is_learner, members)) >= LEARNERS_MAX:
+            raise RpcError(*TOO_MANY_LEARNERS)
+    new_member = builders.new_member("", address, learner=request.isLearner)
+    changed = await _change(server, call, {"add": [new_member]}, PeerAddressTaken)
+    added = next(member for member in changed if peer_address(member.peerURLs) == address)
+    return rpc.MemberAddResponse(header=server.header(0), member=added, members=changed)
+
+
+async def member_remove(
+    server: EtcdServer, call: RpcCall, request: rpc.MemberRemoveRequest
+) -> rpc.MemberRemoveResponse:
+    members = await _change(server, call, {"remove": [str(request.ID)]}, MemberNotFound)
+    return rpc.MemberRemoveResponse(header=server.header(0), members=members)
+
+
+async def member_update(
+    server: EtcdServer, call: RpcCall, request: rpc.MemberUpdateRequest
+) -> rpc.MemberUpdateResponse:
+    """Change the peer address of a member. A running member announces its own address, which then counts."""
+    mapping = {"move": [[str(request.ID), _address(request.peerURLs)]]}
+    # Repeating the request succeeds as well, so no error can mean that an earlier attempt succeeded.
+    members = await _change(server, call, mapping, Internal)
+    return rpc.MemberUpdateResponse(header=server.header(0), members=members)
+
+
+async def member_promote(
+    server: EtcdServer, call: RpcCall, request: rpc.MemberPromoteRequest
+) -> rpc.MemberPromoteResponse:
+    members = await _change(server, call, {"promote": [str(request.ID)]}, NotALearner)
+    return rpc.MemberPromoteResponse(header=server.header(0), members=members)
+
+
+async def _change(server: EtcdServer, call: RpcCall, mapping: Any, done_if: type[RaftKVError]) -> list[rpc.Member]:
+    """Change the membership; returns the members after the change."""
+    answer = await change_members(server, call, mapping, done_if)
+    return member_messages(server.api.view.member_records() if answer is None else answer["members"], server.api.view)
+
+
+async def member_list(server: EtcdServer, call: RpcCall, request: rpc.MemberListRequest) -> rpc.MemberListResponse:
+    authorize(server, [MEMBERS], call.caller)
+    if request.linearizable:
+        await barrier(server, call.timeout_ms)
+    listed = member_messages(server.api.view.member_records(), server.api.view)
+    return rpc.MemberListResponse(header=server.header(0), members=listed)
+
+
+def _address(peer_urls: Any) -> str:
+    """The address in a request. Raises RpcError if it is not one valid peer URL."""
+    address = peer_address(peer_urls)
+    if address is None:
+        raise RpcError(*INVALID_URLS)
+    return address

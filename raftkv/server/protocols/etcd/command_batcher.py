@@ -1,0 +1,290 @@
+"""Batches the calls of the etcd API that are one command (raftkv/server/protocols/etcd/translate/methods.py): each `flush` submits one group per kind.
+
+Every gRPC connection has a CommandBatcher; the JSON gateway has one for all connections. Reads are answered by this member. Writes and
+leader-only lease requests are forwarded to the leader, because clients of etcd do not follow redirects. A long range is read in pages
+and encoded in several turns of the event loop.
+"""
+
+import asyncio
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol, Sequence
+
+from raftkv.common.units import Milliseconds
+from raftkv.errors import RaftKVError
+from raftkv.server.api.local import check_command
+from raftkv.server.protocols.budgets.answers import POLL_S, ListTurn
+from raftkv.server.protocols.etcd.handlers import Reply
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.server.protocols.etcd.translate.encoding import Headers
+from raftkv.server.protocols.etcd.translate.long_ranges import (
+    KEYS_PER_TURN,
+    EncodePart,
+    LongRange,
+    next_page,
+    protobuf_part,
+)
+from raftkv.server.protocols.etcd.translate.methods import Method
+from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
+from raftkv.wire.commands import FAILED, GET, RANGE, READS, SERIALIZABLE, Answer, Command, command_bytes, error_of
+from raftkv.wire.etcd.statuses import Status, status_of
+from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.validate import is_plain_put, plain_value_bytes_max
+
+
+class ResponseWriter(Protocol):
+    """Receives the responses of a batcher. `tag` is the writer's own id of a call."""
+
+    @property
+    def takes_answers(self) -> bool:
+        """False while responses would only queue up."""
+        ...
+
+    def on_response(self, tag: int, response: Reply) -> None:
+        """A message, or its bytes if the batcher was made with `in_bytes`."""
+        ...
+
+    def on_long_range(self, tag: int, long_range: LongRange) -> None:
+        """The response to a long range; `encode_part` of the batcher has encoded its key-values."""
+        ...
+
+    def on_failure(self, tag: int, status: Status) -> None: ...
+
+    def on_batch_end(self) -> None:
+        """All responses that were available together have been handed over: send them in one write."""
+        ...
+
+
+@dataclass(slots=True, eq=False)
+class _Pending:
+    """A submitted call."""
+
+    method: Method
+    request: Any
+    deadline_ms: Milliseconds
+    caller: Caller
+    long_range: LongRange | None = None  # the pages received so far
+    turn: ListTurn | None = None  # to build an answer of several pages
+
+
+class CommandBatcher:
+    """Submits commands in groups and hands their responses to a ResponseWriter. The ResponseSink of its groups."""
+
+    def __init__(
+        self,
+        server: EtcdServer,
+        responses: ResponseWriter,
+        *,
+        in_bytes: bool = False,
+        encode_part: EncodePart = protobuf_part,
+    ) -> None:
+        """`in_bytes`: the writer accepts encoded responses, which are faster for the most frequent methods."""
+        self._server = server
+        self._in_bytes = in_bytes
+        self._encode_part = encode_part
+        self._headers: Headers | None = None
+        self._key_bytes_max = server.api.limits.key_bytes_max
+        self._plain_value_bytes_max = plain_value_bytes_max(server.api.limits)
+        self._service = server.api.service
+        self._limits = server.api.limits
+        self._responses: ResponseWriter | None = responses
+        self._pending: dict[int, _Pending] = {}
+        self._caller = ANONYMOUS
+        self._writes = Group()
+        self._lease_requests = Group()
+        self._reads = Group()
+        self._serializable_reads = Group()
+        self.in_flight_bytes = 0  # of writes
+
+    @property
+    def in_flight(self) -> int:
+        """Submitted calls without a response."""
+        return len(self._pending)
+
+    @property
+    def takes_answers(self) -> bool | None:
+        return None if self._responses is None else self._responses.takes_answers
+
+    def submit(
+        self, tag: int, method: Method, request: Any, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0
+    ) -> None:
+        """Add one call to the next `flush`; an invalid one fails at once. `timeout_ms`: the client's own timeout, 0 if it has none."""
+        command = method.command(request)
+        operation = command[0]
+        if not (operation == GET and 0 < len(command[2]) <= self._key_bytes_max) and not is_plain_put(
+            command, self._key_bytes_max, self._plain_value_bytes_max
+        ):
+            try:
+                check_command(command, self._limits)
+            except RaftKVError as error:
+                self._fail(tag, status_of(error))
+                return
+        if caller != self._caller:
+            self.flush()
+            self._caller = caller
+        timeout_ms = self._server.api.timeout_ms(timeout_ms)
+        self._pending[tag] = _Pending(method, request, self._service.deadline(timeout_ms), caller)
+        if operation in READS:
+            (self._serializable_reads if command[1] & SERIALIZABLE else self._reads).add(tag, command, timeout_ms)
+        elif operation in LEADER_ONLY:
+            self._lease_requests.add(tag, command, timeout_ms)
+        else:
+            self._add_write(tag, command, timeout_ms)
+
+    def _add_write(self, tag: int, command: Command, timeout_ms: Milliseconds) -> None:
+        size_bytes = command_bytes(command)
+        writes = self._writes
+        if writes.request_ids and (
+            writes.size_bytes + size_bytes > self._limits.entry_bytes_max
+            or len(writes.request_ids) >= BATCH_COMMANDS_MAX
+        ):
+            self._writes = Group()
+            self._submit_group(writes)
+            writes = self._writes
+        writes.add(tag, command, timeout_ms)
+        writes.size_bytes += size_bytes
+
+    def flush(self) -> None:
+        """Submit the collected commands."""
+        if self._writes.commands:
+            writes, self._writes = self._writes, Group()
+            self._submit_group(writes)
+        if self._lease_requests.commands:
+            lease_requests, self._lease_requests = self._lease_requests, Group()
+            self._submit_group(lease_requests)
+        if self._reads.commands:
+            reads, self._reads = self._reads, Group()
+            self._submit_group(reads)
+        if self._serializable_reads.commands:
+            reads, self._serializable_reads = self._serializable_reads, Group()
+            self._submit_group(reads)
+
+    def close(self) -> None:
+        """The connection is closed. Submitted writes are still carried out, and their responses dropped."""
+        self._responses = None
+        self._pending.clear()
+
+    def forget(self, tag: int) -> None:
+        """The client cancelled the call. Its command may still be carried out."""
+        self._pending.pop(tag, None)
+
+    def _submit_group(self, group: Group) -> None:
+        self.in_flight_bytes += group.size_bytes
+        group.deadline_ms = self._service.deadline(group.timeout_ms)
+        group.caller = self._caller
+        group.sink = self
+        self._service.submit(group)
+
+    # ResponseSink of replica/groups.py.
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        """Write the responses of the whole group, then end the batch. A group without a leader waits for one."""
+        responses, pending = self._responses, self._pending
+        if (
+            answers[0][0] == FAILED
+            and responses is not None
+            and self._service.leader_wait.keeps(group, answers[0], self._without_cancelled)
+        ):
+            return
+        self._finish_group(group)
+        if responses is None:
+            return
+        ids = self._server.header_ids()
+        headers = self._headers
+        if headers is None or headers.ids != ids:
+            headers = self._headers = Headers(ids)
+        for tag, command, answer in zip(group.request_ids, group.commands, answers, strict=True):
+            call = pending.get(tag)
+            if call is None:
+                continue
+            if answer[0] == FAILED:
+                del pending[tag]
+                responses.on_failure(tag, self._server.status_of_refusal(error_of(answer)))
+                continue
+            if (
+                command[0] == RANGE
+                and (answer[3] or call.long_range is not None or len(answer[2]) > KEYS_PER_TURN)
+                and self._start_page(tag, call, command, answer)
+            ):
+                continue
+            del pending[tag]
+            method = call.method
+            encoded = method.encoded(answer, headers) if self._in_bytes and method.encoded is not None else None
+            responses.on_response(tag, encoded or method.response(call.request, answer, ids))
+        responses.on_batch_end()
+
+    def _without_cancelled(self, group: Group) -> Group | None:
+        """What the client still wants of a group that is submitted again."""
+        wanted = [pair for pair in zip(group.request_ids, group.commands, strict=True) if pair[0] in self._pending]
+        if len(wanted) < len(group.commands):
+            self._finish_group(group)
+            if not wanted:
+                return None
+            group.request_ids, group.commands = [tag for tag, _ in wanted], [command for _, command in wanted]
+            group.size_bytes = sum(map(command_bytes, group.commands)) if group.size_bytes else 0
+            self.in_flight_bytes += group.size_bytes
+        return group
+
+    def _finish_group(self, group: Group) -> None:
+        self.in_flight_bytes -= group.size_bytes
+        assert self.in_flight_bytes >= 0, "every group is answered once"
+
+    def _fail(self, tag: int, status: Status) -> None:
+        if self._responses is not None:
+            self._responses.on_failure(tag, status)
+
+    # Long ranges.
+
+    def _start_page(self, tag: int, call: _Pending, command: Command, answer: Answer) -> bool:
+        """Encode the page in later turns of the event loop, then read the next. Returns False if this short page is the whole range."""
+        try:
+            following = next_page(command, answer)
+        except RaftKVError as error:
+            del self._pending[tag]
+            self._fail(tag, status_of(error))
+            return True
+        if call.long_range is None:
+            if following is None and len(answer[2]) <= KEYS_PER_TURN:
+                return False
+            if following is not None and call.turn is None:
+                call.turn = self._server.answer_budget.take_turn()
+                if call.turn is None:  # this page would take memory until then, so it is read again
+                    self._server.answer_budget.wait_for_turn(partial(self._start_list, tag, call, command))
+                    return True
+            call.long_range = LongRange(answer, self._server.header_ids(), self._encode_part)
+        call.long_range.add_page(answer)
+        asyncio.get_running_loop().call_soon(self._encode_page, tag, call, call.long_range, following)
+        return True
+
+    def _start_list(self, tag: int, call: _Pending, command: Command, turn: ListTurn) -> None:
+        """It is the turn of this call, unless it was cancelled."""
+        if self._pending.get(tag) is call:
+            call.turn = turn
+            self._read_page(tag, call, command)
+
+    def _read_page(self, tag: int, call: _Pending, command: Command) -> None:
+        """The leader has confirmed the first read of the call, so this one needs no confirmation."""
+        self._service.read_now(Group(self, [tag], [command], deadline_ms=call.deadline_ms, caller=call.caller))
+
+    def _encode_page(self, tag: int, call: _Pending, long_range: LongRange, following: Command | None) -> None:
+        if self._pending.get(tag) is not call or self._responses is None:
+            return
+        loop, budget = asyncio.get_running_loop(), self._server.answer_budget
+        is_encoded = not long_range.encode_some()
+        if call.turn is not None:
+            call.turn.built_bytes = long_range.size_bytes
+        if not is_encoded:
+            loop.call_soon(self._encode_page, tag, call, long_range, following)
+        elif following is not None:
+            if (refusal := budget.refusal_of_list(long_range.size_bytes)) is not None:
+                del self._pending[tag]
+                self._fail(tag, refusal)
+                self._responses.on_batch_end()
+            elif budget.has_room_for_list():
+                self._read_page(tag, call, following)
+            else:
+                loop.call_later(POLL_S, self._encode_page, tag, call, long_range, following)
+        else:
+            del self._pending[tag]
+            self._responses.on_long_range(tag, long_range)
+            self._responses.on_batch_end()

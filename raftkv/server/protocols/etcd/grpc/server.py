@@ -1,0 +1,116 @@
+"""All gRPC connections of a member: the factory for the client port, the shutdown, and the checks that concern them all."""
+
+import asyncio
+from typing import Final
+
+from raftkv.common.units import Milliseconds
+from raftkv.server.protocols.budgets.buffers import BufferBudget
+from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.etcd.grpc.connection import GrpcConnection
+from raftkv.server.protocols.etcd.grpc.keepalive import KeepaliveParams
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.wire.http2.flood_guard import TokenBucket
+
+CHECK_INTERVAL_S: Final = 0.5
+GOAWAY_GRACE_S: Final = 0.1  # one round trip, so that clients read the announcement before new calls are refused
+
+FINISH_S_MAX: Final = 1.0  # a call that takes longer gets the error that this member has stopped
+FINISH_POLL_S: Final = 0.005
+
+
+class GrpcServer:
+    """Called by the client port (server/protocols/client_port.py) for each new connection."""
+
+    def __init__(
+        self,
+        server: EtcdServer,
+        leader_wait_ms: Milliseconds,
+        keepalive: KeepaliveParams = KeepaliveParams(),  # noqa: B008 (a tuple)
+        buffer_budget: BufferBudget | None = None,
+        turns: RequestTurns | None = None,
+    ) -> None:
+        """`leader_wait_ms`: after so long without a leader, calls that require one end. etcd waits three election timeouts.
+
+        `buffer_budget` and `turns`: of all connections of the member, if other protocols share them.
+        """
+        self.server = server
+        self.keepalive = keepalive
+        per_second = server.api.limits.gzip_bytes_per_second_max
+        self.buffer_budget = buffer_budget or BufferBudget(server.api.limits.http2_partial_bytes_total_max)
+        # Of decompressed bytes. The burst is small: a compressed message of 2 KB can block the event loop for 5 ms.
+        self.inflate_budget = TokenBucket(per_second // 4, per_second)
+        self.turns = turns or RequestTurns()
+        self._leader_wait_s = leader_wait_ms / 1000
+        self._connections: set[GrpcConnection] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._leaderless_since: float | None = None
+        self._is_over = False  # the limit of streams on all connections
+        self._is_closing = False
+
+    def __call__(self) -> GrpcConnection:
+        return GrpcConnection(self)
+
+    def __len__(self) -> int:
+        return len(self._connections)
+
+    def add(self, connection: GrpcConnection) -> None:
+        """The connection is open."""
+        self._connections.add(connection)
+        if self._is_closing:
+            connection.announce_shutdown()
+            connection.refuse_new()
+        elif self._timer is None:
+            self._timer = connection.loop.call_later(CHECK_INTERVAL_S, self._check)
+
+    def remove(self, connection: GrpcConnection) -> None:
+        """The connection is closed."""
+        self._connections.discard(connection)
+        if not self._connections and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    async def begin_shutdown(self) -> None:
+        """Send GOAWAY in two steps (RFC 9113, 6.8), so that clients open new connections to other members and lose no request.
+
+        Returns when no new calls can arrive; those that are open can then be drained.
+        """
+        self._is_closing = True
+        if not self._connections:
+            return
+        for connection in self._connections:
+            connection.announce_shutdown()
+        await asyncio.sleep(GOAWAY_GRACE_S)
+        for connection in self._connections:
+            connection.refuse_new()
+
+    async def finish_calls(self) -> None:
+        """After `begin_shutdown`: wait until the calls with one response have it."""
+        loop = asyncio.get_running_loop()
+        ends = loop.time() + FINISH_S_MAX
+        while self.server.has_calls and loop.time() < ends:
+            await asyncio.sleep(FINISH_POLL_S)
+
+    def _check(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(CHECK_INTERVAL_S, self._check)
+        self._limit_streams()
+        if self.server.api.view.knows_leader:
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = loop.time()
+        elif loop.time() - self._leaderless_since >= self._leader_wait_s:
+            for connection in list(self._connections):
+                connection.end_streams_without_leader()
+
+    def _limit_streams(self) -> None:
+        """While the connections together have more calls open than allowed, limit each of them to an equal share."""
+        limits = self.server.api.limits
+        open_streams = sum(len(connection.http2.streams) for connection in self._connections)
+        was_over, self._is_over = self._is_over, open_streams > limits.http2_streams_total_max
+        if not was_over and not self._is_over:
+            return
+        streams_max = limits.http2_streams_max
+        if self._is_over:
+            streams_max = min(streams_max, max(1, limits.http2_streams_total_max // len(self._connections)))
+        for connection in self._connections:
+            connection.http2.streams_max = streams_max

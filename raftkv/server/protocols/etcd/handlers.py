@@ -1,0 +1,90 @@
+"""The interface between the protocols of the etcd API (gRPC, JSON gateway) and its procedures.
+
+The protocol handler makes an RpcCall and opens the procedure with it. It passes the client's messages to the RpcHandler
+that it gets, and the RpcHandler responds through the RpcCall. Everything runs in the thread of the event loop, and
+nothing here blocks.
+"""
+
+import logging
+from typing import Any, Final, Mapping, Protocol, TypeAlias
+
+from google.protobuf.message import Message
+
+from raftkv.common.units import Milliseconds
+from raftkv.errors import RaftKVError
+from raftkv.wire.etcd.statuses import INTERNAL, Status, status_of
+from raftkv.wire.identity import Caller
+
+logger = logging.getLogger("raftkv.daemon.etcd.handlers")
+
+Reply: TypeAlias = Message | bytes  # a response message, or its protobuf encoding, which many calls can share
+
+
+class RpcCall(Protocol):
+    """One call of a client, for its RpcHandler."""
+
+    @property
+    def metadata(self) -> Mapping[str, str]:
+        """The call's metadata, with names in lower case."""
+        ...
+
+    @property
+    def caller(self) -> Caller:
+        """The authenticated user."""
+        ...
+
+    @property
+    def timeout_ms(self) -> Milliseconds:
+        """The client's own timeout, from the start of the call; 0 if it has none. The protocol handler enforces it."""
+        ...
+
+    @property
+    def takes_messages(self) -> bool:
+        """False while the client does not read its responses: send no more until `on_writable`."""
+        ...
+
+    def reply(self, message: Reply) -> None:
+        """Send one response. Ignored after the end of the call."""
+        ...
+
+    def end(self, status: Status | None = None) -> None:
+        """End the call, with an error if `status` is given. Ignored after the end of the call."""
+        ...
+
+
+class RpcHandler(Protocol):
+    """The server side of one call. If a method raises RaftKVError or RpcError, the call ends with its status."""
+
+    def on_message(self, message: Any) -> None:
+        """The client sent one request message."""
+        ...
+
+    def on_half_close(self) -> None:
+        """The client sends no further messages. It still reads responses."""
+        ...
+
+    def on_writable(self) -> None:
+        """`takes_messages` is true again."""
+        ...
+
+    def on_abort(self) -> None:
+        """The call is over without `end`: cancelled, past its deadline, or the connection is lost. Called once; release everything."""
+        ...
+
+
+class RpcError(Exception):
+    """Ends a call with a status that has no RaftKVError."""
+
+    def __init__(self, number: int, text: str) -> None:
+        super().__init__(text)
+        self.status: Final = Status(number, text)
+
+
+def status_of_exception(error: Exception) -> Status:
+    """The status with which a call ends whose handler has raised this. A bug is logged."""
+    if isinstance(error, RpcError):
+        return error.status
+    if isinstance(error, RaftKVError):
+        return status_of(error)
+    logger.error("a procedure of the etcd API failed", exc_info=error)
+    return Status(INTERNAL, "this is a bug in raftkv; the log has the details")

@@ -1,0 +1,193 @@
+"""etcd's Lock service, and the queue that it shares with elections: the member enters it for its client, waits, and leaves.
+
+The wait survives a change of leader: idempotent commands are repeated, and watches start again at the revision they had reached. It
+ends only if no leader is found for as long as a request may take. Then, and if the client cancels the call, the queue entry is deleted
+in the background, so that an abandoned entry does not block the queue. If that fails too, the entry ends with its lease.
+"""
+
+import asyncio
+import logging
+from typing import Any, Awaitable, Callable, Coroutine, TypeVar
+
+from raftkv.common.shielded import shielded
+from raftkv.common.units import Revision
+from raftkv.errors import RaftKVError, ShuttingDown
+from raftkv.server.api.event_waiter import EventWaiter, WatchInterrupted
+from raftkv.server.protocols.etcd.admin_requests import RETRY_INTERVAL_S, retry_until_known
+from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.server.protocols.etcd.translate import recipes
+from raftkv.server.protocols.etcd.translate.recipes import QueueEntry
+from raftkv.wire import builders
+from raftkv.wire.commands import Answer
+from raftkv.wire.etcd import lock_pb2 as pb
+from raftkv.wire.etcd.statuses import UNKNOWN, Status, status_of
+from raftkv.wire.identity import MEMBER, NEVER_OUTDATED, Caller
+from raftkv.wire.watching import NO_PUT
+
+logger = logging.getLogger("raftkv.daemon.etcd.lock")
+
+_Response = TypeVar("_Response")
+
+
+def recipe_status(error: RaftKVError) -> Status:
+    """Unknown for all errors, as in etcd: its lock and election services call etcd through a client.
+
+    If the member stops, the client sees that its connection ends, and may wait elsewhere: that is Unavailable.
+    """
+    status = status_of(error)
+    return status if isinstance(error, ShuttingDown) else Status(UNKNOWN, status.text)
+
+
+def with_recipe_status(
+    handler: Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]],
+) -> Callable[[EtcdServer, RpcCall, Any], Awaitable[_Response]]:
+    """The handler, with the status of `recipe_status` for each error."""
+
+    async def wrapped(server: EtcdServer, call: RpcCall, request: Any) -> _Response:
+        try:
+            return await handler(server, call, request)
+        except RaftKVError as error:
+            raise RpcError(*recipe_status(error)) from error
+
+    return wrapped
+
+
+@with_recipe_status
+async def lock(server: EtcdServer, call: RpcCall, request: pb.LockRequest) -> pb.LockResponse:
+    """Responds when the lock is held. If the call is cancelled before, its queue entry is deleted."""
+    lease = await lease_or_new(server, call.caller, request.lease)
+    entry = await enter(server, call.caller, request.name, lease, b"")
+    revision = await wait_until_first(server, call.caller, request.name, entry, recipes.SESSION_EXPIRED)
+    return pb.LockResponse(header=server.header(revision), key=entry.key)
+
+
+@with_recipe_status
+async def unlock(server: EtcdServer, call: RpcCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
+    """Succeeds also if the key does not exist."""
+    answer = await retry_until_known(server, builders.delete(request.key), call.caller)
+    return pb.UnlockResponse(header=server.header(answer[1]))
+
+
+async def lease_or_new(server: EtcdServer, caller: Caller, lease: int) -> int:
+    """The lease of the request; if it has none, a new one that is never renewed."""
+    if lease:
+        return lease
+    granted: int = (await server.api.execute(recipes.grant_command(), caller))[2]
+    return granted
+
+
+async def enter(server: EtcdServer, caller: Caller, name: bytes, lease: int, value: bytes) -> QueueEntry:
+    """Enter the queue, or find the entry of this lease. Raises RaftKVError; then no entry stays behind."""
+    entering = asyncio.get_running_loop().create_task(
+        retry_until_known(server, recipes.enter_command(name, lease, value), caller)
+    )
+    try:
+        return recipes.entered(name, lease, value, await shielded(entering))
+    except asyncio.CancelledError:
+        _run_in_background(server, _leave_when_entered(server, caller, name, lease, entering))
+        raise
+    except RaftKVError as error:
+        if error.may_have_happened:
+            _run_in_background(server, _delete_any(server, caller, name, lease))
+        raise
+
+
+def leave_in_background(server: EtcdServer, entry: QueueEntry) -> "asyncio.Task[None]":
+    """Delete the entry of a call that was cancelled or has failed.
+
+    The member does it in its own name: the user may have lost the login or the permission since it entered.
+    """
+    return _run_in_background(server, _leave(server, entry))
+
+
+async def wait_until_first(
+    server: EtcdServer, caller: Caller, name: bytes, entry: QueueEntry, lost: Status
+) -> Revision:
+    """Wait until the entry is the first in the queue. Returns the store's revision then.
+
+    Raises RpcError with `lost` if the entry was deleted, and RaftKVError. Then the entry is deleted in the background.
+    """
+    if entry.is_first:
+        return entry.store_revision
+    try:
+        while True:
+            answer = await retry_until_known(server, recipes.ahead_command(name, entry.revision), caller)
+            ahead = recipes.first_of(answer)
+            if ahead is None:
+                return await _check_held(server, caller, entry, lost)
+            try:
+                await _wait_for_end(server, caller, ahead[0], entry, answer[1], lost)
+            except WatchInterrupted as interrupted:
+                if isinstance(interrupted.error, ShuttingDown):
+                    raise interrupted.error from None
+                # This member has no leader or is behind. `retry_until_known` raises if that lasts too long.
+                await asyncio.sleep(RETRY_INTERVAL_S)
+    except BaseException as error:
+        leaving = leave_in_background(server, entry)
+        if isinstance(error, ShuttingDown):
+            # The client may ask another member as soon as it has the error. There it must not find the old entry.
+            await asyncio.wait([leaving])
+        raise
+
+
+async def _wait_for_end(
+    server: EtcdServer, caller: Caller, ahead: bytes, entry: QueueEntry, revision: Revision, lost: Status
+) -> None:
+    """Wait until the entry ahead or the own entry is deleted, at any time after `revision`."""
+    async with EventWaiter(server.api, caller) as waiter:
+        waiter.watch(ahead, b"", revision + 1, NO_PUT)
+        waiter.watch(entry.key, b"", revision + 1, NO_PUT)
+        events = await waiter.events()
+    if any(key_value[0] == entry.key for _, key_value, _ in events):
+        raise RpcError(*lost)
+
+
+async def _check_held(server: EtcdServer, caller: Caller, entry: QueueEntry, lost: Status) -> Revision:
+    """Check that the lease has not expired during the wait. Returns the store's revision."""
+    answer = await retry_until_known(server, recipes.own_command(entry.key), caller)
+    own = recipes.first_of(answer)
+    if own is None or own[1] != entry.revision:
+        raise RpcError(*lost)
+    revision: Revision = answer[1]
+    return revision
+
+
+async def _leave_when_entered(
+    server: EtcdServer, caller: Caller, name: bytes, lease: int, entering: "asyncio.Task[Answer]"
+) -> None:
+    try:
+        entry = recipes.entered(name, lease, b"", await entering)
+    except RaftKVError as error:
+        if error.may_have_happened:
+            await _delete_any(server, caller, name, lease)
+    else:
+        await _leave(server, entry)
+
+
+async def _leave(server: EtcdServer, entry: QueueEntry) -> None:
+    command = recipes.leave_command(entry.key, entry.revision)
+    await retry_until_known(server, command, MEMBER)
+
+
+async def _delete_any(server: EtcdServer, caller: Caller, name: bytes, lease: int) -> None:
+    """Delete the entry of this lease, at whatever revision it was created. No other client has an entry with this lease.
+
+    It is unknown whether the user was permitted to enter. So the user's permission is needed, but not a current login.
+    """
+    user = caller if caller.user is None else Caller(caller.user, NEVER_OUTDATED)
+    await retry_until_known(server, builders.delete(recipes.key_of(name, lease)), user)
+
+
+def _run_in_background(server: EtcdServer, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    """Run a clean-up that no call waits for. If it fails, the failure is logged and the lease ends the entry."""
+    task = asyncio.get_running_loop().create_task(work)
+    server.background_tasks.add(task)
+    task.add_done_callback(lambda done: _on_background_task_done(server, done))
+    return task
+
+
+def _on_background_task_done(server: EtcdServer, task: "asyncio.Task[Any]") -> None:
+    server.background_tasks.discard(task)
+    if not task.cancelled() and (error := task.exception()) is not None:
+        logger.warning("cannot delete a queue entry, it ends with its lease: %s", error)

@@ -1,0 +1,106 @@
+"""Counts the items of a request of etcd's API before it is decoded.
+
+A request of two megabytes can consist of a million empty messages. To decode them takes 100 MB of memory, and in JSON several seconds.
+"""
+
+from typing import Any, Final, Mapping
+
+from google.protobuf.descriptor import FieldDescriptor
+
+from raftkv.common.limits import KIB, Limits
+from raftkv.errors import RaftKVError, RequestTooLarge, TooManyOperations
+from raftkv.server.protocols.budgets.request_part import request_items_max
+from raftkv.wire.etcd import rpc_pb2 as rpc
+
+SMALL_BYTES: Final = 32 * KIB  # a message of this size cannot have too many items
+_BYTES_OR_TEXT: Final = (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING)
+_NOTHING: Final[Mapping[int, Any]] = {}
+
+_tables: dict[str, dict[int, Any]] = {}
+
+
+def message_bytes_max(limits: Limits) -> int:
+    """Largest request message in protobuf. etcd accepts so much more than its request limit."""
+    return limits.request_bytes_max + 512 * KIB
+
+
+def check_items(data: bytes, request_type: Any, limits: Limits) -> None:
+    """Raises TooManyOperations or RequestTooLarge for an encoded protobuf message with more items than any valid one."""
+    if len(data) > SMALL_BYTES and _has_more(data, request_type.DESCRIPTOR, request_items_max(limits)):
+        raise _refusal(request_type)
+
+
+def check_json_items(data: bytes, request_type: Any, limits: Limits) -> None:
+    """The same for JSON. Bytes are in base64 there, which has none of these characters."""
+    if len(data) > SMALL_BYTES and sum(map(data.count, (b",", b"{", b"["))) > request_items_max(limits):
+        raise _refusal(request_type)
+
+
+def _refusal(request_type: Any) -> RaftKVError:
+    return TooManyOperations() if request_type is rpc.TxnRequest else RequestTooLarge()
+
+
+def _table(descriptor: Any) -> dict[int, Any]:
+    """What the fields with a length contain, by their number: a message, numbers (an empty mapping), or None for bytes and text."""
+    table = _tables.get(descriptor.full_name)
+    if table is None:
+        table = _tables[descriptor.full_name] = {}
+        for field in descriptor.fields:
+            if field.type not in _BYTES_OR_TEXT:
+                table[field.number] = field.message_type or _NOTHING
+    return table
+
+
+def _has_more(data: bytes, descriptor: Any, items_max: int) -> bool:
+    """False for malformed messages, too: the decoder says what is wrong with them."""
+    parts = [(0, len(data), descriptor)]
+    try:
+        while parts:
+            position, end, descriptor = parts.pop()
+            table = _table(descriptor)
+            while position < end:
+                tag = data[position]
+                position += 1
+                if tag >= 0x80:
+                    tag, position = _varint(data, position - 1)
+                items_max -= 1
+                if items_max < 0:
+                    return True
+                kind = tag & 7
+                if kind == 0:
+                    _, position = _varint(data, position)
+                elif kind == 2:
+                    size = data[position]
+                    position += 1
+                    if not size:
+                        continue
+                    if size >= 0x80:
+                        size, position = _varint(data, position - 1)
+                    if position + size > end:
+                        return False
+                    inner = table.get(tag >> 3)
+                    if inner is _NOTHING:
+                        items_max -= size  # packed numbers
+                    elif inner is not None:
+                        parts.append((position, position + size, inner))
+                    position += size
+                elif kind in (1, 5):
+                    position += 8 if kind == 1 else 4
+                else:
+                    return False
+    except IndexError:
+        return False
+    return items_max < 0
+
+
+def _varint(data: bytes, position: int) -> tuple[int, int]:
+    value = shift = 0
+    while True:
+        byte = data[position]
+        position += 1
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value, position
+        shift += 7
+        if shift > 63:
+            raise IndexError("no varint")

@@ -1,0 +1,53 @@
+"""KV.RangeStream, new in etcd 3.7: a range in parts, so that neither side holds all of it. The last part has the header and the count."""
+
+import asyncio
+from typing import AsyncGenerator, Final
+
+from raftkv.server.api.local import check_command
+from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
+from raftkv.server.protocols.etcd.server import EtcdServer
+from raftkv.server.protocols.etcd.translate.long_ranges import KEYS_PER_TURN, next_page
+from raftkv.server.protocols.etcd.translate.requests import range_command
+from raftkv.server.protocols.etcd.translate.responses import fill_key_value, stamp
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.etcd.statuses import UNIMPLEMENTED
+
+PART_BYTES: Final = 1024 * 1024  # with one more value, a part fits into the 4 MiB that gRPC clients accept by default
+
+
+async def range_stream(
+    server: EtcdServer, call: RpcCall, request: rpc.RangeRequest
+) -> AsyncGenerator[rpc.RangeStreamResponse, None]:
+    """All pages are read at the revision of the first one."""
+    check_command(range_command(request), server.api.limits)
+    # Without an order, another target than the key means that it ascends, as for Range.
+    if request.sort_target != rpc.RangeRequest.KEY or request.sort_order == rpc.RangeRequest.DESCEND:
+        raise RpcError(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+    if (
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    ):
+        raise RpcError(UNIMPLEMENTED, "RangeStream does not support revision filters")
+    request.sort_order = rpc.RangeRequest.NONE  # keys ascend in any case
+    command = range_command(request)
+    answer = await server.api.execute(command, call.caller, call.timeout_ms)
+    revision, count = answer[1], answer[4]
+    part, size_bytes = rpc.RangeStreamResponse(), 0
+    while True:
+        for items in answer[2]:
+            if len(part.range_response.kvs) >= KEYS_PER_TURN or size_bytes >= PART_BYTES:
+                yield part
+                await asyncio.sleep(0)  # other requests have their turn
+                part, size_bytes = rpc.RangeStreamResponse(), 0
+            fill_key_value(part.range_response.kvs.add(), items)
+            size_bytes += len(items[0]) + len(items[5])  # key and value
+        following = next_page(command, answer, serializable=True)  # this member has the revision of the first page
+        if following is None:
+            break
+        command, answer = following, await server.api.execute(following, call.caller, call.timeout_ms)
+    last = part.range_response
+    stamp(last.header, server.header_ids(), revision)
+    last.more, last.count = answer[3], count
+    yield part

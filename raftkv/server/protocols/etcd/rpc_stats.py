@@ -1,0 +1,59 @@
+"""Counters of the calls of the etcd API, read by a scrape of /metrics (server/metrics/metrics.py).
+
+The protocol handlers increment them directly. Calls are counted as in etcd: the first message counts as well, and `handled` has the status
+that the client received, or CANCELED or DEADLINE_EXCEEDED if the call was over before a response.
+"""
+
+from dataclasses import dataclass, field
+from typing import Final, Mapping
+
+STATUSES: Final = 17  # gRPC's statuses, 0 to 16
+CLIENT_VERSIONS_MAX: Final = 32  # clients can send any version: further ones are counted together
+UNARY: Final = "unary"
+UNKNOWN_VERSION: Final = "unknown"
+OTHER_VERSIONS: Final = "other"
+
+
+@dataclass(slots=True)
+class MethodCounts:
+    """Counters of one method since the start of the process."""
+
+    started: int = 0
+    received: int = 0  # messages of clients
+    sent: int = 0  # messages to clients
+    handled: list[int] = field(default_factory=lambda: [0] * STATUSES)  # ended calls by gRPC status
+
+
+class CallCounts:
+    """Counters of all methods of a member, for all protocols together."""
+
+    def __init__(self, kinds: Mapping[str, str]) -> None:
+        self.kinds = kinds  # by path: the type of the method in the words of gRPC's metrics
+        self.methods = {path: MethodCounts() for path in kinds}
+        self.received_bytes = 0  # read from the sockets of gRPC connections
+        self.sent_bytes = 0
+        # By whether the call is a stream, and the version that the client sends.
+        self.requests: dict[tuple[bool, str], int] = {}
+
+    def of(self, path: str) -> MethodCounts:
+        """The counters of one method, for the caller to increment. Only for existing methods, so that the number of metrics is limited."""
+        counts = self.methods.get(path)
+        if counts is None:
+            counts = self.methods[path] = MethodCounts()
+        return counts
+
+    @property
+    def has_unary(self) -> bool:
+        """Whether a call with one request and one response is in progress."""
+        return any(
+            counts.started > sum(counts.handled)
+            for path, counts in self.methods.items()
+            if self.kinds.get(path) == UNARY
+        )
+
+    def note_request(self, client_version: str | None, *, is_stream: bool) -> None:
+        """Count a started call. `client_version`: the metadata `client-api-version`."""
+        key = (is_stream, client_version or UNKNOWN_VERSION)
+        if key not in self.requests and len(self.requests) >= CLIENT_VERSIONS_MAX:
+            key = (is_stream, OTHER_VERSIONS)
+        self.requests[key] = self.requests.get(key, 0) + 1

@@ -1,0 +1,114 @@
+"""What the handlers of the etcd API call: one EtcdServer per member, made by server/server.py."""
+
+import asyncio
+import logging
+from typing import Any, Callable, Final, Mapping, NamedTuple
+
+from google.protobuf.message import Message
+
+from raftkv.common.units import Revision
+from raftkv.errors import NotLeader, Overloaded, RaftKVError
+from raftkv.server.api.local import LocalApi
+from raftkv.server.member.auth.authenticator import OnCaller
+from raftkv.server.protocols.budgets.answers import AnswerBudget
+from raftkv.server.protocols.etcd.handlers import RpcCall, RpcHandler
+from raftkv.server.protocols.etcd.keepalive import KeepAliveBatcher
+from raftkv.server.protocols.etcd.rpc_stats import CallCounts
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds, header
+from raftkv.server.replica.no_store import NoStore
+from raftkv.server.support.logs import LogLimiter
+from raftkv.wire.etcd.rpc_pb2 import ResponseHeader
+from raftkv.wire.etcd.statuses import Status, status_of
+
+log = logging.getLogger("raftkv.etcd")
+
+TOKEN_NAMES: Final = ("token", "authorization")  # of gRPC clients, and of the JSON gateway
+START_POLL_S: Final = 0.025
+START_S_MAX: Final = 5.0
+
+
+class EtcdServer:
+    """What etcd's API adds to the LocalApi: headers, statuses, tokens and counts of calls."""
+
+    def __init__(
+        self, api: LocalApi, calls: CallCounts | None = None, answer_budget: AnswerBudget | None = None
+    ) -> None:
+        self.api = api
+        self.answer_budget = answer_budget or AnswerBudget()
+        self.calls = calls or CallCounts({})  # the protocol handlers count here
+        self.background_tasks: set[asyncio.Task[Any]] = set()  # tasks that no call waits for
+        self._limiter = LogLimiter()
+        self.keepalives = KeepAliveBatcher(api)
+
+    def header_ids(self) -> HeaderIds:
+        """The ids in the header of every response."""
+        return HeaderIds(*self.api.view.header_ids)
+
+    def header(self, revision: Revision | None = None) -> ResponseHeader:
+        """The header of a response; without a revision, with the one that is applied here."""
+        return header(self.header_ids(), self.api.view.revision if revision is None else revision)
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether a call with one response is in progress, or the clean-up of one that was cancelled."""
+        return self.calls.has_unary or bool(self.background_tasks)
+
+    def status_of_refusal(self, error: RaftKVError) -> Status:
+        """The status for an error. Clients of etcd compare the text of an overload, so only the log names the limit."""
+        if isinstance(error, Overloaded) and self._limiter.log_once_per(10, error.message):
+            log.warning("refused a request of etcd's API: %s", error.message)
+        return status_of(error)
+
+    def refusal(self, metadata: Mapping[str, str]) -> Status | None:
+        """The error of a call that requires a leader (metadata `hasleader`) while this member knows none; otherwise None."""
+        if requires_leader(metadata) and not self.api.view.knows_leader:
+            return status_of(NotLeader())
+        return None
+
+    def authenticate(
+        self, metadata: Mapping[str, str], certificate_name: str, found: OnCaller, deadline: float = 0.0
+    ) -> None:
+        """Find the user of a call, by its token or its certificate. `found` is called once, usually before this returns.
+
+        Every call of gRPC and of the JSON gateway starts here, except gRPC's health checks. So this is where a member
+        without a store refuses them (replica/no_store.py).
+        """
+        if (refusal := self.api.service.refusal_without_store()) is not None:
+            # As in etcd, calls wait for a member that is just starting. A snapshot takes longer than they should wait.
+            is_starting = self.api.service.no_store in (NoStore.FOUNDING, NoStore.REPLAYING)
+            loop = asyncio.get_running_loop()
+            deadline = deadline or loop.time() + START_S_MAX
+            if is_starting and loop.time() < deadline:
+                loop.call_later(START_POLL_S, self.authenticate, metadata, certificate_name, found, deadline)
+            else:
+                found(refusal)
+        elif (token := token_of(metadata)) is None:
+            found(self.api.authenticator.caller_of_certificate(certificate_name))
+        else:
+            self.api.authenticator.look_up(token, found)
+
+
+class Procedure(NamedTuple):
+    """A method of the etcd API that is not a single command. `gateway` lists its paths behind /v3."""
+
+    path: str
+    gateway: tuple[str, ...]
+    request: type[Message]
+    response_type: type[Message]
+    open: Callable[[EtcdServer, RpcCall], RpcHandler]
+    client_streaming: bool = False
+    server_streaming: bool = False
+
+
+def token_of(metadata: Mapping[str, str]) -> str | None:
+    """The token of a call, with or without the prefix `Bearer`, which browsers need for WebSockets."""
+    for name in TOKEN_NAMES:
+        token = metadata.get(name)
+        if token:
+            return token.removeprefix("Bearer ").strip()
+    return None
+
+
+def requires_leader(metadata: Mapping[str, str]) -> bool:
+    """Whether the client wants the call to end while the member has no leader (clientv3: `WithRequireLeader`)."""
+    return metadata.get("hasleader") == "true"

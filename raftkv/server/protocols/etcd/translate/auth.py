@@ -1,0 +1,82 @@
+"""etcd's Auth service: the translations of the calls that are a single command, and helpers for the others.
+
+UserAdd, UserChangePassword, Authenticate and AuthEnable are in server/protocols/etcd/auth.py: they hash a password, make a token, or check how
+the members are connected.
+"""
+
+from typing import Final
+
+from raftkv.server.protocols.etcd.translate.methods import method
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds, header
+from raftkv.wire import builders
+from raftkv.wire.commands import Answer, Command
+from raftkv.wire.etcd import rpc_pb2 as rpc
+
+
+def has_password(request: rpc.AuthUserAddRequest) -> bool:
+    """Whether the new user gets a password, possibly an empty one. As in etcd, a hash in the request is ignored."""
+    return not request.options.no_password
+
+
+def user_add_command(request: rpc.AuthUserAddRequest, password_hash: str) -> Command:
+    return builders.user_add(request.name, password_hash, no_password=not has_password(request))
+
+
+def change_password_command(request: rpc.AuthUserChangePasswordRequest, password_hash: str) -> Command:
+    return builders.user_change_password(request.name, password_hash)
+
+
+def grant_permission_command(request: rpc.AuthRoleGrantPermissionRequest) -> Command:
+    kind = int(request.perm.permType) if request.HasField("perm") else None
+    return builders.role_grant_permission(request.name, kind, request.perm.key, request.perm.range_end)
+
+
+def status_response(request: rpc.AuthStatusRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthStatusResponse:
+    _, revision, enabled, auth_revision = answer
+    return rpc.AuthStatusResponse(header=header(ids, revision), enabled=enabled, authRevision=auth_revision)
+
+
+def user_get_response(request: rpc.AuthUserGetRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthUserGetResponse:
+    return rpc.AuthUserGetResponse(header=header(ids, answer[1]), roles=answer[2])
+
+
+def user_list_response(request: rpc.AuthUserListRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthUserListResponse:
+    return rpc.AuthUserListResponse(header=header(ids, answer[1]), users=answer[2])
+
+
+def role_list_response(request: rpc.AuthRoleListRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthRoleListResponse:
+    return rpc.AuthRoleListResponse(header=header(ids, answer[1]), roles=answer[2])
+
+
+def role_get_response(request: rpc.AuthRoleGetRequest, answer: Answer, ids: HeaderIds) -> rpc.AuthRoleGetResponse:
+    response = rpc.AuthRoleGetResponse(header=header(ids, answer[1]))
+    for kind, key, range_end in answer[2]:
+        response.perm.add(key=key, range_end=range_end).permType = kind
+    return response
+
+
+AUTH_METHODS: Final = (
+    method("Auth/AuthDisable", "/auth/disable", lambda request: builders.auth_disable()),
+    method("Auth/AuthStatus", "/auth/status", lambda request: builders.auth_status(), status_response),
+    method("Auth/UserGet", "/auth/user/get", lambda request: builders.user_get(request.name), user_get_response),
+    method("Auth/UserList", "/auth/user/list", lambda request: builders.user_list(), user_list_response),
+    method("Auth/UserDelete", "/auth/user/delete", lambda request: builders.user_delete(request.name)),
+    method(
+        "Auth/UserGrantRole", "/auth/user/grant", lambda request: builders.user_grant_role(request.user, request.role)
+    ),
+    method(
+        "Auth/UserRevokeRole",
+        "/auth/user/revoke",
+        lambda request: builders.user_revoke_role(request.name, request.role),
+    ),
+    method("Auth/RoleAdd", "/auth/role/add", lambda request: builders.role_add(request.name)),
+    method("Auth/RoleGet", "/auth/role/get", lambda request: builders.role_get(request.role), role_get_response),
+    method("Auth/RoleList", "/auth/role/list", lambda request: builders.role_list(), role_list_response),
+    method("Auth/RoleDelete", "/auth/role/delete", lambda request: builders.role_delete(request.role)),
+    method("Auth/RoleGrantPermission", "/auth/role/grant", grant_permission_command),
+    method(
+        "Auth/RoleRevokePermission",
+        "/auth/role/revoke",
+        lambda request: builders.role_revoke_permission(request.role, request.key, request.range_end),
+    ),
+)

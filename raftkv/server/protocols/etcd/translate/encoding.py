@@ -1,0 +1,57 @@
+"""Encodes the most frequent responses directly as bytes: a put, and the read of one key.
+
+All responses of a log entry have the same header except for the revision, so it is assembled from bytes; protobuf allows concatenating the
+parts of a message. A test compares every result with the encoding of the message.
+"""
+
+from typing import Final
+
+from raftkv.common.varints import varint
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds, fill_key_value
+from raftkv.wire.commands import Answer
+from raftkv.wire.etcd import rpc_pb2 as rpc
+
+
+class Headers:
+    """The encoded headers of the responses of one member in one term."""
+
+    __slots__ = ("_after", "_before", "_encoded", "_revision", "ids")
+
+    def __init__(self, ids: HeaderIds) -> None:
+        self.ids: Final = ids
+        self._before = rpc.ResponseHeader(cluster_id=ids.cluster_id, member_id=ids.member_id).SerializeToString()
+        self._after = rpc.ResponseHeader(raft_term=ids.raft_term).SerializeToString()
+        self._revision = -1
+        self._encoded = b""
+
+    def at(self, revision: int) -> bytes:
+        """Field 1 of a response: the header with this revision."""
+        if revision != self._revision:
+            middle = b"\x18" + varint(revision) if revision else b""
+            size = len(self._before) + len(middle) + len(self._after)
+            assert size < 128, "the header has only four numbers"
+            self._encoded = b"\x0a%c%b%b%b" % (size, self._before, middle, self._after)
+            self._revision = revision
+        return self._encoded
+
+
+def encoded_put(answer: Answer, headers: Headers) -> bytes:
+    """The answer to a PUT."""
+    previous = answer[2]
+    if previous is None:
+        return headers.at(answer[1])
+    response = rpc.PutResponse()
+    fill_key_value(response.prev_kv, previous)
+    return headers.at(answer[1]) + response.SerializeToString()
+
+
+def encoded_read(answer: Answer, headers: Headers) -> bytes | None:
+    """The answer to a GET; None for a RANGE, which is not faster this way."""
+    if len(answer) != 3:
+        return None
+    found = answer[2]
+    if found is None:
+        return headers.at(answer[1])
+    response = rpc.RangeResponse(count=1)
+    fill_key_value(response.kvs.add(), found)
+    return headers.at(answer[1]) + response.SerializeToString()

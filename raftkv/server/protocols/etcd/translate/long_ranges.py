@@ -1,0 +1,102 @@
+"""Ranges that are longer than one answer of raftkv: read in pages, encoded in steps, and sent as one message.
+
+raftkv cuts an answer at `range_reply_bytes_max` and sets `more`. etcd cuts only at the limit in the request, so its clients ignore `more`
+unless they set a limit. The handler therefore reads the following pages itself, at the same revision. Encoding is split over several turns
+of the event loop, so that other requests do not wait. The encoded parts can be concatenated, in protobuf as well as in JSON.
+"""
+
+from typing import Any, Callable, Final, Sequence, TypeAlias
+
+from raftkv.errors import RequestTooLarge
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds, fill_key_value, stamp
+from raftkv.wire.commands import (
+    SERIALIZABLE,
+    SORT_ASCEND,
+    SORT_DESCEND,
+    SORT_KEY,
+    SORT_NONE,
+    UNCOUNTED,
+    Answer,
+    Command,
+)
+from raftkv.wire.etcd import rpc_pb2 as rpc
+
+KEYS_PER_TURN: Final = 500  # one or two milliseconds
+
+EncodePart: TypeAlias = Callable[[Sequence[Any]], bytes]  # encodes some key-values of an answer
+
+
+def next_page(command: Command, answer: Answer, *, serializable: bool = False) -> Command | None:
+    """The RANGE that continues where `answer` was cut; None if it is complete, or cut at the limit of the request.
+
+    `serializable`: this page needs no confirmation by the leader, even if the first one did.
+    Raises RequestTooLarge if the order is not by key, because then the next key is unknown.
+    """
+    _, flags, key, range_end, limit, revision, order, target, *bounds = command
+    _, header_revision, key_values, more, _ = answer
+    if not more or 0 < limit <= len(key_values):
+        return None
+    if target != SORT_KEY:
+        raise RequestTooLarge("a range that is not sorted by key must fit into one answer: set a limit")
+    assert key_values, "a range that is cut has at least one key"
+    last = key_values[-1][0]
+    if order == SORT_DESCEND:
+        range_end = last
+    else:
+        assert order in (SORT_NONE, SORT_ASCEND), "validated"
+        key = last + b"\0"
+    rest = limit - len(key_values) if limit > 0 else limit
+    return [
+        command[0],
+        flags | UNCOUNTED | (SERIALIZABLE if serializable else 0),  # the first page has the count
+        key,
+        range_end,
+        rest,
+        revision if revision > 0 else header_revision,
+        order,
+        target,
+        *bounds,
+    ]
+
+
+class LongRange:
+    """The answer to one RANGE, page by page. Revision and count are those of the first page, which covered the whole range."""
+
+    def __init__(self, first: Answer, ids: HeaderIds, encode_part: EncodePart) -> None:
+        self.head = rpc.RangeResponse(count=first[4])
+        stamp(self.head.header, ids, first[1])
+        self.parts: list[bytes] = []
+        self.size_bytes = 0  # of the parts
+        self._encode_part = encode_part
+        self._page: Sequence[Any] = ()
+        self._encoded_count = 0
+
+    def add_page(self, page: Answer) -> None:
+        """Continue with the next page, once the previous one is encoded."""
+        assert self._encoded_count >= len(self._page), "pages are encoded one after the other"
+        self._page, self._encoded_count = page[2], 0
+        self.head.more = page[3]
+
+    def encode_some(self) -> bool:
+        """Encode up to KEYS_PER_TURN key-values. Returns False when the page is complete."""
+        some = self._page[self._encoded_count : self._encoded_count + KEYS_PER_TURN]
+        if some:
+            part = self._encode_part(some)
+            self.parts.append(part)
+            self.size_bytes += len(part)
+            self._encoded_count += len(some)
+        return self._encoded_count < len(self._page)
+
+
+def protobuf_part(key_values: Sequence[Any]) -> bytes:
+    """Key-values as bytes of a RangeResponse."""
+    response = rpc.RangeResponse()
+    add = response.kvs.add
+    for items in key_values:
+        fill_key_value(add(), items)
+    return response.SerializeToString()
+
+
+def protobuf_parts(long_range: LongRange) -> list[bytes]:
+    """The RangeResponse made of protobuf parts. They are not joined, because that would take the memory twice."""
+    return [long_range.head.SerializeToString(), *long_range.parts]

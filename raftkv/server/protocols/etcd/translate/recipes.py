@@ -1,0 +1,113 @@
+"""etcd's recipes for locks and elections, as commands. Every client creates a key under a common name; the oldest key has the lock.
+
+The key is the name, a slash and the lease in hexadecimal, so that a repeated request finds its existing entry. A client that is not first
+waits only for the entry directly ahead of it. The waiting itself is in server/protocols/etcd/lock.py.
+"""
+
+from typing import Final, NamedTuple
+
+from raftkv.server.protocols.etcd.translate.responses import HeaderIds, fill_key_value, header
+from raftkv.wire import builders
+from raftkv.wire.commands import (
+    SORT_ASCEND,
+    SORT_CREATE,
+    SORT_DESCEND,
+    Answer,
+    Command,
+    KeyValueItems,
+    prefix_range_end,
+)
+from raftkv.wire.etcd import election_pb2 as election
+from raftkv.wire.etcd.statuses import UNKNOWN, Status
+
+OWN_LEASE_TTL_MS: Final = 60_000  # TTL of the lease for a request without one; it is never renewed
+
+NO_LEADER: Final = Status(UNKNOWN, "election: no leader")
+NOT_LEADER: Final = Status(UNKNOWN, "election: not leader")
+LEADER_MISSING: Final = Status(UNKNOWN, '"leader" field must be provided')
+SESSION_EXPIRED: Final = Status(UNKNOWN, "mutex: session is expired")
+
+
+def prefix_of(name: bytes) -> bytes:
+    """The prefix of all queue keys of a name."""
+    return name + b"/"
+
+
+def key_of(name: bytes, lease: int) -> bytes:
+    return prefix_of(name) + b"%x" % lease
+
+
+def grant_command() -> Command:
+    return builders.lease_grant(OWN_LEASE_TTL_MS)
+
+
+class QueueEntry(NamedTuple):
+    """An entry in the queue. `revision`: the create revision of its key, which decides the order."""
+
+    key: bytes
+    revision: int
+    value: bytes
+    is_first: bool
+    store_revision: int  # when `is_first` was read
+
+
+def enter_command(name: bytes, lease: int, value: bytes) -> Command:
+    """Create the queue entry of this lease, or read the existing one. Idempotent."""
+    key, oldest = key_of(name, lease), oldest_command(name)
+    create = builders.put(key, value, lease=lease)
+    return builders.txn([builders.created_at(key, 0)], [create, oldest], [own_command(key), oldest])
+
+
+def entered(name: bytes, lease: int, value: bytes, answer: Answer) -> QueueEntry:
+    """The queue entry, from the answer to `enter_command`."""
+    _, revision, succeeded, (own, oldest) = answer
+    first_revision = oldest[2][0][1]
+    created = revision
+    if not succeeded:
+        _, created, _, _, _, value = own[2][0]
+    return QueueEntry(key_of(name, lease), created, value, first_revision == created, revision)
+
+
+def leave_command(key: bytes, revision: int) -> Command:
+    """Delete an entry, unless its key was created again since. The answer tells whether it was deleted."""
+    return builders.txn([builders.created_at(key, revision)], [builders.delete(key)])
+
+
+def proclaim_command(key: bytes, revision: int, value: bytes, lease: int) -> Command:
+    """Change the value of an entry that still exists. The answer tells whether it did."""
+    return builders.txn([builders.created_at(key, revision)], [builders.put(key, value, lease=lease)])
+
+
+def ahead_command(name: bytes, revision: int) -> Command:
+    """Read the entry directly ahead of the one created at `revision`."""
+    return _first_by_creation(name, SORT_DESCEND, max_create=revision - 1)
+
+
+def oldest_command(name: bytes) -> Command:
+    """Read the first entry of the queue, which holds the lock or is the elected leader."""
+    return _first_by_creation(name, SORT_ASCEND)
+
+
+def _first_by_creation(name: bytes, order: int, *, max_create: int = 0) -> Command:
+    start = prefix_of(name)
+    end = prefix_range_end(start)
+    return builders.range_(
+        start, end, limit=1, sort_order=order, sort_target=SORT_CREATE, max_create=max_create, counted=False
+    )
+
+
+def own_command(key: bytes) -> Command:
+    """Read an entry by its key."""
+    return builders.range_(key)
+
+
+def first_of(answer: Answer) -> KeyValueItems | None:
+    """The first key-value of an answer, if any."""
+    found: list[KeyValueItems] = answer[2]
+    return found[0] if found else None
+
+
+def leader_response(items: KeyValueItems, ids: HeaderIds, revision: int) -> election.LeaderResponse:
+    response = election.LeaderResponse(header=header(ids, revision))
+    fill_key_value(response.kv, items)
+    return response

@@ -1,0 +1,50 @@
+"""Authorization of plain HTTP requests, by `Authorization: Basic ...` or a token of etcd's JSON gateway.
+
+Each page names a request of the native protocol (AUTHORIZED_AS in server.py) and needs the same permission.
+"""
+
+from base64 import b64decode
+from functools import partial
+from typing import Awaitable, Callable, TypeAlias
+
+from raftkv.errors import AuthNotEnabled, InvalidAuthToken, RaftKVError
+from raftkv.server.member.auth.authenticator import Authenticator, caller_from
+from raftkv.server.replica.service import Service
+from raftkv.wire.commands import Command
+from raftkv.wire.identity import ANONYMOUS, Caller
+
+# (command, Authorization header, name in the client certificate or "") -> None if the request is allowed, otherwise the error.
+Authorizer: TypeAlias = Callable[[Command, str | None, str], Awaitable[RaftKVError | None]]
+
+
+def make_authorizer(authenticator: Authenticator, service: Service) -> Authorizer:
+    """The authorization of a member's HTTP pages."""
+
+    async def authorize(command: Command, authorization: str | None, certificate_name: str) -> RaftKVError | None:
+        if not service.access.is_on:
+            return None
+        try:
+            service.access.check(command, *await caller_of(authenticator, authorization, certificate_name))
+        except RaftKVError as error:
+            return error
+        return None
+
+    return authorize
+
+
+async def caller_of(authenticator: Authenticator, authorization: str | None, certificate_name: str = "") -> Caller:
+    """The user of an Authorization header, else of the certificate. Raises RaftKVError if password or token is refused."""
+    if authorization is None:
+        return authenticator.caller_of_certificate(certificate_name)
+    scheme, _, rest = authorization.strip().partition(" ")
+    if scheme.lower() == "basic":
+        try:
+            name, _, password = b64decode(rest.strip(), validate=True).decode().partition(":")
+        except ValueError:
+            raise InvalidAuthToken("the Authorization header is not Basic with a name and a password") from None
+        try:
+            return await authenticator.log_in(name, password)
+        except AuthNotEnabled:
+            return ANONYMOUS
+    token = rest.strip() if scheme.lower() == "bearer" else authorization
+    return await caller_from(partial(authenticator.look_up, token))

@@ -1,0 +1,404 @@
+"""HTTP/1.1 on the client port: health, metrics, and the status of this member.
+
+| path | answer |
+|---|---|
+| /livez, /readyz, /health, /version | health checks and versions (health_checks.py) |
+| /metrics | Prometheus text |
+| /status | a JSON object |
+| /members | a JSON list; POST of a JSON object changes the membership (see docs/deployment.md), on the leader |
+| / | the console for browsers, the status as an HTML page for others |
+| /console/..., /api/v1/... | the files of the console and its JSON routes (daemon/console) |
+| /v3/... | the JSON gateway of the etcd API |
+
+Errors are JSON, never a traceback. A POST must have the content type application/json, so that a web page of another origin cannot
+send one without the browser asking first.
+"""
+
+import asyncio
+import html
+import json
+import logging
+import math
+from functools import partial
+from typing import Any, Awaitable, Callable, Final, Protocol, TypeAlias
+
+from aiohttp import web
+from prometheus_client import CONTENT_TYPE_LATEST
+
+from raftkv.common.limits import DEFAULT_LIMITS, KIB
+from raftkv.errors import InvalidRequest, Overloaded, PermissionDenied, RaftKVError
+from raftkv.server.api.status import MemberStatusView
+from raftkv.server.protocols.budgets.buffers import BufferBudget, BufferingConnection
+from raftkv.server.protocols.http.auth import Authorizer
+from raftkv.server.protocols.http.cors import SERVER, is_preflight, with_cors
+from raftkv.server.protocols.http.health_checks import health, livez, readyz, single_check, version
+from raftkv.server.protocols.http.json_body import BODY_BYTES_MAX, read_json
+from raftkv.server.protocols.http.received_bytes import ReceivedBytes, received_by
+from raftkv.server.transport.tls import common_name_of
+from raftkv.wire import builders
+from raftkv.wire.commands import OK, Answer, Command, error_of
+from raftkv.wire.protocol import MEMBERS, STATUS
+
+logger = logging.getLogger("raftkv.daemon.http.server")
+
+ALLOWED_METHODS: Final = ("GET", "HEAD")
+KEEP_ALIVE_S: Final = 75.0
+NEXT_REQUEST_S: Final = 0.5
+FINISH_S_MAX: Final = 1.5
+FINISH_POLL_S: Final = 0.005
+LINGER_S: Final = 1.0  # the rest of a refused body is read for so long, then the connection is closed
+HEAD_LINE_BYTES_MAX: Final = 8190
+HEAD_BYTES_MAX: Final = 1024 * KIB  # of all lines, as far as aiohttp accepts them
+
+
+CLIENT_CLOSED_REQUEST: Final = 499  # the status that nginx logs
+
+# Apply the membership change that a JSON object describes. Raises InvalidRequest.
+ChangeMembers: TypeAlias = Callable[[Any], Awaitable[Answer]]
+
+Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]]
+
+
+class HttpHandler(Protocol):
+    """Serves paths of its own: the JSON gateway, or the console."""
+
+    def serves(self, request: web.BaseRequest) -> bool:
+        """Whether the request is for this handler."""
+        ...
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer a request that `serves` has accepted."""
+        ...
+
+
+def build_http_server(
+    view: MemberStatusView,
+    metrics_text: Callable[[], bytes],
+    change_members: ChangeMembers,
+    authorize: Authorizer,
+    *,
+    gateway: HttpHandler | None = None,
+    console: HttpHandler | None = None,
+    budget: BufferBudget | None = None,
+    request_bytes_max: int = BODY_BYTES_MAX,
+) -> "HttpServer":
+    """The factory of HTTP connections for server/protocols/client_port.py. Needs a running event loop.
+
+    `gateway` serves /v3/...; None if a package that it needs is not installed. `console` serves the pages for browsers.
+    `budget` counts what clients have sent and nobody has used yet; `request_bytes_max` is the largest body.
+    """
+    pages = _pages(metrics_text)
+
+    async def answer_request(request: web.BaseRequest) -> web.StreamResponse:
+        if is_preflight(request):
+            return with_cors(request, web.Response())
+        try:
+            no_store = view.refusal_without_store()
+            if gateway is not None and gateway.serves(request):
+                answer = await gateway.handle(request)  # it refuses in etcd's format (EtcdServer.authenticate)
+            elif no_store is not None and request.path not in WITHOUT_STORE and single_check(request.path) is None:
+                answer = _refusal(no_store, 503)
+            elif no_store is None and console is not None and console.serves(request):
+                answer = await console.handle(request)
+            else:
+                answer = await handle_page(request)
+            if view.is_closing and not answer.prepared:
+                answer.force_close()  # the next request goes to another member
+            return with_cors(request, answer)
+        except ConnectionError:
+            return web.Response(status=CLIENT_CLOSED_REQUEST)  # cannot be sent any more
+        except Exception:
+            # A bug in a page is no reason for the member to stop.
+            logger.exception("cannot answer %s", request.path)
+            answer = error_response(500, "internal", "this is a bug in raftkv; the log has the details")
+            return with_cors(request, answer)
+
+    async def handle_page(request: web.BaseRequest) -> web.Response:
+        page = pages.get(request.path) or single_check(request.path)
+        if page is None:
+            return error_response(404, "not_found", f"there is nothing at {request.path}")
+        allowed = (*ALLOWED_METHODS, "POST") if page is members else ALLOWED_METHODS
+        if request.method not in allowed:
+            return _wrong_method(request, allowed)
+        # Without a store nobody can log in, and the status has only what is public.
+        if page in AUTHORIZED_AS and view.refusal_without_store() is None:
+            command = builders.change_members({}) if request.method == "POST" else AUTHORIZED_AS[page]
+            refusal = await authorize(command, request.headers.get("Authorization"), common_name_of(request.transport))
+            if refusal is not None:
+                return _login_response(refusal)
+        if request.method == "POST":
+            return await _post_members(request, change_members)
+        return await page(view, request)
+
+    return _new_server(answer_request, budget, request_bytes_max)
+
+
+def build_health_server(view: MemberStatusView, metrics_text: Callable[[], bytes]) -> "HttpServer":
+    """Only health checks and metrics, for a port without TLS and login. Needs a running event loop."""
+    pages = _pages(metrics_text)
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        page = pages[request.path] if request.path in OPEN_PATHS else single_check(request.path)
+        if page is None:
+            return error_response(404, "not_found", f"this port has only {', '.join(OPEN_PATHS)}")
+        if request.method not in ALLOWED_METHODS:
+            return _wrong_method(request, ALLOWED_METHODS)
+        return await page(view, request)
+
+    return _new_server(handle, None, 0)
+
+
+def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
+    """For a process that runs no member: it is live, and refuses everything else. Needs a running event loop."""
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        check = request.path.split("/")[1:2]
+        if check == ["livez"]:
+            return web.Response(text="ok\n")
+        if check == ["readyz"]:
+            return web.Response(text=f"[-]ready failed: {reason()}\n", status=503)
+        if check == ["health"]:
+            return _json({"health": "false", "reason": reason()}, 503)
+        return error_response(503, "unreachable", reason())
+
+    return _new_server(handle, None, BODY_BYTES_MAX)
+
+
+def _new_server(
+    answer_request: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
+    budget: BufferBudget | None,
+    request_bytes_max: int,
+) -> "HttpServer":
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        if isinstance(request.protocol, _Connection):
+            request.protocol.used_at = math.inf
+        await asyncio.sleep(0)  # with Python 3.12 and newer, pipelined requests would not leave the event loop a turn
+        received = received_by(request)
+        try:
+            answer = await answer_request(request)
+            if received is not None and received.refusal is not None:
+                answer.force_close()  # the rest of the body is not read
+            return answer
+        finally:
+            if received is not None:
+                received.finish()
+            if isinstance(request.protocol, _Connection):
+                request.protocol.used_at = asyncio.get_running_loop().time()
+
+    return HttpServer(
+        handle,
+        budget or BufferBudget(DEFAULT_LIMITS.http2_partial_bytes_total_max),
+        request_bytes_max + HEAD_BYTES_MAX,
+        handler_cancellation=True,  # a closed connection ends its stream, or its wait for a lock
+        access_log=None,
+        keepalive_timeout=KEEP_ALIVE_S,
+        lingering_time=LINGER_S,
+        max_line_size=HEAD_LINE_BYTES_MAX,
+        max_field_size=HEAD_LINE_BYTES_MAX,
+    )
+
+
+def error_response(status: int, code: str, message: str) -> web.Response:
+    """An error as JSON. `code` is like the codes in raftkv/errors."""
+    return _json({"code": code, "message": message}, status)
+
+
+def _wrong_method(request: web.BaseRequest, allowed: tuple[str, ...]) -> web.Response:
+    response = error_response(405, "method_not_allowed", f"{request.path} takes {' and '.join(allowed)}")
+    response.headers["Allow"] = ", ".join(allowed)
+    return response
+
+
+def _login_response(error: RaftKVError) -> web.Response:
+    """Forbidden for a known user, else 401, with which browsers ask for name and password."""
+    response = _refusal(error, 403 if isinstance(error, PermissionDenied) else 401)
+    if response.status == 401:
+        response.headers["WWW-Authenticate"] = 'Basic realm="raftkv", charset="UTF-8"'
+    return response
+
+
+# Pages.
+
+
+async def metrics(text: Callable[[], bytes], view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+    return web.Response(body=text(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+
+async def status(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+    return _json(view.status())
+
+
+async def members(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+    return _json(view.members())
+
+
+async def _post_members(request: web.BaseRequest, change_members: ChangeMembers) -> web.Response:
+    if request.content_type != "application/json":
+        return error_response(415, "unsupported", "the body must be application/json")
+    try:
+        answer = await change_members(await read_json(request))
+    except InvalidRequest as error:
+        return _refusal(error, 400)
+    except Overloaded as error:
+        return _refusal(error, 503)
+    return _json(answer[1]) if answer[0] == OK else _refusal(error_of(answer), 409)
+
+
+def _refusal(error: RaftKVError, status_code: int) -> web.Response:
+    content = {"code": error.code, "message": error.message, "details": error.details}
+    return _json(content | {"may_have_happened": error.may_have_happened}, status_code)
+
+
+async def index(view: MemberStatusView, request: web.BaseRequest) -> web.Response:
+    """The status as a table, for programs, and for browsers while the console has no store to show."""
+    ready, reason = view.readiness()
+    rows = "".join(
+        f"<tr><th>{_escape(name)}</th><td>{_escape(value)}</td></tr>" for name, value in view.status().items()
+    )
+    links = " · ".join(f'<a href="{path}">{path}</a>' for path in PATHS if path != "/")
+    readiness = "ready" if ready else f"not ready: {_escape(reason)}"
+    text = _INDEX.format(name=_escape(view.status().get("name", "")), readiness=readiness, rows=rows, links=links)
+    headers = {"Content-Security-Policy": "default-src 'none'"}
+    return web.Response(text=text, content_type="text/html", charset="utf-8", headers=headers)
+
+
+def _pages(metrics_text: Callable[[], bytes]) -> dict[str, Page]:
+    """The pages by their path."""
+    return {
+        "/": index,
+        "/livez": livez,
+        "/readyz": readyz,
+        "/health": health,
+        "/metrics": partial(metrics, metrics_text),
+        "/status": status,
+        "/members": members,
+        "/version": version,
+    }
+
+
+PATHS: Final = tuple(_pages(lambda: b""))
+OPEN_PATHS: Final = ("/livez", "/readyz", "/health", "/metrics", "/version")
+
+# What a member without a store answers, besides single health checks (replica/no_store.py). It refuses all other paths.
+WITHOUT_STORE: Final = (*OPEN_PATHS, "/", "/status")
+
+# Pages that need permission while authentication is enabled, each with the request whose permission it needs.
+AUTHORIZED_AS: Final[dict[Page, Command]] = {index: [STATUS], status: [STATUS], members: [MEMBERS]}
+
+_INDEX: Final = """<!doctype html>
+<html lang="en">
+<head><meta charset="utf-8"><meta name="color-scheme" content="light dark"><title>raftkv {name}</title></head>
+<body><h1>raftkv member {name}</h1><p>{readiness}</p><table>{rows}</table><p>{links}</p></body>
+</html>
+"""
+
+
+def _json(content: Any, status_code: int = 200) -> web.Response:
+    # Compact, as etcd writes it: scripts look for {"health":"true".
+    text = json.dumps(content, ensure_ascii=False, separators=(",", ":"), default=repr) + "\n"
+    return web.Response(text=text, status=status_code, content_type="application/json")
+
+
+def _escape(value: Any) -> str:
+    return html.escape(value if isinstance(value, str) else json.dumps(value, default=repr))
+
+
+class _Connection(web.RequestHandler, BufferingConnection):
+    """aiohttp's handler, but malformed requests get a JSON error and no line in the log, and what arrives is counted."""
+
+    received: ReceivedBytes
+    used_at = 0.0  # loop time of the last response; infinite during a request
+
+    def data_received(self, data: bytes) -> None:
+        if self.received.refusal is not None:
+            return
+        if data and not self.received.add(len(data)):
+            self.end_unfinished(self.received.excess())
+            return
+        super().data_received(data)
+
+    @property
+    def unfinished_bytes(self) -> int:
+        request = self._current_request
+        is_complete = self.received.on_refused is None and (request is None or request.content.is_eof())
+        return 0 if is_complete else self.received.bytes
+
+    def end_unfinished(self, error: Overloaded) -> None:
+        """Read nothing more. The handler of the request answers with the error."""
+        received, request, transport = self.received, self._current_request, self.transport
+        received.refusal = error
+        if received.on_refused is not None:
+            received.on_refused(error)
+        elif request is not None:
+            if not request.content.is_eof():
+                request.content.feed_eof()
+            self.close()  # after the answer
+        elif transport is not None:
+            transport.write(refusal_bytes(error))
+            self.force_close()
+            asyncio.get_running_loop().call_later(LINGER_S, transport.abort)  # its client may read nothing
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self.received.release()
+        super().connection_lost(exc)
+
+    def close(self) -> None:
+        """End the connection after its current request. aiohttp would leave it open without one, and never answer the next."""
+        is_idle = self._waiter is not None and not self._waiter.done()
+        super().close()
+        if is_idle:
+            self.force_close()
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        if request.writer is not None and request.writer.output_size > 0:
+            raise ConnectionError("the response has started and cannot become an error")
+        if status >= 500:
+            logger.error("HTTP request failed", exc_info=exc)
+        # The first line of aiohttp's text says what is wrong; the others quote the malformed bytes.
+        first_line = (message or "").strip().partition("\n")[0].rstrip(":")
+        code, text = ("bad_request", first_line) if status < 500 else ("internal", "the log has the details")
+        response = error_response(status, code, text or "malformed HTTP request")
+        response.headers.update(SERVER)
+        response.force_close()
+        return response
+
+
+def refusal_bytes(error: RaftKVError) -> bytes:
+    """The whole response for a connection that is refused."""
+    body = json.dumps({"error": error.code, "message": error.message}).encode() + b"\n"
+    head = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nConnection: close\r\nRetry-After: 1"
+    return f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
+
+
+class HttpServer(web.Server):
+    """All HTTP connections of a port."""
+
+    def __init__(self, handler: Any, budget: BufferBudget, bytes_max: int, **options: Any) -> None:
+        super().__init__(handler, **options)
+        self._budget = budget
+        self._bytes_max = bytes_max
+
+    async def finish_requests(self) -> None:
+        """Close all connections, each after its request, as far as these end soon.
+
+        A response can say that it is the last one, an idle connection cannot: what its client is just sending would be lost. So a
+        connection that was in use a moment ago stays open for one more request.
+        """
+        loop = asyncio.get_running_loop()
+        ends = loop.time() + FINISH_S_MAX
+        while self.connections and loop.time() < ends:
+            for connection in self.connections:
+                if not isinstance(connection, _Connection) or connection.used_at + NEXT_REQUEST_S <= loop.time():
+                    connection.close()
+            await asyncio.sleep(FINISH_POLL_S)
+
+    def __call__(self) -> web.RequestHandler:
+        connection = _Connection(self, loop=self._loop, **self._kwargs)
+        connection.received = ReceivedBytes(self._budget, self._bytes_max)
+        return connection

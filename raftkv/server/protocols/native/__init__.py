@@ -1,0 +1,1 @@
+"""raftkv's own protocol (wire/protocol.py) on the client port."""

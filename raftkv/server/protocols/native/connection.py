@@ -1,0 +1,676 @@
+"""The native protocol on the client port: msgpack frames (wire/protocol.py). This is the hot path of the daemon.
+
+The writes of one read of the socket become one group, and so do its reads. The responses to one log entry, or to one round of
+ReadIndex, leave in one write. Reading from the socket pauses while too many requests of the connection are in flight.
+"""
+
+import asyncio
+from functools import partial
+from itertools import islice
+from time import perf_counter
+from typing import Any, Callable, Final, Sequence, cast
+
+import msgpack
+
+from raftkv.common.limits import Limits
+from raftkv.errors import (
+    ClusterMismatch,
+    InvalidRequest,
+    Overloaded,
+    ProtocolError,
+    RaftKVError,
+    RequestTooLarge,
+    Unsupported,
+)
+from raftkv.server.api.admin import HANDLERS, AdminRequest, answer_bytes, handle_admin_request
+from raftkv.server.api.local import LocalApi
+from raftkv.server.protocols.budgets.answers import AnswerBudget, AnswerHolder
+from raftkv.server.protocols.budgets.buffers import SMALL_BYTES, BufferBudget, BufferingConnection
+from raftkv.server.protocols.budgets.request_part import RequestPart, end_of_requests
+from raftkv.server.protocols.budgets.turns import RequestTurns
+from raftkv.server.protocols.native.watch import WATCHING, NativeWatches
+from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
+from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
+from raftkv.server.store.watch.waits import WaitAnswer
+from raftkv.server.transport.socket_write import socket_of, write_now
+from raftkv.server.transport.tls import names_of
+from raftkv.wire.commands import (
+    CLIENT_WRITES,
+    GET,
+    LEASE_TTL,
+    OK,
+    PUT,
+    READS,
+    SERIALIZABLE,
+    Answer,
+    Command,
+    command_bytes,
+    failure,
+    plain_puts_bytes,
+)
+from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.protocol import (
+    ACK,
+    AUTHENTICATE,
+    FORWARD,
+    HELLO,
+    PING,
+    PREFACE,
+    PROTOCOL_VERSION,
+    STATUS,
+    check_keep_alive,
+    check_session,
+    new_packer,
+    new_unpacker,
+    unpack_request,
+)
+from raftkv.wire.users import AUTH_ENABLE
+from raftkv.wire.validate import check_request, count_plain_gets, count_plain_puts, plain_value_bytes_max, validate
+
+
+def check_lease_request(command: Any, limits: Limits) -> None:
+    """Raises InvalidRequest for a KEEP_ALIVE or LEASE_TTL that is malformed or too large."""
+    if command[0] == LEASE_TTL:
+        validate(command, limits)
+    else:
+        check_keep_alive(command, limits.keep_alive_leases_max)
+
+
+def _columns(messages: list[Any]) -> tuple[Sequence[int], Sequence[int], Sequence[Any]]:
+    """Request ids, timeouts and commands. Empty if a message is not a request: check_request says what is wrong with it."""
+    try:
+        request_ids, timeouts_ms, commands = zip(*messages, strict=True)
+    except (ValueError, TypeError):
+        return (), (), ()
+    if {*map(type, request_ids), *map(type, timeouts_ms)} != {int} or min(request_ids) < 0 or min(timeouts_ms) < 0:
+        return (), (), ()
+    return request_ids, timeouts_ms, commands
+
+
+HELLO_TIMEOUT_S: Final = 5.0  # a connection without HELLO would hold a file descriptor for nothing
+CLOSE_TIMEOUT_S = 1.0  # then a connection ends whose client does not read its last answers
+_DECODED_MAX: Final = 1024  # requests that are decoded at once: they take more memory than their bytes
+_SINGLES_PER_CHECK: Final = 16  # requests until it is checked whether the next ones have to wait
+_LARGE_READ_BYTES: Final = 32 * 1024
+
+WITHOUT_STORE: Final = frozenset({ACK, PING, STATUS})
+"""What a member without a store takes after the HELLO (replica/no_store.py). It refuses all other operations."""
+
+UNREADABLE: Final = (
+    ValueError,
+    TypeError,  # a list as the key of a map
+    msgpack.exceptions.UnpackException,
+    RecursionError,
+    OverflowError,
+)
+
+_pack = new_packer().pack  # shared, because each packer has a buffer of 256 KiB
+
+
+class RequestBuffers:
+    """Shared by the native connections of a member.
+
+    An unpacker takes 45 KB, so connections use the same one in turn. It never keeps a part of a request.
+    """
+
+    def __init__(
+        self,
+        limits: Limits,
+        budget: BufferBudget | None = None,
+        turns: RequestTurns | None = None,
+        answer_budget: AnswerBudget | None = None,
+    ) -> None:
+        self._limits = limits
+        self.answer_budget = answer_budget or AnswerBudget()
+        self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
+        self.turns = turns or RequestTurns()
+        self.spare: msgpack.Unpacker | None = None
+        self.last_sender = 0  # id of the connection that was read last
+
+    def take_unpacker(self) -> msgpack.Unpacker:
+        """An unpacker without any data. Put it back as `spare` if it is in this state again."""
+        unpacker, self.spare = self.spare, None
+        return unpacker or new_unpacker(self._limits)
+
+
+class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
+    """One client connection, from the preface on. The ResponseSink of its groups."""
+
+    def __init__(self, api: LocalApi, limits: Limits, buffers: RequestBuffers | None = None) -> None:
+        """`limits`: those of the native protocol, which allows smaller values than `api.limits`."""
+        self._api = api
+        self._service = api.service
+        self._limits = limits
+        self._key_bytes_max = limits.key_bytes_max
+        self._plain_value_bytes_max = plain_value_bytes_max(limits)
+        self._buffers = buffers or RequestBuffers(limits)
+        self._part: RequestPart | None = None  # only while a request has arrived in part
+        self._waiting: bytearray | None = None  # received requests that wait for a turn, or until answers were sent
+        self._has_turn = False  # `_continue` will be called
+        self._held_bytes = 0  # of the two above, as counted in the budget
+        self._pack = _pack
+        self._transport: asyncio.Transport | None = None
+        self._descriptor = -1
+        self._preface_left = len(PREFACE)
+        self._has_greeted = False
+        self._timer: asyncio.TimerHandle | None = None  # for the HELLO, and later for the end of the connection
+        self._session: bytes | None = None
+        self._ack_below = 0
+        self._caller = ANONYMOUS
+        self._register = self._is_logging_in = False
+        self._in_flight = self._in_flight_bytes = 0
+        self._reading_paused = False
+        self.takes_answers: bool | None = True  # as in ResponseSink
+        # Received by the current read of the socket, and not submitted yet.
+        self._writes = Group()
+        self._reads = Group()
+        self._serializable_reads = Group()
+        self._lease_requests = Group()
+        self._watches: NativeWatches | None = None  # created by the first watch or wait
+
+    # asyncio.Protocol.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
+        self._transport = stream
+        self._descriptor = socket_of(stream)
+        if certificate_name := names_of(stream)[0]:
+            self._caller = self._api.authenticator.caller_of_certificate(certificate_name)
+        stream.set_write_buffer_limits(high=self._limits.connection_write_buffer_bytes_max)
+        self._timer = asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._close)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        if self._watches is not None:
+            self._watches.close()
+        self.takes_answers = None
+        self._cancel_timer()
+        self._release()
+
+    def data_received(self, data: bytes) -> None:
+        if self._preface_left:
+            skipped = min(self._preface_left, len(data))
+            self._preface_left -= skipped
+            data = data[skipped:]
+        if self._waiting is not None:
+            self._waiting += data
+            self._count_held(len(self._waiting))
+            return
+        buffers, run_queue = self._buffers, self._service.run_queue
+        is_alone, buffers.last_sender = buffers.last_sender == id(self), id(self)
+        if self._part is None and len(data) < _LARGE_READ_BYTES:
+            if not is_alone or run_queue.is_awake or run_queue.turn is None:
+                # The turn comes when all connections were read, so that they share a batch.
+                self._receive_requests(data)
+                return
+            run_queue.is_awake = True
+            try:
+                self._receive_requests(data)
+            finally:
+                run_queue.turn()
+            return
+        if self._part is None and buffers.turns.is_over and buffers.budget.has_room(len(data)):
+            self._wait(data)
+            self._update_reading()
+            return
+        began_s = perf_counter()
+        if self._part is not None:
+            data = self._complete_part(self._part, data)
+        if data:
+            self._receive_requests(data)
+        buffers.turns.use(began_s)
+
+    def _complete_part(self, part: RequestPart, data: bytes) -> bytes:
+        """Add what has arrived. Carries out the request if it is complete, and returns what follows it."""
+        size_bytes = len(part.data)
+        try:
+            if not part.add(data):
+                self._count_held(len(part.data))
+                return b""
+            self._release()
+            self._receive(unpack_request(memoryview(part.data)[: part.end], self._limits))
+        except RaftKVError as error:
+            self._refuse_connection(error)
+            return b""
+        except UNREADABLE as error:
+            self._refuse_connection(ProtocolError(f"not a frame of this protocol: {error or type(error).__name__}"))
+            return b""
+        if part.end < len(part.data):
+            return data[part.end - size_bytes :]
+        self._submit()
+        return b""
+
+    def _receive_requests(self, data: bytes | bytearray) -> None:
+        """Carry out all complete requests in `data`, as far as this turn allows, and keep the rest."""
+        buffers = self._buffers
+        unpacker = buffers.take_unpacker()
+        begin = end = unpacker.tell()
+        try:
+            unpacker.feed(data)
+            while True:
+                decoded_from, received = end, 0
+                messages: list[Any] = []
+                try:
+                    for message in islice(unpacker, _DECODED_MAX):
+                        messages.append(message)
+                        end = unpacker.tell()
+                finally:
+                    received = self._receive_all(messages)  # also those before a malformed frame
+                if received < len(messages):
+                    rest = data[decoded_from - begin :]
+                    self._wait(rest[end_of_requests(rest, received, self._limits) :])
+                    break
+                if len(messages) < _DECODED_MAX:
+                    if end - begin < len(data):
+                        part = self._part = RequestPart(self._limits)
+                        part.add(data[end - begin :])
+                        self._count_held(len(part.data))
+                    else:
+                        buffers.spare = unpacker
+                    break
+        except RaftKVError as error:
+            self._refuse_connection(error)
+            return
+        except UNREADABLE as error:
+            self._refuse_connection(self._explain(data[end - begin :], error))
+            return
+        self._submit()
+
+    def _explain(self, data: bytes | bytearray, error: Exception) -> RaftKVError:
+        """Why a frame cannot be decoded. msgpack does not name our limits."""
+        try:
+            RequestPart(self._limits).add(data)
+        except RequestTooLarge as too_large:
+            return too_large
+        except ProtocolError:
+            pass
+        return ProtocolError(f"not a frame of this protocol: {error or type(error).__name__}")
+
+    def _wait(self, data: bytes | bytearray) -> None:
+        """Keep these requests until `_continue`. `_update_reading` asks for a turn once answers are taken."""
+        self._waiting = bytearray(data)
+        self._count_held(len(data))
+
+    def _continue(self) -> None:
+        """It is this connection's turn."""
+        self._has_turn = False
+        if self._waiting is None or self._transport is None or self._transport.is_closing() or self._is_full():
+            return
+        data = self._waiting
+        self._release()
+        began_s = perf_counter()
+        self._receive_requests(data)
+        self._buffers.turns.use(began_s)
+
+    def _count_held(self, size_bytes: int) -> None:
+        added_bytes, self._held_bytes = size_bytes - self._held_bytes, size_bytes
+        if not self._buffers.budget.add(added_bytes) and size_bytes >= SMALL_BYTES:
+            self._refuse_connection(self._buffers.budget.refusal())
+
+    def _release(self) -> None:
+        self._buffers.budget.add(-self._held_bytes)
+        self._part, self._waiting, self._held_bytes = None, None, 0
+
+    def pause_writing(self) -> None:
+        # The client does not read its responses, so no further requests are read.
+        self.takes_answers = False
+        self._update_reading()
+
+    def resume_writing(self) -> None:
+        self.takes_answers = True
+        self._update_reading()
+        self._service.run_queue.schedule()
+
+    # All messages of one read of the socket.
+
+    def _receive_all(self, messages: list[Any]) -> int:
+        """Take runs of plain puts and plain gets at once, and other messages one by one.
+
+        Returns the number of messages that were taken. Others have to wait, because these took long or want much.
+        """
+        count, start = len(messages), 0
+        if count <= 2 or self._service.may_lack_store:
+            for message in messages:
+                self._receive(message)
+            return count
+        if not self._has_greeted:
+            self._receive(messages[0])
+            start = 1
+        began_s, singles = perf_counter(), 0
+        request_ids, timeouts_ms, commands = _columns(messages)
+        while start < count:
+            command = commands[start] if commands and self._has_greeted else None
+            operation = command[0] if type(command) is list and command else None
+            end = start
+            if operation == PUT:
+                end += count_plain_puts(commands, start, self._key_bytes_max, self._plain_value_bytes_max)
+                if end - start > 1 and self._add_puts(
+                    request_ids[start:end], commands[start:end], max(timeouts_ms[start:end])
+                ):
+                    start = end
+                    continue
+            elif operation == GET:
+                end += count_plain_gets(commands, start, self._key_bytes_max)
+                if end > start:
+                    self._reads.add_all(request_ids[start:end], commands[start:end], max(timeouts_ms[start:end]))
+                    start = end
+                    continue
+            end = max(end, start + 1)
+            for message in messages[start:end]:
+                self._receive(message)
+            singles += end - start
+            start = end
+            if singles >= _SINGLES_PER_CHECK:
+                singles = 0
+                if self._is_full() or perf_counter() - began_s > self._buffers.turns.slice_s:
+                    break
+        return start
+
+    def _add_puts(self, request_ids: Sequence[int], puts: Sequence[Command], timeout_ms: int) -> bool:
+        """Add plain puts to the current group. False if they do not fit into it."""
+        writes = self._writes
+        size_bytes = writes.size_bytes + plain_puts_bytes(puts)
+        if size_bytes > self._limits.entry_bytes_max or len(writes.request_ids) + len(request_ids) > BATCH_COMMANDS_MAX:
+            return False
+        writes.add_all(request_ids, puts, timeout_ms)
+        writes.size_bytes = size_bytes
+        return True
+
+    # One message.
+
+    def _receive(self, message: Any) -> None:
+        request_id, timeout_ms, command = check_request(message)
+        operation = command[0]
+        if not self._has_greeted:
+            if operation != HELLO:
+                raise ProtocolError("the first request of a connection must be HELLO")
+            self._greet(request_id, command)
+        elif self._service.may_lack_store and self._service.no_store is not None and operation not in WITHOUT_STORE:
+            self._refuse_without_store(request_id, operation)
+        elif operation in CLIENT_WRITES:
+            self._receive_write(request_id, timeout_ms, command)
+        elif operation in READS:
+            self._receive_read(request_id, timeout_ms, command)
+        else:
+            self._receive_other(request_id, timeout_ms, command)
+
+    def _refuse_without_store(self, request_id: int, operation: int) -> None:
+        refusal = self._service.refusal_without_store()
+        assert refusal is not None, "this member has no store"
+        if operation == AUTHENTICATE:
+            # The client keeps the connection, to ask for the status. It must not act as the user of its certificate later.
+            self._caller = ANONYMOUS
+        self._answer_now(request_id, failure(refusal))
+
+    def _receive_write(self, request_id: int, timeout_ms: int, command: Command) -> None:
+        if not count_plain_puts((command,), 0, self._key_bytes_max, self._plain_value_bytes_max):
+            try:
+                validate(command, self._limits)
+                if command[0] == AUTH_ENABLE:
+                    self._api.authenticator.check_peers()
+            except RaftKVError as error:
+                self._answer_now(request_id, failure(error))
+                return
+        size_bytes = command_bytes(command)
+        writes = self._writes
+        if writes.commands and (
+            writes.size_bytes + size_bytes > self._limits.entry_bytes_max
+            or len(writes.request_ids) >= BATCH_COMMANDS_MAX
+        ):
+            self._submit_writes()
+            writes = self._writes
+        writes.add(request_id, command, timeout_ms)
+        writes.size_bytes += size_bytes
+
+    def _receive_read(self, request_id: int, timeout_ms: int, command: Command) -> None:
+        if count_plain_gets((command,), 0, self._key_bytes_max):
+            self._reads.add(request_id, command, timeout_ms)
+            return
+        try:
+            validate(command, self._limits)
+        except RaftKVError as error:
+            self._answer_now(request_id, failure(error))
+            return
+        (self._serializable_reads if command[1] & SERIALIZABLE else self._reads).add(request_id, command, timeout_ms)
+
+    def _receive_other(self, request_id: int, timeout_ms: int, command: Command) -> None:
+        operation = command[0]
+        if operation == ACK:
+            self._receive_ack(command)
+        elif operation in HANDLERS:
+            size_bytes = answer_bytes(command)
+            self._in_flight += 1
+            self._in_flight_bytes += size_bytes
+            done: Callable[[Answer], None] = partial(self._on_admin_answer, request_id, size_bytes)
+            request = AdminRequest(command, timeout_ms, done, self._caller, self._is_lost, self._is_lost)
+            handle_admin_request(self._api, request)
+        elif operation == AUTHENTICATE:
+            self._receive_login(request_id, command)
+        elif operation == FORWARD:
+            self._receive_forward(request_id, timeout_ms, command)
+        elif operation in LEADER_ONLY:
+            self._receive_lease_request(request_id, timeout_ms, command)
+        elif operation in WATCHING and self._transport is not None:
+            self._watches = self._watches or NativeWatches(
+                self._service, self._transport, self._answer_now, self._limits
+            )
+            self._watches.caller = self._caller
+            self._watches.receive(request_id, timeout_ms, command)
+        else:
+            self._answer_now(request_id, failure(Unsupported(f"operation {operation} is not known here")))
+
+    def _is_lost(self) -> bool:
+        return self._transport is None
+
+    def _on_admin_answer(self, request_id: int, size_bytes: int, answer: Answer) -> None:
+        self._in_flight -= 1
+        self._in_flight_bytes -= size_bytes
+        self._answer_now(request_id, answer)
+        if self._reading_paused:
+            self._update_reading()
+
+    def _receive_lease_request(self, request_id: int, timeout_ms: int, command: Command) -> None:
+        try:
+            check_lease_request(command, self._limits)
+        except RaftKVError as error:
+            self._answer_now(request_id, failure(error))
+        else:
+            self._lease_requests.add(request_id, command, timeout_ms)
+
+    def _receive_login(self, request_id: int, command: Command) -> None:
+        if len(command) != 3 or type(command[1]) is not str or type(command[2]) is not str:
+            raise ProtocolError("AUTHENTICATE needs a name and a password")
+        if self._is_logging_in:
+            raise ProtocolError("another login is in progress on this connection")
+        self._is_logging_in = True
+
+        def done(found: Caller | RaftKVError) -> None:
+            self._register = self._is_logging_in = False
+            if isinstance(found, RaftKVError):
+                self._answer_now(request_id, failure(found))
+                return
+            self._submit()  # requests before the login keep the previous user
+            self._caller = found
+            self._answer_now(request_id, [OK, found.auth_revision])
+
+        self._api.authenticator.begin_login(command[1], command[2], done)
+
+    def _receive_ack(self, command: Command) -> None:
+        if len(command) != 3 or type(command[1]) is not int or type(command[2]) is not bool:
+            raise ProtocolError("ACK needs a sequence and the register flag")
+        if self._writes.commands:
+            self._submit_writes()  # writes before the ACK keep the previous values
+        self._ack_below = command[1]
+        self._register = command[2]
+
+    def _receive_forward(self, request_id: int, timeout_ms: int, command: Command) -> None:
+        if len(command) != 5 or type(command[3]) is not int or type(command[4]) is not list or not command[4]:
+            raise ProtocolError("FORWARD needs session, register, ack_below and a command")
+        _, session, register, ack_below, inner = command
+        check_session(session)
+        try:
+            if inner[0] in LEADER_ONLY:
+                check_lease_request(inner, self._limits)
+            else:
+                validate(inner, self._limits)
+                if inner[0] not in CLIENT_WRITES:
+                    raise InvalidRequest("FORWARD accepts only writes: any member answers reads")
+                if inner[0] == AUTH_ENABLE:
+                    self._api.authenticator.check_peers()
+        except RaftKVError as error:
+            self._answer_now(request_id, failure(error))
+            return
+        size_bytes = 0 if inner[0] in LEADER_ONLY else command_bytes(inner)
+        self._in_flight += 1
+        self._in_flight_bytes += size_bytes
+        group = Group(
+            self,
+            [request_id],
+            [inner],
+            size_bytes=size_bytes,
+            deadline_ms=self._service.deadline(timeout_ms),
+            session=session,
+            register=bool(register),
+            ack_below=ack_below,
+            caller=self._caller,
+        )
+        self._service.forward(group)
+
+    def _greet(self, request_id: int, command: Command) -> None:
+        if len(command) != 2 or type(command[1]) is not dict:
+            raise ProtocolError("HELLO needs a mapping of options")
+        options = command[1]
+        if options.get("protocol") != PROTOCOL_VERSION:
+            raise ProtocolError(f"this member speaks protocol {PROTOCOL_VERSION}, not {options.get('protocol')!r}")
+        wanted = options.get("cluster_name")
+        if wanted is not None and wanted != self._api.cluster_name:
+            error = ClusterMismatch(
+                f"the client wants cluster {wanted!r}, this is {self._api.cluster_name!r}",
+                details={"wanted": str(wanted), "actual": self._api.cluster_name},
+            )
+            self._answer_now(request_id, failure(error))
+            self._close()
+            return
+        check_session(options.get("session"))
+        self._session = options.get("session")
+        self._has_greeted = True
+        self._cancel_timer()
+        self._answer_now(request_id, [OK, self._api.view.hello()])
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    # Groups to the service, and their responses.
+
+    def _submit(self) -> None:
+        service = self._service
+        if self._writes.commands:
+            self._submit_writes()
+        if self._reads.commands:
+            reads, self._reads = self._reads, Group()
+            service.submit_reads(self._complete(reads))
+        if self._serializable_reads.commands:
+            reads, self._serializable_reads = self._serializable_reads, Group()
+            service.read_now(self._complete(reads))
+        if self._lease_requests.commands:
+            requests, self._lease_requests = self._lease_requests, Group()
+            service.submit_lease_request(self._complete(requests))
+        self._update_reading()
+
+    def _submit_writes(self) -> None:
+        writes, self._writes = self._writes, Group()
+        writes.session, writes.register, writes.ack_below = self._session, self._register, self._ack_below
+        self._in_flight_bytes += writes.size_bytes
+        self._service.submit_writes(self._complete(writes))
+
+    def _complete(self, group: Group) -> Group:
+        """Count a group that has been gathered, and add what all of its requests share."""
+        self._in_flight += len(group.commands)
+        group.deadline_ms = self._service.deadline(group.timeout_ms)
+        group.caller = self._caller
+        group.sink = self
+        return group
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        """Send the answers of the whole group in one write."""
+        self._in_flight -= len(answers)
+        self._in_flight_bytes -= group.size_bytes
+        assert self._in_flight >= 0 and self._in_flight_bytes >= 0, "every group is answered once"
+        if self._reading_paused:
+            self._update_reading()
+        if self._transport is not None:
+            data = b"".join(map(self._pack, zip(group.request_ids, answers, strict=True)))
+            write_now(self._transport, self._descriptor, data)
+            if len(data) > LARGE_ANSWER_BYTES:
+                self._buffers.answer_budget.hold(self, len(data))
+
+    def _answer_now(self, request_id: int, answer: Answer) -> None:
+        if self._transport is None:
+            return
+        if type(answer) is WaitAnswer:
+            # It may have megabytes and go to a thousand ranks: it is encoded once, and never copied.
+            answer.encoded = answer.encoded or self._pack(answer)
+            self._transport.writelines((b"\x92" + self._pack(request_id), answer.encoded))
+        else:
+            self._transport.write(self._pack((request_id, answer)))
+
+    def _update_reading(self) -> None:
+        if self._transport is None or self._transport.is_closing():
+            return
+        limits = self._limits
+        must_pause = (  # as _is_full, without a call
+            not self.takes_answers
+            or self._in_flight > limits.connection_in_flight_requests_max
+            or self._in_flight_bytes > limits.connection_in_flight_bytes_max
+        )
+        if self._waiting is not None:
+            if not must_pause and not self._has_turn:
+                self._has_turn = True
+                self._buffers.turns.wait(self._continue)
+            must_pause = True
+        if must_pause and not self._reading_paused:
+            self._reading_paused = True
+            self._transport.pause_reading()
+        elif self._reading_paused and not must_pause:
+            self._reading_paused = False
+            self._transport.resume_reading()
+
+    def _is_full(self) -> bool:
+        """Whether the client must get, or read, answers before more requests are carried out."""
+        limits = self._limits
+        return (
+            not self.takes_answers
+            or self._in_flight > limits.connection_in_flight_requests_max
+            or self._in_flight_bytes > limits.connection_in_flight_bytes_max
+        )
+
+    @property
+    def unfinished_bytes(self) -> int:
+        return 0 if self._part is None or self._reading_paused else len(self._part.data)
+
+    def end_unfinished(self, error: Overloaded) -> None:
+        self._refuse_connection(error)
+
+    @property
+    def unread_bytes(self) -> int:
+        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+
+    def end_unread(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _refuse_connection(self, error: RaftKVError) -> None:
+        # Requests before the malformed frame are still carried out, but the connection may be closed before their responses.
+        self._release()
+        self._submit()
+        self._answer_now(0, failure(error))
+        self._close()
+
+    def _close(self) -> None:
+        transport = self._transport
+        if transport is not None and not transport.is_closing():
+            transport.close()  # once everything was sent
+            self._cancel_timer()
+            self._timer = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, transport.abort)

@@ -1,0 +1,74 @@
+"""The ports of a process that runs no member: it waits to join a cluster, or it has lost its data directory.
+
+A restart would not help in either case, so /livez passes. Every other request is refused with the reason, which
+/readyz, `raftkv status` and `raftkv doctor` then show. Clients go on to the next member, as if this one were down.
+"""
+
+import asyncio
+from types import TracebackType
+from typing import Final
+
+from raftkv.errors import ConfigError, Unreachable
+from raftkv.server.config.config import DaemonConfig
+from raftkv.server.host.systemd import notify
+from raftkv.server.protocols.client_port import HTTP2, NATIVE, ClientPort, Refusal, refuse
+from raftkv.server.protocols.http.server import build_standby_server
+from raftkv.server.transport.tls import TlsContexts
+
+TLS_RELOAD_SECONDS: Final = 0.5
+
+
+class Standby:
+    """Listens on the client port, and on that for health checks, inside of its `async with` block."""
+
+    def __init__(self, config: DaemonConfig, tls: TlsContexts | None, reason: str) -> None:
+        """`tls`: of the client port."""
+        self._reason = reason
+        self._config = config
+        self._tls = tls
+        self._ports = {config.listen: self._new_port(self._tls)}
+        if config.listen_metrics is not None:
+            self._ports[config.listen_metrics] = self._new_port(None)
+        self._reload: asyncio.TimerHandle | None = None
+
+    def say(self, reason: str) -> None:
+        """Give this reason from now on."""
+        if reason != self._reason:
+            self._reason = reason
+            # Without READY, `systemctl start` would not return, and the operator could not type the next command.
+            notify(f"READY=1\nSTATUS={' '.join(reason.split())}")
+
+    async def __aenter__(self) -> "Standby":
+        """Raises ConfigError if an address cannot be used."""
+        try:
+            for address, port in self._ports.items():
+                await port.start(address)
+        except OSError as error:
+            raise ConfigError(f"cannot listen: {error}") from error
+        self._reload_tls()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._reload is not None:
+            self._reload.cancel()
+        for port in self._ports.values():
+            await port.close()
+
+    def _new_port(self, tls: TlsContexts | None) -> ClientPort:
+        port = ClientPort(
+            lambda: refuse(NATIVE, Unreachable(self._reason)),
+            build_standby_server(lambda: self._reason),
+            self._config.limits,
+            tls=tls,
+        )
+        # A gRPC client takes any frame for a working connection, and would connect again without a pause.
+        port.factories[HTTP2] = lambda: Refusal(b"")
+        return port
+
+    def _reload_tls(self) -> None:
+        """The wait may outlast a certificate."""
+        if self._tls is not None:
+            self._tls.reload_if_changed()
+            self._reload = asyncio.get_running_loop().call_later(TLS_RELOAD_SECONDS, self._reload_tls)

@@ -1,0 +1,137 @@
+"""Membership changes (chapter 4): which configuration follows a change, and when a change is refused.
+
+A change that touches at most one vote goes in one step, because majorities before and after it overlap (4.2); any other
+goes through a joint configuration (4.3), which the leader leaves by itself. A change is refused before anything is
+appended if it would stop commitment: a vote for a member that lags or whose disk is full or stalled (4.2.1), or a
+quorum of members that do not answer. The leader may be removed. It steps down once that is committed (4.2.2); to avoid
+the election, transfer leadership first.
+"""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Callable, Iterable
+
+from raftkv.common.units import NodeId
+from raftkv.errors import (
+    LearnerNotReady,
+    MemberNotFound,
+    MembershipBusy,
+    MembershipRefused,
+    NotALearner,
+    NotLeader,
+    QuorumWouldBeLost,
+)
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.raft.progress import PROBE, SNAPSHOT
+from raftkv.server.raft.quorum import has_quorum
+
+if TYPE_CHECKING:
+    from raftkv.server.raft.state import State
+
+_NONE: frozenset[NodeId] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What a change does. Each member appears at most once."""
+
+    learn: frozenset[NodeId] = _NONE  # new members, without a vote
+    promote: frozenset[NodeId] = _NONE  # learners that get one
+    demote: frozenset[NodeId] = _NONE  # voters that become learners
+    remove: frozenset[NodeId] = _NONE
+
+    def member_ids(self) -> list[NodeId]:
+        return [*self.learn, *self.promote, *self.demote, *self.remove]
+
+
+def next_configuration(now: Configuration, change: Change, name_of: Callable[[NodeId], str] = str) -> Configuration:
+    """What follows on a configuration that is not joint. Raises MembershipRefused for a change that makes no sense on it."""
+    assert not now.voters_outgoing, "a joint configuration is left before the next change (4.3)"
+    _check_sense(now, change, name_of)
+    voters = (now.voters | change.promote) - change.demote - change.remove
+    learners = (now.learners | change.learn) - change.promote - change.remove
+    if not voters:
+        raise QuorumWouldBeLost("the change would leave no voting member")
+    if len(voters ^ now.voters) <= 1:
+        return Configuration(voters, learners=learners | change.demote)
+    # A demoted voter counts in the outgoing half until that is left, and no member is voter and learner at once.
+    return Configuration(voters, now.voters, learners, change.demote, auto_leave=True)
+
+
+def _check_sense(now: Configuration, change: Change, name_of: Callable[[NodeId], str]) -> None:
+    named = change.member_ids()
+    if not named:
+        raise MembershipRefused("the change names no member")
+    if len(named) != len(set(named)):
+        raise MembershipRefused("the change names a member twice")
+    members = now.members()
+    for node_id in sorted(change.learn & members):
+        raise MembershipRefused(f"member {name_of(node_id)} is already part of the cluster")
+    for node_id in sorted((change.promote | change.demote | change.remove) - members):
+        raise MemberNotFound(f"member {name_of(node_id)} is not part of the cluster")
+    for node_id in sorted(change.promote & now.voters):
+        raise NotALearner(f"member {name_of(node_id)} already has a vote")
+    for node_id in sorted(change.demote - now.voters):
+        raise MembershipRefused(f"member {name_of(node_id)} is already a learner")
+
+
+def check(state: "State", change: Change, *, force: bool) -> Configuration:
+    """The configuration that this leader may append for the change.
+
+    `force`: even if too few of its members answer for a quorum. Raises NotLeader, also during a transfer, MembershipBusy, and MembershipRefused.
+    """
+    if not state.is_leader:
+        raise NotLeader
+    if state.transfer is not None:
+        raise NotLeader(f"leadership is being transferred to member {state.config.name_of(state.transfer.target)}")
+    if state.history.latest_index > state.commit_index or state.configuration.voters_outgoing:
+        raise MembershipBusy("another membership change is not finished: try again in a moment")
+    if not state.committed_in_term:
+        raise MembershipBusy("this leader has not committed anything yet: try again in a moment")
+    following = next_configuration(state.configuration, change, state.config.name_of)
+    for node_id in sorted(change.promote):
+        _check_caught_up(state, node_id)
+    if not force:
+        _check_quorum(state, following)
+    return following
+
+
+def _check_caught_up(state: "State", node_id: NodeId) -> None:
+    progress, name = state.progress[node_id], state.config.name_of(node_id)
+    if not state.is_active(progress):
+        silent_ms = (state.ticks - progress.answered_tick) * state.config.tick_ms
+        raise LearnerNotReady(f"member {name} cannot get a vote: it has not answered for {silent_ms} ms")
+    if progress.unhealthy:
+        raise LearnerNotReady(f"member {name} cannot get a vote: its disk is full or stalled")
+    if progress.state == SNAPSHOT:
+        raise LearnerNotReady(f"member {name} cannot get a vote yet: it is being sent a snapshot")
+    lag, lag_max = state.log.last_index - progress.match_index, state.limits.promotion_lag_entries_max
+    if lag > lag_max or progress.match_index == 0:
+        raise LearnerNotReady(
+            f"member {name} cannot get a vote yet: it is {lag} entries behind ({progress.match_index} of"
+            f" {state.log.last_index}), at most {lag_max} may be left (promotion_lag_entries_max)"
+        )
+
+
+def _check_quorum(state: "State", following: Configuration) -> None:
+    """The members that answer must be able to commit in the new configuration, and in the joint one before it.
+
+    A member that is being probed does not count: its connection broke, perhaps less than an election timeout ago. A
+    member that had no time yet to answer this leader is unknown: then the change is refused as busy, not because the
+    quorum would be lost.
+    """
+    active = {peer: follower for peer, follower in state.progress.items() if state.is_active(follower)}
+    present = {state.node_id} | {peer for peer, follower in active.items() if follower.state != PROBE}
+    if has_quorum(following, present):
+        return
+    votes = following.voters | following.voters_outgoing
+    unknown = {peer for peer, follower in active.items() if follower.is_unknown()}
+    if has_quorum(following, present | unknown):
+        raise MembershipBusy(
+            f"this leader has no answer from {_listed(state, votes & unknown)} yet: try again in a moment"
+        )
+    silent = _listed(state, votes - present)
+    raise QuorumWouldBeLost(f"the cluster would lose its quorum: of {len(votes)} voters {silent} would not answer")
+
+
+def _listed(state: "State", node_ids: Iterable[NodeId]) -> str:
+    return ", ".join(f"member {state.config.name_of(node_id)}" for node_id in sorted(node_ids))

@@ -1,0 +1,324 @@
+"""Snapshots (chapter 5): log compaction, and catching up followers whose next entry is compacted.
+
+The core never sees the state itself. The leader asks its caller for a snapshot (`need_snapshot`), is offered one, and
+then asks for chunks of it to be sent, a few in flight per follower and no more per tick than the configured budget,
+which the followers share. The follower's caller stores them and reports the next offset that it needs. If a follower
+stops answering, its transfer is kept for a while and continues where it was.
+
+The log is not compacted beyond a snapshot that is being sent, nor beyond what a follower needs that has just installed
+one: it would need the next snapshot at once. If the log grows over `log_held_bytes_max` it is compacted all the same,
+and the transfers start again with a newer snapshot.
+"""
+
+from typing import TYPE_CHECKING, Final
+
+from raftkv.common.units import NO_NODE, Index
+from raftkv.server.raft import configurations
+from raftkv.server.raft.effects import SendSnapshotChunk
+from raftkv.server.raft.messages import NO_SNAPSHOT, InstallSnapshot, InstallSnapshotResponse, SnapshotMeta
+from raftkv.server.raft.progress import SNAPSHOT, Progress, SnapshotTransfer
+
+if TYPE_CHECKING:
+    from raftkv.server.raft.state import State
+
+REFUSALS_MAX: Final = 2
+REWINDS_PER_TICK_MAX: Final = 4
+
+# The leader's side.
+
+
+def compact(state: "State", index: Index) -> None:
+    """Drop the log up to `index`, as far as it is durable, given out and not needed behind a snapshot (5.1)."""
+    index = min(index, state.delivered_index, state.log.durable_index)
+    needed_after = _needed_after(state)
+    if index > needed_after:
+        if state.log.held_bytes <= state.limits.log_held_bytes_max:
+            index = needed_after
+        else:
+            withdraw(state)  # its receivers would miss the entries after it
+            for progress in state.progress.values():
+                progress.catch_up_index = 0
+    if index > state.log.start_index:
+        state.log.compact(index)
+        state.history.compact(index)
+        state.has_effects = True  # a follower may need a snapshot now
+    assert state.log.start_index <= state.delivered_index, "only what was given out is compacted (5.1)"
+
+
+def _needed_after(state: "State") -> Index:
+    """Followers that get, or just got, a snapshot need the entries after this index. The last index if there are none."""
+    after = state.log.last_index
+    if state.offered_snapshot is not None and is_in_use(state):
+        after = state.offered_snapshot.index
+    for progress in state.progress.values():
+        if progress.catch_up_index:
+            after = min(after, progress.match_index)
+    return after
+
+
+def is_in_use(state: "State") -> bool:
+    """Whether the offered snapshot is being sent to a follower, or was when the follower stopped answering."""
+    return any(
+        progress.transfer is not None or progress.paused_transfer is not None for progress in state.progress.values()
+    )
+
+
+def offer(state: "State", meta: SnapshotMeta) -> None:
+    """The caller holds this snapshot ready; transfers of an older one start over with it."""
+    state.offered_snapshot = meta
+    state.snapshot_wanted = False
+    state.has_effects = True
+    for progress in state.progress.values():
+        progress.transfer = progress.paused_transfer = None
+        if progress.state == SNAPSHOT:
+            _start_transfer(state, progress)
+
+
+def withdraw(state: "State") -> None:
+    """The caller has no snapshot (any more, or could not make one); what still needs one asks again at the next tick."""
+    state.offered_snapshot = None
+    state.snapshot_wanted = False
+    for progress in state.progress.values():
+        progress.transfer = progress.paused_transfer = None
+
+
+def begin(state: "State", progress: Progress) -> None:
+    """A follower needs an entry that is compacted."""
+    assert progress.next_index <= state.log.start_index, "what is in the log is sent from the log (chapter 5)"
+    if state.is_active(progress):
+        progress.become_snapshot()
+        _start_transfer(state, progress)
+
+
+def _start_transfer(state: "State", progress: Progress) -> None:
+    """Send the offered snapshot, from where an interrupted transfer of it was; without a usable one, ask for it."""
+    meta = state.offered_snapshot
+    if meta is None or meta.index < state.log.start_index:
+        _want_snapshot(state)
+        return
+    transfer, progress.paused_transfer = progress.paused_transfer, None
+    if transfer is None:
+        transfer = SnapshotTransfer(meta)
+    assert transfer.snapshot.snapshot_id == meta.snapshot_id, "a transfer ends with the offer of its snapshot"
+    text = "sending the snapshot at index %(index)d (%(size)d bytes) to %(peer)s from byte %(offset)d"
+    state.trace(text, index=meta.index, size=meta.size_bytes, peer=progress.node_id, offset=transfer.acked_offset)
+    transfer.rewinds = 0
+    progress.transfer = transfer
+    _rewind(state, progress, transfer)
+
+
+def _want_snapshot(state: "State") -> None:
+    if not state.snapshot_wanted and not state.lacks_store:
+        state.snapshot_wanted = True
+        state.effects.need_snapshot = True
+        state.has_effects = True
+
+
+def _request_chunks(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
+    """Fill the window, as far as the budget goes. An empty snapshot still takes one chunk, so that its end is seen."""
+    chunk_bytes = state.limits.snapshot_chunk_bytes
+    is_bounded = state.config.snapshot_bytes_per_tick > 0
+    end = min(
+        max(transfer.snapshot.size_bytes, 1),
+        transfer.acked_offset + chunk_bytes * state.limits.snapshot_chunks_in_flight_max,
+    )
+    while transfer.requested_offset < end and not (is_bounded and state.snapshot_budget_bytes <= 0):
+        state.effects.snapshot_chunks.append(
+            SendSnapshotChunk(progress.node_id, transfer.snapshot, transfer.requested_offset, chunk_bytes, state.term)
+        )
+        transfer.requested_offset += chunk_bytes
+        transfer.active_tick = state.ticks
+        state.snapshot_budget_bytes -= chunk_bytes if is_bounded else 0
+        state.has_effects = True
+
+
+def _rewind(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
+    """Ask again for what is not acknowledged; for the last chunk if all is, because only `installed` ends the transfer."""
+    last_chunk_offset = max(0, transfer.snapshot.size_bytes - 1)
+    transfer.requested_offset = min(transfer.acked_offset, last_chunk_offset)
+    transfer.active_tick = state.ticks
+    _request_chunks(state, progress, transfer)
+
+
+def on_install_snapshot_response(state: "State", message: InstallSnapshotResponse) -> None:
+    """A follower stored a chunk, or has installed the snapshot."""
+    progress = state.progress.get(message.source)
+    if progress is None:
+        return
+    progress.answered_tick = state.ticks
+    state.has_effects = True
+    if message.snapshot_id == NO_SNAPSHOT:
+        _on_store_lost(state, progress, message.next_offset)
+        return
+    transfer = progress.transfer
+    if transfer is None or message.snapshot_id != transfer.snapshot.snapshot_id:
+        return
+    if message.installed:
+        assert transfer.snapshot.index <= state.commit_index, "a snapshot holds committed state only (5.1)"
+        text = "%(peer)s installed the snapshot at index %(index)d"
+        state.trace(text, peer=message.source, index=transfer.snapshot.index)
+        progress.acknowledge(transfer.snapshot.index)
+        if state.log.last_index > progress.match_index:
+            progress.catch_up_index = state.log.last_index
+        progress.become_replicate()
+        progress.append_due = True
+        return
+    if message.next_offset < transfer.acked_offset and transfer.rewinds < REWINDS_PER_TICK_MAX:
+        # The follower started over; or this is an answer of long ago, which asks for a window too much.
+        if message.next_offset == 0 and transfer.acked_offset >= transfer.snapshot.size_bytes:
+            _on_refused(state, transfer)
+        transfer.requested_offset = message.next_offset
+        transfer.rewinds += 1
+    elif message.next_offset <= transfer.acked_offset:
+        return
+    transfer.active_tick = state.ticks
+    transfer.acked_offset = message.next_offset
+    transfer.requested_offset = max(transfer.requested_offset, transfer.acked_offset)
+    _request_chunks(state, progress, transfer)
+
+
+def _on_store_lost(state: "State", progress: Progress, index_min: Index) -> None:
+    """A follower has its log, but no store. It asks with each heartbeat until it has a snapshot."""
+    offered = state.offered_snapshot
+    if offered is not None and offered.index < index_min:
+        _want_snapshot(state)  # the follower's log begins later
+    elif progress.state != SNAPSHOT:
+        progress.become_snapshot()
+        _start_transfer(state, progress)
+
+
+def _on_refused(state: "State", transfer: SnapshotTransfer) -> None:
+    """Damaged once, the network may be the reason; damaged twice, the snapshot itself is suspected, and a new one is made."""
+    transfer.refusals += 1
+    if transfer.refusals >= REFUSALS_MAX:
+        _want_snapshot(state)
+
+
+def tick(state: "State") -> None:
+    """One tick of a leader: followers that stopped answering, stalled transfers, and the budget of this tick."""
+    sending: list[tuple[Progress, SnapshotTransfer]] = []
+    for progress in state.progress.values():
+        if progress.paused_transfer is not None:
+            _forget_if_old(state, progress, progress.paused_transfer)
+        if progress.catch_up_index and state.ticks - progress.answered_tick >= _resume_ticks(state):
+            progress.catch_up_index = 0  # keep no entries for a follower that stays away
+        if progress.state != SNAPSHOT:
+            continue
+        transfer = progress.transfer
+        if not state.is_active(progress):
+            progress.become_probe(progress.match_index + 1)
+            if transfer is not None and transfer.acked_offset > 0:  # else there is nothing to resume
+                progress.paused_transfer = transfer
+            state.has_effects = True
+        elif transfer is None:
+            _start_transfer(state, progress)
+        else:
+            transfer.rewinds = 0
+            sending.append((progress, transfer))
+    _refill_budget(state)
+    # The least recently served transfer comes first, so that all get their share of a small budget.
+    for progress, transfer in sorted(sending, key=lambda pair: pair[1].active_tick):
+        if state.ticks - transfer.active_tick >= state.config.election_timeout_ticks:
+            _rewind(state, progress, transfer)
+        elif state.config.snapshot_bytes_per_tick:
+            _request_chunks(state, progress, transfer)
+
+
+def _refill_budget(state: "State") -> None:
+    """An unused budget is not saved: it has to prevent bursts after a quiet time."""
+    per_tick = state.config.snapshot_bytes_per_tick
+    state.snapshot_budget_bytes = min(state.snapshot_budget_bytes + per_tick, per_tick)
+
+
+def _forget_if_old(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
+    if state.ticks - transfer.active_tick >= _resume_ticks(state):
+        progress.paused_transfer = None
+
+
+def _resume_ticks(state: "State") -> int:
+    """How long state is kept for a follower that does not answer."""
+    return state.limits.snapshot_resume_ms_max // state.config.tick_ms
+
+
+# The follower's side.
+
+
+def ask(state: "State") -> None:
+    """This member has lost its store: ask the leader for a snapshot that its log continues."""
+    assert state.lacks_store, "a member with a store is sent what it lacks without asking"
+    answer = InstallSnapshotResponse(state.term, state.node_id, state.leader, NO_SNAPSHOT, state.log.start_index)
+    state.answer(answer)
+
+
+def on_install_snapshot(state: "State", message: InstallSnapshot) -> None:
+    """A chunk: pass it to the caller, unless its state is already known here."""
+    state.follow(message.source)
+    meta = message.snapshot
+    if state.lacks_store and meta.index < state.log.start_index:
+        return  # entries would be missing behind it; `ask` gets a newer one
+    if state.lacks_store or (meta.index > state.commit_index and not state.log.matches(meta.index, meta.term)):
+        state.effects.received_chunks.append(message)
+        state.has_effects = True
+        return
+    # A log that holds the snapshot's last entry holds everything that it covers (3.5, Log Matching), and that is committed.
+    state.commit_to(meta.index)
+    state.answer(_installed(state, message.source, meta), meta.index)
+
+
+def on_chunk_stored(state: "State", message: InstallSnapshot, next_offset: int) -> None:
+    """The caller stored a chunk, or dropped one that does not fit: tell the leader what comes next."""
+    if state.leader == message.source and not state.is_leader:
+        state.answer(
+            InstallSnapshotResponse(
+                state.term, state.node_id, message.source, message.snapshot.snapshot_id, next_offset
+            )
+        )
+
+
+def on_installed(state: "State", meta: SnapshotMeta, ok: bool) -> None:
+    """The state machine holds the snapshot durably, or could not take it (then the transfer starts over)."""
+    if ok and state.lacks_store:
+        _adopt_store(state, meta)
+    elif ok:
+        # While the snapshot was installed, another leader may have sent the log that it covers. There are three cases:
+        # - The log is not known to be committed up to the snapshot's index: the snapshot takes its place.
+        # - It is, but not all of these entries were given out: the state machine must not get them any more.
+        # - They were given out: the caller dropped them, as it applied nothing in the meantime.
+        if meta.index > state.commit_index:
+            _restore(state, meta)
+        state.delivered_index = max(state.delivered_index, meta.index)
+    if state.leader == NO_NODE or state.is_leader:
+        return
+    if not ok:
+        state.answer(InstallSnapshotResponse(state.term, state.node_id, state.leader, meta.snapshot_id, 0))
+    else:
+        state.answer(_installed(state, state.leader, meta), meta.index)
+
+
+def _adopt_store(state: "State", meta: SnapshotMeta) -> None:
+    """The lost store is replaced. If the log has the snapshot's last entry, it stays, and is applied from there."""
+    state.lacks_store = False
+    if not state.log.matches(meta.index, meta.term):
+        _restore(state, meta)
+        return
+    state.commit_to(meta.index)
+    state.delivered_index = meta.index
+    state.history.restore(meta.index, meta.configuration, suffix_kept=True)
+    state.has_effects = True
+    configurations.adopt_latest(state)
+
+
+def _restore(state: "State", meta: SnapshotMeta) -> None:
+    """Put the snapshot in the place of the log up to its index (5.3)."""
+    suffix_kept = state.log.matches(meta.index, meta.term)
+    assert suffix_kept or not state.is_leader, "a leader's log holds every committed entry (3.6.3)"
+    state.log.restore(meta.index, meta.term)
+    state.history.restore(meta.index, meta.configuration, suffix_kept=suffix_kept)
+    state.commit_index = state.delivered_index = meta.index
+    state.effects.restored = meta
+    state.has_effects = True
+    configurations.adopt_latest(state)
+
+
+def _installed(state: "State", leader: int, meta: SnapshotMeta) -> InstallSnapshotResponse:
+    return InstallSnapshotResponse(state.term, state.node_id, leader, meta.snapshot_id, meta.size_bytes, installed=True)

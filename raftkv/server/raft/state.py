@@ -1,0 +1,368 @@
+"""The state of one member: role, term, vote, leader, timers in ticks, and the transitions between roles (figure 3.3).
+
+One `State` is shared by the files that hold the rules (election, replication, snapshot, membership, transfer, reads);
+they are functions on it. The transitions `become_*` change role and term and clear what belonged to the old one; they
+never send. What is to be sent goes through `send` and `answer`, which know the order of sending and saving.
+"""
+
+from typing import Callable, Final
+
+from raftkv.common.units import NO_NODE, Index, NodeId, Term
+from raftkv.server.raft.config import RaftConfig, SavedState
+from raftkv.server.raft.configurations import History, on_appended
+from raftkv.server.raft.effects import Effects
+from raftkv.server.raft.log import RaftLog
+from raftkv.server.raft.messages import (
+    ENTRY_CONFIGURATION,
+    Message,
+    ReadIndexResponse,
+    RequestVote,
+    SnapshotMeta,
+)
+from raftkv.server.raft.progress import Progress
+from raftkv.server.raft.quorum import has_quorum
+from raftkv.server.raft.reads import ReadRounds
+from raftkv.server.raft.transfer import Transfer
+
+FOLLOWER: Final = "follower"
+PRE_CANDIDATE: Final = "pre_candidate"
+CANDIDATE: Final = "candidate"
+LEADER: Final = "leader"
+LEARNER: Final = "learner"  # how a follower without a vote is called outside; inside it is a follower
+
+NEVER: Final = -(1 << 62)
+"""A tick so long ago that every timeout since then is over."""
+
+TIMEOUTS_WITHOUT_STORE: Final = 3
+"""So long a member without a store leaves elections to the others. Then it may be the only one that can win."""
+
+NO_DIGEST: Final[tuple[Index, int]] = (0, 0)
+
+
+class State:
+    """The mutable state of one member. Its owner is node.Raft."""
+
+    __slots__ = (
+        "_draw_ticks",
+        "_leader_seen",
+        "commit_index",
+        "committed_in_term",
+        "config",
+        "configuration",
+        "configuration_index",
+        "contact_tick",
+        "delivered_hard_state",
+        "delivered_index",
+        "digest_agreed",
+        "digest_report",
+        "durable_term",
+        "durable_vote",
+        "early_pre_vote",
+        "effects",
+        "election_elapsed",
+        "election_timeout",
+        "has_effects",
+        "heartbeat_elapsed",
+        "history",
+        "is_leader",
+        "is_stopping",
+        "is_timeout_shortened",
+        "lacks_before",
+        "lacks_store",
+        "leader",
+        "limits",
+        "log",
+        "node_id",
+        "offered_snapshot",
+        "progress",
+        "reads",
+        "received_tick",
+        "role",
+        "save_id",
+        "snapshot_budget_bytes",
+        "snapshot_wanted",
+        "stopping",
+        "term",
+        "ticks",
+        "timeouts_waited",
+        "trace",
+        "transfer",
+        "unhealthy",
+        "vote",
+        "votes",
+    )
+
+    def __init__(self, config: RaftConfig, saved: SavedState, draw_ticks: Callable[[int, int], int]) -> None:
+        self.config = config
+        self.limits = config.limits
+        self.trace = config.trace
+        self.node_id: NodeId = config.node_id
+        self._draw_ticks = draw_ticks
+        self.ticks = 0
+        self.save_id = 0
+        self.effects = Effects()
+        self.has_effects = False  # `Raft.take_effects` has something to return
+        self._restart_from(saved)
+
+        self.role: str = FOLLOWER
+        self.timeouts_waited = 0  # by a member without a store, since it had a leader
+        self.is_leader = False
+        self.leader: NodeId = NO_NODE
+        self._leader_seen: tuple[Term, NodeId] = (0, NO_NODE)
+        # A promise not to vote must hold after a restart, or the lease would not (6.4.1): as if a leader had just sent a message.
+        self.contact_tick = 0 if self.promise_ms else NEVER
+        self.received_tick: dict[NodeId, int] = {}
+        # A connection that was opened or reset has shortened the running election timeout.
+        self.is_timeout_shortened = False
+        # The last pre-vote request that was ignored because of contact with a leader, and its tick. If the leader has failed, the
+        # candidate may only have noticed it earlier than this member.
+        self.early_pre_vote: tuple[RequestVote, int] | None = None
+        self._reset_election_timer()
+        if config.fast_failover and self.configuration.voters | self.configuration.voters_outgoing == {self.node_id}:
+            self.election_timeout = 1  # there is no other leader to wait for
+        self.heartbeat_elapsed = 0
+
+        self.votes: dict[NodeId, bool] = {}
+        self.progress: dict[NodeId, Progress] = {}  # of the others, and only while leading
+        self.committed_in_term = False
+        self.transfer: Transfer | None = None
+        self.reads = ReadRounds()
+        self.offered_snapshot: SnapshotMeta | None = None
+        self.snapshot_wanted = False
+        # Digests of the store, only passed on: what a leader announces with heartbeats, and what a follower reports once.
+        self.digest_agreed = self.digest_report = NO_DIGEST
+        self.unhealthy = False
+        self.is_stopping = False
+        self.stopping: set[NodeId] = set()  # other members that have announced that they stop
+        # What may be sent until the next tick. Below 0: a chunk was larger than what was left.
+        self.snapshot_budget_bytes = 0
+
+    def _restart_from(self, saved: SavedState) -> None:
+        """Take over what survived (3.8)."""
+        self.log = RaftLog(saved.log_start_index, saved.log_start_term, saved.entries)
+        assert saved.log_start_index <= saved.applied_index <= self.log.last_index, (
+            "the state machine is neither behind the log's start nor ahead of its end (3.8)"
+        )
+        self.durable_term, self.durable_vote = saved.hard_state.term, saved.hard_state.vote
+        self.delivered_hard_state = (self.durable_term, self.durable_vote)
+        self.term: Term = self.durable_term
+        self.vote: NodeId = self.durable_vote
+        if self.term < self.log.last_term:
+            # A received snapshot became durable before the hard state did; no vote of that term can have left (3.8).
+            self.term, self.vote = self.log.last_term, NO_NODE
+            self.has_effects = True
+        # The saved commit index is a hint (3.8): a torn tail may have taken the entries that it counted.
+        self.commit_index: Index = max(saved.applied_index, min(saved.hard_state.commit, self.log.last_index))
+        # The log was damaged: this member may lack entries that it acknowledged, and its vote could elect a leader without
+        # them (3.6.1). But it has entered a term that it had never taken part in, and votes for nobody until it has an entry
+        # of that term or a later one. The leader of such a term was elected without this member's vote, so by others that
+        # hold every committed entry (3.6.3). Its first entry follows all of them, and what this log holds before that
+        # entry is the same (3.5). Acknowledgements need no rule: a leader counts only those of entries of its own term.
+        self.lacks_before: Term = saved.lacks_before if self.log.last_term < saved.lacks_before else 0
+        assert self.term >= self.lacks_before, "a damaged member has left the terms that it took part in (3.4)"
+        # Term, vote and log are whole without the store. So this member votes, and counts for commits. Nothing is given out
+        # until a snapshot is installed.
+        self.lacks_store = saved.lacks_store
+        self.delivered_index: Index = self.commit_index if saved.lacks_store else saved.applied_index
+        if self.delivered_index < self.commit_index:
+            self.has_effects = True
+        self.history = History(saved.log_start_index, saved.configuration)
+        self.configuration, self.configuration_index = saved.configuration, saved.log_start_index
+        self.is_leader = False
+        on_appended(self, [entry for entry in saved.entries if entry.kind == ENTRY_CONFIGURATION])
+
+    # Roles.
+
+    @property
+    def shown_role(self) -> str:
+        """The role as RoleChange and status show it."""
+        return LEARNER if self.role == FOLLOWER and not self.is_voter(self.node_id) else self.role
+
+    @property
+    def promise_ms(self) -> int:
+        """How long after contact with a leader this member votes for no other one (6.4.1); 0 promises nothing.
+
+        One tick less than the timeout: the first tick after the contact may come at once.
+        """
+        config = self.config
+        if not config.lease_reads or not config.check_quorum or config.fast_failover:
+            return 0
+        return (config.election_timeout_ticks - 1) * config.tick_ms
+
+    def is_voter(self, node_id: NodeId) -> bool:
+        return node_id in self.configuration.voters or node_id in self.configuration.voters_outgoing
+
+    def may_campaign(self) -> bool:
+        """Whether this member may be elected: it has a vote, or only an entry that is not committed takes it away.
+
+        Until that entry is committed, this member may be the only one whose log lets it win (4.2.2, figure 4.6).
+        """
+        if self.lacks_before:
+            return False
+        if self.lacks_store and self.timeouts_waited < TIMEOUTS_WITHOUT_STORE:
+            return False  # a leader without a store can only bring others up to date, and hand over to one of them
+        possible = self.history.possible(self.commit_index)
+        return any(self.node_id in known.voters | known.voters_outgoing for known in possible)
+
+    def note_durable(self) -> None:
+        """The log has grown on the disk: it may hold again all that this member had acknowledged (see `_restart_from`)."""
+        log = self.log
+        # While a snapshot that has replaced the log is not saved, nothing of the new log is durable.
+        if log.durable_index >= log.start_index and log.term_of(log.durable_index) >= self.lacks_before:
+            self.lacks_before = 0
+
+    def become_follower(self, term: Term, leader: NodeId) -> None:
+        """Step down, follow another leader, or enter a newer term. `leader` is NO_NODE while it is not known."""
+        assert term >= self.term, "terms never decrease (3.3)"
+        if term > self.term:
+            self.term, self.vote = term, NO_NODE
+        self._leave_role(FOLLOWER, leader)
+
+    def become_pre_candidate(self) -> None:
+        """Ask whether an election could be won; term and vote stay as they are (9.6)."""
+        assert not self.is_leader, "a leader does not start an election (3.4)"
+        assert self.may_campaign(), "a learner never starts an election (4.2.1)"
+        self._leave_role(PRE_CANDIDATE, NO_NODE)
+        self.votes[self.node_id] = True
+
+    def become_candidate(self) -> None:
+        """Start an election in the next term. The member's own vote counts only once it is durable (3.8)."""
+        assert not self.is_leader, "a leader does not start an election (3.4)"
+        assert self.may_campaign(), "a learner never starts an election (4.2.1)"
+        self.term, self.vote = self.term + 1, self.node_id
+        self._leave_role(CANDIDATE, NO_NODE)
+
+    def become_leader(self) -> None:
+        """The election is won. The caller appends the first entry of the term (3.6.2)."""
+        assert self.role == CANDIDATE, "only a candidate becomes leader (figure 3.3)"
+        assert (self.durable_term, self.durable_vote) == (self.term, self.node_id), "the own vote is durable (3.8)"
+        self._leave_role(LEADER, self.node_id)
+        self.note_leader(self.node_id)
+        self.is_leader = True
+        self.heartbeat_elapsed = 0
+        next_index = self.log.last_index + 1
+        for peer in sorted(self.configuration.members() - {self.node_id}):
+            self.progress[peer] = Progress(peer, next_index, self.ticks)
+
+    def _leave_role(self, role: str, leader: NodeId) -> None:
+        """Clear what belonged to the previous role, term or leader."""
+        for source, context in self.reads.drain():
+            self.refuse_read(source, context)
+        self.role, self.leader = role, leader
+        self.is_leader = False
+        if leader != NO_NODE:
+            self.timeouts_waited = 0
+        self.votes = {}
+        self.progress = {}
+        self.committed_in_term = False
+        self.transfer = None
+        self.snapshot_wanted = False
+        self.digest_agreed = NO_DIGEST
+        self.early_pre_vote = None
+        self._reset_election_timer()
+        self.has_effects = True
+
+    # Leaders and time.
+
+    def follow(self, source: NodeId) -> None:
+        """A message came from the leader of this term."""
+        assert not self.is_leader, (
+            f"two leaders in term {self.term}: {self.node_id} and {source} (3.2, election safety)"
+        )
+        if self.role != FOLLOWER or self.leader != source:
+            self.become_follower(self.term, source)
+        self.note_leader(source)
+        self.contact_tick = self.ticks
+        self.election_elapsed = 0
+        if self.is_timeout_shortened:
+            self._reset_election_timer()
+
+    def note_leader(self, leader: NodeId) -> None:
+        """Remember who led this term; there is at most one (3.2)."""
+        term, seen = self._leader_seen
+        assert term != self.term or seen == leader, f"two leaders in term {term}: {seen} and {leader} (3.2)"
+        self._leader_seen = (self.term, leader)
+
+    def is_active(self, progress: Progress) -> bool:
+        """Whether a follower answered within the last election timeout."""
+        return self.ticks - progress.answered_tick < self.config.election_timeout_ticks
+
+    def may_take_over(self, progress: Progress) -> bool:
+        """Whether a follower is active and has not announced that it stops."""
+        return self.is_active(progress) and progress.node_id not in self.stopping
+
+    def has_leader_contact(self) -> bool:
+        """Whether a leader sent a message within the minimum election timeout. Votes are refused then (4.2.3)."""
+        return self.is_leader or self.ticks - self.contact_tick < self.config.election_timeout_ticks
+
+    def has_quorum_contact(self) -> bool:
+        """Whether this member can reach a quorum.
+
+        A leader counts the members that answered it. Others count the members that sent them messages. For them contact
+        with a leader is enough, because a leader without a quorum steps down within an election timeout.
+        """
+        present = self.present_members()
+        since = self.ticks - self.config.election_timeout_ticks
+        if not self.is_leader and self.leader in present and self.contact_tick > since:
+            return True
+        return has_quorum(self.configuration, present)
+
+    def present_members(self) -> set[NodeId]:
+        """This member, and those that answered it (the leader) or sent it a message within the minimum election timeout."""
+        since = self.ticks - self.config.election_timeout_ticks
+        if self.is_leader:
+            present = {peer for peer, progress in self.progress.items() if progress.answered_tick > since}
+        else:
+            present = {peer for peer, tick in self.received_tick.items() if tick > since}
+        return present | {self.node_id}
+
+    def draw_ticks(self, low: int, high: int) -> int:
+        ticks = self._draw_ticks(low, high)
+        assert low <= ticks <= high, "draw_ticks(low, high) gives an int in [low, high]"
+        return ticks
+
+    def _reset_election_timer(self) -> None:
+        """Draw a new timeout from [T, 2T), so that candidates rarely collide (3.4, 9.3)."""
+        timeout = self.config.election_timeout_ticks
+        self.election_elapsed = 0
+        self.election_timeout = self.draw_ticks(timeout, 2 * timeout - 1)
+        self.is_timeout_shortened = False
+
+    # What is committed, and what is to be sent.
+
+    def commit_to(self, index: Index) -> None:
+        """Move the commit index forward; a smaller one is ignored."""
+        if index <= self.commit_index:
+            return
+        assert index <= self.log.last_index, "only entries of the log are committed (3.5)"
+        self.commit_index = index
+        if self.lacks_store:
+            self.delivered_index = index
+        self.has_effects = True
+
+    def send(self, message: Message) -> None:
+        """Send at once: a request, which claims nothing about this disk."""
+        self.effects.send_now.append(message)
+        self.has_effects = True
+
+    def answer(self, message: Message, durable_to: Index = 0) -> None:
+        """Send as soon as everything that the message claims is durable: the term, the vote, the log up to `durable_to`.
+
+        No answer overtakes the save of the hard state that it was given under (3.8).
+        """
+        is_durable = (
+            self.durable_term == self.term
+            and self.durable_vote == self.vote
+            and durable_to <= self.log.durable_index
+            and self.effects.restored is None
+        )
+        (self.effects.send_now if is_durable else self.effects.send_after_save).append(message)
+        self.has_effects = True
+
+    def refuse_read(self, source: NodeId, context: int) -> None:
+        """Tell the member that asked that the read cannot be confirmed. NO_NODE stands for this member itself."""
+        if source == NO_NODE:
+            self.effects.reads_failed.append(context)
+        else:
+            self.answer(ReadIndexResponse(self.term, self.node_id, source, context, 0))
+        self.has_effects = True

@@ -1,0 +1,153 @@
+"""Leadership transfer (3.10): stop taking proposals, bring the target up to date, tell it to start an election at once.
+
+While it runs nothing is proposed, so a target that would keep the cluster waiting is refused before anything has
+changed: one that cannot lead, does not answer, or is far behind. The transfer is aborted when it takes longer than an
+election timeout; the leader then takes proposals again. A lease ends before TimeoutNow leaves and stays ended for the
+term, because the message may arrive late.
+"""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Collection
+
+from raftkv.common.units import NodeId
+from raftkv.errors import TransferRefused
+from raftkv.server.raft.messages import TimeoutNow
+from raftkv.server.raft.progress import PROBE, SNAPSHOT, Progress
+
+if TYPE_CHECKING:
+    from raftkv.server.raft.state import State
+
+
+@dataclass(slots=True)
+class Transfer:
+    """A transfer that runs."""
+
+    target: NodeId
+    started_tick: int
+    timeout_now_sent: bool = False
+
+
+def start(state: "State", target: NodeId | None, avoid: Collection[NodeId] = ()) -> None:
+    """Transfer leadership to `target`, or to the most caught-up voter that is not in `avoid`.
+
+    Does nothing if the target is this member, or if a transfer to it is running. Raises TransferRefused; then nothing
+    has changed.
+    """
+    if not state.is_leader:
+        raise TransferRefused("this member is not the leader")
+    if target is None:
+        target = _most_caught_up_voter(state, avoid)
+    if target == state.node_id:
+        return
+    _check_target(state, target)
+    if state.transfer is not None:
+        return
+    state.transfer = Transfer(target, state.ticks)
+    on_acknowledged(state, state.progress[target])
+
+
+def _check_target(state: "State", target: NodeId) -> None:
+    progress, name = state.progress.get(target), state.config.name_of(target)
+    if progress is None:
+        raise TransferRefused(f"member {name} is not part of the cluster")
+    if target not in state.configuration.voters:
+        raise TransferRefused(f"member {name} has no vote in the configuration, so it cannot lead")
+    if state.transfer is not None:
+        if state.transfer.target == target:
+            return
+        raise TransferRefused(f"a transfer to member {state.config.name_of(state.transfer.target)} is running")
+    if target in state.stopping:
+        raise TransferRefused(f"member {name} is stopping")
+    if not state.is_active(progress):
+        silent_ms = (state.ticks - progress.answered_tick) * state.config.tick_ms
+        raise TransferRefused(f"member {name} has not answered for {silent_ms} ms")
+    _check_lag(state, progress)
+
+
+def _check_lag(state: "State", progress: Progress) -> None:
+    """A target that is far behind would block all writes until the transfer times out."""
+    name = state.config.name_of(progress.node_id)
+    if progress.state == SNAPSHOT:
+        raise TransferRefused(f"member {name} is so far behind that it is being sent a snapshot")
+    if progress.is_unknown():
+        return
+    lag = state.log.last_index - progress.match_index
+    if lag > state.limits.transfer_lag_entries_max:
+        raise TransferRefused(
+            f"member {name} is {lag} entries behind, at most {state.limits.transfer_lag_entries_max} may be left"
+            " (transfer_lag_entries_max):"
+            " try again when it has caught up"
+        )
+
+
+def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
+    """The running transfer's target, or the voter that has the most entries, and of those the one that answered last.
+
+    Voters whose disk is full or stalled, or whose connection broke, are chosen only if all others lag.
+    """
+    if state.transfer is not None:
+        return state.transfer.target
+    others = [progress for peer, progress in state.progress.items() if peer in state.configuration.voters]
+    if not others:
+        raise TransferRefused("there is no other voter")
+    candidates = [progress for progress in others if state.may_take_over(progress)]
+    if not candidates:
+        is_any_stopping = any(state.is_active(progress) for progress in others)
+        raise TransferRefused("all other voters are stopping" if is_any_stopping else "no other voter answers")
+    candidates = [progress for progress in candidates if progress.node_id not in avoid]
+    if not candidates:
+        raise TransferRefused("every reachable voter was already tried")
+    enough = state.log.last_index - state.limits.transfer_lag_entries_max
+    healthy = [progress for progress in candidates if not progress.unhealthy and progress.match_index >= enough]
+    # A follower is probed after its connection broke. So is every follower of a new leader, until its first answer.
+    connected = [progress for progress in healthy if progress.state != PROBE]
+    ranks = {
+        progress.node_id: (progress.match_index, progress.answered_tick)
+        for progress in connected or healthy or candidates
+    }
+    best = max(ranks.values())
+    equal = sorted(node_id for node_id, rank in ranks.items() if rank == best)
+    # In an idle cluster all are equal. Members are often restarted in the order of their names: the smallest id would be
+    # the next one to stop, each time.
+    return equal[(state.term - 1) % len(equal)]
+
+
+def on_peer_stopping(state: "State", peer: NodeId) -> None:
+    """That member starts no election any more, so a transfer to it would fail: the owner can choose another target."""
+    if state.transfer is not None and state.transfer.target == peer:
+        state.transfer = None
+        state.has_effects = True
+
+
+def on_acknowledged(state: "State", progress: Progress) -> None:
+    """A follower acknowledged entries. If it is the target and has the whole log, tell it to start its election."""
+    transfer = state.transfer
+    if transfer is None or transfer.timeout_now_sent or transfer.target != progress.node_id:
+        return
+    if progress.match_index < state.log.last_index:
+        return
+    text = "telling %(peer)s to start an election: it has all entries of term %(term)d"
+    state.trace(text, peer=progress.node_id, term=state.term)
+    transfer.timeout_now_sent = True
+    state.reads.bar_lease(state.term)
+    state.send(TimeoutNow(state.term, state.node_id, progress.node_id))
+
+
+def hand_over_without_store(state: "State") -> None:
+    """One tick of a leader that has lost its store: the first voter with a store that has the whole log takes over."""
+    if state.transfer is None and state.committed_in_term:
+        for progress in state.progress.values():
+            is_whole = (
+                progress.match_index == state.log.last_index and progress.acked_round > 0 and not progress.unhealthy
+            )
+            if is_whole and progress.node_id in state.configuration.voters and state.is_active(progress):
+                start(state, progress.node_id)
+                return
+
+
+def tick(state: "State") -> None:
+    """One tick of a leader: abort a transfer that takes too long."""
+    transfer = state.transfer
+    if transfer is not None and state.ticks - transfer.started_tick >= state.config.election_timeout_ticks:
+        state.transfer = None
+        state.has_effects = True

@@ -1,0 +1,169 @@
+"""Forwards groups to the leader, one hop, for clients that cannot be redirected, and returns the answers.
+
+A forwarded group is never retried here: it may have been proposed, and only a client with a session can safely retry.
+"""
+
+from typing import NamedTuple, Protocol, Sequence
+
+import msgpack
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Milliseconds, NodeId
+from raftkv.errors import DeadlineExceeded, OutcomeUnknown, RaftKVError, Unreachable
+from raftkv.server.replica.admission import refusal_of_writes
+from raftkv.server.replica.groups import Group
+from raftkv.wire.commands import FAILED, OK, Answer, error_of
+from raftkv.wire.identity import Caller
+
+
+class Forwarder(Protocol):
+    """Sends payloads to other members. They may be lost."""
+
+    def forward(self, request_id: int, target: NodeId, payload: bytes) -> bool:
+        """Send a request. False: it was not sent."""
+
+    def answer(self, request_id: int, target: NodeId, payload: bytes) -> None: ...
+
+
+class _Sent(NamedTuple):
+    group: Group
+    leader: NodeId
+    size_bytes: int
+
+
+class Forwarding:
+    """Groups that this member has forwarded and that are not answered yet."""
+
+    __slots__ = (
+        "_forwarder",
+        "_limits",
+        "_next_id",
+        "_old_leader_until_ms",
+        "_waiting",
+        "pending_bytes",
+        "pending_commands",
+    )
+
+    def __init__(self, forwarder: Forwarder, first_id: int, limits: Limits) -> None:
+        # Ids start at a random number, so that an answer to a request from before a restart matches none.
+        self._forwarder = forwarder
+        self._next_id = first_id
+        self._waiting: dict[int, _Sent] = {}
+        # By request id: until when an answer of the previous leader is awaited.
+        self._old_leader_until_ms: dict[int, Milliseconds] = {}
+        self._limits = limits
+        self.pending_bytes = 0
+        self.pending_commands = 0
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def send(self, group: Group, leader: NodeId, now_ms: Milliseconds) -> None:
+        """Send the group to `leader`. It ends with the leader's answer, at its deadline, or shortly after a change of leader."""
+        timeout_ms = max(1, group.deadline_ms - now_ms)
+        payload = msgpack.packb([timeout_ms, group.size_bytes, group.items()])
+        refusal = refusal_of_writes(
+            self._limits, self.pending_commands + len(group.commands), self.pending_bytes + len(payload)
+        )
+        if refusal is not None:
+            group.refuse(refusal)
+            return
+        request_id = self._next_id
+        self._next_id += 1
+        self._waiting[request_id] = _Sent(group, leader, len(payload))
+        self.pending_commands += len(group.commands)
+        self.pending_bytes += len(payload)
+        if not self._forwarder.forward(request_id, leader, payload):
+            self._take(request_id)
+            group.refuse(Unreachable("this member has no connection to the leader; nothing was sent"))
+
+    def receive(self, request_id: int, source: NodeId, payload: bytes, now_ms: Milliseconds) -> Group:
+        """Decode a group that another member forwards. A malformed payload raises."""
+        timeout_ms, size_bytes, items = msgpack.unpackb(payload, raw=False)
+        session, register, ack_below, user, auth_revision, commands = items
+        return Group(
+            _ForwardingSink(self._forwarder, request_id, source),
+            [0] * len(commands),
+            commands,
+            size_bytes=size_bytes,
+            deadline_ms=now_ms + timeout_ms,
+            session=session,
+            register=register,
+            ack_below=ack_below,
+            caller=Caller(user, auth_revision),
+        )
+
+    def on_answer(self, request_id: int, payload: bytes) -> None:
+        """The leader's answer. It is ignored if the group has ended already."""
+        if request_id not in self._waiting:
+            return
+        group = self._take(request_id)
+        status, body = msgpack.unpackb(payload, raw=False, strict_map_key=False)
+        if status == OK:
+            group.sink.on_answers(group, body)
+        else:
+            group.refuse(error_of(body))
+
+    def expire(self, now_ms: Milliseconds) -> None:
+        """End the groups whose deadline has passed."""
+        for request_id in [waiting for waiting, sent in self._waiting.items() if sent.group.deadline_ms <= now_ms]:
+            self._give_up(request_id, DeadlineExceeded(may_have_happened=True))
+
+    def on_leader_change(self, until_ms: Milliseconds) -> None:
+        """Wait for the previous leader's answers until `until_ms`, because it may have proposed some of the groups.
+
+        Most groups that are pending when leadership is transferred were not proposed. The previous leader refuses them,
+        and the client can ask the next one.
+        """
+        for request_id in self._waiting:
+            self._old_leader_until_ms.setdefault(request_id, until_ms)
+
+    def expire_old_leader(self, now_ms: Milliseconds) -> None:
+        """End the groups for which the previous leader has not answered in time."""
+        if not self._old_leader_until_ms:
+            return
+        for request_id in [
+            request_id for request_id, until_ms in self._old_leader_until_ms.items() if until_ms <= now_ms
+        ]:
+            self._give_up(request_id, OutcomeUnknown("the leader changed before it answered the forwarded write"))
+
+    def on_peer_reset(self, peer: NodeId) -> None:
+        """The connection to `peer` broke, so its answers will not arrive.
+
+        End the groups now: a client with a session can retry safely.
+        """
+        for request_id in [request_id for request_id, sent in self._waiting.items() if sent.leader == peer]:
+            self._give_up(
+                request_id, OutcomeUnknown("the connection to the leader broke before it answered the forwarded write")
+            )
+
+    def _give_up(self, request_id: int, error: RaftKVError) -> None:
+        group = self._take(request_id)
+        group.refuse(error)
+
+    def _take(self, request_id: int) -> Group:
+        """Remove a group that ends."""
+        sent = self._waiting.pop(request_id)
+        self._old_leader_until_ms.pop(request_id, None)
+        self.pending_commands -= len(sent.group.commands)
+        self.pending_bytes -= sent.size_bytes
+        return sent.group
+
+
+class _ForwardingSink:
+    """Sends the answers of a forwarded group back to the member that forwarded it."""
+
+    __slots__ = ("_forwarder", "_request_id", "_source", "takes_answers")
+
+    def __init__(self, forwarder: Forwarder, request_id: int, source: NodeId) -> None:
+        self._forwarder = forwarder
+        self._request_id = request_id
+        self._source = source
+        self.takes_answers = True
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        first = answers[0]
+        # A refusal of the whole group is sent once: older members know by it that they may ask again.
+        is_refused = first[0] == FAILED and all(answer is first for answer in answers)
+        payload = [FAILED, first] if is_refused else [OK, list(answers)]
+        self._forwarder.answer(self._request_id, self._source, msgpack.packb(payload))

@@ -1,0 +1,115 @@
+"""Groups of client requests: what the protocol handlers pass to Service, and how they get the answers.
+
+A group holds the writes, the reads or the lease requests of one connection that arrived together. The group, not the
+request, is the unit at every step: one object, one callback, one write to the socket. Its commands are the decoded lists
+that the client sent (wire/commands.py).
+"""
+
+from typing import Final, Protocol, Sequence
+
+from raftkv.common.units import Milliseconds
+from raftkv.errors import RaftKVError
+from raftkv.wire.commands import LEASE_TTL, Answer, Command, WriteGroupItems, failure
+from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.protocol import KEEP_ALIVE
+
+BATCH_COMMANDS_MAX: Final = 2048  # the commands of an entry are applied in one step: about 10 ms of the event loop
+LEADER_ONLY: Final = frozenset({KEEP_ALIVE, LEASE_TTL})  # the requests about leases; they are not written to the log
+NEVER_MS: Final = 1 << 62  # the deadline of a group without one
+
+
+class ResponseSink(Protocol):
+    """Receives the answers of a group. Every command is answered once; a failure is an answer, too (wire/commands.py)."""
+
+    @property
+    def takes_answers(self) -> bool | None:
+        """False while the client does not read its answers: its reads wait. None once it is gone: they are not carried out."""
+        ...
+
+    def on_answers(self, group: "Group", answers: Sequence[Answer]) -> None:
+        """One answer per command, in order. A group of reads may be answered in parts, each with a group of its own."""
+        ...
+
+
+class _Nobody:
+    """Drops the answers."""
+
+    takes_answers = True
+
+    def on_answers(self, group: object, answers: Sequence[Answer]) -> None:
+        pass
+
+
+NOBODY: Final = _Nobody()
+"""The sink of a group that has ended, or that is still gathered: a connection that refers to itself would stay in memory."""
+
+
+class Group:
+    """Requests of one connection that arrived together. `request_ids` are those of the sink, aligned with `commands`."""
+
+    __slots__ = (
+        "ack_below",
+        "caller",
+        "commands",
+        "deadline_ms",
+        "register",
+        "request_ids",
+        "session",
+        "since_ms",
+        "sink",
+        "size_bytes",
+        "timeout_ms",
+    )
+
+    def __init__(
+        self,
+        sink: ResponseSink = NOBODY,
+        request_ids: list[int] | None = None,
+        commands: list[Command] | None = None,
+        *,
+        deadline_ms: Milliseconds = 0,
+        size_bytes: int = 0,
+        caller: Caller = ANONYMOUS,
+        session: bytes | None = None,
+        register: bool = False,
+        ack_below: int = 0,
+    ) -> None:
+        self.sink = sink
+        self.request_ids: list[int] = [] if request_ids is None else request_ids
+        self.commands: list[Command] = [] if commands is None else commands
+        self.deadline_ms = deadline_ms
+        self.timeout_ms: Milliseconds = 0  # the longest of its requests, while a handler gathers them
+        self.size_bytes = size_bytes  # of writes
+        self.caller = caller
+        self.session = session
+        self.register = register
+        self.ack_below = ack_below
+        self.since_ms: Milliseconds = 0  # when it entered the leader's queue
+
+    def add(self, request_id: int, command: Command, timeout_ms: Milliseconds) -> None:
+        """Append a request."""
+        self.request_ids.append(request_id)
+        self.commands.append(command)
+        if timeout_ms > self.timeout_ms:
+            self.timeout_ms = timeout_ms
+
+    def add_all(self, request_ids: Sequence[int], commands: Sequence[Command], timeout_ms: Milliseconds) -> None:
+        """As `add` for each of them."""
+        self.request_ids += request_ids
+        self.commands += commands
+        if timeout_ms > self.timeout_ms:
+            self.timeout_ms = timeout_ms
+
+    def part(self, start: int, end: int | None) -> "Group":
+        """A group with the reads from `start` to `end`."""
+        request_ids, commands = self.request_ids[start:end], self.commands[start:end]
+        return Group(self.sink, request_ids, commands, deadline_ms=self.deadline_ms, caller=self.caller)
+
+    def refuse(self, error: RaftKVError) -> None:
+        """Answer every command with this error; `may_have_happened` says whether writes may have been executed."""
+        self.sink.on_answers(self, [failure(error)] * len(self.commands))
+
+    def items(self) -> WriteGroupItems:
+        """The encoded form in log entries and forwarded requests."""
+        user, auth_revision = self.caller
+        return [self.session, self.register, self.ack_below, user, auth_revision, self.commands]

@@ -1,0 +1,186 @@
+"""When a leader transfers leadership by itself: for lack of a good disk or of memory, or to a voter with a higher priority.
+
+Time and the state of the disk are arguments, so that the simulator runs the same code as the daemon.
+"""
+
+from typing import Final, Mapping
+
+from raftkv.common.units import Index, Milliseconds, NodeId, Term
+from raftkv.errors import TransferRefused
+from raftkv.server.raft.node import Raft
+from raftkv.server.raft.progress import REPLICATE
+
+RETRY_MS: Final = 5_000  # after a transfer that failed
+SNAPSHOT_FAILURE_MS: Final = 10_000  # how long it counts; if the snapshot is still needed, the next one comes sooner
+ALL_TRIED_PAUSE_MS: Final = 30_000  # after all voters were tried: one may have recovered by then
+
+
+class UnhealthyLeaderPolicy:
+    """Transfers leadership away from a member that lacks disk space or memory, has a stalled disk, or can make no snapshot.
+
+    Without a snapshot no write is refused, but the followers that need it may be missing from the majority, so that
+    nothing is committed. One attempt is not enough: the target may have the same problem and transfer back, the
+    transfer may fail, and a member with a bad disk may be elected. So the leader retries while the problem lasts, with
+    a voter that it has not tried yet, until it has tried all of them.
+    """
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._not_before_ms: Milliseconds = 0
+        self._no_snapshots_until_ms: Milliseconds = 0
+        self._tried: set[NodeId] = set()
+
+    def on_snapshot_failed(self, now_ms: Milliseconds) -> None:
+        """This member could not make the snapshot that a follower needs."""
+        self._no_snapshots_until_ms = now_ms + SNAPSHOT_FAILURE_MS
+
+    def on_snapshot_made(self) -> None:
+        """This member can make snapshots again."""
+        self._no_snapshots_until_ms = 0
+
+    def reason(self, now_ms: Milliseconds, *, is_full: bool, is_stalled: bool, is_short_of_memory: bool = False) -> str:
+        """Why this member should not lead, for `transfer_if_unhealthy` and log messages; empty if it is healthy."""
+        if is_full:
+            return "its disk is full"
+        if is_stalled:
+            return "its disk is stalled"
+        if is_short_of_memory:
+            return "it is short of memory"
+        return "it cannot make the snapshot that a follower needs" if now_ms < self._no_snapshots_until_ms else ""
+
+    def transfer_if_unhealthy(self, now_ms: Milliseconds, reason: str) -> bool:
+        """Start a transfer if this member leads and there is a `reason` against it. True: a transfer has started.
+
+        Raises TransferRefused if no other voter can take over. Whether a transfer succeeded shows at a later call.
+        """
+        raft = self._raft
+        raft.report_unhealthy(bool(reason))
+        others = raft.configuration.voters - {raft.node_id}
+        if not reason:
+            self._not_before_ms = 0
+            self._tried.clear()
+            return False
+        if not raft.is_leader:
+            if not self._tried >= others:
+                self._not_before_ms = 0  # if leadership returns from an unhealthy member, try the next one at once
+            return False
+        if not others or raft.is_transferring or now_ms < self._not_before_ms:
+            return False
+        if self._tried >= others:
+            self._tried.clear()
+        self._not_before_ms = now_ms + RETRY_MS
+        try:
+            raft.transfer_leadership(avoid=self._tried)
+        except TransferRefused:
+            self._tried.clear()  # every reachable voter was already tried
+            raise
+        target = raft.transfer_target
+        assert target is not None, "a transfer that has started has a target"
+        self._tried.add(target)
+        if self._tried >= others:
+            self._not_before_ms = now_ms + ALL_TRIED_PAUSE_MS
+        return True
+
+
+LED_MS_MIN: Final = 5_000  # no transfer sooner after an election
+CAUGHT_UP_MS_MIN: Final = 2_000
+TRANSFER_HELD_MS_MIN: Final = 60_000  # if leadership returns sooner, the transfer counts as failed
+PAUSE_MS_MIN: Final = 10_000
+PAUSE_MS_MAX: Final = 600_000
+
+
+class LeaderPriorityPolicy:
+    """Transfers leadership to a voter with a higher priority, once that voter is able to lead.
+
+    Priority never affects votes: any member can be elected, and transfers later. So a preferred member that is down,
+    slow or partitioned costs nothing. Members publish their priorities through the log, so all of them compare the same
+    numbers.
+
+    A voter is able to lead if it answers, and if at every check for a while it had on its disk all that the leader's
+    log held at the check before. A member with a stalled disk does not. After a failed transfer the leader pauses,
+    twice as long each time. A transfer also counts as failed if leadership returns within a minute.
+    """
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._term: Term = 0  # in which this member leads; 0: it does not lead
+        self._led_since_ms: Milliseconds = 0
+        self._index_before: Index = 0  # last index of the log at the previous check
+        self._caught_up_since_ms: dict[NodeId, Milliseconds] = {}
+        self._attempted_ms: Milliseconds | None = None
+        self._not_before_ms: Milliseconds = 0
+        self._pause_ms: Milliseconds = PAUSE_MS_MIN
+
+    def transfer_to_preferred(
+        self, now_ms: Milliseconds, priorities: Mapping[NodeId, int], *, is_healthy: bool
+    ) -> NodeId | None:
+        """Start a transfer if a better voter is able to lead, and return that voter.
+
+        `is_healthy`: False while UnhealthyLeaderPolicy chooses the target.
+        """
+        raft = self._raft
+        if not raft.is_leader:
+            self._term = 0
+            return None
+        if raft.term != self._term:
+            self._start_term(now_ms)
+        self._update_caught_up(now_ms)
+        if raft.is_transferring:
+            return None
+        self._rate_last_attempt(now_ms)
+        if not is_healthy or now_ms < self._not_before_ms or now_ms - self._led_since_ms < LED_MS_MIN:
+            return None
+        target = self._best_target(now_ms, priorities)
+        if target is None:
+            return None
+        self._attempted_ms = now_ms
+        try:
+            raft.transfer_leadership(target)
+        except TransferRefused:
+            return None  # `_attempted_ms` is set, so the next check counts it as failed
+        return target
+
+    def _start_term(self, now_ms: Milliseconds) -> None:
+        self._term = self._raft.term
+        self._led_since_ms = now_ms
+        self._index_before = self._raft.log.last_index
+        self._caught_up_since_ms.clear()
+
+    def _update_caught_up(self, now_ms: Milliseconds) -> None:
+        raft, since_ms = self._raft, self._caught_up_since_ms
+        for peer in raft.configuration.members() - {raft.node_id}:
+            view = raft.progress_of(peer)
+            if (
+                view is not None
+                and view.recently_active
+                and view.state == REPLICATE
+                and view.match_index >= self._index_before
+            ):
+                since_ms.setdefault(peer, now_ms)
+            else:
+                since_ms.pop(peer, None)
+        self._index_before = raft.log.last_index
+
+    def _rate_last_attempt(self, now_ms: Milliseconds) -> None:
+        """This member still leads, or leads again: find out whether the last transfer failed, and pause if so."""
+        attempted_ms, self._attempted_ms = self._attempted_ms, None
+        if attempted_ms is None:
+            return
+        if now_ms - attempted_ms >= TRANSFER_HELD_MS_MIN:
+            self._pause_ms = PAUSE_MS_MIN
+            return
+        self._not_before_ms = now_ms + self._pause_ms
+        self._pause_ms = min(2 * self._pause_ms, PAUSE_MS_MAX)
+
+    def _best_target(self, now_ms: Milliseconds, priorities: Mapping[NodeId, int]) -> NodeId | None:
+        """The voter with the highest priority above this member's that is able to lead; the smaller id if there are several."""
+        raft = self._raft
+        own = priorities.get(raft.node_id, 0)
+        able = [
+            peer
+            for peer, since_ms in self._caught_up_since_ms.items()
+            if now_ms - since_ms >= CAUGHT_UP_MS_MIN
+            and peer in raft.configuration.voters
+            and priorities.get(peer, 0) > own
+        ]
+        return max(able, key=lambda peer: (priorities.get(peer, 0), -peer), default=None)

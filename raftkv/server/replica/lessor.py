@@ -1,0 +1,418 @@
+"""Leases on the leader: their deadlines, their end, and the answers to KEEP_ALIVE and LEASE_TTL.
+
+The store (store/leases/leases.py) replicates for each lease its TTL and the time that a new leader has to give it. The
+deadline itself is only in the leader's memory, on its monotonic clock. So keep-alives write nothing to the log, and no
+lease expires without a leader. Two rules keep leases correct when the leader changes:
+
+- A lease that was not renewed for half of its remaining time, or for CHECKPOINT_INTERVAL_MS, is checkpointed: the log then
+  says how much is left. So a lease that is not renewed ends even if leaders change often, and one that measures hours is
+  late by minutes. Clients renew at a third of the TTL, which causes no checkpoint of the usual short leases.
+- A keep-alive of a lease that has a checkpoint, or for which one is proposed, is answered only after the log gives it
+  the full TTL again.
+
+Requests are answered, and leases end, only after a ReadIndex round (reads.py), so a deposed leader does neither (etcd#15247).
+"""
+
+from itertools import islice
+from typing import Callable, Final, Iterable, Sequence
+
+from raftkv.common.units import Milliseconds, Term
+from raftkv.errors import DeadlineExceeded, RaftKVError
+from raftkv.server.replica.groups import NEVER_MS, Group
+from raftkv.server.replica.ports import StateMachine
+from raftkv.server.replica.reads import PendingReads
+from raftkv.server.replica.replica import LEASES, READ_ROUNDS, RunQueue
+from raftkv.wire import builders
+from raftkv.wire.commands import (
+    FAILED,
+    LEASE_TTL,
+    OK,
+    WITH_KEYS,
+    Answer,
+    Command,
+    error_of,
+    failure,
+)
+from raftkv.wire.protocol import KEEP_ALIVE
+
+SLOT_MS: Final = 100
+CHECKPOINT_REMAINING_MS_MIN: Final = 1_000  # shorter remaining times are not checkpointed
+CHECKPOINT_INTERVAL_MS = 300_000  # as in etcd
+LEASES_PER_STEP_MAX = 2_000  # in one log entry, and checked in one tick
+RETRY_MS: Final = 200  # after a refused proposal, as when the disk is full
+ROW_BYTES: Final = 24
+
+EXPIRE, CHECKPOINT, RESET = "expire", "checkpoint", "reset"
+
+
+class Lessor:
+    """The deadlines of all leases during one term as leader.
+
+    It proposes one command at a time, and is the sink of the answer. Leases are in a wheel of time slots, each in the
+    slot in which it has to be checked next. A keep-alive does not move its lease: the check finds the later deadline.
+    """
+
+    def __init__(
+        self, state_machine: StateMachine, propose: Callable[[Group], None], rounds: PendingReads, run_queue: RunQueue
+    ) -> None:
+        self._state_machine = state_machine
+        self._propose = propose
+        self._rounds = rounds
+        self._run_queue = run_queue
+        self.takes_answers = True
+        self.is_leading = False
+        self._awaits_round = False  # its own keep-alive is in `rounds`
+        self._waiting: list[Group] = []  # confirmed requests that cannot be answered yet
+        self.pending_commands = 0  # of those
+        self.renewed = 0  # leases, since the start
+        self._reset_state(0, 0)
+
+    def _reset_state(self, term: Term, now_ms: Milliseconds) -> None:
+        self._term = term
+        self._leader_since_ms = now_ms
+        self._deadlines: dict[int, Milliseconds] = {}  # of leases granted, renewed or checkpointed in this term
+        self._prolonged: set[int] = set()  # leases that got more time by a pause, and were not renewed since
+        self._slots: dict[int, dict[int, None]] = {}
+        self._slot_of: dict[int, int] = {}
+        self._last_slot_done = now_ms // SLOT_MS
+        self._unscheduled: list[int] = []
+        self._expired: dict[int, None] = {}
+        self._to_checkpoint: dict[int, None] = {}
+        self._to_reset: dict[int, None] = {}
+        self._proposal_kind = ""
+        self._last_kind = ""
+        self._proposed_ids: frozenset[int] = frozenset()
+        self._now_ms = now_ms
+        self._retry_at_ms: Milliseconds = 0
+
+    # Leadership, and changes of leases.
+
+    def become_leader(self, term: Term, now_ms: Milliseconds) -> None:
+        """Start with every lease that the log contains; each gets its replicated remaining time from now on.
+
+        Call it when everything of earlier terms is applied.
+        """
+        self._reset_state(term, now_ms)
+        self.is_leading = True
+        self._unscheduled = list(self._state_machine.store.leases)
+        self._run_queue.schedule(LEASES)
+
+    def step_down(self, error: RaftKVError) -> None:
+        """Forget all deadlines, and refuse all requests. The answer to a pending proposal is ignored."""
+        if self.is_leading:
+            self._reset_state(0, 0)
+            self.is_leading = False
+        self._rounds.refuse_lease_requests(error)
+        for group in self._take_waiting():
+            group.refuse(error)
+
+    def on_leases_changed(self, granted_or_ended: Iterable[tuple[int, bool]], now_ms: Milliseconds) -> None:
+        """Leases were granted (True) or ended (False)."""
+        if not self.is_leading:
+            return
+        for lease_id, granted in granted_or_ended:
+            self._forget(lease_id)
+            lease = self._state_machine.store.leases.get(lease_id) if granted else None
+            if lease is not None:
+                self._deadlines[lease_id] = now_ms + lease.ttl_ms
+                self._schedule_check(lease_id)
+
+    def on_pause(self, pause_ms: Milliseconds, now_ms: Milliseconds) -> None:
+        """This member did not run for the last `pause_ms`, so it could not renew any lease.
+
+        Clients may need a while to reach it again. So a lease starts again with the remaining time in the log, which is
+        the whole TTL if it is renewed regularly, as after an election. But it gets this only once until it is renewed.
+        In a further pause its time just stands still. Otherwise no lease would ever end on a machine that stalls again
+        and again.
+        """
+        self._now_ms = now_ms
+        if not self.is_leading:
+            return
+        leases = self._state_machine.store.leases
+        for lease_id in leases:
+            if lease_id in self._expired:
+                continue  # its time was over before
+            if lease_id in self._prolonged:
+                self._deadlines[lease_id] = self._deadline_ms(lease_id) + pause_ms
+            else:
+                lease = leases.get(lease_id)
+                assert lease is not None, "the lease exists"
+                self._deadlines[lease_id] = now_ms + lease.remaining_ms
+                self._prolonged.add(lease_id)
+
+    # Requests.
+
+    def serve(self, groups: Sequence[Group], now_ms: Milliseconds) -> None:
+        """A round has shown that this member led after these requests arrived. So leases may end, too."""
+        self._now_ms = now_ms
+        for group in groups:
+            self._answer(group)
+        if self.due == EXPIRE:
+            self._propose_expiry()
+        self._run_queue.schedule(LEASES)
+
+    def expire(self, now_ms: Milliseconds) -> None:
+        """Refuse the waiting requests whose deadline has passed."""
+        for group in self._take_waiting():
+            if group.deadline_ms > now_ms:
+                self._wait(group)
+            else:
+                group.refuse(DeadlineExceeded("the lease could not be renewed in time", may_have_happened=False))
+
+    def _answer(self, group: Group) -> None:
+        """Answer a confirmed group, or let it wait.
+
+        It waits for one of three things: the first entry of this term to be applied, the end of an entry that is applied in
+        parts, or a proposal about one of its leases. `step` tries again after each of them.
+        """
+        store = self._state_machine.store
+        answers: list[Answer] = []
+        for command in group.commands:
+            refusal = self._refusal(group, command)
+            if refusal is not None:
+                answers.append(failure(refusal))
+            elif not self.is_leading or (command[0] == LEASE_TTL and store.is_applying):
+                self._wait(group)
+                return
+            elif command[0] == LEASE_TTL:
+                answers.append(self._time_to_live(command))
+            else:
+                ttls = [self.renew(lease_id, self._now_ms) for lease_id in command[1]]
+                if None in ttls:
+                    self._wait(group)
+                    return
+                self.renewed += sum(map(bool, ttls))
+                answers.append([OK, store.revision, ttls])
+        group.sink.on_answers(group, answers)
+
+    def _wait(self, group: Group) -> None:
+        self._waiting.append(group)
+        self.pending_commands += len(group.commands)
+
+    def _take_waiting(self) -> list[Group]:
+        waiting, self._waiting, self.pending_commands = self._waiting, [], 0
+        return waiting
+
+    def _refusal(self, group: Group, command: Command) -> RaftKVError | None:
+        access = self._state_machine.store.access
+        if access.is_on and group.sink is not self:
+            try:
+                access.check(command, *group.caller)
+            except RaftKVError as error:
+                return error
+        return None
+
+    def _time_to_live(self, command: Command) -> Answer:
+        _, flags, lease_id = command
+        revision = self._state_machine.store.revision
+        lease = self._state_machine.store.leases.get(lease_id)
+        if lease is None:
+            return [OK, revision, -1, 0, []]
+        keys = sorted(lease.keys) if flags & WITH_KEYS else []
+        return [OK, revision, self.remaining_ms(lease_id, self._now_ms), lease.ttl_ms, keys]
+
+    def remaining_ms(self, lease_id: int, now_ms: Milliseconds) -> Milliseconds:
+        """The remaining time of an existing lease; 0 if it has expired and is not deleted yet."""
+        return max(0, self._deadline_ms(lease_id) - now_ms)
+
+    def renew(self, lease_id: int, now_ms: Milliseconds) -> Milliseconds | None:
+        """Renew a lease for its full TTL and return the TTL, or 0 if the lease does not exist.
+
+        Call it only after leadership was confirmed. None: a proposal about this lease has to end first, because the log
+        must give it the full TTL again, or is about to end it. Call again then.
+        """
+        assert self.is_leading, "only a leader renews"
+        lease = self._state_machine.store.leases.get(lease_id)
+        if lease is None:
+            return 0
+        if lease_id in self._proposed_ids and self._proposal_kind != RESET:
+            return None
+        self._deadlines[lease_id] = now_ms + lease.ttl_ms
+        self._prolonged.discard(lease_id)
+        if lease_id in self._expired or lease_id in self._to_checkpoint:
+            self._expired.pop(lease_id, None)
+            self._to_checkpoint.pop(lease_id, None)
+            self._schedule_check(lease_id)
+        if lease.remaining_ms < lease.ttl_ms:
+            if lease_id not in self._proposed_ids:
+                self._to_reset[lease_id] = None
+            return None
+        return lease.ttl_ms
+
+    # Expiry and checkpoints.
+
+    @property
+    def can_propose(self) -> bool:
+        """No proposal is pending, and none was refused just now, as when the disk is full."""
+        return self.is_leading and not self._proposal_kind and self._now_ms >= self._retry_at_ms
+
+    @property
+    def due(self) -> str:
+        """The kind of the next proposal, "" if there is none now. This is the only place that decides it."""
+        if not (self._to_reset or self._expired or self._to_checkpoint) or not self.can_propose:
+            return ""
+        if self._to_reset:
+            return RESET  # clients wait for it
+        # A checkpoint is less urgent than the end of a lease. But while leases end all the time, they take turns.
+        if self._expired and not (self._to_checkpoint and self._last_kind == EXPIRE):
+            return EXPIRE
+        return CHECKPOINT if self._to_checkpoint else ""
+
+    def tick(self, now_ms: Milliseconds) -> None:
+        """Check the leases whose time slot has passed."""
+        self._now_ms = now_ms
+        if not self.is_leading:
+            return
+        for _ in range(min(LEASES_PER_STEP_MAX, len(self._unscheduled))):
+            self._schedule_check(self._unscheduled.pop())
+        self._advance_wheel(now_ms)
+
+    def _advance_wheel(self, now_ms: Milliseconds) -> None:
+        """Check the leases in the slots that have passed; a limited number, as all leases may be in one slot."""
+        current = now_ms // SLOT_MS
+        checks_left = LEASES_PER_STEP_MAX
+        while self._last_slot_done < current:
+            number = self._last_slot_done + 1
+            slot = self._slots.get(number)
+            if slot is None and current - number > len(self._slots):
+                # After a long stall, skip empty slots: there may be many more slot numbers than slots.
+                self._last_slot_done = (
+                    min((taken for taken in self._slots if taken <= current), default=current + 1) - 1
+                )
+                continue
+            while slot:
+                if not checks_left:
+                    return
+                checks_left -= 1
+                lease_id, _ = slot.popitem()
+                del self._slot_of[lease_id]
+                self._check_lease(lease_id, now_ms)
+            self._slots.pop(number, None)
+            self._last_slot_done = number
+
+    def step(self, now_ms: Milliseconds) -> None:
+        """Answer the requests that have waited, and propose what is due."""
+        self._now_ms = now_ms
+        # Not only when a proposal has ended: a lease may have been revoked meanwhile, and then none follows. But while one
+        # is pending, its leases would only wait again.
+        if self._waiting and self.can_propose:
+            for group in self._take_waiting():
+                self._answer(group)
+        due, leases = self.due, self._state_machine.store.leases
+        if due == RESET:
+            rows = [
+                [lease_id, lease.ttl_ms] for lease_id in _pop_first(self._to_reset) if (lease := leases.get(lease_id))
+            ]
+            self._propose_command(RESET, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
+        elif due == CHECKPOINT:
+            rows = [[lease_id, self.remaining_ms(lease_id, now_ms)] for lease_id in _pop_first(self._to_checkpoint)]
+            for lease_id, remaining_ms in rows:
+                self._deadlines[lease_id] = now_ms + remaining_ms
+            self._propose_command(CHECKPOINT, builders.checkpoint_leases(self._term, rows), [row[0] for row in rows])
+        elif due == EXPIRE and not self._awaits_round:
+            # Leases end in `serve`. A keep-alive without leases gets it a round, also if no client asks for one.
+            self._awaits_round = True
+            self._rounds.add(Group(self, [0], [builders.keep_alive([])], deadline_ms=NEVER_MS))
+            self._run_queue.schedule(READ_ROUNDS)
+
+    def _propose_expiry(self) -> None:
+        """A lease is spared if a keep-alive for it has arrived, however late."""
+        spared: set[int] = set()
+        for group in (*self._rounds.lease_requests(), *self._waiting):
+            for command in group.commands:
+                if command[0] == KEEP_ALIVE and self._refusal(group, command) is None:
+                    spared.update(command[1])
+        chosen = list(islice((lease_id for lease_id in self._expired if lease_id not in spared), LEASES_PER_STEP_MAX))
+        if chosen:
+            self._propose_command(EXPIRE, builders.expire_leases(self._term, chosen), chosen)
+
+    def _propose_command(self, kind: str, command: Command, lease_ids: Sequence[int]) -> None:
+        self._proposal_kind = self._last_kind = kind
+        self._proposed_ids = frozenset(lease_ids)
+        size_bytes = 64 + ROW_BYTES * len(lease_ids)
+        # No deadline: while the command may still be applied, keep-alives of its leases must wait.
+        self._propose(Group(self, [self._term], [command], size_bytes=size_bytes, deadline_ms=NEVER_MS))
+
+    # ResponseSink.
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        """The command was applied, or refused, or its outcome is unknown. Leases that it did not delete stay in `_expired`."""
+        if group.commands[0][0] == KEEP_ALIVE:
+            self._awaits_round = False
+            return
+        error = error_of(answers[0]) if answers[0][0] == FAILED else None
+        if error is not None:
+            self._retry_at_ms = self._now_ms + RETRY_MS
+        if not self._proposal_kind or group.request_ids[0] != self._term:
+            return  # of an earlier term
+        kind, lease_ids = self._proposal_kind, self._proposed_ids
+        self._proposal_kind, self._proposed_ids = "", frozenset()
+        if kind == CHECKPOINT:
+            for lease_id in sorted(lease_ids):
+                if lease_id in self._state_machine.store.leases and lease_id not in self._expired:
+                    self._schedule_check(lease_id)
+        # Now, not in `step`: the next proposal might be about the same leases, and the requests would wait again.
+        for waiting in self._take_waiting():
+            if error is None:
+                self._answer(waiting)
+            else:
+                waiting.refuse(error)
+        self._run_queue.schedule(LEASES)
+
+    # The wheel of time slots.
+
+    def _deadline_ms(self, lease_id: int) -> Milliseconds:
+        deadline_ms = self._deadlines.get(lease_id)
+        if deadline_ms is not None:
+            return deadline_ms
+        lease = self._state_machine.store.leases.get(lease_id)
+        assert lease is not None, "the lease exists"
+        return self._leader_since_ms + lease.remaining_ms
+
+    def _checkpoint_at_ms(self, lease_id: int, deadline_ms: Milliseconds) -> Milliseconds:
+        """When half of the replicated remaining time has passed, or CHECKPOINT_INTERVAL_MS of it."""
+        lease = self._state_machine.store.leases.get(lease_id)
+        assert lease is not None, "the lease exists"
+        left_ms = max(lease.remaining_ms // 2, lease.remaining_ms - CHECKPOINT_INTERVAL_MS)
+        return deadline_ms - left_ms if left_ms >= CHECKPOINT_REMAINING_MS_MIN else deadline_ms
+
+    def _check_lease(self, lease_id: int, now_ms: Milliseconds) -> None:
+        if lease_id not in self._state_machine.store.leases:
+            self._forget(lease_id)
+            return
+        deadline_ms = self._deadline_ms(lease_id)
+        if deadline_ms <= now_ms:
+            self._expired[lease_id] = None
+        elif self._checkpoint_at_ms(lease_id, deadline_ms) <= now_ms:
+            self._to_checkpoint[lease_id] = None
+        else:
+            self._schedule_check(lease_id)
+
+    def _schedule_check(self, lease_id: int) -> None:
+        """Put the lease into the slot that ends at or right after the time of its next check."""
+        if lease_id in self._slot_of or lease_id not in self._state_machine.store.leases:
+            return
+        check_at_ms = self._checkpoint_at_ms(lease_id, self._deadline_ms(lease_id))
+        number = max(-(-check_at_ms // SLOT_MS), self._last_slot_done + 2)  # not into the slot that is being emptied
+        self._slots.setdefault(number, {})[lease_id] = None
+        self._slot_of[lease_id] = number
+
+    def _forget(self, lease_id: int) -> None:
+        self._deadlines.pop(lease_id, None)
+        self._prolonged.discard(lease_id)
+        for table in (self._expired, self._to_checkpoint, self._to_reset):
+            table.pop(lease_id, None)
+        number = self._slot_of.pop(lease_id, None)
+        if number is not None:
+            slot = self._slots[number]
+            del slot[lease_id]
+            if not slot:
+                del self._slots[number]
+
+
+def _pop_first(table: dict[int, None]) -> list[int]:
+    """Remove and return the oldest keys of the table."""
+    taken = list(islice(table, LEASES_PER_STEP_MAX))
+    for lease_id in taken:
+        del table[lease_id]
+    return taken

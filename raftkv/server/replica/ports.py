@@ -1,0 +1,79 @@
+"""What a replica needs from its owner, as Protocols: a journal, a network, a state machine.
+
+The daemon provides the WAL thread, the peer connections and the LMDB store (server/member/loop.py); the simulator provides its
+own. No call blocks: slow work is reported later through a method of Replica.
+"""
+
+from typing import Callable, Protocol, Sequence
+
+from raftkv.common.units import Index, Term
+from raftkv.errors import RaftKVError
+from raftkv.server.raft.messages import Configuration, Entry, HardState, Message, SnapshotMeta
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.delivery import WatchHub
+
+
+class Journal(Protocol):
+    """The durable log. Saves become durable in the order given; `Replica.on_journal_saved(ticket)` reports it."""
+
+    def save(self, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> int:
+        """Queue one save and return its ticket, larger than all before. A set `snapshot` replaces the whole log."""
+        ...
+
+    def sync(self) -> None:
+        """Make the queued saves durable before returning, if the disk is quick. May call `Replica.on_journal_saved`."""
+        ...
+
+    def compact(self, index: Index, term: Term) -> None:
+        """Delete entries up to `index`, after the queued saves."""
+        ...
+
+
+class Network(Protocol):
+    """Sends messages, which may be lost, delayed, duplicated or reordered. Each call is a complete batch and is sent at once."""
+
+    def send(self, messages: Sequence[Message]) -> None: ...
+
+
+class SnapshotReader(Protocol):
+    """A finished snapshot of this member, held open while it is being sent."""
+
+    meta: SnapshotMeta
+
+    def fetch(self, offset: int, size_max: int, deliver: Callable[[bytes], None]) -> None:
+        """Read up to `size_max` bytes and call `deliver` with them, at once or in a later turn of the loop, in order."""
+        ...
+
+    def close(self) -> None: ...
+
+
+class StateMachine(Protocol):
+    """The store, and what its owner does beside apply and reads: commits, snapshots, and its replacement."""
+
+    store: Store
+    """Do not keep a reference: a snapshot replaces the store."""
+
+    refusal: RaftKVError | None
+    """While it is set, the store must not be read: it is being replaced, or it may be wrong."""
+
+    @property
+    def durable_applied_index(self) -> Index:
+        """The log is never compacted beyond it."""
+        ...
+
+    watches: WatchHub
+    """They remain when a snapshot replaces the store."""
+
+    # Snapshots. Every call returns at once; the result is reported through Replica.
+
+    def begin_snapshot(self, configuration: Configuration) -> None:
+        """Make a snapshot of the durable state; reported by `Replica.on_snapshot_made(reader)`, with None if it failed."""
+        ...
+
+    def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
+        """Store a chunk of an incoming snapshot and return the next offset wanted. Chunks at other offsets are ignored."""
+        ...
+
+    def begin_install(self, meta: SnapshotMeta) -> None:
+        """All chunks are stored: verify the snapshot and replace the store; see `Replica.on_snapshot_installed(meta, ok)`."""
+        ...

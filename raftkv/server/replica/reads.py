@@ -1,0 +1,381 @@
+"""Linearizable reads: `PendingReads` has them confirmed by ReadIndex (dissertation 6.4), `ReadExecutor` answers them
+from the store. Requests about leases wait in the same queue, and lessor.py answers them.
+
+Requests that arrive during a ReadIndex round share the next one. So at any load at most one confirmation is in flight, and
+its cost is shared by all that waited for it.
+"""
+
+import heapq
+from collections import deque
+from typing import Callable, Sequence
+
+from raftkv.common.units import Index, Milliseconds
+from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable
+from raftkv.server.replica.groups import LEADER_ONLY, Group, ResponseSink
+from raftkv.server.replica.ports import StateMachine
+from raftkv.server.store.store import Cursor
+from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
+from raftkv.wire.protocol import KEEP_ALIVE
+
+
+class PendingReads:
+    """Groups by stage: new, in the current ReadIndex round, confirmed and waiting for apply.
+
+    `pending_commands` counts all of them, `lease_commands` those about leases: reads must not crowd out keep-alives.
+    """
+
+    __slots__ = (
+        "_confirmed",
+        "_context",
+        "_in_round",
+        "_new",
+        "_next_context",
+        "_order",
+        "lease_commands",
+        "pending_commands",
+        "round_since_ms",
+        "rounds_failed",
+        "rounds_slow",
+    )
+
+    def __init__(self, first_context: int = 1) -> None:
+        # Contexts start at a random number, so that a member does not reuse them after a restart (etcd#20418).
+        self._next_context = first_context
+        self._context = 0
+        self._new: list[Group] = []
+        self._in_round: list[Group] = []
+        self._confirmed: list[tuple[Index, int, list[Group]]] = []  # a heap of index, order and groups
+        self._order = 0
+        self.round_since_ms: Milliseconds = 0  # start of the last round
+        self.rounds_slow = 0  # repeated because no answer came in time
+        self.rounds_failed = 0
+        self.pending_commands = self.lease_commands = 0
+
+    def add(self, group: Group) -> None:
+        """Add a group to the next round."""
+        self._new.append(group)
+        self.pending_commands += len(group.commands)
+        if group.commands[0][0] in LEADER_ONLY:
+            self.lease_commands += len(group.commands)
+
+    def start_round(self, now_ms: Milliseconds) -> int:
+        """The context of a new round, or 0 if a round is running or nothing is waiting."""
+        if self._context or not self._new:
+            return 0
+        self._context = self._next_context
+        self._next_context += 1
+        self.round_since_ms = now_ms
+        self._in_round, self._new = self._new, []
+        return self._context
+
+    def on_confirmed(self, context: int, index: Index) -> bool:
+        """The groups of the round can be answered once `index` is applied. An answer to an older context is ignored (False)."""
+        if context != self._context:
+            return False
+        self._context = 0
+        self._order += 1
+        groups, self._in_round = self._in_round, []
+        if self.lease_commands:
+            # Keep-alives need no entry but those of earlier terms, and must get through while apply is held up. LEASE_TTL
+            # lists the keys of the lease, which another member may have shown already.
+            keep_alives = _take(groups, _only_renews)
+            heapq.heappush(self._confirmed, (-1, self._order, keep_alives))
+        heapq.heappush(self._confirmed, (index, self._order, groups))
+        return True
+
+    def on_failed(self, context: int, error: RaftKVError) -> None:
+        """The round cannot be confirmed. Nothing was changed, so the client can always retry on another member."""
+        assert not error.may_have_happened, "a read changes nothing"
+        if context != self._context:
+            return
+        self._context = 0
+        self.rounds_failed += 1
+        groups, self._in_round = self._in_round, []
+        self._refuse(groups, error)
+
+    def fail_unconfirmed(self, error: RaftKVError) -> None:
+        """No leader is reachable: refuse all groups that are not confirmed yet."""
+        self.rounds_failed += bool(self._context)
+        self._context = 0
+        groups, self._in_round, self._new = [*self._in_round, *self._new], [], []
+        self._refuse(groups, error)
+
+    def retry_round(self, now_ms: Milliseconds, after_ms: Milliseconds) -> None:
+        """After `after_ms` without an answer, a message was lost: move the reads to the next round, with a new context."""
+        if self._context and now_ms - self.round_since_ms >= after_ms:
+            self._context = 0
+            self.rounds_slow += 1
+            self._new = self._in_round + self._new
+            self._in_round = []
+
+    def pop_ready(self, applied_index: Index) -> tuple[list[Group], list[Group]]:
+        """Remove and return the groups that can be answered now: reads, and requests about leases."""
+        ready: list[Group] = []
+        while self._confirmed and self._confirmed[0][0] <= applied_index:
+            ready.extend(heapq.heappop(self._confirmed)[2])
+        about_leases = _take(ready, _is_about_leases) if self.lease_commands else []
+        for group in ready:
+            self.pending_commands -= len(group.commands)
+        for group in about_leases:
+            self.pending_commands -= len(group.commands)
+            self.lease_commands -= len(group.commands)
+        return ready, about_leases
+
+    def lease_requests(self) -> list[Group]:
+        """Those in all stages."""
+        return [group for stage in self._stages() for group in stage if _is_about_leases(group)]
+
+    def refuse_lease_requests(self, error: RaftKVError) -> None:
+        """The term as leader in which they arrived is over. Reads go on: a follower answers them, too."""
+        self._refuse([group for stage in self._stages() for group in _take(stage, _is_about_leases)], error)
+
+    def expire(self, now_ms: Milliseconds) -> None:
+        """Refuse the groups whose deadline has passed, in all stages. The round continues for the others."""
+        late = [group for stage in self._stages() for group in _take(stage, lambda one: one.deadline_ms <= now_ms)]
+        if late:
+            self._refuse(late, DeadlineExceeded("the request was not confirmed in time", may_have_happened=False))
+
+    def _stages(self) -> list[list[Group]]:
+        return [self._new, self._in_round, *(groups for _, _, groups in self._confirmed)]
+
+    def _refuse(self, groups: Sequence[Group], error: RaftKVError) -> None:
+        for group in groups:
+            self.pending_commands -= len(group.commands)
+            if _is_about_leases(group):
+                self.lease_commands -= len(group.commands)
+            group.refuse(error)
+        assert self.pending_commands >= self.lease_commands >= 0, "refused once"
+
+
+def _is_about_leases(group: Group) -> bool:
+    return group.commands[0][0] in LEADER_ONLY
+
+
+def _only_renews(group: Group) -> bool:
+    return all(command[0] == KEEP_ALIVE for command in group.commands)
+
+
+def _take(groups: list[Group], is_wanted: Callable[[Group], bool]) -> list[Group]:
+    """Remove the wanted groups from the list, and return them."""
+    taken = [group for group in groups if is_wanted(group)]
+    if taken:
+        groups[:] = [group for group in groups if not is_wanted(group)]
+    return taken
+
+
+PORTION_STEPS_MAX = 2  # of a range; a step takes some milliseconds at most
+PORTION_READS_MAX = 1024
+PORTION_BYTES = 1024 * 1024
+LARGE_ANSWER_BYTES = 64 * 1024
+CURSORS_MAX = 8  # ranges that are read in part; each holds up to 10 MiB
+
+
+class _Unfinished:
+    """The unanswered rest of a group. `cursor`: its first command is a range that has been read in part.
+
+    `is_held_back`: a single command that starts again when there is room for its large answer.
+    """
+
+    __slots__ = ("cursor", "group", "is_held_back")
+
+    def __init__(self, group: Group, cursor: Cursor | None = None, *, is_held_back: bool = False) -> None:
+        self.group = group
+        self.cursor = cursor
+        self.is_held_back = is_held_back
+
+
+class ReadExecutor:
+    """Answers read groups in portions, so that a large group neither blocks the event loop nor fills the memory.
+
+    A portion takes some milliseconds and makes about a megabyte of answers. The rest of the group waits. Each turn of the
+    loop answers one more portion, of one client after the other, so short reads pass long ones. A client that does not
+    read its answers gets no further ones. A range is answered as of the revision at which it started, however many portions it takes. While a
+    large entry is applied, all groups wait.
+
+    While `has_room` returns False, reads with large answers are held back. How large an answer is shows only when it has
+    been read, so it is dropped and read again later.
+    """
+
+    __slots__ = ("_read_in_part", "_state_machine", "_waiting", "has_room", "pending_commands")
+
+    def __init__(self, state_machine: StateMachine) -> None:
+        self._state_machine = state_machine
+        # By client, so that thousands of reads of one that does not read its answers are skipped at once. What is held
+        # back has a place of its own, because small reads of all clients of a protocol can have the same sink.
+        self._waiting: dict[ResponseSink | _Unfinished, deque[_Unfinished]] = {}
+        self._read_in_part: list[_Unfinished] = []  # those in `_waiting` with a cursor, at most CURSORS_MAX
+        self.pending_commands = 0
+        self.has_room: Callable[[], bool] = lambda: True  # for another large answer, until clients have read some
+
+    def _next_place(self) -> "ResponseSink | _Unfinished | None":
+        """The first place in `_waiting` whose client reads its answers, and whose answer has room."""
+        has_room: bool | None = None
+        for place, queue in self._waiting.items():
+            first = queue[0]
+            takes_answers = first.group.sink.takes_answers
+            if takes_answers is False:
+                continue
+            if takes_answers and first.is_held_back and first.cursor is None:
+                if has_room is None:
+                    has_room = self._may_keep_cursor() and self.has_room()
+                if not has_room:
+                    continue
+            return place
+        return None
+
+    def _may_keep_cursor(self) -> bool:
+        """Whether another range may stay read in part. Those whose clients do not read start again later."""
+        if len(self._read_in_part) >= CURSORS_MAX:
+            for unfinished in self._read_in_part:
+                if unfinished.group.sink.takes_answers is False:
+                    unfinished.cursor = None
+            self._read_in_part = [unfinished for unfinished in self._read_in_part if unfinished.cursor is not None]
+        return len(self._read_in_part) < CURSORS_MAX
+
+    def serve(self, groups: Sequence[Group]) -> None:
+        """Answer the groups, or a first portion of each."""
+        store = self._state_machine.store
+        store.keyspace.may_be_changed = True
+        for group in groups:
+            if store.is_applying:
+                self._wait(_Unfinished(group))
+            else:
+                self._serve_portion(_Unfinished(group), PORTION_STEPS_MAX)
+
+    def step(self) -> bool:
+        """Answer one portion for the client whose turn it is. False: none can go on, as no client reads its answers."""
+        place = None if self._state_machine.store.is_applying else self._next_place()
+        if place is None:
+            return False
+        self._state_machine.store.keyspace.may_be_changed = True
+        groups = self._waiting.pop(place)
+        unfinished = groups.popleft()
+        if unfinished.cursor is not None:
+            self._read_in_part.remove(unfinished)
+        self.pending_commands -= len(unfinished.group.commands)
+        if groups:
+            self._waiting[place] = groups  # at the end: the others are next
+        self._serve_portion(unfinished, 1)
+        return True
+
+    def _wait(self, unfinished: _Unfinished) -> None:
+        if unfinished.cursor is not None:
+            if self._may_keep_cursor():
+                self._read_in_part.append(unfinished)
+            else:
+                unfinished.cursor = None
+                self._hold_back(unfinished.group, 0)
+                if len(unfinished.group.commands) == 1:
+                    return
+                unfinished.group = unfinished.group.part(1, None)
+        place = unfinished if unfinished.is_held_back else unfinished.group.sink
+        self._waiting.setdefault(place, deque()).append(unfinished)
+        self.pending_commands += len(unfinished.group.commands)
+
+    def _hold_back(self, group: Group, position: int) -> None:
+        """Read this command of the group again when there is room for its answer."""
+        self._wait(_Unfinished(group.part(position, position + 1), is_held_back=True))
+
+    def refuse_all(self, error: RaftKVError) -> None:
+        """Refuse the unfinished groups, because the store is being replaced."""
+        assert not error.may_have_happened, "a read changes nothing"
+        waiting, self._waiting, self.pending_commands, self._read_in_part = self._waiting, {}, 0, []
+        for queue in waiting.values():
+            for unfinished in queue:
+                unfinished.group.refuse(error)
+
+    def _serve_portion(self, unfinished: _Unfinished, steps: int) -> None:
+        """Answer one portion of a group. The rest goes to the end of the queue, as a group of its own."""
+        group = unfinished.group
+        is_admitted = unfinished.is_held_back or unfinished.cursor is not None
+        answers: list[Answer] = []
+        size_bytes = 0
+        takes_answers = group.sink.takes_answers
+        if takes_answers is None:
+            group.refuse(Unreachable("the client has closed its connection"))
+            return
+        refusal = self._state_machine.refusal
+        if isinstance(refusal, Corruption):
+            raise refusal.with_traceback(None)  # no answer, as below; and many raises must not accumulate tracebacks
+        if refusal is not None:
+            group.refuse(refusal)
+            return
+        if takes_answers:
+            store = self._state_machine.store
+            is_guarded = store.auth.enabled
+            if not is_guarded:  # the hot path
+                answers, size_bytes = store.read_gets(group.commands[:PORTION_READS_MAX], PORTION_BYTES)
+            for command in group.commands[len(answers) : PORTION_READS_MAX]:
+                if size_bytes >= PORTION_BYTES:
+                    break
+                try:
+                    if is_guarded:  # for each portion of a range: it ends if the permission is revoked
+                        store.access.check(command, *group.caller)
+                    if command[0] in (RANGE, READ_TXN):
+                        cursor = unfinished.cursor = unfinished.cursor or store.range_cursor(command)
+                        while steps > 0 and not cursor.step():
+                            steps -= 1
+                        if steps <= 0:
+                            break
+                        answer, unfinished.cursor = cursor.answer(), None
+                    else:
+                        answer = store.read(command)
+                except Corruption:
+                    raise  # no answer: it stops this member, and the client asks another one
+                except RaftKVError as error:
+                    answer, unfinished.cursor = failure(error), None
+                size_bytes += _size_of(command, answer)
+                answers.append(answer)
+        if size_bytes > LARGE_ANSWER_BYTES and not is_admitted and not self.has_room():
+            self._deliver_small(unfinished, answers)
+        else:
+            self._deliver(unfinished, answers)
+
+    def _deliver(self, unfinished: _Unfinished, answers: list[Answer]) -> None:
+        group = unfinished.group
+        done = len(answers)
+        if done == len(group.commands):
+            group.sink.on_answers(group, answers)
+            return
+        if done:
+            assert done < len(group.commands), "no more answers than commands"
+            part, unfinished.group = group.part(0, done), group.part(done, None)
+            part.sink.on_answers(part, answers)
+        self._wait(unfinished)
+
+    def _deliver_small(self, unfinished: _Unfinished, answers: list[Answer]) -> None:
+        """There is no room for large answers: hold those back, and deliver the others."""
+        group, done = unfinished.group, len(answers)
+        sizes = [_size_of(command, answer) for command, answer in zip(group.commands, answers, strict=False)]
+        if max(sizes) <= LARGE_ANSWER_BYTES:
+            self._deliver(unfinished, answers)
+            return
+        for position, size_bytes in enumerate(sizes):
+            if size_bytes > LARGE_ANSWER_BYTES:
+                self._hold_back(group, position)
+            else:
+                group.sink.on_answers(group.part(position, position + 1), [answers[position]])
+        if done < len(group.commands):
+            unfinished.group = group.part(done, None)
+            self._wait(unfinished)
+
+
+def _size_of(command: Command, answer: Answer) -> int:
+    """The size of the values in an answer that can be large."""
+    if answer[0] == FAILED:
+        return 0
+    if command[0] == GET:
+        return 0 if answer[2] is None else len(answer[2][5])
+    if command[0] == LEASES:
+        return 9 * len(answer[2])
+    if command[0] == RANGE:
+        return sum(len(key_value[5]) for key_value in answer[2])
+    return _bytes_of(answer[3]) if command[0] == READ_TXN else 0
+
+
+def _bytes_of(responses: Sequence[Answer]) -> int:
+    """The size of the values in the responses of a READ_TXN, nested transactions included."""
+    return sum(
+        _bytes_of(response[3]) if response[0] == TXN else sum(len(key_value[5]) for key_value in response[2])
+        for response in responses
+    )

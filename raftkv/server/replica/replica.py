@@ -1,0 +1,390 @@
+"""One turn of a member: the steps that have work (`RunQueue`), then what the consensus core asks for (`Effects`, etcd's Ready).
+
+Effects are executed in the order that Raft's safety needs: send, save, send what had to wait for the save, apply, answer
+(raft/effects.py). Slow work is behind a port (ports.py) and reports back, so this file runs unchanged in the daemon's event
+loop and in the simulator. Client requests are handled in service.py.
+"""
+
+from collections import deque
+from functools import partial
+from typing import Callable, Final, Protocol, Sequence
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Milliseconds
+from raftkv.server.raft.effects import Effects, ReadReady, RoleChange, SendSnapshotChunk
+from raftkv.server.raft.messages import Entry, InstallSnapshot, Message, SnapshotMeta
+from raftkv.server.raft.node import Raft
+from raftkv.server.replica.digests import Digests
+from raftkv.server.replica.ports import Journal, Network, SnapshotReader, StateMachine
+from raftkv.wire.commands import Answer
+
+LEASES: Final = 1
+WRITES: Final = 2
+READ_ROUNDS: Final = 4
+PORTIONS: Final = 8
+WATCHES: Final = 16
+APPLY: Final = 32  # committed entries are left for the next turn
+ALL: Final = 63
+REQUESTS: Final = LEASES | WRITES | READ_ROUNDS
+
+DEFERRED_ENTRIES_MAX: Final = 32
+DEFERRED_ENTRY_BYTES_MAX: Final = 1024
+
+
+class RunQueue:
+    """Which steps have work in the next turn (`due`).
+
+    What creates work for a step, or removes what held the step up, schedules it. Nobody is asked whether there is work.
+    `Replica.turn` carries out the scheduled steps in this order:
+
+        LEASES      propose checkpoints of leases, ask for a round to end some: before the writes, because these commands go
+                    to the front of their queue
+        WRITES      propose what is queued as log entries
+        READ_ROUNDS start a ReadIndex round, and answer the reads and requests about leases whose index is applied
+        PORTIONS    go on with reads that have large answers
+        WATCHES     start watches, deliver events
+        then        what the core asks for: send, save, apply, answer; last, the sync of the journal
+
+    Applied entries let the next entry and the next round start, so a turn goes through the steps once more if they were
+    scheduled meanwhile. Each tick schedules all steps: this ends waits that end by time alone, like the pause after a
+    refused proposal.
+    """
+
+    __slots__ = ("due", "is_awake", "turn", "wake")
+
+    def __init__(self) -> None:
+        self.due = 0
+        self.is_awake = False  # a turn is scheduled or runs
+        self.wake: Callable[[], None] = lambda: None  # asks the owner for a turn soon
+        self.turn: Callable[[], None] | None = None  # runs a turn at once; the caller sets `is_awake` first
+
+    def schedule(self, steps: int = ALL) -> None:
+        """Without an argument all steps: a client reads its answers again, the disk has room, the role has changed."""
+        if not self.is_awake:
+            self.wake()
+        self.due |= steps
+
+
+class ReplicaListener(Protocol):
+    """Handles the requests and receives the results (service.py)."""
+
+    run_queue: RunQueue
+
+    @property
+    def waits_for_apply(self) -> bool: ...
+
+    def step(self, now_ms: Milliseconds) -> None: ...
+
+    def on_applied(self, entry: Entry, answers: Sequence[Sequence[Answer]]) -> None: ...
+
+    def on_reads_ready(self, ready: Sequence[ReadReady]) -> None: ...
+
+    def on_reads_failed(self, contexts: Sequence[int]) -> None: ...
+
+    def on_role_change(self, change: RoleChange) -> None: ...
+
+
+class Replica:
+    """Drives a Raft core with a journal, a network and a state machine. One owner; nothing here blocks.
+
+    Inputs (`receive`, `on_*`) ask for a turn if there is something to do. After other calls on `raft` the owner does.
+    """
+
+    __slots__ = (
+        "_applies_in_parts",
+        "_apply_budget_bytes",
+        "_backlog",
+        "_compacted_index",
+        "_defers_apply",
+        "_has_steps",
+        "_installing",
+        "_journal",
+        "_limits",
+        "_listener",
+        "_making_snapshot",
+        "_must_sync",
+        "_network",
+        "_run_queue",
+        "_snapshot",
+        "_unsaved",
+        "digests",
+        "raft",
+        "snapshot_bytes_received",
+        "snapshot_bytes_sent",
+        "state_machine",
+    )
+
+    def __init__(
+        self,
+        *,
+        raft: Raft,
+        journal: Journal,
+        network: Network,
+        state_machine: StateMachine,
+        limits: Limits,
+        listener: ReplicaListener,
+        apply_budget_bytes: int = 64 * 1024,
+    ) -> None:
+        self.raft = raft
+        self.state_machine = state_machine
+        self._journal = journal
+        self._network = network
+        self._limits = limits
+        self._listener = listener
+        self._run_queue = listener.run_queue
+        # Per turn, so that a follower that catches up does not block the loop.
+        self._apply_budget_bytes = apply_budget_bytes
+        self._applies_in_parts = False  # the first entry of the backlog
+        self._defers_apply = False  # the backlog waits, see `_may_defer_apply`
+        self._has_steps = False  # a tick or a request has scheduled steps for this turn
+        self._backlog: deque[Entry] = deque()  # committed, not applied
+        self._unsaved: deque[tuple[int, int, list[Message]]] = deque()  # ticket, save id, messages to send then
+        self._must_sync = False  # there were saves since the last sync
+        self._snapshot: SnapshotReader | None = None  # offered to the core; open while followers may need it
+        self._making_snapshot = False
+        self._installing: SnapshotMeta | None = None
+        self._compacted_index = raft.log.start_index
+        self.digests = Digests(limits.digests_kept_max, state_machine.store.applied_index, state_machine.store.digest)
+        self.snapshot_bytes_sent = 0  # of chunks, including repeated ones
+        self.snapshot_bytes_received = 0
+
+    # Inputs.
+
+    def receive(self, messages: Sequence[Message]) -> None:
+        """Messages from peers, in the order of arrival."""
+        step = self.raft.step
+        for message in messages:
+            step(message)
+        if self.raft.has_effects and not self._run_queue.is_awake:
+            self._run_queue.wake()
+
+    def on_journal_saved(self, ticket: int) -> None:
+        """All saves up to `ticket` are durable: send the messages that had to wait for them."""
+        unsaved = self._unsaved
+        waiting: list[Message] = []
+        save_ids: list[int] = []
+        while unsaved and unsaved[0][0] <= ticket:
+            _, save_id, messages = unsaved.popleft()
+            waiting += messages
+            save_ids.append(save_id)
+        if waiting:
+            self._network.send(waiting)
+        for save_id in save_ids:
+            self.raft.on_saved(save_id)
+        if self.raft.has_effects and not self._run_queue.is_awake:
+            self._run_queue.wake()
+
+    def on_snapshot_made(self, reader: SnapshotReader | None) -> None:
+        """The state machine has made the requested snapshot, or failed (None)."""
+        assert self._making_snapshot, "only one snapshot is made at a time"
+        self._making_snapshot = False
+        if reader is None:
+            self.raft.withdraw_snapshot()  # the core asks again while a follower needs one
+        else:
+            self._close_snapshot()
+            self._snapshot = reader
+            self.raft.offer_snapshot(reader.meta)
+        self._run_queue.wake()
+
+    def on_snapshot_installed(self, meta: SnapshotMeta, *, ok: bool) -> None:
+        """The state machine has installed the received snapshot, or refused it and is unchanged."""
+        assert self._installing is not None, "an installation was begun"
+        self._installing = None
+        if ok:
+            assert self.state_machine.store.applied_index == meta.index, "the store is at the snapshot's index"
+            while self._backlog and self._backlog[0].index <= meta.index:
+                self._backlog.popleft()
+            self.digests.restart(meta.index, self.state_machine.store.digest)
+            self.raft.report_digest(0, 0)  # a report that is not sent yet is about the old store
+        self.raft.on_snapshot_installed(meta, ok)
+        self._run_queue.schedule()
+
+    # Outputs.
+
+    @property
+    def unsaved(self) -> int:
+        """Saves that are not durable yet."""
+        return len(self._unsaved)
+
+    def turn(self, now_ms: Milliseconds) -> None:
+        """Carry out the steps that have work, and what the core asks for, in the order that RunQueue explains.
+
+        Writes and reads that this completes are answered before it returns.
+        """
+        self._has_steps = bool(self._run_queue.due)
+        if self._has_steps:
+            self._defers_apply = False
+        for _ in range(2):  # applied entries let the next entry and the next read round start
+            self._listener.step(now_ms)
+            self._carry_out_all()
+            if self._backlog and not self._defers_apply:
+                self._apply_backlog()
+                self._carry_out_all()  # applying may cause new effects, as when a recorded member is added
+            if not self._run_queue.due & REQUESTS:
+                break
+        if self._must_sync:
+            self._sync()  # last: it makes all of this durable at once, while the followers save the same entries
+
+    def compare_digests(self) -> None:
+        """Once per tick, before `Raft.tick`: report and compare digests. Raises Diverged: then this member must stop at once."""
+        raft, digests = self.raft, self.digests
+        if raft.is_leader:
+            agreed = digests.agreed_digest(raft.term, raft.node_id, raft.configuration)
+            if agreed is not None:
+                raft.announce_digest(*agreed)
+        elif raft.wants_digest:
+            raft.report_digest(*digests.next_report())
+        digests.check()
+
+    def compact_log(self) -> None:
+        """Delete log entries that are durable in the state machine and not kept for slow followers."""
+        raft, limits = self.raft, self._limits
+        if raft.has_effects:
+            return  # a restored log must be saved before it is compacted
+        if self._making_snapshot and raft.log.held_bytes <= limits.log_held_bytes_max:
+            return  # the log must still start at or before the end of the snapshot being made
+        index = raft.compactable_index(
+            retained_entries_max=limits.log_retained_entries_max, retained_bytes_max=limits.log_retained_bytes_max
+        )
+        index = min(index, self.state_machine.durable_applied_index)
+        if index > raft.log.start_index:
+            raft.compact(index)
+        if raft.log.start_index > self._compacted_index:
+            self._compacted_index = raft.log.start_index
+            self._journal.compact(raft.log.start_index, raft.log.start_term)
+
+    def release_snapshot(self) -> None:
+        """Close the offered snapshot if it is not being sent to any follower."""
+        if self._snapshot is not None and not self.raft.snapshot_in_use:
+            self.raft.withdraw_snapshot()
+            self._close_snapshot()
+
+    # Execution of effects, in order.
+
+    def _carry_out_all(self) -> None:
+        while self.raft.has_effects:
+            self._carry_out(self.raft.take_effects())
+
+    def _carry_out(self, effects: Effects) -> None:
+        if effects.send_now:
+            self._network.send(effects.send_now)
+        if effects.save_id:
+            self._save(effects)
+            if effects.entries and not self.raft.is_leader:
+                self._sync()  # the leader waits for the acknowledgement, and nobody for what is applied here
+        if effects.received_chunks:
+            self._store_chunks(effects.received_chunks)
+        if effects.snapshot_chunks:
+            self._send_chunks(effects.snapshot_chunks)
+        if effects.need_snapshot and not self._making_snapshot:
+            self._making_snapshot = True
+            # The latest configuration in the log may be newer than the snapshot, so take the one at its index.
+            configuration = self.raft.history.at(self.state_machine.durable_applied_index)
+            self.state_machine.begin_snapshot(configuration)
+        if effects.committed:
+            self._backlog.extend(effects.committed)
+            self._defers_apply = not self.raft.is_leader and self._may_defer_apply(effects)
+            if not self._defers_apply:
+                self._apply_backlog()
+        if effects.reads:
+            self._listener.on_reads_ready(effects.reads)
+        if effects.reads_failed:
+            self._listener.on_reads_failed(effects.reads_failed)
+        if effects.digests and self.raft.is_leader:
+            self.digests.start_term(self.raft.term)
+        for reported in effects.digests:
+            self.digests.on_peer_digest(reported)
+        if effects.role_change is not None:
+            # Last, so that writes committed in this batch are answered before the other pending ones are refused.
+            self._listener.on_role_change(effects.role_change)
+
+    def _save(self, effects: Effects) -> None:
+        nothing_to_write = effects.hard_state is None and not effects.entries and effects.restored is None
+        if nothing_to_write and not self._unsaved:
+            # Everything saved so far is durable already, so the messages need not wait.
+            if effects.send_after_save:
+                self._network.send(effects.send_after_save)
+            self.raft.on_saved(effects.save_id)
+            return
+        ticket = self._journal.save(effects.hard_state, effects.entries, effects.restored)
+        self._unsaved.append((ticket, effects.save_id, effects.send_after_save))
+        self._must_sync = True
+
+    def _sync(self) -> None:
+        self._must_sync = False
+        self._journal.sync()
+
+    def _may_defer_apply(self, effects: Effects) -> bool:
+        """A follower that gets one small entry after the other applies them together, if no client of it waits for them.
+
+        One by one they take longer, and take the processor just when the leader needs it for its answer. They are applied
+        with the next tick or request, or with the message that commits the last one and brings no new entry.
+        """
+        return (
+            len(effects.entries) == len(effects.committed) == 1
+            and len(effects.committed[0].data) <= DEFERRED_ENTRY_BYTES_MAX
+            and len(self._backlog) <= DEFERRED_ENTRIES_MAX
+            and not (self._has_steps or self._listener.waits_for_apply)
+        )
+
+    def _apply_backlog(self) -> None:
+        """Apply committed entries, until the budget of the turn is used up.
+
+        Three things stop it earlier. A snapshot is being installed, or the store has no room until a commit has ended: both ends schedule
+        all steps. Or a large entry is applied in parts: it goes on in the next turn, so that heartbeats are sent and read meanwhile.
+        """
+        if self._installing is not None:
+            return
+        backlog, store, budget = self._backlog, self.state_machine.store, self._apply_budget_bytes
+        while backlog and store.has_room:
+            if budget <= 0:
+                self._run_queue.schedule(APPLY)
+                return
+            entry = backlog[0]
+            assert entry.index == store.applied_index + 1, "entries are applied in order, once (3.5)"
+            answers = store.apply_step(entry)
+            if answers is None:
+                self._applies_in_parts = True
+                self._run_queue.schedule(APPLY)
+                return
+            backlog.popleft()
+            self.digests.note(entry.index, store.digest)
+            budget -= len(entry.data) + 64
+            self._listener.on_applied(entry, answers)
+            if self._applies_in_parts:
+                self._applies_in_parts = False
+                self._run_queue.schedule()  # reads and watches have waited for the whole entry
+
+    # Snapshots.
+
+    def _send_chunks(self, wanted: Sequence[SendSnapshotChunk]) -> None:
+        reader = self._snapshot
+        for chunk in wanted:
+            if reader is None or reader.meta.snapshot_id != chunk.snapshot.snapshot_id:
+                continue  # the snapshot was withdrawn; the core asks for a new one
+            reader.fetch(chunk.offset, chunk.size_max, partial(self._send_chunk, chunk))
+
+    def _send_chunk(self, chunk: SendSnapshotChunk, data: bytes) -> None:
+        done = chunk.offset + len(data) >= chunk.snapshot.size_bytes
+        self.snapshot_bytes_sent += len(data)
+        self._network.send(
+            [InstallSnapshot(chunk.term, self.raft.node_id, chunk.target, chunk.snapshot, chunk.offset, data, done)]
+        )
+
+    def _store_chunks(self, chunks: Sequence[InstallSnapshot]) -> None:
+        for message in chunks:
+            if self._installing is not None:
+                continue  # duplicates of the snapshot that is being installed
+            meta = message.snapshot
+            self.snapshot_bytes_received += len(message.data)
+            next_offset = self.state_machine.receive_chunk(meta, message.offset, message.data)
+            assert 0 <= next_offset <= meta.size_bytes, "the next offset is within the snapshot"
+            self.raft.on_chunk_stored(message, next_offset)
+            if next_offset == meta.size_bytes:
+                self._installing = meta
+                self.state_machine.begin_install(meta)
+
+    def _close_snapshot(self) -> None:
+        if self._snapshot is not None:
+            self._snapshot.close()
+            self._snapshot = None

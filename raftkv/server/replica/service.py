@@ -1,0 +1,661 @@
+"""What a member does with client requests, whichever protocol they arrive by. Sans-IO: the caller passes the time.
+
+A put takes these steps:
+1. `submit_writes` checks the group and queues it (write_queue.py). A follower refuses it and names the leader.
+2. `step` proposes what is queued as one log entry (`Raft.propose`).
+3. replica.py saves and replicates the entry, applies it once it is committed, and calls `on_applied` with the answers.
+4. `on_applied` passes the answers on to the group's `ResponseSink`.
+
+Linearizable reads and requests about leases wait for a ReadIndex round (reads.py).
+`forward` asks the leader for clients that cannot be redirected (forwarding.py). Members' own writes: system_proposals.py.
+"""
+
+from typing import Any, Callable, Final, Mapping, NamedTuple, Sequence
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import NO_NODE, Milliseconds, NodeId
+from raftkv.errors import (
+    LeadershipLost,
+    NoQuorum,
+    NotLeader,
+    Overloaded,
+    RaftKVError,
+    ShuttingDown,
+    Unreachable,
+    Unsupported,
+    UserEmpty,
+)
+from raftkv.server.raft.effects import ReadReady, RoleChange
+from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
+from raftkv.server.raft.node import Raft
+from raftkv.server.replica.admission import refusal_of_reads, refusal_of_writes
+from raftkv.server.replica.forwarding import Forwarder, Forwarding
+from raftkv.server.replica.groups import LEADER_ONLY, Group
+from raftkv.server.replica.leader_wait import LeaderWait
+from raftkv.server.replica.lessor import Lessor
+from raftkv.server.replica.no_store import NoStore, StoreCheck
+from raftkv.server.replica.ports import StateMachine
+from raftkv.server.replica.reads import PendingReads, ReadExecutor
+from raftkv.server.replica.reconfiguration import Reconfiguration, Request
+from raftkv.server.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
+from raftkv.server.replica.system_proposals import AutoCompaction, BootstrapRecord, SystemProposals
+from raftkv.server.replica.watch_service import BARRIER, WatchService
+from raftkv.server.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
+from raftkv.server.store.auth.access import Access
+from raftkv.wire.commands import (
+    FAILED,
+    READS,
+    SERIALIZABLE,
+    SYSTEM_WRITES,
+    Answer,
+    Command,
+    encode_batch,
+    error_of,
+    failure,
+)
+from raftkv.wire.identity import MEMBER
+from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
+from raftkv.wire.versions import FIRST_RELEASE, SINCE, Version, read_version, show_version
+
+
+class ServiceStats(NamedTuple):
+    """Counters since the start of the process; `pending_commands` is the current value."""
+
+    pending_commands: int  # writes proposed and not applied yet
+    failed_commands: int  # writes that ended with an error after they were proposed
+    read_rounds_slow: int  # ReadIndex rounds repeated because no answer came in time
+    read_rounds_failed: int  # ReadIndex rounds that could not be confirmed
+    leases_renewed: int
+
+
+class Redirects:
+    """Errors that tell a client which members can serve it instead."""
+
+    __slots__ = ("_bootstrap_names", "_raft", "_state_machine")
+
+    def __init__(self, raft: Raft, state_machine: StateMachine, bootstrap_names: Mapping[NodeId, str]) -> None:
+        """`bootstrap_names`: member names by id, used until the log has published the members."""
+        self._raft = raft
+        self._state_machine = state_machine
+        self._bootstrap_names = bootstrap_names
+
+    def leader(self) -> dict[str, Any] | None:
+        """The leader as {id, name, address}; None while none is known."""
+        leader = self._raft.leader
+        if leader == NO_NODE:
+            return None
+        for member in self.members():
+            if member["id"] == leader:
+                return member
+        return {"id": leader, "name": self._bootstrap_names.get(leader, ""), "address": ""}
+
+    def members(self) -> list[dict[str, Any]]:
+        """All members as {id, name, address}, so that a client can try another one."""
+        return [
+            {key: member[key] for key in ("id", "name", "address")} for member in self._state_machine.store.members()
+        ]
+
+    def no_quorum(self) -> NoQuorum:
+        """For a member that cannot reach a majority. The request was not executed."""
+        return NoQuorum(details={"members": self.members()})
+
+    def shutting_down(self) -> ShuttingDown:
+        """For a member that is shutting down."""
+        return ShuttingDown(details={"leader": self.leader(), "members": self.members()})
+
+    def not_leader_error(self) -> RaftKVError:
+        """NotLeader with the leader and the members, or NoQuorum if this member knows no leader and reaches no majority."""
+        if self._raft.leader == NO_NODE and not self._raft.has_quorum_contact():
+            return self.no_quorum()
+        return NotLeader(details={"leader": self.leader(), "members": self.members()})
+
+
+class VersionGate:
+    """Refuses writes that some member's version does not know yet, as in the middle of an upgrade.
+
+    Members publish their version through the log (PUBLISH_MEMBER). A member that has published none is ignored: if it
+    is too old, it stops at the first entry that it does not know. `since`: the version that introduced each write.
+    """
+
+    __slots__ = ("_known_to_all", "_since", "_state_machine")
+
+    def __init__(self, state_machine: StateMachine, since: Mapping[int, Version] = SINCE) -> None:
+        self._state_machine = state_machine
+        self._since = since
+        self._known_to_all: Final = frozenset(
+            operation for operation, version in since.items() if version <= FIRST_RELEASE
+        )
+
+    def refusal(self, commands: Sequence[Command]) -> Unsupported | None:
+        """The error if one of the commands cannot be proposed now.
+
+        Most commands exist since the first release: one lookup each.
+        """
+        known_to_all = self._known_to_all
+        for command in commands:
+            if command[0] not in known_to_all:
+                refusal = self._refusal_of(command[0])
+                if refusal is not None:
+                    return refusal
+        return None
+
+    def _refusal_of(self, operation: int) -> Unsupported | None:
+        since = self._since.get(operation)
+        if since is None:
+            return Unsupported(f"operation {operation} is not known to the leader: upgrade every member")
+        behind = []
+        for member in self._state_machine.store.members():
+            version = read_version(member["version"])
+            if version is not None and version < since:
+                behind.append(f"{member['name']} has {member['version']}")
+        if not behind:
+            return None
+        needed = show_version(since)
+        return Unsupported(
+            f"operation {operation} needs version {needed} on every member, {', '.join(behind)}: upgrade first",
+            details={"version": needed},
+        )
+
+
+class _Confirmation:
+    """The sink of a barrier read. It passes on the error, or None."""
+
+    def __init__(self, done: Callable[[RaftKVError | None], None]) -> None:
+        self._done = done
+        self.takes_answers = True
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        self._done(error_of(answers[0]) if answers[0][0] == FAILED else None)
+
+
+LEADER = "leader"
+NO_WHOLE_STORE = (
+    "no member that runs has a whole store: start the others, or restore a backup; this member has the log, and its damaged"
+    " store is kept"
+)
+LACKS_ENTRIES = (
+    "the log of this member was damaged, and may lack acknowledged writes: it does not vote until a leader that a majority of"
+    " the others has elected sends them"
+)
+
+# While this many of its entries are not applied yet, the leader queues writes for the next entry: one entry of 256 requests
+# costs a quarter of four entries of 64. Two, so that the leader's disk and the followers work at the same time.
+ENTRIES_IN_FLIGHT_MAX = 2
+SWEEP_INTERVAL_MS = 500
+# Without a tick for this long, a member was paused. Clients renew a lease when a third of its TTL has passed, so a shorter
+# pause leaves them more than a third even of the shortest TTL.
+PAUSE_MS_MIN = 500
+OLD_LEADER_GRACE_DIVISOR = 4  # of an election timeout: how long answers of the previous leader are still awaited
+READ_ROUND_TIMEOUT_MS = 500  # or the election timeout, if that is longer
+BACKUP_CONFIRMATION_MS_MAX = 10_000  # a member that is further behind leaves the backup to another one
+
+
+class Service:
+    """The request handling of one member. Each command passed to `submit_*` or `forward` gets exactly one answer or error."""
+
+    def __init__(
+        self,
+        *,
+        raft: Raft,
+        state_machine: StateMachine,
+        forwarder: Forwarder,
+        limits: Limits,
+        bootstrap: BootstrapRecord,
+        own_record: Callable[[], list[Any]],
+        first_read_context: int,
+        draw_id: Callable[[], NodeId],
+    ) -> None:
+        self.run_queue = RunQueue()
+        self._raft = raft
+        self._state_machine = state_machine
+        self._limits = limits
+        self._redirects = Redirects(raft, state_machine, bootstrap.names)
+        self._store_check = StoreCheck(raft, state_machine)  # None once there is a store
+        self.may_lack_store = (
+            True  # until `no_store` has once been None; the hot path reads it first and saves that call
+        )
+        self._version_gate = VersionGate(state_machine)
+        self._proposed_writes = ProposedWrites()
+        self._pending_reads = PendingReads(first_read_context)
+        self._read_executor = ReadExecutor(state_machine)
+        self._lessor = Lessor(state_machine, self._submit_lease_proposal, self._pending_reads, self.run_queue)
+        self._write_queue = WriteQueue(limits.entry_bytes_max)
+        self._forwarding = Forwarding(forwarder, first_read_context, limits)
+        history = AutoCompaction(age_ms_max=limits.history_ms_max, revisions_max=limits.history_revisions_max)
+        self.leader_wait = LeaderWait(limits, self.submit)
+        self._system_proposals = SystemProposals(
+            state_machine, bootstrap, own_record, self.forward, history, limits.quota_bytes
+        )
+        self._reconfiguration = Reconfiguration(
+            raft,
+            state_machine,
+            limits,
+            submit=self.submit_writes,
+            not_leader_error=self.not_leader_error,
+            draw_id=draw_id,
+        )
+        self.watch_service = WatchService(
+            state_machine.watches, self.submit_reads, self.deadline, limits, lambda: self.run_queue.schedule(WATCHES)
+        )
+        self.now_ms: Milliseconds = 0  # of the last tick or turn; deadlines are compared with it
+        self._clock_base_ms: Milliseconds | None = None  # replicated time at the start of this leadership, if any
+        self._leader_since_ms: Milliseconds = 0
+        self._next_sweep_ms: Milliseconds = 0
+        self.is_closing = False
+        self.write_block: RaftKVError | None = None  # set by the owner while the disk is full: the error for new writes
+        self.on_leader_change: Callable[[RoleChange], None] = lambda change: None
+        self.on_read_confirmed: Callable[[float], None] = lambda seconds: None
+        self.answer_report: Callable[[Command], Answer] = lambda command: failure(Unsupported())
+        """Answers the REPORT of another member. Set by the owner."""
+
+    # Called by the protocol handlers.
+
+    @property
+    def no_store(self) -> NoStore | None:
+        """Why this member has no store (no_store.py); None if it has one."""
+        why = self._store_check.why_missing() if self.may_lack_store else None
+        self.may_lack_store = why is not None
+        return why
+
+    def refusal_without_store(self) -> RaftKVError | None:
+        """The error for every request, administration included, while this member has no store; None if it has one."""
+        why = self.no_store
+        if why is None:
+            return None
+        details: dict[str, Any] = {"lacks": "store"}
+        if why is NoStore.FOUNDING and self._raft.leader == NO_NODE:
+            # By the empty list of members, clients know that the cluster is just starting, and wait longer.
+            error = self.not_leader_error()
+            error.details.update(details)
+            return error
+        # Clients of all releases ask another member after this code. After `overloaded` they would stay.
+        return Unreachable(why.value, details=details)
+
+    def submit_writes(self, group: Group) -> None:
+        """Queue the group for the next log entry, or refuse it."""
+        refusal = self._refusal_of_writes(group)
+        if refusal is None and group.caller.user is None and self._state_machine.store.auth.enabled:
+            # Apply would refuse it as well, but clients that are not logged in must not fill the log. Members need no login.
+            refusal = None if group.commands[0][0] in SYSTEM_WRITES else UserEmpty()
+        if refusal is None:
+            refusal = self._version_gate.refusal(group.commands)
+        if refusal is not None:
+            self._write_queue.on_dropped(group, refusal)
+            group.refuse(refusal)
+            return
+        self._write_queue.add(group, self.now_ms)
+        self.run_queue.schedule(WRITES)
+
+    def submit_reads(self, group: Group) -> None:
+        """Answer the group with linearizable reads. Works on any member that can reach the leader."""
+        raft = self._raft
+        refusal: RaftKVError | None = None
+        if self.is_closing:
+            refusal = self._redirects.shutting_down()
+        elif self.may_lack_store and self.no_store is not None:
+            refusal = self.refusal_without_store()
+        elif raft.leader == NO_NODE:
+            refusal = self.not_leader_error()
+        refusal = refusal or self._overload_of_reads(group)
+        if refusal is not None:
+            group.refuse(refusal)
+            return
+        self._pending_reads.add(group)
+        self.run_queue.schedule(READ_ROUNDS)
+
+    def read_now(self, group: Group) -> None:
+        """Answer the group from this member's applied state, which may be old (serializable reads)."""
+        refusal = self.refusal_without_store() or self._overload_of_reads(group)
+        if refusal is not None:
+            group.refuse(refusal)
+            return
+        self._serve([group])
+
+    def submit_lease_request(self, group: Group) -> None:
+        """KEEP_ALIVE and LEASE_TTL. Only the leader can answer them; other members refuse and name the leader."""
+        pending = self._pending_reads.lease_commands + self._lessor.pending_commands
+        refusal = self._refusal_on_follower() or refusal_of_reads(self._limits, pending + len(group.commands))
+        if refusal is not None:
+            group.refuse(refusal)
+            return
+        self._pending_reads.add(group)
+        self.run_queue.schedule(READ_ROUNDS)
+
+    def submit(self, group: Group) -> None:
+        """Reads are answered here, everything else by the leader, for clients that cannot be redirected."""
+        command = group.commands[0]
+        if command[0] not in READS:
+            self.forward(group)
+        elif command[1] & SERIALIZABLE:
+            self.read_now(group)
+        else:
+            self.submit_reads(group)
+
+    def forward(self, group: Group) -> None:
+        """Like submit_writes or submit_lease_request, but a follower sends the group on to the leader, once."""
+        raft = self._raft
+        if raft.role == LEADER or raft.leader == NO_NODE or self.is_closing:
+            self._submit_forwarded(group)
+        else:
+            self._forwarding.send(group, raft.leader, self.now_ms)
+
+    def _submit_forwarded(self, group: Group) -> None:
+        if group.commands[0][0] in LEADER_ONLY:
+            self.submit_lease_request(group)
+        elif group.commands[0][0] != CHANGE_MEMBERS:
+            self.submit_writes(group)
+        elif (refusal := self.refusal_without_store()) is not None:
+            group.refuse(refusal)
+        else:
+            self._reconfiguration.change_for_group(group, self.access, self.now_ms)
+            self.run_queue.schedule()
+
+    def ask_member(self, group: Group, member: NodeId) -> None:
+        """Send a REPORT to another member. One of an older version refuses it."""
+        assert group.commands[0][0] == REPORT, "writes go to the leader"
+        self._forwarding.send(group, member, self.now_ms)
+
+    def change_members(self, request: Request, done: Callable[[Answer], None], timeout_ms: Milliseconds) -> None:
+        """Change the membership; only on the leader. `done` is called once, possibly before this returns."""
+        self._reconfiguration.change(request, done, self.now_ms, self.deadline(timeout_ms))
+        self.run_queue.schedule()
+
+    def confirm_backup(self, done: Callable[[RaftKVError | None], None], *, stale: bool = False) -> None:
+        """Decide whether this member may give a backup now. `done` is called once, possibly before this returns.
+
+        It gets None once the applied state has every write that was acknowledged before this call (ReadIndex, 6.4), and
+        otherwise the error. With `stale` no quorum is asked, but the member still needs a store that can be read.
+        """
+        deadline_ms = self.deadline(BACKUP_CONFIRMATION_MS_MAX)
+        group = Group(_Confirmation(done), [0], [BARRIER], deadline_ms=deadline_ms, caller=MEMBER)
+        if stale:
+            self.read_now(group)
+        else:
+            self.submit_reads(group)
+
+    @property
+    def access(self) -> Access:
+        """Permissions at the applied state, for requests that a handler answers without this class."""
+        return self._state_machine.store.access
+
+    def deadline(self, timeout_ms: Milliseconds) -> Milliseconds:
+        """The deadline of a request that arrives now with this timeout (0: none)."""
+        return self.now_ms + (timeout_ms or 1 << 40)
+
+    # Called by the owner (server/member/loop.py).
+
+    def hold_back_large_answers(self, has_room: Callable[[], bool]) -> None:
+        """Reads with large answers wait while `has_room` returns False."""
+        self._read_executor.has_room = has_room
+
+    def report_dropped_writes(self, listener: OnDropped) -> None:
+        """Have `listener` called for each group of writes that is refused or given up."""
+        self._write_queue.on_dropped = self._proposed_writes.on_dropped = listener
+
+    def report_write_latency(self, listener: Callable[[float], None]) -> None:
+        """Have `listener` called for each entry of writes with the seconds from arrival to answer of its oldest one."""
+        self._proposed_writes.on_latency = listener
+
+    def step(self, now_ms: Milliseconds) -> None:
+        """Carry out the scheduled steps, in the order that RunQueue explains."""
+        if now_ms - self.now_ms >= PAUSE_MS_MIN:
+            self._on_pause(now_ms)
+        self.now_ms = now_ms
+        due, self.run_queue.due = self.run_queue.due, 0
+        if due & LEASES:
+            self._lessor.step(now_ms)
+        if due & WRITES:
+            self._propose_entries()
+        if due & READ_ROUNDS:
+            context = self._pending_reads.start_round(now_ms)
+            if context:
+                self._raft.read_index(context)
+            self._serve_confirmed()
+        if due & PORTIONS and self._read_executor.step() and self._read_executor.pending_commands:
+            self.run_queue.schedule(PORTIONS)
+        if due & WATCHES and not self._state_machine.store.is_applying:  # no watch starts within an entry
+            self.watch_service.step()
+
+    def _serve_confirmed(self) -> None:
+        reads, about_leases = self._pending_reads.pop_ready(self._state_machine.store.applied_index)
+        if about_leases:
+            self._lessor.serve(about_leases, self.now_ms)
+        if reads:
+            self._serve(reads)
+
+    def _serve(self, groups: Sequence[Group]) -> None:
+        self._read_executor.serve(groups)
+        if self._read_executor.pending_commands:
+            self.run_queue.schedule(PORTIONS)
+
+    def tick(self, now_ms: Milliseconds) -> None:
+        """Several times a second: deadlines, leases, and the writes that members make themselves."""
+        if now_ms - self.now_ms >= PAUSE_MS_MIN:
+            self._on_pause(now_ms)
+        self.now_ms = now_ms
+        self.run_queue.schedule()
+        self._lessor.tick(now_ms)
+        self.watch_service.tick(now_ms)
+        self._forwarding.expire_old_leader(now_ms)
+        if len(self.leader_wait) and self._raft.leader != NO_NODE:
+            self.leader_wait.submit_again(now_ms)
+        if now_ms < self._next_sweep_ms and not self._system_proposals.is_due:
+            return
+        self._next_sweep_ms = now_ms + SWEEP_INTERVAL_MS
+        self._proposed_writes.expire(now_ms)
+        self._pending_reads.expire(now_ms)
+        self._lessor.expire(now_ms)
+        self._write_queue.expire(now_ms)
+        self.leader_wait.expire(now_ms)
+        self._forwarding.expire(now_ms)
+        self._reconfiguration.tick(now_ms)
+        raft = self._raft
+        if raft.role != LEADER:
+            # A follower's ReadIndex message may be lost. A leader repeats its round with each heartbeat.
+            self._pending_reads.retry_round(now_ms, max(READ_ROUND_TIMEOUT_MS, raft.election_timeout_ms))
+        if raft.leader == NO_NODE and not raft.has_quorum_contact():
+            # No majority answers pre-votes, so no read can be confirmed.
+            self._pending_reads.fail_unconfirmed(self._redirects.no_quorum())
+            self.watch_service.end_all(self._redirects.no_quorum())
+        if raft.leader != NO_NODE and not self.is_closing and not raft.lacks_store:
+            self._system_proposals.propose_missing(now_ms, self._clock_ms(), leading=raft.role == LEADER)
+
+    def _on_pause(self, now_ms: Milliseconds) -> None:
+        """Time has passed, but there was no tick.
+
+        The process was stopped by a signal, the machine was suspended, or the loop was blocked. The first call afterwards
+        comes here before anything is done with the time, be it a tick or a turn.
+        """
+        pause_ms = now_ms - self.now_ms
+        if self._clock_base_ms is not None:
+            self._leader_since_ms += pause_ms  # replicated time advances only while there is a leader that runs
+            self._lessor.on_pause(pause_ms, now_ms)
+
+    def begin_shutdown(self) -> None:
+        """Refuse new requests; those in flight continue."""
+        self.is_closing = True
+        self._write_queue.refuse_all(ShuttingDown())
+        error = self._redirects.shutting_down()
+        self._lessor.step_down(error)
+        self.watch_service.end_all(error)
+        self.leader_wait.close(error)
+
+    @property
+    def is_idle(self) -> bool:
+        """No request is in flight."""
+        waiting = len(self._write_queue) + len(self._proposed_writes) + self._pending_reads.pending_commands
+        waiting += len(self._forwarding) + self._read_executor.pending_commands + self._lessor.pending_commands
+        return waiting == 0 and not self._lessor.due
+
+    def on_store_replaced(self) -> None:
+        """A snapshot replaced the store: unfinished ranges cannot continue, the client asks another member."""
+        self._read_executor.refuse_all(Overloaded("this member is installing a snapshot"))
+
+    @property
+    def is_published(self) -> bool:
+        """Whether the log contains this member's current record (address, version, priority)."""
+        return self._system_proposals.is_published
+
+    @property
+    def stats(self) -> ServiceStats:
+        """Counters for metrics and status."""
+        proposals, reads = self._proposed_writes, self._pending_reads
+        failed, slow, renewed = proposals.failed_commands, reads.rounds_slow, self._lessor.renewed
+        return ServiceStats(proposals.pending_commands, failed, slow, reads.rounds_failed, renewed)
+
+    def on_forward(self, request_id: int, source: NodeId, payload: bytes) -> None:
+        """A follower forwards a group to this member, or another member asks for the report."""
+        group = self._forwarding.receive(request_id, source, payload, self.now_ms)
+        if group.commands[0][0] == REPORT:
+            group.sink.on_answers(group, [self.answer_report(group.commands[0])])
+        else:
+            self._submit_forwarded(group)
+
+    def on_forward_answer(self, request_id: int, payload: bytes) -> None:
+        """The leader answered a group that this member forwarded."""
+        self._forwarding.on_answer(request_id, payload)
+
+    def on_peer_reset(self, peer: NodeId) -> None:
+        """The connection to that member was reset: its answers to forwarded groups are lost."""
+        self._forwarding.on_peer_reset(peer)
+
+    # Called by Replica (ReplicaListener).
+
+    @property
+    def waits_for_apply(self) -> bool:
+        """Whether a read, a watch or a wait may need the next entry."""
+        return bool(self._pending_reads.pending_commands) or self._state_machine.watches.is_active
+
+    def on_applied(self, entry: Entry, answers: Sequence[Sequence[Answer]]) -> None:
+        """An entry was applied: answer its writes."""
+        raft, store = self._raft, self._state_machine.store
+        if store.leases.granted_or_ended:
+            self._lessor.on_leases_changed(store.leases.take_granted_or_ended(), self.now_ms)
+        self._proposed_writes.on_applied(entry.index, entry.term, answers, self.now_ms)
+        if self._reconfiguration.job is not None:
+            self._reconfiguration.on_applied(entry.index)
+        if self._write_queue.pending_commands:
+            self.run_queue.schedule(WRITES)  # one entry less is in flight
+        if self._pending_reads.pending_commands:
+            self.run_queue.schedule(READ_ROUNDS)  # their index may be applied now
+        if self._state_machine.watches.dirty:
+            self.run_queue.schedule(WATCHES)
+        if self._clock_base_ms is None and raft.role == LEADER and entry.term == raft.term:
+            # Everything of earlier terms is applied: replicated time now follows this member's monotonic clock.
+            self._clock_base_ms = store.clock_ms
+            self._leader_since_ms = self.now_ms
+            self._lessor.become_leader(raft.term, self.now_ms)
+
+    def on_reads_ready(self, ready: Sequence[ReadReady]) -> None:
+        """ReadIndex rounds were confirmed."""
+        for read in ready:
+            if self._pending_reads.on_confirmed(read.context, read.index):
+                self.on_read_confirmed((self.now_ms - self._pending_reads.round_since_ms) / 1000)
+        self._serve_confirmed()
+        if self._pending_reads.pending_commands:
+            self.run_queue.schedule(READ_ROUNDS)  # the next round can start
+
+    def on_reads_failed(self, contexts: Sequence[int]) -> None:
+        """ReadIndex rounds cannot be confirmed any more: refuse their requests."""
+        error = self.not_leader_error()
+        for context in contexts:
+            self._pending_reads.on_failed(context, error)
+        self.run_queue.schedule(LEASES | READ_ROUNDS)
+
+    def on_role_change(self, change: RoleChange) -> None:
+        """The role, the term or the leader changed."""
+        self._clock_base_ms = None
+        self._lessor.step_down(self.not_leader_error())
+        if change.role != LEADER:
+            error = self.not_leader_error()
+            lost = (
+                NoQuorum("the majority was lost while the write was pending", may_have_happened=True)
+                if isinstance(error, NoQuorum)
+                else LeadershipLost()
+            )
+            lost.details.update(error.details)
+            self._proposed_writes.fail_all(lost)
+            self._write_queue.refuse_all(error)
+            self._reconfiguration.on_leadership_lost()
+        self._forwarding.on_leader_change(self.now_ms + self._raft.election_timeout_ms // OLD_LEADER_GRACE_DIVISOR)
+        self._system_proposals.on_leader_change()
+        self.on_leader_change(change)
+
+    # Redirects and refusals.
+
+    def leader_hint(self) -> dict[str, Any] | None:
+        """The leader as {id, name, address}; None while none is known."""
+        return self._redirects.leader()
+
+    def member_hints(self) -> list[dict[str, Any]]:
+        """All members as {id, name, address}, so that a client can try another one. Empty without a store."""
+        return self._redirects.members() if self.no_store is None else []
+
+    def not_leader_error(self) -> RaftKVError:
+        """The error for a request that only the leader can serve; see Redirects."""
+        return self._redirects.not_leader_error()
+
+    def _refusal_on_follower(self) -> RaftKVError | None:
+        """Only the leader takes writes and lease requests, until it shuts down."""
+        if self.is_closing:
+            return self._redirects.shutting_down()
+        if self._raft.role != LEADER:
+            return self.not_leader_error()
+        return self.refusal_without_store()
+
+    def _refusal_of_writes(self, group: Group) -> RaftKVError | None:
+        raft, limits = self._raft, self._limits
+        if self.is_closing or not raft.is_leader or raft.lacks_store:
+            return self._refusal_on_follower()
+        if self.write_block is not None or group.commands[0][0] in SYSTEM_WRITES:
+            return self.write_block  # members' own writes are few, and must get through when clients send too much
+        if self.may_lack_store and self.no_store is not None:
+            return self.refusal_without_store()  # only now, because the write that founds the cluster needs no store
+        queue, proposals = self._write_queue, self._proposed_writes
+        commands = proposals.pending_commands + queue.pending_commands + len(group.commands)
+        size_bytes = proposals.pending_bytes + queue.size_bytes + group.size_bytes
+        if commands > limits.pending_writes_max or size_bytes > limits.pending_writes_bytes_max:
+            return refusal_of_writes(limits, commands, size_bytes)
+        return None
+
+    def _submit_lease_proposal(self, group: Group) -> None:
+        """Proposals of the lessor go to the front of the queue, so that load does not delay keep-alives."""
+        refusal = self._refusal_on_follower() or self.write_block
+        if refusal is not None:
+            group.refuse(refusal)
+            return
+        self._write_queue.add_first(group, self.now_ms)
+        self.run_queue.schedule(WRITES)
+
+    def _overload_of_reads(self, group: Group) -> Overloaded | None:
+        """All reads count: those that wait for a confirmation, for apply, or for their client to read its answers."""
+        confirming = self._pending_reads.pending_commands - self._pending_reads.lease_commands
+        commands = confirming + self._read_executor.pending_commands + len(group.commands)
+        return refusal_of_reads(self._limits, commands) if commands > self._limits.pending_reads_max else None
+
+    # Entries and answers.
+
+    def _propose_entries(self) -> None:
+        """Propose queued writes, one log entry at a time.
+
+        They wait while enough entries are in flight, the store has no room, or leadership is being transferred.
+        """
+        queue, proposed, raft = self._write_queue, self._proposed_writes, self._raft
+        while (
+            queue.pending_commands
+            and len(proposed.by_index) < ENTRIES_IN_FLIGHT_MAX
+            and raft.is_leader
+            and raft.transfer is None
+            and self._state_machine.store.has_room
+        ):
+            groups = queue.pop_entry(self.now_ms, proposed.commit_latency_ms)
+            if groups:
+                data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
+                index, term = raft.propose(ENTRY_COMMANDS, data)
+                proposed.add(index, term, groups, self.now_ms)
+
+    def _clock_ms(self) -> Milliseconds:
+        """Replicated time. It advances only while there is a leader, and never goes back (apply takes the maximum)."""
+        if self._clock_base_ms is None:
+            return self._state_machine.store.clock_ms
+        return self._clock_base_ms + self.now_ms - self._leader_since_ms

@@ -1,0 +1,239 @@
+"""Watches and waits of a member's clients.
+
+A watch or a wait starts behind a read barrier: a linearizable read shows that this member has applied everything that
+was acknowledged before. The store delivers the events (store/watch/delivery.py).
+
+A member that cannot confirm reads ends all its watches and waits with an error, so that clients continue on another
+member. To notice this it repeats the barrier while there are watches, because a member that applies nothing, as with a
+full disk, would otherwise just stay silent.
+"""
+
+from collections import deque
+from typing import Any, Callable, Final, NamedTuple, Protocol, Sequence
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Milliseconds, Revision
+from raftkv.errors import DeadlineExceeded, Overloaded, RaftKVError
+from raftkv.server.replica.groups import Group
+from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.wire import builders
+from raftkv.wire.commands import FAILED, Answer, error_of, failure
+from raftkv.wire.identity import ANONYMOUS, MEMBER, Caller
+
+BARRIER = builders.get(b"\0")
+OPENINGS_PER_STEP = 128
+BARRIER_TIMEOUT_MS: Final = 5_000  # if a barrier takes longer, this member ends its watches
+BARRIER_INTERVAL_MS: Final = 5_000
+
+
+class Batch(Protocol):
+    """Events delivered together, shared by all watchers of the same range. Handlers cache their encoded form in `encoded`."""
+
+    more: bool
+    """Further events of the last revision follow."""
+    live: bool
+    """The events are new; False: they were read from history."""
+    revision: Revision
+    encoded: dict[str, Any]
+
+    def items(self) -> list[list[Any]]:
+        """[kind, key-value, previous key-value or None] per event, as in wire/protocol.py."""
+        ...
+
+
+class WatchSink(Protocol):
+    """Receives the events of a connection, as in store/watch/delivery.py. `tag` is the handler's id of a watch."""
+
+    @property
+    def takes_events(self) -> bool: ...
+
+    def on_events(self, tag: int, batch: Batch) -> None: ...
+
+    def on_progress(self, tag: int, revision: Revision) -> None: ...
+
+    def on_canceled(self, tag: int, error: RaftKVError) -> None: ...
+
+    def on_created(self, tag: int, watcher: Any, revision: Revision) -> None:
+        """The watch has started. Its events start at `revision` + 1, unless it asked for an earlier revision."""
+        ...
+
+
+class WatchService:
+    """Watches and waits of one member."""
+
+    def __init__(
+        self,
+        hub: WatchHub,
+        submit_reads: Callable[[Group], None],
+        deadline: Callable[[Milliseconds], Milliseconds],
+        limits: Limits,
+        schedule: Callable[[], None],
+    ) -> None:
+        """`schedule`: ask for a call of `step`."""
+        self._hub = hub
+        self._deadline = deadline
+        self._schedule = schedule
+        self._next_openings: list[_Opening] = []  # for the next barrier
+        self._is_barrier_pending = False
+        self._has_full_timeout = False  # the pending barrier has the whole BARRIER_TIMEOUT_MS
+        self._next_barrier_ms: Milliseconds = 0
+        self.openings: deque[_Opening] = deque()  # their barrier is confirmed; some start per turn
+        self._submit_reads = submit_reads
+        self._waits_max = limits.waits_max
+
+    def open(
+        self,
+        command: Sequence[Any],
+        sink: WatchSink,
+        tag: int,
+        deadline_ms: Milliseconds,
+        caller: Caller = ANONYMOUS,
+    ) -> None:
+        """Start a watch. The sink gets `on_created` and, if the watch ends, `on_canceled`; or only `on_canceled`."""
+
+        def begin() -> None:
+            try:
+                watcher, revision = self._hub.create(command, sink, tag, *caller)
+            except RaftKVError as error:
+                sink.on_canceled(tag, error)
+            else:
+                sink.on_created(tag, watcher, revision)
+
+        self._after_barrier(begin, lambda error: sink.on_canceled(tag, error), deadline_ms)
+
+    def close(self, watcher: Any) -> None:
+        """End a watch. Its sink gets no further calls."""
+        self._hub.cancel(watcher)
+        self._schedule()  # it may have delayed the answer to a progress request
+
+    def wait(
+        self, command: Sequence[Any], done: "Waiter", deadline_ms: Milliseconds, caller: Caller = ANONYMOUS
+    ) -> None:
+        """Answer `done` once the condition holds at a linearizable point, or when the deadline passes."""
+
+        def begin() -> None:
+            if done.is_cancelled:
+                return
+            if len(self._hub.waits) >= self._waits_max:
+                done.answer(
+                    failure(
+                        Overloaded(
+                            f"this member has reached its limit of {self._waits_max} waits (waits_max): use another member"
+                        )
+                    )
+                )
+                return
+            try:
+                done.wait = self._hub.waits.add(command, done.answer, deadline_ms, *caller)
+            except RaftKVError as error:
+                done.answer(failure(error))
+
+        self._after_barrier(begin, lambda error: done.answer(failure(error)), deadline_ms)
+
+    def cancel_wait(self, waiter: "Waiter") -> None:
+        """Forget a wait, because its connection has closed."""
+        waiter.is_cancelled = True
+        if waiter.wait is not None:
+            self._hub.waits.remove(waiter.wait)
+
+    def request_progress(self, sink: WatchSink, done: Callable[[Revision], None]) -> None:
+        """Call `done` with a revision once all watches of the sink have received everything up to it."""
+        self._hub.request_progress(sink, done)
+        self._schedule()
+
+    def remove_sink(self, sink: WatchSink) -> None:
+        """End all watches of the sink, because its connection has closed."""
+        self._hub.forget(sink)
+
+    def step(self) -> None:
+        """Start watches and waits whose barrier is confirmed, and deliver events. Once per turn of the loop."""
+        if self.openings:
+            for _ in range(min(OPENINGS_PER_STEP, len(self.openings))):
+                self.openings.popleft().begin()
+            self._hub.waits.forget_answer()
+        self._hub.step()
+        if self.openings or self._hub.has_backlog:
+            self._schedule()
+
+    def tick(self, now_ms: Milliseconds) -> None:
+        """Progress notifications, deadlines of waits, and the periodic barrier."""
+        self._hub.tick(now_ms)
+        if len(self._hub.waits):
+            self._hub.waits.expire(now_ms)
+        if now_ms >= self._next_barrier_ms and not self._is_barrier_pending and self._hub.is_active:
+            self._start_barrier()
+
+    def end_all(self, error: RaftKVError) -> None:
+        """End all watches and waits with `error`: clients have to continue on another member."""
+        openings, self.openings = self.openings, deque()
+        for opening in openings:
+            opening.refuse(error)
+        self._hub.cancel_all(error)
+        self._hub.waits.fail_all(error)
+
+    # Watches and waits that arrive during a barrier share the next one.
+
+    def _after_barrier(
+        self, begin: Callable[[], None], refuse: Callable[[RaftKVError], None], deadline_ms: Milliseconds
+    ) -> None:
+        self._next_openings.append(_Opening(begin, refuse, deadline_ms))
+        if not self._is_barrier_pending:
+            self._start_barrier()
+
+    def _start_barrier(self) -> None:
+        openings, self._next_openings = self._next_openings, []
+        self._is_barrier_pending = True
+        latest_ms = self._deadline(BARRIER_TIMEOUT_MS)
+        deadline_ms = min(latest_ms, max((opening.deadline_ms for opening in openings), default=latest_ms))
+        self._has_full_timeout = deadline_ms == latest_ms
+        self._submit_reads(Group(_Barrier(self, openings), [0], [BARRIER], deadline_ms=deadline_ms, caller=MEMBER))
+
+    def on_barrier_ended(self, openings: "list[_Opening]", error: RaftKVError | None) -> None:
+        """The barrier was confirmed, or failed with `error`: start its watches and waits, or refuse them."""
+        self._is_barrier_pending = False
+        self._next_barrier_ms = self._deadline(BARRIER_INTERVAL_MS)
+        if error is None:
+            self.openings.extend(openings)
+            self._schedule()
+        else:
+            for opening in openings:
+                opening.refuse(error)
+            if self._has_full_timeout and isinstance(error, DeadlineExceeded):
+                self.end_all(
+                    DeadlineExceeded("this member is behind the others: use another one", may_have_happened=False)
+                )
+        if self._next_openings and not self._is_barrier_pending:
+            self._start_barrier()
+
+
+class Waiter:
+    """Receives the answer of a wait, once."""
+
+    __slots__ = ("answer", "is_cancelled", "wait")
+
+    def __init__(self, answer: Callable[[Answer], None]) -> None:
+        self.answer = answer
+        self.wait: Any = None
+        self.is_cancelled = False
+
+
+class _Opening(NamedTuple):
+    """A watch or a wait that has not started yet."""
+
+    begin: Callable[[], None]
+    refuse: Callable[[RaftKVError], None]
+    deadline_ms: Milliseconds
+
+
+class _Barrier:
+    """The sink of a barrier read. Only whether it was answered matters."""
+
+    takes_answers = True
+
+    def __init__(self, watching: WatchService, openings: list[_Opening]) -> None:
+        self._watch_service = watching
+        self._openings = openings
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        (answer,) = answers
+        self._watch_service.on_barrier_ended(self._openings, error_of(answer) if answer[0] == FAILED else None)

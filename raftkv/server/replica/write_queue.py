@@ -1,0 +1,237 @@
+"""The leader's client writes: first in `WriteQueue`, then, until their log entry is applied, in `ProposedWrites`."""
+
+from collections import OrderedDict, deque
+from operator import attrgetter
+from typing import Callable, Final, Sequence
+
+from raftkv.common.units import Index, Milliseconds, Term
+from raftkv.errors import DeadlineExceeded, LeadershipLost, RaftKVError
+from raftkv.server.replica.groups import NEVER_MS, NOBODY, Group
+from raftkv.wire.commands import Answer
+
+OnDropped = Callable[[Group, RaftKVError], None]
+"""Called for each group that ends without answers, with the error that its sink gets."""
+
+# Commit latencies that a write should have left before its deadline: the next entry may be slower than the fastest one.
+COMMIT_LATENCIES_LEFT_MIN: Final = 4
+SMALLEST_SHARE_DIVISOR: Final = 16
+"""If not all waiting groups fit into an entry, the smallest ones may take this part of its size in addition."""
+SMALLEST_GROUPS_AMONG: Final = 2_048
+"""They are looked for among so many groups: a long queue must not hold the event loop."""
+_size_of: Final = attrgetter("size_bytes")
+
+
+class WriteQueue:
+    """Writes that wait for the leader's next log entry. A group leaves the queue with `pop_entry` or with an error.
+
+    Under overload, serving strictly in order would serve no write in time: each would reach the front with almost no
+    time left, be committed after its deadline, and be retried. So a write ends here, where it certainly was not
+    executed, when it has spent most of its time in the queue and has little more left than an entry takes. The writes
+    behind it get that time.
+    """
+
+    __slots__ = ("_entry_bytes_max", "_groups", "on_dropped", "pending_commands", "size_bytes")
+
+    def __init__(self, entry_bytes_max: int) -> None:
+        self.on_dropped: OnDropped = _ignore
+        self._entry_bytes_max = entry_bytes_max
+        self._groups: list[Group] = []
+        self.size_bytes = 0
+        self.pending_commands = 0
+
+    def __len__(self) -> int:
+        return len(self._groups)
+
+    def add(self, group: Group, now_ms: Milliseconds) -> None:
+        """Append the group."""
+        group.since_ms = now_ms
+        self._groups.append(group)
+        self.size_bytes += group.size_bytes
+        self.pending_commands += len(group.commands)
+
+    def add_first(self, group: Group, now_ms: Milliseconds) -> None:
+        """Put the group in front of all others."""
+        group.since_ms = now_ms
+        self._groups.insert(0, group)
+        self._count([group], 1)
+
+    def _count(self, groups: Sequence[Group], sign: int) -> None:
+        """Groups come (1) or go (-1)."""
+        for group in groups:
+            self.size_bytes += sign * group.size_bytes
+            self.pending_commands += sign * len(group.commands)
+
+    def pop_entry(self, now_ms: Milliseconds, commit_latency_ms: Milliseconds) -> list[Group]:
+        """Remove and return the groups for one log entry: at most `entry_bytes_max`, or one larger group.
+
+        Groups that cannot be committed in time are refused on the way, so the result may be empty.
+        `commit_latency_ms`: the shortest recent time from proposing an entry to applying it.
+        """
+        groups: list[Group] = []
+        too_late: list[Group] = []
+        size_bytes = examined = 0
+        needed_until = now_ms + COMMIT_LATENCIES_LEFT_MIN * commit_latency_ms
+        for group in self._groups:
+            deadline_ms = group.deadline_ms
+            if deadline_ms <= needed_until and deadline_ms - now_ms <= now_ms - group.since_ms:
+                too_late.append(group)
+            elif groups and size_bytes + group.size_bytes > self._entry_bytes_max:
+                break
+            else:
+                groups.append(group)
+                size_bytes += group.size_bytes
+            examined += 1
+        del self._groups[:examined]
+        if self._groups and groups:
+            groups += self._take_smallest_groups()
+        self._count(groups, -1)
+        if too_late:
+            self._count(too_late, -1)
+            self._refuse(too_late, _deadline_error())
+        return groups
+
+    def _take_smallest_groups(self) -> list[Group]:
+        """Remove the smallest groups, so that a single write does not wait for a thousand transactions of others.
+
+        The writes of one session, and of one connection, stay in order.
+        """
+        oldest = self._groups[:SMALLEST_GROUPS_AMONG]
+        first: dict[object, Group] = {}
+        for group in oldest:
+            first.setdefault(group.session or group.sink, group)
+        taken: list[Group] = []
+        bytes_left = self._entry_bytes_max // SMALLEST_SHARE_DIVISOR
+        for group in sorted(first.values(), key=_size_of):
+            bytes_left -= group.size_bytes
+            if bytes_left < 0:
+                break
+            taken.append(group)
+        if taken:
+            ids = set(map(id, taken))
+            self._groups[: len(oldest)] = [group for group in oldest if id(group) not in ids]
+        return taken
+
+    def expire(self, now_ms: Milliseconds) -> None:
+        """Refuse the groups whose deadline has passed."""
+        late = [group for group in self._groups if group.deadline_ms <= now_ms]
+        if not late:
+            return
+        self._groups = [group for group in self._groups if group.deadline_ms > now_ms]
+        self._count(late, -1)
+        self._refuse(late, _deadline_error())
+
+    def refuse_all(self, error: RaftKVError) -> None:
+        """Empty the queue: this member does not lead any more, or is shutting down."""
+        groups, self._groups = self._groups, []
+        self._count(groups, -1)
+        self._refuse(groups, error)
+
+    def _refuse(self, groups: list[Group], error: RaftKVError) -> None:
+        for group in groups:
+            self.on_dropped(group, error)
+            group.refuse(error)
+
+
+def _deadline_error() -> DeadlineExceeded:
+    return DeadlineExceeded(
+        "the deadline passed while the write was queued; it was not proposed", may_have_happened=False
+    )
+
+
+def _ignore(group: Group, error: RaftKVError) -> None:
+    pass
+
+
+LATENCIES_KEPT: Final = 8  # more than entries in flight: a disk that stalls once delays all of those
+
+
+class ProposedWrites:
+    """Writes in the leader's log that are not applied yet, by index. Each group ends exactly once.
+
+    An entry is identified by index and term: if an entry of another term is applied at the index, the proposed one was
+    lost with the leadership. A group that ends early after it was proposed may still be committed, so its error says
+    `may_have_happened`.
+    """
+
+    __slots__ = (
+        "_latencies_ms",
+        "by_index",
+        "commit_latency_ms",
+        "failed_commands",
+        "on_dropped",
+        "on_latency",
+        "pending_bytes",
+        "pending_commands",
+    )
+
+    def __init__(self) -> None:
+        self.on_dropped: OnDropped = _ignore
+        self.on_latency: Callable[[float], None] = lambda seconds: None
+        """Called once per entry with the time from the arrival of its first group to the answers."""
+        self.by_index: OrderedDict[Index, tuple[Term, list[Group], Milliseconds]] = OrderedDict()
+        self._latencies_ms: deque[Milliseconds] = deque(maxlen=LATENCIES_KEPT)
+        self.commit_latency_ms: Milliseconds = 0  # shortest recent time from proposal to answers; 0: not known yet
+        self.pending_bytes = 0
+        self.pending_commands = 0
+        self.failed_commands = 0  # ended with an error after they were proposed
+
+    def __len__(self) -> int:
+        return len(self.by_index)
+
+    def add(self, index: Index, term: Term, groups: list[Group], now_ms: Milliseconds) -> None:
+        """The groups were proposed as the entry at `index`."""
+        assert index not in self.by_index, "an index is proposed once per leadership"
+        self.by_index[index] = (term, groups, now_ms)
+        for group in groups:
+            self.pending_bytes += group.size_bytes
+            self.pending_commands += len(group.commands)
+
+    def on_applied(self, index: Index, term: Term, answers: Sequence[Sequence[Answer]], now_ms: Milliseconds) -> None:
+        """The entry at `index` was applied. Its groups get their answers if `term` is the term in which they were proposed."""
+        waiting = self.by_index.pop(index, None)
+        if waiting is None:
+            return
+        proposed_term, groups, proposed_ms = waiting
+        self._release(groups)
+        if proposed_term != term:
+            self._refuse(groups, LeadershipLost())
+            return
+        assert len(answers) == len(groups), "apply answers every group of an entry"
+        self._latencies_ms.append(now_ms - proposed_ms)
+        self.on_latency((now_ms - groups[0].since_ms) / 1000)
+        self.commit_latency_ms = min(self._latencies_ms) if len(self._latencies_ms) == LATENCIES_KEPT else 0
+        for group, group_answers in zip(groups, answers, strict=True):
+            group.sink.on_answers(group, group_answers)
+
+    def fail_all(self, error: RaftKVError) -> None:
+        """This member lost leadership, so it will not learn whether its proposals are committed."""
+        assert error.may_have_happened, "a proposed write may always have happened"
+        waiting, self.by_index = self.by_index, OrderedDict()
+        self._latencies_ms.clear()
+        self.commit_latency_ms = 0
+        for _, groups, _ in waiting.values():
+            self._release(groups)
+            self._refuse(groups, error)
+
+    def expire(self, now_ms: Milliseconds) -> None:
+        """End the groups whose deadline has passed. The entry stays in the log and may still be applied."""
+        late = [group for _, groups, _ in self.by_index.values() for group in groups if group.deadline_ms <= now_ms]
+        if not late:
+            return
+        self._refuse(late, DeadlineExceeded("the write was not committed in time", may_have_happened=True))
+        for group in late:  # it keeps its place, because answers are aligned with groups
+            group.sink, group.deadline_ms = NOBODY, NEVER_MS
+
+    def _refuse(self, groups: Sequence[Group], error: RaftKVError) -> None:
+        for group in groups:
+            if group.sink is NOBODY:
+                continue  # it was refused at its deadline
+            self.failed_commands += len(group.commands)
+            self.on_dropped(group, error)
+            group.refuse(error)
+
+    def _release(self, groups: list[Group]) -> None:
+        for group in groups:
+            self.pending_bytes -= group.size_bytes
+            self.pending_commands -= len(group.commands)
+        assert self.pending_bytes >= 0 and self.pending_commands >= 0, "released once"

@@ -1,0 +1,208 @@
+"""Builds a member and what runs on it, and starts and stops all parts in their order.
+
+    metrics, console, upkeep of jobs
+    client port                          the native protocol, HTTP, and etcd's API (gRPC, JSON gateway)
+    LocalApi, status, reports            what all of the above may ask
+    Member                               log, store, consensus core, service, peers
+
+No part knows those above it. Where one needs something from above, the server passes it a function.
+"""
+
+import asyncio
+import logging
+import time
+from typing import TYPE_CHECKING, Callable, Final
+
+from raftkv.common.limits import MIB
+from raftkv.errors import ConfigError, ShuttingDown
+from raftkv.server.api.local import LocalApi
+from raftkv.server.api.reports import MemberReports
+from raftkv.server.api.status import MemberStatusView
+from raftkv.server.config.config import DaemonConfig
+from raftkv.server.console.loader import ConsoleLoader
+from raftkv.server.host.memory import MemoryTrimmer, find_trim
+from raftkv.server.host.memory_limits import answer_bytes_max
+from raftkv.server.member.member import Member
+from raftkv.server.metrics.metrics import Metrics
+from raftkv.server.protocols.budgets.answers import AnswerBudget
+from raftkv.server.protocols.client_port import ClientPort, build_health_port
+from raftkv.server.protocols.http.auth import make_authorizer
+from raftkv.server.protocols.http.server import build_http_server
+from raftkv.server.protocols.native.connection import NativeConnection, RequestBuffers
+from raftkv.server.replica.service import LEADER
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.member_file import Membership
+from raftkv.server.upkeep import JobUpkeep
+
+if TYPE_CHECKING:  # it needs protobuf, which may be missing
+    from raftkv.server.protocols.etcd.server import EtcdServer
+
+log = logging.getLogger("raftkv")
+
+REQUEST_TIMEOUT_MS: Final = 5_000  # plus two election timeouts, as in etcd
+LEADER_WAIT_ELECTION_TIMEOUTS: Final = 3  # then streams that require a leader end, as in etcd
+
+
+class Server:
+    """One member with its ports, its console and its upkeep of jobs. Needs a running event loop."""
+
+    def __init__(
+        self,
+        config: DaemonConfig,
+        membership: Membership,
+        directory: DataDirectory,
+        *,
+        draw_ticks: Callable[[int, int], int],
+        store_damage: str = "",
+    ) -> None:
+        """Open log and store, and build all parts. Raises RaftKVError; the caller may try again after NoSpace.
+
+        `store_damage`: why the member starts without its store, if it does (storage/self_repair.py).
+        """
+        loop = asyncio.get_running_loop()
+        member = Member(config, membership, directory, loop=loop, draw_ticks=draw_ticks, store_damage=store_damage)
+        self.member = member
+        self.view = MemberStatusView(member)
+        self._reports = MemberReports(member, self.view, lambda: self.client_port.connections_open)
+        timeout_ms = REQUEST_TIMEOUT_MS + 2 * config.election_timeout_ms
+        self.api = LocalApi(member, self.view, config.limits.with_etcd_values(), timeout_ms)
+
+        answer_budget = AnswerBudget(answer_bytes_max())
+        answer_budget.shortage = lambda: member.memory.shortage
+        member.service.hold_back_large_answers(answer_budget.has_room)
+        etcd_server = build_etcd_server(self.api, answer_budget)
+        self.client_port = self._build_client_port(etcd_server, answer_budget)
+        self._health_port = build_health_port(self.view, self.metrics_text, config.limits)
+
+        self._metrics = Metrics(member, self.view, self.client_port, None if etcd_server is None else etcd_server.calls)
+        self._upkeep = JobUpkeep(self.api, self._is_leading)
+        self._trimmer = MemoryTrimmer(time.monotonic, find_trim(), member.storage.chunk_thread)
+        member.replica_loop.on_housekeeping = self._on_housekeeping
+
+    async def start(self) -> None:
+        """Listen and join the others. Raises ConfigError if an address cannot be used."""
+        member, config = self.member, self.member.config
+        try:
+            await member.peers.start(config.listen_peer)
+            await self.client_port.start(config.listen)
+            if config.listen_metrics is not None:
+                await self._health_port.start(config.listen_metrics)
+        except OSError as error:
+            raise ConfigError(f"cannot listen: {error}") from error
+        member.connect_to_peers()
+        member.replica_loop.start()
+        self._reports.comparison.start(member.replica_loop.fail)
+        member.authenticator.start()
+        log.info(
+            "member %s of cluster %r serves clients on %s, peers on %s",
+            member.membership.name,
+            member.cluster_name,
+            config.listen,
+            config.listen_peer,
+        )
+
+    async def shut_down(self, deadline: float) -> None:
+        """Transfer leadership, finish requests, close, sync. `deadline` (loop time) limits the first two.
+
+        If the member has lost its files, its store stays open, because it may be the last copy (lost_directory.py).
+        """
+        member = self.member
+        self.view.closing.set()
+        member.stop_cluster_search()
+        self._upkeep.stop()
+        member.peers.announce_stop()
+        member.raft.begin_shutdown()
+        await self.client_port.begin_shutdown()
+        # Clients of etcd move to other members while there is still a leader, so that they wait only once.
+        self.api.end_waits()
+        await self.client_port.finish_calls()
+        await member.defragmentation.close(ShuttingDown())
+        await member.replica_loop.leadership.transfer_before_stop(deadline)
+        await member.replica_loop.leadership.drain(deadline)
+        member.replica_loop.stop()
+        member.authenticator.close()
+        member.backups.close_all()
+        self._reports.comparison.stop()
+        await self._reports.close()
+        await self.client_port.close()
+        await self._health_port.close()
+        await member.peers.close()
+        if member.has_lost_files():
+            return
+        await member.journal.stop()
+        await member.storage.close(member.journal.durable_index)
+        log.info("stopped")
+
+    def metrics_text(self) -> bytes:
+        """All metrics in the Prometheus text format."""
+        return self._metrics.text()
+
+    def _build_client_port(self, etcd_server: "EtcdServer | None", answer_budget: AnswerBudget) -> ClientPort:
+        """The client port with the handlers of all protocols. It does not listen yet."""
+        api, config = self.api, self.member.config
+        buffers = RequestBuffers(config.limits, answer_budget=answer_budget)
+        gateway = grpc_server = None
+        if etcd_server is not None:
+            from raftkv.server.protocols.etcd.gateway.gateway import Gateway
+            from raftkv.server.protocols.etcd.grpc.keepalive import KeepaliveParams
+            from raftkv.server.protocols.etcd.grpc.server import GrpcServer
+            from raftkv.server.protocols.etcd.services import GATEWAY
+
+            gateway = Gateway(etcd_server, GATEWAY)
+            keepalive = KeepaliveParams(
+                config.grpc_keepalive_interval_ms, config.grpc_keepalive_timeout_ms, config.grpc_keepalive_ms_min
+            )
+            leader_wait_ms = LEADER_WAIT_ELECTION_TIMEOUTS * config.election_timeout_ms
+            grpc_server = GrpcServer(etcd_server, leader_wait_ms, keepalive, buffers.budget, buffers.turns)
+        http_server = build_http_server(
+            api.view,
+            self.metrics_text,
+            api.change_members,
+            make_authorizer(api.authenticator, api.service),
+            gateway=gateway,
+            console=ConsoleLoader(api, self._reports),
+            budget=buffers.budget,
+            request_bytes_max=2 * (config.limits.request_bytes_max + MIB),  # base64 turns three bytes into four
+        )
+        port = ClientPort(
+            lambda: NativeConnection(api, config.limits, buffers),
+            http_server,
+            config.limits,
+            http2_server=grpc_server,
+            tls=self.member.tls.get("client"),
+            budget=buffers.budget,
+        )
+        port.shortage = answer_budget.shortage
+        return port
+
+    def _is_leading(self) -> bool:
+        """Whether this member leads, and has applied everything of earlier leaders."""
+        raft = self.member.raft
+        return raft.role == LEADER and raft.committed_in_term and not self.view.is_closing
+
+    def _on_housekeeping(self) -> None:
+        member = self.member
+        member.housekeeping(is_ready=lambda: self.view.readiness()[0])
+        self._reports.tick(time.time())
+        self._upkeep.tick()
+        self._trimmer.tick(
+            self.client_port.connections_open,
+            member.storage.store.overlay_bytes,
+            is_short=member.memory.shortage is not None,
+        )
+
+
+def build_etcd_server(api: LocalApi, answer_budget: AnswerBudget) -> "EtcdServer | None":
+    """What the handlers of the etcd API call; None if a package of raftkv[server] is missing."""
+    try:
+        import hpack  # noqa: F401 - gRPC needs it
+
+        from raftkv.server.protocols.etcd.rpc_stats import CallCounts
+        from raftkv.server.protocols.etcd.server import EtcdServer
+        from raftkv.server.protocols.etcd.services import KINDS
+    except ModuleNotFoundError as error:
+        if (error.name or "").startswith("raftkv"):
+            raise
+        log.warning("etcd's API is not served: %s is not installed; pip install 'raftkv[server]'", error.name)
+        return None
+    return EtcdServer(api, CallCounts(KINDS), answer_budget)

@@ -1,0 +1,280 @@
+"""Backups: a copy of the store that a client downloads in pieces.
+
+All applied entries are committed first, so a backup has everything that this member had applied when it was opened.
+Whether that is enough is decided before (Service.confirm_backup). The file is unlinked before the download begins, so it
+disappears when it is closed, also after a crash. A backup that its client does not ask for any more is closed, and its
+copy is stopped.
+"""
+
+import asyncio
+import errno
+import logging
+import os
+import secrets
+from contextlib import suppress
+from pathlib import Path
+from threading import Lock
+from typing import Any, Callable, Final
+
+from raftkv.common.units import Index
+from raftkv.errors import Corruption, InvalidRequest, NoSpace, Overloaded, RaftKVError, ShuttingDown
+from raftkv.server.raft.messages import Configuration, SnapshotMeta
+from raftkv.server.storage.data_directory import TEMPORARY_SUFFIX
+from raftkv.server.storage.snapshots import ThreadedReader
+from raftkv.server.storage.storage import StoreDriver
+from raftkv.server.store.keyspace.keyspace import Keyspace
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.snapshot import SnapshotFile, SnapshotFileReader, write
+from raftkv.wire.commands import OK, Answer, failure
+
+log = logging.getLogger("raftkv.backups")
+
+OPEN_MAX: Final = 2
+IDLE_SECONDS_MAX: Final = 60.0
+CONNECTED_IDLE_SECONDS_MAX: Final = 3600.0  # its client may wait for the place that it writes to
+COPYING_IDLE_SECONDS_MAX: Final = 15.0  # shorter, because the copy loads the disk
+PROGRESS_SECONDS: Final = 0.5
+LAST_NAME: Final = "last-backup"
+PIECE_BYTES_MAX: Final = 1 << 20
+POLL_SECONDS: Final = 0.01
+
+Done = Callable[[Answer], None]
+
+
+class _Copy:
+    """One copy of the store. Snapshots and defragmentation copy in the same thread, and stopping this one must not hit them."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock = Lock()
+        self._source: Keyspace | None = None  # while the thread works on this copy
+        self._is_stopped = False
+
+    def run(self, keyspace: Keyspace) -> SnapshotFile:
+        """Call it in the thread. Raises as snapshot.write."""
+        with self._lock:
+            if self._is_stopped:
+                raise OSError(errno.ECANCELED, "the copy was cancelled")
+            self._source = keyspace
+        try:
+            return write(keyspace, str(self.path))
+        finally:
+            with self._lock:
+                self._source = None
+
+    def stop(self, loop: asyncio.AbstractEventLoop) -> None:
+        with self._lock:
+            self._is_stopped = True
+            if isinstance(self._source, LmdbKeyspace):
+                self._source.stop_copying()
+                loop.call_later(POLL_SECONDS, self.stop, loop)  # the thread may not have opened the file yet
+
+    def size_bytes(self) -> int:
+        """What has been written so far."""
+        try:
+            return self.path.stat().st_size
+        except OSError:
+            return 0
+
+
+class _Backup:
+    """An open backup. `result` is None while it is copied; `reader` is set if the copy has succeeded."""
+
+    def __init__(self, backup_id: int, copy: _Copy, expected_bytes: int, *, is_stale: bool) -> None:
+        self.id = backup_id
+        self.copy = copy
+        self.expected_bytes = expected_bytes
+        self.is_stale = is_stale
+        self.making: asyncio.Task[None] | None = None
+        self.result: Answer | None = None
+        self.reader: ThreadedReader | None = None
+        self.idle_timer: asyncio.TimerHandle | None = None
+        self.used_at = 0.0  # loop time
+        self.is_disconnected: Callable[[], bool] = lambda: False  # the connection that used it last
+        self.waiting: list[Done] = []  # for the copy
+        self.reading: list[Done] = []  # for a piece
+
+
+class Backups:
+    """The open backups of one member. Used by the event loop only."""
+
+    def __init__(
+        self,
+        storage: StoreDriver,
+        directory: Path,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        journal_durable_index: Callable[[], Index],
+    ) -> None:
+        self._storage = storage
+        self._directory = directory
+        self._loop = loop
+        self._journal_durable_index = journal_durable_index
+        self._last = directory / LAST_NAME
+        self._open: dict[int, _Backup] = {}
+
+    @property
+    def last_at(self) -> float:
+        """When the last backup that was not stale was downloaded to its end, as Unix time; 0: never.
+
+        It is the time of an empty file.
+        """
+        try:
+            return self._last.stat().st_mtime
+        except OSError:
+            return 0.0
+
+    def open(self, *, is_stale: bool) -> int:
+        """Begin to copy the store, and return the id of the backup. Raises Overloaded."""
+        # Its client may only be connecting again, so such a backup stays until its place is needed.
+        abandoned = [backup for backup in self._open.values() if backup.is_disconnected()]
+        if abandoned and len(self._open) >= OPEN_MAX:
+            self.close(min(abandoned, key=lambda backup: backup.used_at).id)
+        if len(self._open) >= OPEN_MAX:
+            raise Overloaded(f"{OPEN_MAX} backups are already being downloaded: try again later")
+        copy = _Copy(self._directory / f"backup-{secrets.token_hex(4)}{TEMPORARY_SUFFIX}")
+        backup = _Backup(secrets.randbits(62) or 1, copy, self._storage.store.db_size_in_use_bytes, is_stale=is_stale)
+        self._open[backup.id] = backup
+        backup.making = self._loop.create_task(self._make(backup))
+        self._restart_idle_timer(backup)
+        return backup.id
+
+    def note_client(self, backup_id: int, is_disconnected: Callable[[], bool]) -> None:
+        """Say which connection uses a backup now."""
+        if backup_id in self._open:
+            self._open[backup_id].is_disconnected = is_disconnected
+
+    def wait(self, backup_id: int, done: Done) -> None:
+        """Answer once the copy has ended, or with its progress after PROGRESS_SECONDS (wire/protocol.py, BACKUP_WAIT)."""
+        backup = self._find(backup_id, done)
+        if backup is None:
+            return
+        backup.waiting.append(done)
+        if backup.result is None:
+            self._loop.call_later(PROGRESS_SECONDS, self._report, backup)
+        else:
+            self._report(backup)
+
+    def read(self, backup_id: int, offset: int, size: int, done: Done) -> None:
+        """Read a piece of a backup whose copy is complete: [OK, bytes], empty after the end."""
+        backup = self._find(backup_id, done)
+        if backup is None:
+            return
+        reader = backup.reader
+        if reader is None:
+            done(failure(InvalidRequest("the copy for this backup is not complete: wait for it first")))
+            return
+        if offset >= reader.meta.size_bytes or size == 0:
+            done([OK, b""])
+            return
+
+        def deliver(data: bytes) -> None:
+            backup.reading.remove(done)
+            if offset + len(data) >= reader.meta.size_bytes and not backup.is_stale:
+                with suppress(OSError):  # the download counts, whatever the disk says
+                    self._last.touch()
+            done([OK, data])
+
+        backup.reading.append(done)
+        reader.fetch(offset, min(size, PIECE_BYTES_MAX), deliver)
+
+    def close(self, backup_id: int, reason: RaftKVError | None = None) -> None:
+        """Close a backup, and stop its copy. Does nothing if it is not open. Pending requests fail with `reason`."""
+        backup = self._open.pop(backup_id, None)
+        if backup is None:
+            return
+        assert backup.making is not None and backup.idle_timer is not None, "`open` has started both"
+        backup.idle_timer.cancel()
+        if backup.reader is not None:
+            backup.reader.close()
+        elif backup.result is None:
+            log.info("stopped the copy for a backup: %s", reason or "its client does not wait for it any more")
+            backup.making.cancel()
+            backup.copy.stop(self._loop)
+            # The copy may be too far to be stopped. The thread comes to this afterwards.
+            self._storage.snapshot_thread.submit(backup.copy.path.unlink, missing_ok=True)
+        unanswered, backup.waiting = backup.waiting + backup.reading, []  # the reader delivers nothing more
+        for done in unanswered:
+            done(failure(reason or InvalidRequest("this backup was closed")))
+
+    def close_all(self) -> None:
+        """Close all backups, for a shutdown."""
+        for backup_id in list(self._open):
+            self.close(backup_id, ShuttingDown())
+
+    async def _make(self, backup: _Backup) -> None:
+        try:
+            backup.result = [OK, self._offer(backup, await self._copy(backup.copy))]
+        except (RaftKVError, OSError) as error:
+            log.error("cannot make a backup: %s", error)
+            backup.result = failure(error if isinstance(error, RaftKVError) else NoSpace(str(error)))
+            if isinstance(error, Corruption):
+                self._storage.on_failed(error)
+        self._restart_idle_timer(backup)
+        self._report(backup)
+
+    async def _copy(self, copy: _Copy) -> SnapshotFile:
+        """Commit what is applied, then copy the store. Raises RaftKVError, OSError."""
+        storage = self._storage
+        wanted = storage.store.applied_index
+        while storage.refusal is None and storage.store.durable_applied_index < wanted:
+            if storage.full is not None:
+                raise storage.full
+            storage.commit_soon(self._journal_durable_index())
+            await asyncio.sleep(POLL_SECONDS)
+        if storage.refusal is not None:  # a snapshot replaces the store, or this member stops
+            raise storage.refusal.with_traceback(None)
+        timed = storage.timings.copy.call
+        return await self._loop.run_in_executor(storage.snapshot_thread, timed, copy.run, storage.store.keyspace)
+
+    def _offer(self, backup: _Backup, made: SnapshotFile) -> dict[str, Any]:
+        """Open the finished copy for reading, and describe it. Raises OSError."""
+        meta = SnapshotMeta(made.index, made.term, Configuration(frozenset()), made.size_bytes, made.checksum)
+        try:
+            file = SnapshotFileReader(made.path, meta)
+        finally:
+            os.unlink(made.path)  # the open file stays readable, and a crash leaves nothing behind
+        storage = self._storage
+        backup.reader = ThreadedReader(file, loop=self._loop, thread=storage.chunk_thread, on_failed=storage.on_failed)
+        log.info("made a %sbackup at index %d, %d bytes", "stale " * backup.is_stale, made.index, made.size_bytes)
+        return {
+            "id": backup.id,
+            "size_bytes": made.size_bytes,
+            "checksum": made.checksum,
+            "index": made.index,
+            "revision": made.revision,
+            "cluster_id": storage.store.cluster_id,
+            "cluster_name": storage.store.cluster_name,
+        }
+
+    def _report(self, backup: _Backup) -> None:
+        """Answer those who wait for the copy."""
+        waiting, backup.waiting = backup.waiting, []
+        progress = {"id": backup.id, "copied_bytes": backup.copy.size_bytes(), "expected_bytes": backup.expected_bytes}
+        if waiting and backup.result is not None and backup.reader is None:
+            self.close(backup.id)  # the client learns now that it has failed
+        for done in waiting:
+            done(backup.result or [OK, progress])
+
+    def _find(self, backup_id: int, done: Done) -> _Backup | None:
+        """The open backup, whose client has just shown that it is there. None: `done` has got the error."""
+        backup = self._open.get(backup_id)
+        if backup is None:
+            done(failure(InvalidRequest("this backup was closed: its download was interrupted, or paused for an hour")))
+        else:
+            self._restart_idle_timer(backup)
+        return backup
+
+    def _restart_idle_timer(self, backup: _Backup) -> None:
+        if backup.idle_timer is not None:
+            backup.idle_timer.cancel()
+        seconds = COPYING_IDLE_SECONDS_MAX if backup.result is None else IDLE_SECONDS_MAX
+        backup.used_at = self._loop.time()
+        backup.idle_timer = self._loop.call_later(seconds, self._on_idle, backup)
+
+    def _on_idle(self, backup: _Backup) -> None:
+        is_in_time = self._loop.time() - backup.used_at < CONNECTED_IDLE_SECONDS_MAX
+        if backup.reader is not None and is_in_time and not backup.is_disconnected():
+            backup.idle_timer = self._loop.call_later(IDLE_SECONDS_MAX, self._on_idle, backup)
+        else:
+            self.close(backup.id)

@@ -1,0 +1,147 @@
+"""Compares the content of the store with that of the other members, piece by piece: a page can be wrong and have its checksum.
+
+It gets the checksum when it is written. What memory or a bug had changed before is found here; the running digests
+(replica/digests.py) show it only when a write depends on it. Each member asks the others, and stops if a quorum of them has
+the same other content. A small store is compared in minutes, one of a gigabyte in hours.
+
+Clients can write faster than members compare. So keys and history have a walk each, and a round through the keys passes over
+those that were created during it. Of a history that is compacted before the walk has reached it, only samples are compared.
+"""
+
+import asyncio
+import logging
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Awaitable, Callable, Final
+
+from raftkv.common.units import NodeId, Revision
+from raftkv.errors import Compacted, Diverged, FutureRevision, Overloaded
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.raft.quorum import has_quorum
+from raftkv.server.replica.reconfiguration import name_of
+from raftkv.server.storage.storage import StoreDriver
+from raftkv.server.store.mvcc.hashing import FIRST_EVENTS, FIRST_KEYS, after_compaction
+from raftkv.server.store.store import Store
+from raftkv.server.support.logs import LogLimiter
+from raftkv.server.support.repairs import REPLACE_MEMBER
+
+log = logging.getLogger("raftkv.agreement")
+
+PAUSE_SECONDS: Final = 1.0  # between steps. Each has two pieces, and a piece takes every member half a millisecond
+LAG_SECONDS: Final = 0.1  # by then, the others have applied what this member has
+LOG_SECONDS: Final = 600.0  # between messages about members that differ
+TIMES: Final = 2  # how often in a row a piece must differ
+_NOT_NOW: Final = (Compacted, FutureRevision, Overloaded)  # the next step tries it at a newer revision
+
+Piece = tuple[int, bytes]
+
+
+@dataclass(slots=True)
+class _Walk:
+    """The progress through the keys, or through the history."""
+
+    first: bytes
+    place: bytes
+    times: int = 0  # how often in a row a quorum had another piece
+
+
+class Comparison:
+    """Used by the event loop only. `ask`: the piece of another member; None if it has an older version or does not answer."""
+
+    def __init__(
+        self,
+        storage: StoreDriver,
+        node_id: NodeId,
+        configuration: Callable[[], Configuration],
+        ask: Callable[[NodeId, Revision, bytes], Awaitable[Piece | None]],
+    ) -> None:
+        self._storage = storage
+        self._node_id = node_id
+        self._configuration = configuration
+        self._ask = ask
+        self._keys = _Walk(FIRST_KEYS, FIRST_KEYS)
+        self._history = _Walk(FIRST_EVENTS, FIRST_EVENTS)
+        self._round_revision: Revision = 0  # at which the current round through the keys began
+        self._limiter = LogLimiter()
+
+    def answer(self, revision: Revision, place: bytes) -> Piece:
+        """This member's piece. Raises FutureRevision, Compacted, Overloaded, Corruption."""
+        return self._readable_store().hash_piece(revision, place)
+
+    def _readable_store(self) -> Store:
+        if self._storage.refusal is not None or self._storage.store.is_applying:
+            raise Overloaded("this member cannot read its store now")
+        return self._storage.store
+
+    def start(self, on_error: Callable[[BaseException], None]) -> None:
+        """Compare everything, again and again, until there is an error: Diverged or Corruption."""
+
+        async def run() -> None:
+            try:
+                while True:
+                    await asyncio.sleep(PAUSE_SECONDS)
+                    revision = self._storage.store.revision
+                    await asyncio.sleep(LAG_SECONDS)
+                    await self.step(revision)
+            except Exception as error:
+                on_error(error)
+
+        self._task = asyncio.create_task(run())
+
+    def stop(self) -> None:
+        """Once after `start`."""
+        self._task.cancel()
+
+    async def step(self, revision: Revision) -> None:
+        """Compare one piece of the keys and one of the history. Raises Diverged, Corruption."""
+        if not self._configuration().members() - {self._node_id}:
+            return
+        with suppress(*_NOT_NOW):
+            await self._pass_new_keys(revision)
+            await self._compare(self._keys, revision)
+        with suppress(*_NOT_NOW):
+            self._history.place = after_compaction(self._history.place, self._storage.store.compact_revision)
+            await self._compare(self._history, revision)
+
+    async def _pass_new_keys(self, revision: Revision) -> None:
+        """Leave them to the next round. Otherwise this one would never get past a queue that grows faster than it is compared."""
+        walk = self._keys
+        if walk.place == walk.first:
+            self._round_revision = revision
+            return
+        while True:
+            walk.place, has_more = self._readable_store().behind_new_keys(revision, walk.place, self._round_revision)
+            if not has_more:
+                return
+            await asyncio.sleep(0)
+
+    async def _compare(self, walk: _Walk, revision: Revision) -> None:
+        """Compare the next piece. The walk goes on if a quorum has answered, and has no other piece."""
+        configuration = self._configuration()
+        others = sorted(configuration.members() - {self._node_id})
+        own = self.answer(revision, walk.place)
+        holders: dict[Piece | None, list[NodeId]] = defaultdict(list)
+        found = await asyncio.gather(*(self._ask(member, revision, walk.place) for member in others))
+        for member, piece in zip(others, found, strict=True):
+            holders[piece].append(member)
+        is_outvoted = any(
+            has_quorum(configuration, members) for piece, members in holders.items() if piece not in (own, None)
+        )
+        walk.times = walk.times + 1 if is_outvoted else 0
+        if walk.times == TIMES:
+            raise Diverged(
+                f"the store of this member has diverged: a quorum has other content at revision {revision}:"
+                f" {REPLACE_MEMBER}",
+                details={"revision": revision},
+            )
+        if is_outvoted:
+            return
+        silent, agreeing = set(holders.pop(None, ())), {self._node_id, *holders.pop(own, ())}
+        if not has_quorum(configuration, configuration.members() - silent):
+            return
+        if holders and not has_quorum(configuration, agreeing) and self._limiter.log_once_per(LOG_SECONDS, "differs"):
+            table = self._storage.store.members()
+            differing = ", member ".join(name_of(member, table) for members in holders.values() for member in members)
+            log.error("the content of member %s differs, and no quorum agrees: start the missing members", differing)
+        walk.place = walk.first if own[1] in (FIRST_KEYS, FIRST_EVENTS) else own[1]

@@ -1,0 +1,221 @@
+"""The data directory of one member: layout, lock and identity check.
+
+    wal/        the log (raftkv.server.wal)           snapshots/  snapshots being made or received
+    store/      the key-value store (LMDB)     LOCK        held by the process that uses the directory, with its pid
+
+Two processes on one directory would overwrite each other's data. A member on another member's directory would vote with
+the wrong log. Both are refused with an error that says what to do. Files that end in `.tmp` are left over from a
+process that failed; they are deleted once the lock is held.
+"""
+
+import fcntl
+import logging
+import os
+import shutil
+import struct
+from pathlib import Path
+from types import TracebackType
+from typing import Final
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import NodeId
+from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, WrongDataDirectory
+from raftkv.server.storage import json_files
+from raftkv.server.storage.damage_notes import note
+from raftkv.server.storage.member_file import Membership
+from raftkv.server.storage.replacement import finish_replacement
+from raftkv.server.support.repairs import REPLACE_MEMBER, with_repair
+from raftkv.server.wal import vote
+from raftkv.server.wal.disk import Disk, RealDisk
+from raftkv.server.wal.frame import Identity
+from raftkv.server.wal.preallocation import is_full
+from raftkv.server.wal.recovery import LogFiles
+from raftkv.server.wal.segment import ADVICE
+from raftkv.server.wal.wal import Wal
+
+log = logging.getLogger("raftkv")
+
+LOCK_NAME: Final = "LOCK"
+STORE_NAME: Final = "store.lmdb"
+TEMPORARY_SUFFIX: Final = ".tmp"
+
+_GET_FLAGS: Final = 0x80086601  # FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL of linux/fs.h
+_SET_FLAGS: Final = 0x40086602
+_NO_COPY_ON_WRITE: Final = 0x00800000
+
+
+class DataDirectory:
+    """Creates, locks and cleans up the directory.
+
+    The lock is released by `close`, `with`, or the end of the process.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        """Raises DataDirectoryInUse, and ConfigError for a path that cannot be used."""
+        self.path = Path(path)
+        self.wal_path = self.path / "wal"
+        self.store_path = self.path / "store"
+        self.store_file = self.store_path / STORE_NAME
+        self.snapshots_path = self.path / "snapshots"
+        self._lock_descriptor: int | None = None
+        try:
+            self._make(self.path)
+            self._lock_descriptor = self._lock()
+            finish_replacement(self.path)
+            for file in self.path.glob("*.json"):
+                if json_files.flip_back(file):
+                    note(self.path, f"a bit of {file} had flipped")
+            self._make_layout()
+            self._remove_temporary()
+        except OSError as error:
+            self.close()
+            raise ConfigError(f"the data directory {self.path} cannot be used: {with_repair(error)}") from error
+
+    def close(self) -> None:
+        """Release the lock. The file is kept: otherwise two processes could lock two files with the same name."""
+        if self._lock_descriptor is not None:
+            os.close(self._lock_descriptor)
+            self._lock_descriptor = None
+
+    def __enter__(self) -> "DataDirectory":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def is_new(self, disk: Disk | None = None) -> bool:
+        """Whether the directory has no member's data yet.
+
+        Raises Corruption if there is a store but no log: a member that has lost its votes must not vote again. So on
+        the first start, create the log before the store.
+        """
+        assert self._lock_descriptor is not None, "the directory is locked"
+        disk = disk or RealDisk()
+        if Wal.exists(disk, str(self.wal_path)):
+            return False
+        if any(entry.name != "lost+found" for entry in self.store_path.iterdir()):
+            raise Corruption(
+                f"{self.store_path} holds a store, but {self.wal_path} no log: {ADVICE}",
+                details={"file": str(self.wal_path), "offset": 0, "advice": ADVICE},
+            )
+        return True
+
+    def check_identity(self, stored: Identity, *, cluster_name: str, name: str, node_id: NodeId | None = None) -> None:
+        """Check that the directory belongs to the configured member. Raises WrongDataDirectory."""
+        if (stored.cluster_name, stored.name) != (cluster_name, name):
+            raise WrongDataDirectory(
+                f"the data directory {self.path} belongs to member {stored.name!r} of cluster {stored.cluster_name!r}, not to"
+                f" member {name!r} of cluster {cluster_name!r}: start it with --name {stored.name} --cluster-name"
+                f" {stored.cluster_name}, or choose another --data-dir"
+            )
+        if node_id is not None and stored.node_id != node_id:
+            raise WrongDataDirectory(
+                f"the data directory {self.path} belongs to node id {stored.node_id:x} (member {stored.name!r} of cluster"
+                f" {stored.cluster_name!r}), not to node id {node_id:x}: the member was removed and added again, so delete"
+                f" the directory or choose another --data-dir"
+            )
+
+    def check_parts(self, membership: Membership, log: Identity | None, store_cluster_id: int) -> None:
+        """Check that log and store belong to member.json. Ids come from names, so another cluster has the same ones.
+
+        Raises WrongDataDirectory.
+        """
+        if log is not None and log.incarnation != membership.incarnation:
+            foreign = f"the log in {self.wal_path} belongs to another data directory"
+        elif membership.cluster_id and store_cluster_id not in (0, membership.cluster_id):
+            foreign = f"the store in {self.store_path} belongs to another cluster"
+        else:
+            return
+        raise WrongDataDirectory(
+            f"{foreign} than {self.path / 'member.json'}: put the right one back; or {REPLACE_MEMBER}"
+        )
+
+    def is_deleted(self) -> bool:
+        """Whether the directory that was locked has been deleted or emptied, wherever it was moved. Raises OSError."""
+        assert self._lock_descriptor is not None, "the directory is locked"
+        return os.fstat(self._lock_descriptor).st_nlink == 0
+
+    def space_bytes(self) -> tuple[int, int]:
+        """Free space and size of the directory's file system. Raises OSError."""
+        figures = os.statvfs(self.path)
+        return figures.f_bavail * figures.f_frsize, figures.f_blocks * figures.f_frsize
+
+    def _make_layout(self) -> None:
+        for directory in (self.wal_path, self.store_path, self.snapshots_path):
+            self._make(directory)
+        _overwrite_in_place(self.wal_path)
+
+    @staticmethod
+    def _make(path: Path) -> None:
+        missing = [path]
+        while not missing[-1].parent.exists():
+            missing.append(missing[-1].parent)
+        for directory in reversed(missing):
+            if not directory.is_dir():
+                directory.mkdir(mode=0o700, exist_ok=True)
+                RealDisk().sync_directory(str(directory.parent))
+
+    def _lock(self) -> int:
+        descriptor = os.open(self.path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _write_pid(descriptor)
+        except BlockingIOError as error:
+            holder = os.pread(descriptor, 32, 0).decode(errors="replace").strip() or "unknown"
+            os.close(descriptor)
+            raise DataDirectoryInUse(
+                f"the data directory {self.path} is in use by process {holder}: stop that one, or choose another --data-dir",
+                details={"path": str(self.path), "pid": holder},
+            ) from error
+        except OSError:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+    def read_log(self, identity: Identity, limits: Limits) -> LogFiles:
+        """Read the log, or create it in an empty directory. Raises Corruption, WrongDataDirectory."""
+        disk, path = RealDisk(), str(self.wal_path)
+        if self.is_new(disk):
+            Wal.create(disk, path, identity, limits).close()
+        files = Wal.read(disk, path)
+        if (stored := files.replay.identity) is not None:  # damage may have taken it
+            self.check_identity(
+                stored, cluster_name=identity.cluster_name, name=identity.name, node_id=identity.node_id
+            )
+        return files
+
+    def _remove_temporary(self) -> None:
+        for directory in (self.path, self.wal_path, self.store_path, self.snapshots_path):
+            # The store's lock and checksums have suffixes of their own.
+            for leftover in [*directory.glob("*" + TEMPORARY_SUFFIX), *directory.glob("*" + TEMPORARY_SUFFIX + "-*")]:
+                if leftover.is_dir() and not leftover.is_symlink():
+                    shutil.rmtree(leftover)
+                elif leftover.name != vote.PROOF_NAME:  # only older versions must delete that one
+                    leftover.unlink()
+
+
+def _overwrite_in_place(directory: Path) -> None:
+    """On btrfs, new files in `directory` keep their blocks when they are overwritten, as on other file systems.
+
+    Otherwise a full disk would refuse the writes to log segments whose blocks were reserved, and with them elections.
+    """
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        flags = struct.unpack("l", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(struct.calcsize("l"))))[0]
+        if not flags & _NO_COPY_ON_WRITE:
+            fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("l", flags | _NO_COPY_ON_WRITE))
+    except OSError:
+        pass  # the file system has no such flag
+    finally:
+        os.close(descriptor)
+
+
+def _write_pid(descriptor: int) -> None:
+    """For the message to other processes. The block is kept meanwhile: a full disk would not give it back."""
+    try:
+        os.ftruncate(descriptor, os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0))
+    except OSError as error:
+        if not is_full(error):
+            raise

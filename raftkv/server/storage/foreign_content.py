@@ -1,0 +1,100 @@
+"""Refuses a data directory that has no member yet, but is not empty either.
+
+Such a directory is the volume of another program, or the wrong path. A member that started there would serve an empty
+store without users, beside the data that its clients expect.
+"""
+
+import os
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+from raftkv.common.printable import printable
+from raftkv.errors import ConfigError
+from raftkv.server.storage.damage_notes import FOLDER
+from raftkv.server.storage.replacement import BUILDING_NAME, ENTRIES
+
+RESCUED_PREFIX: Final = "rescued-"  # of a backup that a member saved when it lost its files (server/lost_directory.py)
+NAMES_SHOWN_MAX: Final = 5
+DEPTH_MAX: Final = 4
+
+# With one of these the directory is in use, perhaps since a release that did not look at the rest.
+_OF_A_MEMBER: Final = ("member.json", "joining.json", "replacement-[0-9]*")
+# What a start that ended early, a repair or a restore leaves behind.
+_OWN: Final = (*ENTRIES, FOLDER, BUILDING_NAME, "before-recovery-*", "member.tmp", "joining.tmp", "preflight.tmp")
+_HARMLESS: Final = (
+    # File systems, storage appliances and Kubernetes put these on new volumes.
+    *(".*", "lost+found", "aquota.*", "quota.*", "System Volume Information", "$RECYCLE.BIN", "#*", "@*"),
+    # Operators keep these beside the data: settings, certificates, backups, logs and notes.
+    *(
+        "*.toml",
+        "*.env",
+        "*.pem",
+        "*.crt",
+        "*.key",
+        "*.csr",
+        "*.srl",
+        "*.rkv",
+        "*.log",
+        "*.pid",
+        "nohup.out",
+        "README*",
+    ),
+)
+
+
+def check_no_foreign_content(path: Path) -> None:
+    """Raises ConfigError that says what was found, with the repair after the last semicolon. Changes nothing.
+
+    A directory that is missing or cannot be read passes: opening it reports that.
+    """
+    try:
+        entries = sorted(path.iterdir())
+    except OSError:
+        return
+    if any(_matches(entry, _OF_A_MEMBER) for entry in entries):
+        return
+    if rescued := [entry for entry in entries if _matches(entry, (f"{RESCUED_PREFIX}*.rkv",))]:
+        raise ConfigError(
+            f"the files of the member in {path} were deleted while it ran, and it saved its data in {rescued[-1]}; if a"
+            " majority of the cluster still has its data, move this file away, otherwise restore it with `raftkv snapshot"
+            " restore --replace`"
+        )
+    foreign = [entry for entry in entries if not _matches(entry, _OWN) and not _is_harmless(entry, DEPTH_MAX)]
+    if etcd := next(filter(None, map(_etcd_data_in, foreign)), None):
+        raise ConfigError(
+            printable(
+                f"the data directory {path} has the data of etcd ({etcd.relative_to(path)}/), which raftkv cannot read"
+            )
+            + "; choose another --data-dir, and copy keys and values from a running etcd with `etcdctl make-mirror`"
+        )
+    if foreign:
+        names = [entry.name for entry in foreign[:NAMES_SHOWN_MAX]]
+        more = f" and {len(foreign) - len(names)} more" if len(foreign) > len(names) else ""
+        raise ConfigError(
+            printable(
+                f"the data directory {path} has no member's data, but is not empty: it has {', '.join(names)}{more}"
+            )
+            + "; choose an empty --data-dir, or move these away"
+        )
+
+
+def _matches(entry: Path, patterns: tuple[str, ...]) -> bool:
+    return any(fnmatchcase(entry.name, pattern) for pattern in patterns)
+
+
+def _is_harmless(entry: Path, depth: int) -> bool:
+    """A folder is harmless if all in it is, such as one with certificates. etcd's own never is, even without its files."""
+    if _matches(entry, _HARMLESS):
+        return True
+    try:
+        return depth > 0 and entry.name != "member" and all(_is_harmless(one, depth - 1) for one in entry.iterdir())
+    except OSError:
+        return False  # a file, or a folder that cannot be read
+
+
+def _etcd_data_in(entry: Path) -> Path | None:
+    """etcd's folder `member` is at the top of its volume, or one level down, as in `default.etcd/member`."""
+    return next(
+        (folder for folder in (entry, entry / "member") if folder.name == "member" and os.path.isdir(folder)), None
+    )

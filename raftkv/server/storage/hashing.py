@@ -1,0 +1,49 @@
+"""Computes the hash of a member's data in short steps, so that the event loop is not blocked. One request at a time."""
+
+import asyncio
+from typing import Final
+
+from raftkv.common.units import Revision
+from raftkv.errors import Overloaded
+from raftkv.server.storage.storage import StoreDriver
+from raftkv.server.store.mvcc.hashing import ContentHash
+
+PAUSE_SECONDS: Final = 0.002  # between steps of a few milliseconds
+REQUESTS_MAX: Final = 16  # each reads the whole store, so the last one waits for long
+
+
+class Hashing:
+    """Used by the event loop only."""
+
+    def __init__(self, storage: StoreDriver) -> None:
+        self._storage = storage
+        self._lock = asyncio.Lock()  # two at a time would block the loop twice as long
+        self._requests = 0
+
+    async def hash_content(self, revision: Revision) -> ContentHash:
+        """The hash at a revision; 0: the current one. Raises Compacted, FutureRevision, Overloaded."""
+        if self._requests >= REQUESTS_MAX:
+            raise Overloaded(f"this member computes hashes for {REQUESTS_MAX} other requests: try again later")
+        self._requests += 1
+        try:
+            return await self._hash_content(revision)
+        finally:
+            self._requests -= 1
+
+    async def _hash_content(self, revision: Revision) -> ContentHash:
+        async with self._lock:
+            storage = self._storage
+            while True:
+                if storage.refusal is not None:
+                    # The same object is raised many times: it must not accumulate tracebacks.
+                    raise storage.refusal.with_traceback(None)
+                store = storage.store
+                if store.is_applying:
+                    await asyncio.sleep(PAUSE_SECONDS)
+                    continue
+                hashing = store.content_hash(revision)
+                while storage.store is store and storage.refusal is None:
+                    if not store.is_applying and hashing.step():
+                        return hashing
+                    await asyncio.sleep(PAUSE_SECONDS)
+                revision = hashing.revision  # the store was replaced: start again

@@ -1,0 +1,402 @@
+"""The replica's journal on the write-ahead log.
+
+It syncs in the event loop while the disk is fast, otherwise in a thread.
+
+A thread costs two wake-ups per save, a sixth of a cluster's work for a write. But a slow sync in the loop delays
+heartbeats. So the loop syncs only after a series of fast syncs, and hands over to the thread as soon as slow ones are
+frequent (docs/decisions/0003). Each sync that blocks the loop for a heartbeat doubles the length of the next series.
+While the loop syncs, the thread logs if it is blocked. Waiting for a processor does not count: on a busy machine a
+thread would wait for two more of them.
+
+Saves that arrive during a sync are synced together (group commit). A failed fsync stops the process, because the page
+cache can no longer be trusted. If the disk is full, the saves are kept, and the thread retries.
+"""
+
+import asyncio
+import contextlib
+import enum
+import logging
+import os
+import queue
+import threading
+import time
+from collections import deque
+from typing import Callable, Sequence
+
+from raftkv.common.units import Index, Term
+from raftkv.errors import DiskFailure, NoSpace
+from raftkv.server.raft.messages import Entry, HardState, SnapshotMeta
+from raftkv.server.wal.wal import Wal
+
+log = logging.getLogger("raftkv.journal")
+
+RETRY_FULL_DISK_SECONDS = 0.5
+STOP_POLL_SECONDS = 0.005
+WATCH_SECONDS = 0.5  # how often the idle thread checks whether a sync blocks the loop
+QUICK_SYNC_SECONDS = 0.002  # a fast sync, which may run in the loop
+SLOW_SYNC_SECONDS = 0.010  # the longest acceptable block of the loop: such a sync cancels a series of fast ones
+STALLED_SYNC_SECONDS = 0.100  # delays a heartbeat: the disk must then be fast for longer
+QUICK_SYNCS_MIN = 128  # fast syncs in a row before the loop takes over
+QUICK_SYNCS_MAX = 16_384  # the same after repeated stalls
+# A reading of ProcessorWait before each sync would cost 4 % of a single put. An older one excuses up to this much of a slow sync.
+WAIT_READING_SECONDS = 0.005
+SERIES_MAX = 4  # so many series of fast syncs count, and so many slow syncs in a row may block the loop
+
+
+class Save:
+    """A queued save."""
+
+    __slots__ = ("entries", "hard_state", "size_bytes", "snapshot", "ticket")
+
+    def __init__(
+        self, ticket: int, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None
+    ) -> None:
+        self.ticket = ticket
+        self.hard_state = hard_state
+        self.entries = entries
+        self.snapshot = snapshot
+        self.size_bytes = 0
+        for entry in entries:
+            self.size_bytes += len(entry.data)
+
+
+class Compaction:
+    """Deletes entries up to `index`. Queued like a save to keep the order."""
+
+    __slots__ = ("index", "term")
+
+    def __init__(self, index: Index, term: Term) -> None:
+        self.index = index
+        self.term = term
+
+
+class _ThreadCommand(enum.Enum):
+    """Commands for the thread besides saves and compactions."""
+
+    STOP = enum.auto()
+    SYNC = enum.auto()  # sync what the loop has written
+
+
+class ProcessorWait:
+    """How long the thread that created it has been ready to run and has waited for a processor, in seconds."""
+
+    __slots__ = ("_file", "_read_at", "_read_seconds")
+
+    def __init__(self) -> None:
+        self._read_at, self._read_seconds = -WAIT_READING_SECONDS, 0.0
+        try:
+            self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
+        except OSError:  # the kernel does not measure it
+            self._file = -1
+
+    def seconds(self) -> float:
+        """Since the thread began; 0 if the kernel does not measure it."""
+        return int(os.pread(self._file, 64, 0).split()[1]) / 1e9 if self._file >= 0 else 0.0
+
+    def recent_seconds(self, now: float) -> float:
+        """As `seconds`, at most WAIT_READING_SECONDS ago."""
+        if now - self._read_at >= WAIT_READING_SECONDS:
+            self._read_at, self._read_seconds = now, self.seconds()
+        return self._read_seconds
+
+    def close(self) -> None:
+        if self._file >= 0:
+            os.close(self._file)
+            self._file = -1
+
+
+class StallTimer:
+    """Measures how long an operation has been running, without the time in which this process was suspended.
+
+    `measure` is called about twice a second. A longer interval between two calls (SIGSTOP, a frozen machine) counts as
+    one second only, so that the disk is not blamed for it.
+    """
+
+    __slots__ = ("_measured_at", "_seen", "_since")
+
+    def __init__(self) -> None:
+        self._since = self._seen = self._measured_at = 0.0
+
+    def measure(self, since: float, now: float) -> float:
+        """Seconds for which the operation that began at `since` has been running. 0: none is running.
+
+        Both times are monotonic.
+        """
+        if since != self._since:
+            self._since, self._seen, self._measured_at = since, 0.0, since
+        if not since:
+            return 0.0
+        self._seen += min(now - self._measured_at, 2 * WATCH_SECONDS)
+        self._measured_at = now
+        return self._seen
+
+
+class WalJournal:
+    """Implements replica.ports.Journal. Used in the loop: after any number of saves, the owner calls `sync`."""
+
+    def __init__(
+        self,
+        wal: Wal,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        durable_index: Index,
+        observe_sync_seconds: Callable[[float], None],
+        stall_seconds_max: float = 2.0,
+    ) -> None:
+        self._wal = wal
+        self._loop = loop
+        # Callbacks, set by the owner before `start` and called in the event loop.
+        self.on_saved: Callable[[int], None] = _unset
+        self.on_space: Callable[[NoSpace | None], None] = _unset  # an error: the disk is full; None: it has room again
+        self.on_failed: Callable[[BaseException], None] = _unset
+        # Raises if the log's files are not in their place (directory_watch.py). Called by whichever thread uses the WAL.
+        self.check_files: Callable[[], None] = lambda: None
+        self._checked = ("", 0, 0)  # path, device and inode of the newest file at the last check
+        self._check_at = 0.0  # by perf_counter
+        self._observe_sync_seconds = observe_sync_seconds
+        self._queue: queue.SimpleQueue[Save | Compaction | _ThreadCommand] = queue.SimpleQueue()
+        # Items handed to the thread and not reported back. While there are any, only the thread uses the WAL.
+        self._in_thread = 0
+        self._in_loop: list[Save] = []  # saves for the next `sync`
+        self._next_ticket = 1
+        self.written_bytes = 0  # since the start
+        self._written_ticket = 0  # these four are used by whichever thread uses the WAL
+        self._synced_ticket = 0
+        self._disk_full = False
+        self._quick_syncs = 0  # less those that slow ones have cancelled
+        self._quick_syncs_needed = QUICK_SYNCS_MIN
+        self._stall_seconds_max = stall_seconds_max  # a sync that blocks the loop for longer is logged
+        self._loop_held_since = 0.0  # start of the sync that blocks the loop (monotonic, s); 0: none
+        self._reported_held_since = 0.0
+        self._loop_wait = ProcessorWait()
+        self._thread_stall, self._loop_stall = StallTimer(), StallTimer()
+        self._unsaved: deque[tuple[Save, float]] = deque()  # pending saves with their start time (monotonic, s)
+        self.pending_bytes = 0  # of entries that are not durable yet
+        self.durable_index = durable_index
+        self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
+
+    def start(self) -> None:
+        """Start the thread."""
+        assert self.on_saved is not _unset and self.on_failed is not _unset, "the callbacks are set"
+        self._thread.start()
+
+    def save(self, hard_state: HardState | None, entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> int:
+        """Queue one save; `on_saved(ticket)` follows, in order, once it is durable."""
+        ticket = self._next_ticket
+        self._next_ticket += 1
+        save = Save(ticket, hard_state, entries, snapshot)
+        self._unsaved.append((save, time.monotonic()))
+        self.pending_bytes += save.size_bytes
+        if self._in_thread or self._quick_syncs < self._quick_syncs_needed:
+            self._hand_to_thread(save)
+        else:
+            self._in_loop.append(save)
+        return ticket
+
+    def sync(self) -> None:
+        """Write the saves since the last call and wait for the disk, unless the thread does it. May call `on_saved`."""
+        saves, self._in_loop = self._in_loop, []
+        if not saves:
+            return
+        assert not self._in_thread, "the WAL has one user at a time"
+        self._loop_held_since = time.monotonic()
+        try:
+            self._write(saves)
+            if self._sync(self._loop_wait):
+                self._synced_ticket = self._written_ticket
+                self._on_saved(self._synced_ticket)
+            else:
+                self._hand_to_thread(_ThreadCommand.SYNC)  # the disk is full: the thread retries
+        except BaseException as error:
+            self.on_failed(error)
+        finally:
+            self._loop_held_since = 0.0
+
+    def compact(self, index: Index, term: Term) -> None:
+        """Queue the deletion of entries up to `index`."""
+        self.sync()  # in order
+        self._hand_to_thread(Compaction(index, term))
+
+    def check_files_if_idle(self) -> None:
+        """Call `check_files`, unless the thread uses the WAL: it does that after its sync."""
+        if not self._in_thread:
+            self.check_files()
+
+    def oldest_save_seconds(self) -> float:
+        """How long the oldest pending save has been waiting for the disk. Call it about twice a second (StallTimer)."""
+        return self._loop_stall.measure(self._unsaved[0][1] if self._unsaved else 0.0, time.monotonic())
+
+    @property
+    def has_space(self) -> bool:
+        """False while the disk has no room for the next log segment."""
+        return self._wal.has_space
+
+    @property
+    def refusal(self) -> str:
+        """What refused the next log segment; empty if nothing did."""
+        return self._wal.refusal
+
+    async def stop(self) -> None:
+        """Finish the queue, close the log, end the thread."""
+        self.sync()
+        self._hand_to_thread(_ThreadCommand.STOP)
+        while self._thread.is_alive():  # without a thread that waits for it: there may be too many processes for one
+            await asyncio.sleep(STOP_POLL_SECONDS)
+        self._loop_wait.close()
+
+    def _hand_to_thread(self, item: "Save | Compaction | _ThreadCommand") -> None:
+        assert not self._in_loop, "saves become durable in order"
+        self._in_thread += 1
+        self._queue.put(item)
+
+    def _on_thread_done(self, items: int, ticket: int) -> None:
+        """The thread has finished this number of items. `ticket` 0: there was no save among them."""
+        self._in_thread -= items
+        assert self._in_thread >= 0, "an item is reported once"
+        if ticket:
+            self._on_saved(ticket)
+
+    def _on_saved(self, ticket: int) -> None:
+        unsaved = self._unsaved
+        while unsaved and unsaved[0][0].ticket <= ticket:
+            save, _ = unsaved.popleft()
+            self.pending_bytes -= save.size_bytes
+            if save.entries:
+                self.durable_index = save.entries[-1].index
+            elif save.snapshot is not None:
+                self.durable_index = save.snapshot.index
+        assert self.pending_bytes >= 0, "a save is counted once"
+        self.on_saved(ticket)
+
+    # In the thread.
+
+    def _run(self) -> None:
+        try:
+            self._work()
+        except BaseException as error:
+            with contextlib.suppress(DiskFailure):
+                self.check_files()  # the owner must learn it if this is the cause, and cannot look any more
+            self._report(self.on_failed, error)
+
+    def _work(self) -> None:
+        wait = ProcessorWait()
+        unreported = 0
+        stopping = False
+        while not stopping:
+            items = self._take_batch()
+            unreported += len(items)
+            stopping = _ThreadCommand.STOP in items
+            self._write([item for item in items if isinstance(item, Save)])
+            ticket = 0
+            if self._written_ticket > self._synced_ticket:
+                if self._sync(wait, self._loop_wait):
+                    ticket = self._synced_ticket = self._written_ticket
+                elif not stopping:
+                    self._compact(items)  # this may free the space
+                    continue
+            self._compact(items)
+            self._report(self._on_thread_done, unreported, ticket)
+            unreported = 0
+        wait.close()
+        self._wal.close()
+
+    def _take_batch(self) -> "list[Save | Compaction | _ThreadCommand]":
+        """Wait for items and return all that are queued.
+
+        If the disk is full, return after the retry interval at the latest.
+        """
+        items: list[Save | Compaction | _ThreadCommand] = []
+        while not items:
+            try:
+                items.append(self._queue.get(timeout=RETRY_FULL_DISK_SECONDS if self._disk_full else WATCH_SECONDS))
+                while True:
+                    items.append(self._queue.get_nowait())
+            except queue.Empty:
+                if self._disk_full:
+                    break
+                self._watch_loop()
+        return items
+
+    def _watch_loop(self) -> None:
+        """Log if a sync blocks the event loop. The loop itself cannot do it."""
+        since = self._loop_held_since
+        seconds = self._thread_stall.measure(since, time.monotonic())
+        if since and since != self._reported_held_since and seconds > self._stall_seconds_max:
+            self._reported_held_since = since
+            log.error(
+                "an fsync of the log has not returned for %.1f s (limit %.1f s) and blocks this member; the others will elect a new leader",
+                seconds,
+                self._stall_seconds_max,
+            )
+
+    # In the loop or in the thread.
+
+    def _write(self, saves: Sequence[Save]) -> None:
+        for save in saves:
+            self._wal.write(save.hard_state, save.entries, save.snapshot)
+            self._written_ticket = save.ticket
+
+    def _sync(self, *waits: ProcessorWait) -> bool:
+        """False if the disk is full. The WAL keeps the data, and the next call retries.
+
+        `waits`: of this thread, and of the loop if that may hold the interpreter lock meanwhile.
+        """
+        started, waited = time.perf_counter(), 0.0
+        for wait in waits:
+            waited += wait.recent_seconds(started)
+        try:
+            self.written_bytes += self._wal.sync()
+        except NoSpace as error:
+            if not self._disk_full:
+                self._disk_full = True
+                self._report(self.on_space, error)
+            return False
+        seconds = time.perf_counter() - started
+        # After the sync and before it counts, so that no deleted file acknowledges a write.
+        path = self._wal.active_path
+        try:
+            status = os.stat(path)
+            found = (path, status.st_dev, status.st_ino)
+        except OSError:
+            found = (path, 0, 0)
+        if found != self._checked or started >= self._check_at:
+            self.check_files()
+            self._checked, self._check_at = found, started + WATCH_SECONDS
+        self._observe_sync_seconds(seconds)
+        if seconds > QUICK_SYNC_SECONDS:
+            seconds = max(0.0, seconds - (sum([wait.seconds() for wait in waits]) - waited))
+        if seconds <= QUICK_SYNC_SECONDS:
+            self._quick_syncs = min(self._quick_syncs + 1, SERIES_MAX * self._quick_syncs_needed)
+        elif seconds >= SLOW_SYNC_SECONDS:
+            self._quick_syncs = max(self._quick_syncs - self._quick_syncs_needed, 0)
+            if seconds >= STALLED_SYNC_SECONDS and self._loop_held_since:
+                self._quick_syncs = 0
+                self._quick_syncs_needed = min(2 * self._quick_syncs_needed, QUICK_SYNCS_MAX)
+                log.warning(
+                    "an fsync of the log blocked this member for %.1f s: syncing in a thread from now on", seconds
+                )
+        if self._disk_full:
+            self._disk_full = False
+            self._report(self.on_space, None)
+        return True
+
+    def _compact(self, items: "Sequence[Save | Compaction | _ThreadCommand]") -> None:
+        compactions = [item for item in items if isinstance(item, Compaction)]
+        if not compactions:
+            return
+        last = compactions[-1]  # includes the earlier ones
+        try:
+            self._wal.compact(last.index, last.term)
+        except NoSpace:
+            pass  # nothing is lost: the next compaction retries, and `has_space` is False
+        self.check_files()  # it may have begun a new file
+
+    def _report(self, callback: Callable[..., None], *arguments: object) -> None:
+        try:
+            self._loop.call_soon_threadsafe(callback, *arguments)
+        except RuntimeError:
+            pass  # the loop is closed
+
+
+def _unset(report: object) -> None:
+    raise AssertionError("the journal's callbacks are set before it starts")

@@ -1,0 +1,75 @@
+"""The small JSON files of a data directory, written durably. A bit that flips in one is flipped back.
+
+Behind the JSON is its CRC-32 as 32 spaces and tabs, which the parsers of all versions skip. A file without it, or that a
+person has edited, is read as it is.
+"""
+
+import contextlib
+import json
+import logging
+import os
+from pathlib import Path
+from typing import Any, Final
+from zlib import crc32
+
+from raftkv.server.support.flipped_bits import find, flip
+from raftkv.server.support.private_files import private
+
+log = logging.getLogger("raftkv.repair")
+
+_ZERO, _ONE = b"\t "
+_BITS: Final = 32
+
+
+def read(path: Path) -> Any:
+    """The content. Raises FileNotFoundError, ValueError if it cannot be parsed."""
+    return json.loads(_repaired(path.read_bytes()))
+
+
+def write(path: Path, content: object) -> None:
+    """Replace the file. Raises OSError; then it is unchanged, unless only the last sync has failed."""
+    text = json.dumps(content, indent=1).encode()
+    temporary = path.with_suffix(".tmp")
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        try:
+            with open(temporary, "wb", opener=private) as file:
+                file.write(text + _checksum(text))
+                file.flush()
+                os.fsync(file.fileno())
+            os.rename(temporary, path)
+        except OSError:
+            temporary.unlink(missing_ok=True)
+            raise
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
+def flip_back(path: Path) -> bool:
+    """Write the file again if a bit of it has flipped. No other process writes it. Raises OSError if it cannot be read."""
+    data = path.read_bytes()
+    text = _repaired(data)
+    if text == data or text + _checksum(text) == data:
+        return False
+    log.error("flipped a bit of %s back: check the disk and the memory", path)
+    with contextlib.suppress(OSError):  # a full disk: the next start tries again
+        write(path, json.loads(text))
+    return True
+
+
+def _checksum(text: bytes) -> bytes:
+    checksum = crc32(text)
+    return b"\n" + bytes(_ONE if checksum >> bit & 1 else _ZERO for bit in range(_BITS))
+
+
+def _repaired(data: bytes) -> bytes:
+    """The JSON as it was written, or all of `data` if that is not known."""
+    text, digits = data[: -_BITS - 1], data[-_BITS:]
+    if sum(digit not in (_ZERO, _ONE) for digit in digits) > 1:
+        return data
+    difference = crc32(text) ^ sum(1 << bit for bit, digit in enumerate(digits) if digit & _ONE)
+    if difference.bit_count() <= 1:
+        return text  # at most a digit has changed
+    found = find(difference, len(text))
+    return data if found is None else flip(text, found)

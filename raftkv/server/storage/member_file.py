@@ -1,0 +1,108 @@
+"""The files `member.json` (this member's identity) and `peers.json` (incarnations of the others) of a data directory.
+
+`member.json` is created with the directory. It has the member's name, its random incarnation and the initial cluster,
+which is used until the log has the cluster's own records. `peers.json` has the first incarnation seen of every other
+member. A member that returns with another incarnation has lost its disk, and is refused: see server/member/joining.py.
+"""
+
+import hashlib
+import secrets
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from raftkv.common.units import NodeId
+from raftkv.errors import Corruption, Overloaded
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.storage import json_files
+from raftkv.server.support.repairs import REPLACE_MEMBER
+
+_POSITIVE_63_BITS = (1 << 63) - 1
+
+
+def node_id_of(cluster_name: str, name: str) -> NodeId:
+    """The id of an initial member. It is derived from the names, so that all initial members know it."""
+    digest = hashlib.sha256(f"raftkv member\0{cluster_name}\0{name}".encode()).digest()
+    return int.from_bytes(digest[:8], "big") & _POSITIVE_63_BITS or 1
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """The content of `member.json`."""
+
+    cluster_name: str
+    name: str
+    node_id: NodeId
+    incarnation: int
+    initial_cluster: dict[str, str]  # member name -> peer address
+    format: int = 1
+    cluster_id: int = 0  # of the joined cluster; initial members learn it from the log
+    # By name, of the members at the time of joining; empty for initial members.
+    ids: dict[str, NodeId] = field(default_factory=dict)
+    removed: bool = False  # from the cluster; final
+
+    @classmethod
+    def bootstrap(cls, cluster_name: str, name: str, initial_cluster: dict[str, str]) -> "Membership":
+        """A new initial member with a random incarnation."""
+        assert name in initial_cluster, "the member is part of the initial cluster"
+        incarnation = secrets.randbits(63) or 1
+        return cls(cluster_name, name, node_id_of(cluster_name, name), incarnation, dict(initial_cluster))
+
+    def peers(self) -> dict[NodeId, tuple[str, str]]:
+        """Name and peer address of every initial member by id, this one included."""
+        return {
+            self.ids.get(name) or node_id_of(self.cluster_name, name): (name, address)
+            for name, address in self.initial_cluster.items()
+        }
+
+    def initial_configuration(self) -> Configuration:
+        """The configuration until the log has one: the initial members.
+
+        Empty for a member that joined, which gets it from the log.
+        """
+        return Configuration(frozenset() if self.ids else frozenset(self.peers()))
+
+
+def load_membership(directory: Path) -> Membership | None:
+    """Read `member.json`; None if there is none. Raises Corruption if it cannot be parsed."""
+    path = directory / "member.json"
+    try:
+        return Membership(**json_files.read(path))
+    except FileNotFoundError:
+        return None
+    except (ValueError, TypeError) as error:
+        raise Corruption(f"{path}: cannot be read ({error}): {REPLACE_MEMBER}") from error
+
+
+def save_membership(directory: Path, membership: Membership) -> None:
+    """Write `member.json` durably."""
+    json_files.write(directory / "member.json", asdict(membership))
+
+
+class Incarnations:
+    """The first incarnation seen of every other member. Saved before a peer is accepted."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "peers.json"
+        self._seen: dict[str, int] = {}
+        try:
+            self._seen = json_files.read(self._path)
+        except FileNotFoundError:
+            pass
+        except ValueError as error:
+            raise Corruption(f"{self._path}: cannot be read ({error}): {REPLACE_MEMBER}") from error
+
+    def first_seen(self, node_id: NodeId, name: str, incarnation: int, *, may_change: bool = False) -> int:
+        """The incarnation that a peer had at its first connection. That of a new peer is saved.
+
+        With `may_change` this connection counts as the first one. Raises Overloaded if the incarnation cannot be saved:
+        the peer is not accepted then, but may try again.
+        """
+        known = self._seen.get(str(node_id))
+        if known is None or (may_change and known != incarnation):
+            seen = {**self._seen, str(node_id): incarnation}
+            try:
+                json_files.write(self._path, seen)
+            except OSError as error:
+                raise Overloaded(f"the incarnation of member {name} cannot be saved: {error}") from error
+            self._seen = seen
+        return self._seen[str(node_id)]

@@ -1,0 +1,351 @@
+"""Forced recovery and restore: makes a new cluster of one member from a survivor's data directory or from a backup.
+
+The survivor's whole log is applied, including entries that it does not know to be committed: some of them may have been
+acknowledged to clients. Entries that only the lost members had are lost. When the log is damaged, the store alone can be
+used (`keep_log`). The new data is built inside of the old directory and takes the place of the old data at the end
+(replacement.py), which is kept unchanged.
+"""
+
+import contextlib
+import secrets
+import shutil
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, Iterator
+
+from raftkv.common.limits import MIB, Limits
+from raftkv.common.units import Index, Revision, Term
+from raftkv.errors import ConfigError, Corruption, NoSpace
+from raftkv.server.raft.configurations import decode_configuration
+from raftkv.server.raft.messages import Configuration, HardState, SnapshotMeta
+from raftkv.server.storage import json_files
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.member_file import Membership, load_membership, save_membership
+from raftkv.server.storage.replacement import (
+    BUILDING_NAME,
+    ENTRIES,
+    begin_replacement,
+    check_replaceable,
+    give_to_owner,
+)
+from raftkv.server.store.backup import BackupInfo, extract, inspect
+from raftkv.server.store.keyspace.keyspace import Keyspace
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace, check_whole, sync_directory
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
+from raftkv.server.store.meta import load_cluster
+from raftkv.server.store.new_cluster import reset_to_new_cluster
+from raftkv.server.store.snapshot import write
+from raftkv.server.store.store import Store
+from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.wal import damage
+from raftkv.server.wal.disk import RealDisk
+from raftkv.server.wal.frame import Identity
+from raftkv.server.wal.recovery import Recovered, contents
+from raftkv.server.wal.wal import Wal
+from raftkv.wire.settings import Settings, settings_of
+
+TERMS_SKIPPED: Final = 1  # the new log begins in a new term
+FIRST_SEGMENT_BYTES: Final = MIB  # the disk may be almost full
+OTHER_SOURCES: Final = "use another member, or restore a backup"
+
+
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    """Summary of a data directory for the operator. `members`: names and client addresses of the others.
+
+    `has_data` is False if the member has never received the data of a cluster, or has it only in a log that is left out.
+    """
+
+    membership: Membership
+    members: list[tuple[str, str]]
+    voters: int
+    last_index: Index
+    commit_index: Index
+    revision: Revision
+    has_data: bool
+    log_damage: str = ""  # what was found in the log
+    lacks_entries: bool = False  # the member may have acknowledged entries behind `last_index`
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """The result of a recovery or restore. `backup`: where the old data is; None if there was none."""
+
+    membership: Membership
+    revision: Revision
+    applied_index: Index
+    backup: Path | None
+    source_cluster: str  # name of the cluster that the data is from
+
+
+def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Survivor:
+    """Summarize a data directory that no process uses. Raises ConfigError, DataDirectoryInUse, Corruption."""
+    with _opened(path, keep_log) as (membership, directory):
+        store = _open_store(directory, limits)
+        stored_index = store.applied_index
+        try:
+            recovered = _read_log(directory, membership, store) if keep_log else None
+            if recovered and not store.cluster_id:
+                # An empty store names no other members, so nobody would ask them whether the cluster still runs.
+                in_memory = MemoryKeyspace()
+                _apply_rest(in_memory, recovered, limits)
+                store.close()
+                store = Store.open(in_memory, limits)
+            members = [(member["name"], member["address"]) for member in store.members()]
+            configuration = decode_configuration(store.configuration) if store.configuration else None
+            voters = configuration.voters if configuration else membership.peers().keys()
+            return Survivor(
+                membership,
+                [(name, address) for name, address in members if name != membership.name],
+                len(voters),
+                recovered.log_start_index + len(recovered.entries) if recovered else stored_index,
+                max(recovered.hard_state.commit, stored_index) if recovered else stored_index,
+                store.revision,
+                has_data=store.cluster_id != 0,
+                log_damage=recovered.damage.details["found"] if recovered and recovered.damage else "",
+                lacks_entries=bool(recovered and recovered.lacks_before),
+            )
+        finally:
+            store.close()
+
+
+def _open_store(directory: DataDirectory, limits: Limits) -> Store:
+    """The store of a stopped member. If it has none, an empty one in memory, so that no file is created. Raises Corruption."""
+    if not directory.store_file.exists():
+        return Store.open(MemoryKeyspace(), limits)
+    # LMDB reads page by page, without read-ahead. From the disk that takes thirty times as long as this pass, which
+    # brings the file into the page cache.
+    with directory.store_file.open("rb") as file:
+        while file.read(MIB):
+            pass
+    try:
+        check_whole(str(directory.store_file), limits.map_bytes)
+    except Corruption as error:
+        # Recovery is for a cluster without a majority, in which this member cannot be replaced.
+        found = error.message.partition(f": {REPLACE_MEMBER}")[0]
+        raise Corruption(
+            f"{found}, so this member has lost its store: {OTHER_SOURCES}. To go on with the damaged store, which"
+            f" may then give wrong data, delete {directory.store_file}{SUMS_SUFFIX} and run this command again",
+            details={"found": found},
+        ) from error
+    return Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
+
+
+def recover(path: Path, limits: Limits, *, keep_users: bool = True, keep_log: bool = True) -> Recovery:
+    """Turn a data directory into that of the only member of a new cluster. The old data is kept.
+
+    Without `keep_users` the new cluster has no users and roles, and authentication is off. Without `keep_log` it has what
+    the store has: the log is not read.
+
+    Raises ConfigError, DataDirectoryInUse, Corruption, NoSpace, DiskFailure; the directory is unchanged then.
+    """
+    with _opened(path, keep_log) as (membership, directory):
+        with _building(path) as fresh:
+            recovery = _build(membership, directory, fresh, limits, keep_users, keep_log)
+        return replace(recovery, backup=begin_replacement(path))
+
+
+def no_data_error(path: Path, *, keep_log: bool) -> ConfigError:
+    """The error for a data directory from which only an empty cluster could be made."""
+    found = "has never received the data of a cluster" if keep_log else "has no store, and its log is left out"
+    return ConfigError(f"{path} {found}, so there is nothing to recover: {OTHER_SOURCES}")
+
+
+@contextlib.contextmanager
+def _building(path: Path) -> Iterator[DataDirectory]:
+    """A directory for the new data, below `path`, which is locked. Deleted if it is not completed."""
+    check_replaceable(path)
+    building = path / BUILDING_NAME
+    try:
+        with contextlib.closing(DataDirectory(building)) as fresh:
+            yield fresh
+            json_files.write(building / "peers.json", {})
+        give_to_owner(path)
+    except BaseException:
+        shutil.rmtree(building, ignore_errors=True)
+        raise
+
+
+@contextlib.contextmanager
+def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirectory]]:
+    if not path.is_dir():
+        raise ConfigError(f"there is no data directory {path}")
+    if not (path / "member.json").exists() and not any(path.glob("wal/*.wal")):
+        raise ConfigError(f"{path} is not the data directory of a member: it has no member.json, and no log")
+    with contextlib.closing(DataDirectory(path)) as directory:
+        try:
+            if not keep_log and not directory.store_file.exists():
+                raise no_data_error(path, keep_log=False)
+            if keep_log and directory.is_new():
+                raise ConfigError(f"{path} has no log: there is nothing to recover")
+            yield _membership_of(directory), directory  # opening it may have finished a recovery
+        finally:
+            give_to_owner(path)
+
+
+def _membership_of(directory: DataDirectory) -> Membership:
+    """From member.json. If that is damaged or missing, the log says who the member was. Raises Corruption."""
+    error = Corruption(f"{directory.path} has no member.json, and its log does not say whose it is: {OTHER_SOURCES}")
+    try:
+        if (membership := load_membership(directory.path)) is not None:
+            return membership
+    except Corruption as unreadable:
+        error = unreadable
+    disk, wal_path = RealDisk(), str(directory.wal_path)
+    own = Wal.read(disk, wal_path).replay.identity if Wal.exists(disk, wal_path) else None
+    if own is None:
+        raise error
+    return Membership(
+        own.cluster_name, own.name, own.node_id, own.incarnation, {own.name: ""}, ids={own.name: own.node_id}
+    )
+
+
+def _read_log(directory: DataDirectory, membership: Membership, store: Store) -> Recovered:
+    """What the log holds; nothing is changed. Of a damaged log, what remains. Raises Corruption, WrongDataDirectory."""
+    files = Wal.read(RealDisk(), str(directory.wal_path))
+    directory.check_parts(membership, files.replay.identity, store.cluster_id)
+    if not files.damage:
+        return contents(files)
+    identity = Identity(membership.cluster_name, membership.node_id, membership.name, membership.incarnation)
+    return damage.remains(files, identity, store.applied_index, store.applied_term)
+
+
+def _build(
+    membership: Membership, old: DataDirectory, fresh: DataDirectory, limits: Limits, keep_users: bool, keep_log: bool
+) -> Recovery:
+    """Build the new directory durably: a copy of the store with the rest of the old log applied."""
+    if old.store_file.exists():
+        write(str(old.store_file), str(fresh.store_file))
+    sync_directory(str(fresh.store_path))
+    new = _new_membership(membership)
+    keyspace = LmdbKeyspace.open(str(fresh.store_file), limits)
+    try:
+        recovered = _read_log(old, membership, Store.open(keyspace, limits)) if keep_log else None
+        if recovered:
+            _apply_rest(keyspace, recovered, limits)
+        if not load_cluster(keyspace, Settings()).cluster_id:
+            raise no_data_error(old.path, keep_log=keep_log)
+        _reset_to_new_cluster(keyspace, new, limits, keep_users=keep_users)
+        store = Store.open(keyspace, limits)
+        index, term, revision = store.applied_index, store.applied_term, store.revision
+    finally:
+        keyspace.close()
+    start = SnapshotMeta(index, term, Configuration(frozenset({new.node_id})))
+    _begin_log(fresh, new, max(recovered.hard_state.term, term) if recovered else term, start, limits)
+    save_membership(fresh.path, new)
+    return Recovery(new, revision, index, None, membership.cluster_name)
+
+
+def _new_membership(old: Membership) -> Membership:
+    """A new member id and incarnation, with the same name and address."""
+    node_id = secrets.randbits(63) or 1
+    own = next((address for name, address in old.initial_cluster.items() if name == old.name), "")
+    return Membership(
+        cluster_name=old.cluster_name,
+        name=old.name,
+        node_id=node_id,
+        incarnation=secrets.randbits(62) or 1,
+        initial_cluster={old.name: own},
+        ids={old.name: node_id},
+    )
+
+
+def _apply_rest(keyspace: Keyspace, recovered: Recovered, limits: Limits) -> None:
+    """Apply the log entries that the store does not have yet. Raises Corruption, NoSpace."""
+    store = Store.open(keyspace, limits)
+    if store.applied_index < recovered.log_start_index:
+        raise Corruption(
+            f"this member has lost its store (it ends at index {store.applied_index}, and the log begins after"
+            f" {recovered.log_start_index}), so no cluster can be recovered from it: {OTHER_SOURCES}"
+        )
+    for entry in recovered.entries:
+        if entry.index <= store.applied_index:
+            continue
+        store.apply(entry)
+        if not store.has_room:
+            _commit(store)
+    _commit(store)
+
+
+def _commit(store: Store) -> None:
+    job = store.start_commit()
+    if job is None:
+        return
+    job.run()
+    store.finish_commit(job)
+    if store.durable_applied_index != store.applied_index:
+        raise NoSpace("the disk is full")
+
+
+def _begin_log(fresh: DataDirectory, new: Membership, last_term: Term, start: SnapshotMeta, limits: Limits) -> None:
+    identity = Identity(new.cluster_name, new.node_id, new.name, new.incarnation)
+    small = replace(limits, wal_segment_bytes=FIRST_SEGMENT_BYTES)
+    wal = Wal.create(RealDisk(), str(fresh.wal_path), identity, small)
+    wal.write(HardState(last_term + TERMS_SKIPPED, 0, start.index), [], start)
+    wal.sync()
+    wal.close()
+
+
+def restore(
+    backup: Path,
+    path: Path,
+    *,
+    name: str,
+    cluster_name: str | None,
+    limits: Limits,
+    keep_users: bool = True,
+    replaces: bool = False,
+) -> Recovery:
+    """Create a data directory from a backup, for a new cluster of one member. `cluster_name` None: as in the backup.
+
+    With `replaces` the directory may have data, which is kept. Raises Corruption for a damaged backup, ConfigError for a
+    directory that is not empty, NoSpace.
+    """
+    if path.exists() and not replaces and not _has_no_member(path):
+        raise ConfigError(f"{path} is not empty: choose another --data-dir, or keep its data aside with --replace")
+    info = inspect(str(backup))
+    with contextlib.closing(DataDirectory(path)):
+        recovery = _extract(backup, path, info, name, cluster_name, limits, keep_users)
+        return replace(recovery, backup=begin_replacement(path))
+
+
+def _has_no_member(path: Path) -> bool:
+    """Whether the directory is empty, or has only what a volume or a start without a cluster leaves there."""
+    found = {entry.name for entry in path.iterdir()}
+    return found <= ENTRIES and "member.json" not in found and not any((path / "wal").glob("*.wal"))
+
+
+def _extract(
+    backup: Path, path: Path, info: BackupInfo, name: str, cluster_name: str | None, limits: Limits, keep_users: bool
+) -> Recovery:
+    with _building(path) as fresh:
+        extract(str(backup), str(fresh.store_file))
+        node_id = secrets.randbits(63) or 1
+        cluster = cluster_name or info.cluster_name
+        new = Membership(cluster, name, node_id, secrets.randbits(62) or 1, {name: ""}, ids={name: node_id})
+        keyspace = LmdbKeyspace.open(str(fresh.store_file), limits)
+        try:
+            store = Store.open(keyspace, limits)
+            index, term = store.applied_index, store.applied_term
+            _reset_to_new_cluster(keyspace, new, limits, keep_users=keep_users)
+            revision = Store.open(keyspace, limits).revision
+        finally:
+            keyspace.close()
+        start = SnapshotMeta(index, term, Configuration(frozenset({node_id})))
+        _begin_log(fresh, new, term, start, limits)
+        save_membership(fresh.path, new)
+    return Recovery(new, revision, index, None, info.cluster_name)
+
+
+def _reset_to_new_cluster(keyspace: LmdbKeyspace, new: Membership, limits: Limits, *, keep_users: bool) -> None:
+    reset_to_new_cluster(
+        keyspace,
+        settings_of(limits.with_etcd_values()),
+        cluster_id=secrets.randbits(62) or 1,
+        cluster_name=new.cluster_name,
+        node_id=new.node_id,
+        name=new.name,
+        address=new.initial_cluster[new.name],
+        keep_users=keep_users,
+    )

@@ -1,0 +1,90 @@
+"""Exchanges all data of a data directory for new data that was built inside of it.
+
+The directory itself often is a mount point below a read-only parent, so it cannot be renamed. Each part is renamed
+instead. The exchange begins when the finished new data gets its final name. From then on it is completed, after a crash
+by the next process that opens the directory.
+"""
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from raftkv.errors import ConfigError
+from raftkv.server.wal.disk import RealDisk
+
+BUILDING_NAME: Final = "building.tmp"
+_READY_NAME: Final = "replacement-"
+_OLD_NAME: Final = "before-recovery-"
+_FOLDERS: Final = ("wal", "store", "snapshots")
+_FILES: Final = ("peers.json", "member.json")
+# What a data directory may contain before it has a member, besides the leftovers of a recovery.
+ENTRIES: Final = frozenset({*_FOLDERS, *_FILES, "LOCK", "joining.json", "lost+found"})
+
+
+def check_replaceable(path: Path) -> None:
+    """Raises ConfigError if a part of the directory is on a file system of its own."""
+    for name in _FOLDERS:
+        if os.path.ismount(path / name):
+            raise ConfigError(
+                f"{path / name} is a mount point: copy the data directory to one file system and repair the copy"
+            )
+
+
+def begin_replacement(path: Path) -> Path | None:
+    """Put the data in BUILDING_NAME, which has all parts, in place of the old one. The directory is locked.
+
+    Returns where the old data is; None if there was none.
+    """
+    number = 1
+    while _outside(path, number).exists() or (path / f"{_OLD_NAME}{number}").exists():
+        number += 1
+    ready = path / f"{_READY_NAME}{number}"
+    os.rename(path / BUILDING_NAME, ready)
+    RealDisk().sync_directory(str(path))
+    finish_replacement(path)
+    give_to_owner(path)
+    old = path / f"{_OLD_NAME}{number}"
+    if not old.exists():
+        return None
+    try:
+        os.rename(old, _outside(path, number))
+    except OSError:
+        return old  # the directory is a mount point, or its parent is read-only
+    return _outside(path, number)
+
+
+def finish_replacement(path: Path) -> None:
+    """Complete an exchange that has begun. Can be repeated after a crash at any moment."""
+    for ready in path.glob(f"{_READY_NAME}*"):
+        old = path / f"{_OLD_NAME}{ready.name.removeprefix(_READY_NAME)}"
+        old.mkdir(mode=0o700, exist_ok=True)
+        for name in _FOLDERS:
+            if (ready / name).exists():
+                if (path / name).exists():
+                    os.rename(path / name, old / name)
+                os.rename(ready / name, path / name)
+        for name in _FILES:  # replaced in one step: a data directory always has its member.json
+            if (ready / name).exists():
+                if (path / name).exists() and not (old / name).exists():
+                    shutil.copy2(path / name, old / name)
+                os.replace(ready / name, path / name)
+        for directory in (ready, old, path):
+            RealDisk().sync_directory(str(directory))
+        if not ((old / "member.json").exists() or any(old.glob("wal/*.wal")) or any(old.glob("store/*.lmdb"))):
+            shutil.rmtree(old)  # there was no member before
+        shutil.rmtree(ready)
+
+
+def give_to_owner(path: Path) -> None:
+    """Give everything in the directory to its owner: the member may run as another user than this process."""
+    owner = path.stat()
+    if os.geteuid() != 0 or owner.st_uid == 0:
+        return
+    for folder, folders, files in os.walk(path):
+        for name in (*folders, *files):
+            os.chown(os.path.join(folder, name), owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
+def _outside(path: Path, number: int) -> Path:
+    return path.with_name(f"{path.name}.{_OLD_NAME}{number}")

@@ -1,0 +1,65 @@
+"""The scrub: a thread that compares the store's pages with their checksums, again and again.
+
+A disk may return damaged data at any time, so the check at the start is not enough. The thread uses at most a hundredth of a
+core, and of the disk's time a tenth. A small store is read once a second, one of a gigabyte in some minutes.
+"""
+
+import asyncio
+import time
+from threading import Event, Thread
+from typing import Callable, Final
+
+from raftkv.errors import Corruption, DiskFailure, NoSpace
+from raftkv.server.store.keyspace.keyspace import Keyspace
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.page_sums import PAGES_PER_STEP
+
+PROCESSOR_SHARE: Final = 0.01
+DISK_SHARE: Final = 0.1
+ROUND_SECONDS_MIN: Final = 1.0
+
+
+class Scrub:
+    """Runs until `close`, or until it finds damage. `completed_at`: when it had last read everything, by time.monotonic."""
+
+    def __init__(
+        self,
+        keyspace: Callable[[], Keyspace],
+        *,
+        loop: asyncio.AbstractEventLoop,
+        on_damage: Callable[[BaseException], None],
+    ) -> None:
+        self._keyspace = keyspace
+        self._loop = loop
+        self._on_damage = on_damage
+        self._stopped = Event()
+        self.completed_at = time.monotonic()  # the store was checked when it was opened
+        Thread(target=self._run, name="scrub", daemon=True).start()
+
+    def close(self) -> None:
+        """Stop the thread. Closing the keyspace waits for its last step."""
+        self._stopped.set()
+
+    def _run(self) -> None:
+        page, began = 0, time.monotonic()
+        pause = ROUND_SECONDS_MIN
+        while not self._stopped.wait(pause):
+            processor_seconds, seconds = time.thread_time(), time.monotonic()
+            keyspace = self._keyspace()
+            if not isinstance(keyspace, LmdbKeyspace):
+                return
+            try:
+                page = keyspace.check(page, PAGES_PER_STEP)
+            except (Corruption, DiskFailure) as error:
+                if not self._stopped.is_set():
+                    self._loop.call_soon_threadsafe(self._on_damage, error)
+                return
+            except NoSpace:  # too few open files or too little memory, for now
+                pause = ROUND_SECONDS_MIN
+                continue
+            now = time.monotonic()
+            pause = max((time.thread_time() - processor_seconds) / PROCESSOR_SHARE, (now - seconds) / DISK_SHARE)
+            if page == 0:
+                pause = max(pause, began + ROUND_SECONDS_MIN - now)
+                began = now + pause
+                self.completed_at = now

@@ -1,0 +1,188 @@
+"""What a member does about damaged data. It destroys nothing before it is known that the data can be replaced.
+
+| damaged | the member |
+|---|---|
+| a bit of the store, the log, member.json or peers.json | flips it back: the checksum names the bit |
+| more of the store, and the log goes back to the first entry | puts the store aside, and applies the log again |
+| more of the store | starts again without it. The file stays until a snapshot from the leader takes its place |
+| the store differs from that of a quorum | puts it aside, because that quorum has the data, and gets a snapshot |
+| more of the log | goes on with what remains (server/member/startup.py, wal/damage.py) |
+| more of member.json or peers.json | stops: only a person can say who it is, and whom it knows |
+
+All errors about the store end in `repair`, from the start and from the running member. Files that were replaced are kept
+for an investigation, in the folder `damaged` of the data directory, until there are newer ones or space is short.
+"""
+
+import contextlib
+import logging
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from raftkv.errors import Corruption, Diverged
+from raftkv.server.storage.damage_notes import FOLDER, NAME, is_noted, note, recent
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.store.keyspace.lock_file import remove_lock_file
+from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX, PageSums, remove_sums
+from raftkv.server.support.repairs import REPLACE_MEMBER
+from raftkv.server.wal.disk import RealDisk
+from raftkv.server.wal.recovery import Recovered, contents, read_log
+from raftkv.server.wal.segment import DAMAGED_SUFFIX
+
+log = logging.getLogger("raftkv.repair")
+
+# Without being ready in between. A disk that damages each new store is failing.
+ATTEMPTS_MAX: Final = 3
+
+# A bug could make a member diverge again and again, and it would get the whole store each time.
+DIVERGENCES_PER_DAY_MAX: Final = 3
+
+_ATTEMPTS_NAME: Final = "attempts"
+
+# How `repair` tells the next program of this process what is wrong with the store. It is not saved in a file, so that a
+# later start looks at the store again: an operator may have replaced it.
+_STORE_DAMAGE_VARIABLE: Final = "_RAFTKV_STORE_DAMAGE"
+
+
+def repair(error: Corruption | Diverged, directory: DataDirectory, *, allowed: bool) -> bool:
+    """Decide what to do about an error that ends the member. True: start again, and the rest follows by itself.
+
+    `directory` is locked, and nothing writes to its store any more. Raises Corruption, OSError.
+    """
+    path, is_diverged = directory.path, isinstance(error, Diverged)
+    if not allowed or not (is_diverged or Path(str(error.details.get("file", ""))).parent == directory.store_path):
+        return False
+    repaired_pages = _check_and_flip_back(directory)
+    if repaired_pages:
+        note(path, f"a bit of {directory.store_file} had flipped, in {repaired_pages} pages")
+        return True
+    if is_diverged and recent(path, "diverged") >= DIVERGENCES_PER_DAY_MAX:
+        log.error("it has diverged %d times in a day: keep its data, and report a bug", DIVERGENCES_PER_DAY_MAX)
+        return False
+    if _attempts(path) >= ATTEMPTS_MAX:
+        log.error("the store was damaged again before this member was ready: the disk is failing")
+        return False
+    found = str(error).partition(f": {REPLACE_MEMBER}")[0]
+    is_new = not is_noted(path, found)  # each start finds the same damage until it is repaired
+    if is_new or is_diverged:
+        note(path, found)
+    if repaired_pages == 0 and "offset" in error.details and is_new:
+        # A page did not have its checksum, and has it now: it was read wrongly. The second time, the store is replaced.
+        log.error("%s. A second check finds the store intact, so this member starts again with it", found)
+        _count_attempt(path)
+    elif is_diverged or _has_all_entries(directory):
+        log.error("%s. The log is intact, so this member repairs itself", found)
+        put_store_aside(directory)
+    else:
+        log.error("%s. This member repairs itself if another one sends it a store. Until then the file stays", found)
+        log.warning(
+            "if no copy is left, delete %s%s to go on with the damaged store", directory.store_file, SUMS_SUFFIX
+        )
+        os.environ[_STORE_DAMAGE_VARIABLE] = found
+    return True
+
+
+def take_store_damage() -> str:
+    """What `repair` has found in the store before this start, if the member is to start without it; otherwise empty."""
+    return os.environ.pop(_STORE_DAMAGE_VARIABLE, "")
+
+
+def _check_and_flip_back(directory: DataDirectory) -> int | None:
+    """The number of pages in which a single bit had flipped, and is back now. None: the store has other damage.
+
+    So nothing is lost even if a bit flips on all members at a time.
+    """
+    try:
+        sums = PageSums(str(directory.store_file), flips_back=True)
+    except (Corruption, FileNotFoundError):
+        return None
+    sums.close()
+    return sums.repaired_pages
+
+
+def _has_all_entries(directory: DataDirectory) -> bool:
+    """Whether this member can build its store again from its own log."""
+    files = read_log(RealDisk(), str(directory.wal_path))
+    if files.damage:
+        return False
+    recovered = contents(files)
+    return recovered.log_start_index == 0 and not recovered.lacks_before
+
+
+def put_store_aside(directory: DataDirectory) -> None:
+    """Move the damaged store, which is closed, out of the way of a new one. Raises OSError."""
+    if not directory.store_file.exists():
+        return
+    folder = _count_attempt(directory.path)
+    kept = folder / directory.store_file.name
+    shutil.move(directory.store_file, kept)  # the store may have a file system of its own
+    log.warning("the damaged store is kept in %s until space is short; delete it when you like", kept)
+    remove_lock_file(str(directory.store_file))
+    remove_sums(str(directory.store_file))
+    for path in (folder, directory.store_path, directory.path):
+        RealDisk().sync_directory(str(path))
+
+
+def report_log(path: Path, recovered: Recovered) -> None:
+    """Log what was wrong with the log at the start, and note damage in the data directory."""
+    if recovered.repaired_frames:
+        count = recovered.repaired_frames
+        log.error("flipped a bit of the log back, in %d records: check the disk and the memory", count)
+        note(path, f"a bit of the log had flipped, in {count} records")
+    if recovered.cut_bytes:
+        log.warning("cut %d bytes of an unfinished write from the end of the log", recovered.cut_bytes)
+    if recovered.damage is None:
+        return
+    found = recovered.damage.details["found"]
+    if not is_noted(path, found):
+        note(path, found)
+    if recovered.lacks_before:
+        log.error(
+            "%s. This member keeps what comes before, up to entry %d, and does not vote until it has what follows. The damaged"
+            " files stay as they are until the other members hold an election",
+            *(found, recovered.last_index),
+        )
+    else:
+        log.error("%s. Nothing is lost: the store keeps what comes before, and the log has what follows", found)
+
+
+def on_whole(path: Path) -> None:
+    """The member has all of its data again. Move the files of a damaged log to the folder for an investigation."""
+    try:
+        (path / FOLDER / _ATTEMPTS_NAME).unlink(missing_ok=True)
+        if segments := list(path.glob(f"wal/*{DAMAGED_SUFFIX}")):
+            kept = path / FOLDER / "wal"
+            shutil.rmtree(kept, ignore_errors=True)
+            kept.mkdir(mode=0o700, parents=True)
+            for segment in segments:
+                shutil.move(segment, kept / segment.stem)  # the log may have a file system of its own
+            log.warning("the damaged log is kept in %s until space is short; delete it when you like", kept)
+    except OSError as error:
+        log.warning("the files of the last repair cannot be moved to %s: %s", path / FOLDER, error)
+
+
+def free_space(path: Path) -> None:
+    """Delete what is kept for an investigation. Only if this member has all of its data, or a leader is sending it."""
+    kept = [file for file in (path / FOLDER).glob("*") if file.name not in (_ATTEMPTS_NAME, NAME)]
+    kept += path.glob(f"wal/*{DAMAGED_SUFFIX}")
+    for file in kept:
+        shutil.rmtree(file) if file.is_dir() else file.unlink(missing_ok=True)
+    if kept:
+        log.warning("deleted %s: the disk is full", ", ".join(map(str, kept)))
+
+
+def _count_attempt(path: Path) -> Path:
+    """Returns the folder for an investigation. A full disk loses the count: it must not keep a store from being replaced."""
+    folder = path / FOLDER
+    folder.mkdir(mode=0o700, exist_ok=True)
+    with contextlib.suppress(OSError):
+        (folder / _ATTEMPTS_NAME).write_text(str(_attempts(path) + 1))
+    return folder
+
+
+def _attempts(path: Path) -> int:
+    try:
+        return int((path / FOLDER / _ATTEMPTS_NAME).read_text())
+    except (OSError, ValueError):
+        return 0

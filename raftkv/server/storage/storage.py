@@ -1,0 +1,388 @@
+"""The replica's state machine on the LMDB store: schedules commits, and makes and installs snapshots.
+
+Entries are applied and reads served in the event loop. Slow disk work runs in threads: commits in one thread, because
+LMDB binds write transactions to it, copies and installations of snapshots in another. The store never commits an index
+before the log is durable up to it.
+"""
+
+import asyncio
+import logging
+import secrets
+import struct
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Awaitable, Callable, TypeVar
+
+from msgpack.exceptions import UnpackException
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Index
+from raftkv.errors import Corruption, NoSpace, Overloaded, RaftKVError
+from raftkv.server.raft.configurations import decode_configuration
+from raftkv.server.raft.messages import Configuration, SnapshotMeta
+from raftkv.server.storage.data_directory import TEMPORARY_SUFFIX
+from raftkv.server.storage.scrub import Scrub
+from raftkv.server.storage.snapshots import IncomingSnapshot, ThreadedReader
+from raftkv.server.store.commit import CommitJob
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.page_sums import PAGES_PER_STEP, damage
+from raftkv.server.store.snapshot import SnapshotFile, SnapshotFileReader, install, write
+from raftkv.server.store.store import Store
+from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.server.support.histograms import Timings
+from raftkv.server.support.logs import LogLimiter
+
+log = logging.getLogger("raftkv.storage")
+T = TypeVar("T")
+
+STAND_IN_NAME = f"empty{TEMPORARY_SUFFIX}"  # the store of a member whose own one is damaged; the next start deletes it
+COMPACTION_PAUSE_SECONDS = 0.008  # between steps of 1 to 2 ms
+RELEASE_PAUSE_SECONDS = 0.01
+RELEASED_PER_STEP = 4096  # events of a committed overlay; freeing them takes about a millisecond
+COMPACTION_COMMIT_SECONDS = 0.1  # minimum time between commits that only compaction needs
+COMMIT_RETRY_SECONDS = 1.0  # after a full disk
+SNAPSHOT_FAILURE_SECONDS = 10.0  # while a snapshot is needed, the next attempt fails sooner
+SNAPSHOT_LOG_SECONDS = 30.0  # between messages about snapshots that fail
+
+
+class StoreDriver:
+    """Implements replica.ports.StateMachine. Used by the event loop only."""
+
+    def __init__(
+        self,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        store_file: Path,
+        snapshots_path: Path,
+        limits: Limits,
+        timings: Timings,
+        put_aside: Callable[[], None] | None = None,
+    ) -> None:
+        """With `put_aside`, `store_file` is damaged and is not opened. That function moves it away for the first snapshot."""
+        self._put_aside = put_aside
+        self._loop = loop
+        self._store_path = store_file
+        self._snapshots_path = snapshots_path
+        self._limits = limits
+        self.timings = timings
+        self._limiter = LogLimiter()
+        self.commit_thread = ThreadPoolExecutor(1, thread_name_prefix="commit")
+        self.snapshot_thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
+        self.chunk_thread = ThreadPoolExecutor(1, thread_name_prefix="chunks")
+        for thread in (self.commit_thread, self.snapshot_thread, self.chunk_thread):
+            thread.submit(int)  # start it now: later there may be too many processes for a new thread
+        self._committing: asyncio.Future[None] | None = None
+        self._next_commit_at = self._next_compaction_commit_at = 0.0
+        self._compaction_handle: asyncio.TimerHandle | None = None
+        self._replacing = False
+        self.refusal: RaftKVError | None = None  # all reads fail with it
+        self.hold_index: Index | None = None  # the log is kept from here on for a copy of the store (defrag.py)
+        self.commits_paused = False  # during the last step of a defragmentation
+        self.before_install: Callable[[], Awaitable[None]] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.full: NoSpace | None = None  # the error while the store's disk is full
+        self._snapshot_failure, self._snapshot_failed_at = "", 0.0
+        self.on_progress: Callable[[], None] = lambda: None
+        self.on_store_replaced: Callable[[], None] = lambda: None
+        self.on_failed: Callable[[BaseException], None] = lambda error: None
+        self.on_snapshot_made: Callable[[ThreadedReader | None], None] = lambda reader: None
+        self.on_snapshot_installed: Callable[[SnapshotMeta, bool], None] = lambda meta, ok: None
+        self.snapshots_made = self.snapshots_installed = self.snapshots_damaged = 0
+        self.watches = WatchHub(limits)
+        self.store = self._open(self._open_keyspace(store_file.with_name(STAND_IN_NAME) if put_aside else store_file))
+        self.scrub = Scrub(lambda: self.store.keyspace, loop=loop, on_damage=lambda error: self.on_failed(error))
+        self._schedule_compaction()
+        self._incoming = IncomingSnapshot(snapshots_path, self.store.applied_index, thread=self.snapshot_thread)
+
+    def _open(self, keyspace: LmdbKeyspace) -> Store:
+        try:
+            store = Store.open(keyspace, self._limits)
+        except Corruption as error:
+            raise error if "file" in error.details else damage(str(self._store_path), error.message) from error
+        except (UnpackException, struct.error, ArithmeticError, LookupError, TypeError, ValueError) as error:
+            raise damage(str(self._store_path), f"{type(error).__name__}: {error}") from error
+        store.attach_watch_hub(self.watches)
+        store.on_step = self.timings.on_apply_step
+        return store
+
+    def _open_keyspace(self, file: Path) -> LmdbKeyspace:
+        """Slow after a snapshot was installed: all pages of a new file get their checksums."""
+        return LmdbKeyspace(str(file), self._limits.map_bytes)
+
+    # replica.ports.StateMachine.
+
+    @property
+    def durable_applied_index(self) -> Index:
+        """The last entry that is on disk in the store and, during a defragmentation, in its copy."""
+        durable_index = self.store.durable_applied_index
+        return durable_index if self.hold_index is None else min(durable_index, self.hold_index)
+
+    # Commits.
+
+    def commit_if_due(self, journal_durable_index: Index) -> None:
+        """Start a commit if the interval has passed, the overlay is large, or compaction needs one.
+
+        The log must be durable up to the applied index.
+        """
+        if self._committing is not None or self._replacing or self.commits_paused:
+            return
+        if journal_durable_index < self.store.applied_index:
+            return
+        now = self._loop.time()
+        is_due = now >= self._next_commit_at or self.store.overlay_bytes >= self._limits.commit_bytes
+        if not is_due and not (self.store.compaction.wants_commit and now >= self._next_compaction_commit_at):
+            return
+        job = self.store.start_commit()
+        if job is None:
+            return
+        self._next_commit_at = now + self._limits.commit_interval_ms / 1000
+        self._next_compaction_commit_at = now + COMPACTION_COMMIT_SECONDS
+        self._committing = self._loop.run_in_executor(self.commit_thread, self._run_job, job)
+        self._committing.add_done_callback(lambda done: self._on_committed(job, done))
+
+    def commit_soon(self, journal_durable_index: Index) -> None:
+        """Like `commit_if_due`, without waiting for the interval."""
+        self._next_commit_at = 0.0
+        self.commit_if_due(journal_durable_index)
+
+    async def copy_to(self, target: Path) -> SnapshotFile:
+        """Write a compact copy of the committed store, in a thread. Raises NoSpace, DiskFailure, OSError."""
+        run, make = self._loop.run_in_executor, self.timings.copy.call
+        return await run(self.snapshot_thread, make, write, self.store.keyspace, str(target))
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether a commit is running."""
+        return self._committing is not None
+
+    @property
+    def lacks_room_for_snapshot(self) -> bool:
+        """Whether the last chunk from the leader found no space."""
+        return self._incoming.lacks_room
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether a snapshot is being installed."""
+        return self._replacing
+
+    def replace_store(self, store: Store) -> Store:
+        """Switch to another store with the same state, whose file already has the store's name.
+
+        The caller closes the old one.
+        """
+        assert self._committing is None, "no commit is running"
+        old, self.store = self.store, store
+        store.replace(old)
+        self._schedule_compaction()
+        return old
+
+    def _run_job(self, job: CommitJob) -> None:
+        self.timings.commit.call(job.run)
+
+    def _on_committed(self, job: CommitJob, done: "asyncio.Future[None]") -> None:
+        self._committing = None
+        error = done.exception()
+        if error is not None and not isinstance(error, NoSpace):
+            self.on_failed(error)
+            return
+        self.store.finish_commit(job)
+        if isinstance(error, NoSpace):
+            if self.full is None:
+                log.error("the store cannot commit: %s", error.message)
+            self.full = error
+            self._next_commit_at = self._loop.time() + COMMIT_RETRY_SECONDS
+        elif self.full is not None:
+            log.warning("the store commits again")
+            self.full = None
+        self._schedule_compaction()
+        self._release_committed()
+        self._incoming.drop_outdated(self.store.applied_index)
+        self.on_progress()
+
+    def _release_committed(self) -> None:
+        """Free the memory of what was committed in steps, also while no entries come."""
+        if not self.store.release_committed(RELEASED_PER_STEP):
+            self._loop.call_later(RELEASE_PAUSE_SECONDS, self._release_committed)
+
+    # Compacted history is deleted in small steps.
+
+    def _schedule_compaction(self) -> None:
+        if self._compaction_handle is None and self.store.compaction.has_work:
+            self._compaction_handle = self._loop.call_later(COMPACTION_PAUSE_SECONDS, self._compact_step)
+
+    def _compact_step(self) -> None:
+        self._compaction_handle = None
+        if not self._replacing:
+            self.store.compaction.step()
+            self._schedule_compaction()
+
+    def _cancel_compaction(self) -> None:
+        if self._compaction_handle is not None:
+            self._compaction_handle.cancel()
+            self._compaction_handle = None
+
+    # Snapshots, outgoing.
+
+    def begin_snapshot(self, configuration: Configuration) -> None:
+        """Copy the committed state in a thread, then call `on_snapshot_made`."""
+        log.debug("making a snapshot at index %d: a follower needs it", self.durable_applied_index)
+        self._spawn(self._make_snapshot(configuration))
+
+    @property
+    def snapshot_failure(self) -> str:
+        """Why this member cannot make the snapshot that another one needs now; empty if it can, or none is needed."""
+        is_recent = self._loop.time() - self._snapshot_failed_at < SNAPSHOT_FAILURE_SECONDS
+        return self._snapshot_failure if is_recent else ""
+
+    async def _make_snapshot(self, configuration: Configuration) -> None:
+        target = self._snapshots_path / f"outgoing-{secrets.token_hex(4)}{TEMPORARY_SUFFIX}"
+        try:
+            made = await self.copy_to(target)
+            meta = SnapshotMeta(
+                index=made.index,
+                term=made.term,
+                configuration=decode_configuration(made.configuration) if made.configuration else configuration,
+                size_bytes=made.size_bytes,
+                checksum=made.checksum,
+                snapshot_id=secrets.randbits(62) or 1,
+            )
+            reader = SnapshotFileReader(str(target), meta)
+        except (OSError, NoSpace) as error:
+            if self._limiter.log_once_per(SNAPSHOT_LOG_SECONDS, "snapshot"):
+                log.error("cannot make the snapshot that a member needs to catch up: %s", error)
+            self._snapshot_failure, self._snapshot_failed_at = str(error), self._loop.time()
+            target.unlink(missing_ok=True)
+            await asyncio.sleep(COMMIT_RETRY_SECONDS)  # the next attempt follows at once
+            self.on_snapshot_made(None)
+            return
+        target.unlink()  # the open file stays readable, and a crash leaves nothing behind
+        log.info("made a snapshot at index %d, %d bytes", meta.index, meta.size_bytes)
+        self.snapshots_made += 1
+        self._snapshot_failure = ""
+        self.on_snapshot_made(
+            ThreadedReader(reader, loop=self._loop, thread=self.chunk_thread, on_failed=self.on_failed)
+        )
+
+    # Snapshots, incoming.
+
+    def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
+        """Store a chunk. Returns the next expected offset."""
+        return self._incoming.receive(meta, offset, data)
+
+    def begin_install(self, meta: SnapshotMeta) -> None:
+        """Verify the received snapshot and replace the store with it, then call `on_snapshot_installed`."""
+        self._spawn(self._install(meta))
+
+    async def _install(self, meta: SnapshotMeta) -> None:
+        receiver = self._incoming.take(meta)
+        self._replacing = True
+        installing = Overloaded("this member is installing a snapshot")
+        self.refusal = self.refusal or installing
+        try:
+            if self.before_install is not None:
+                await self.before_install()
+            if self._committing is not None:
+                await asyncio.wait([self._committing])
+            run = self._loop.run_in_executor
+            try:
+                received = await run(self.snapshot_thread, receiver.finish)
+            except Corruption as error:
+                log.error("the received snapshot is damaged, requesting it again: %s", error.message)
+                self.snapshots_damaged += 1
+                self.on_snapshot_installed(meta, False)
+                return
+            except NoSpace as error:
+                # After a failed sync the file may have lost data that was received.
+                log.error("the received snapshot could not be saved, requesting it again: %s", error.message)
+                receiver.discard()
+                await asyncio.sleep(COMMIT_RETRY_SECONDS)
+                self.on_snapshot_installed(meta, False)
+                return
+            self.on_store_replaced()
+            self.store.close()
+            await run(self.snapshot_thread, self.put_damaged_store_aside)
+            path = str(self._store_path)
+            await self._when_there_is_room(lambda: run(self.snapshot_thread, install, received, path))
+            self.store = self._open(
+                await self._when_there_is_room(lambda: run(self.snapshot_thread, self._open_keyspace, self._store_path))
+            )
+        finally:
+            self._replacing = False
+            if self.refusal is installing:
+                self.refusal = None
+        self._schedule_compaction()
+        self.snapshots_installed += 1
+        log.info("installed a snapshot at index %d, %d bytes", meta.index, meta.size_bytes)
+        self.on_snapshot_installed(meta, True)
+
+    def put_damaged_store_aside(self) -> None:
+        """Call it in the thread for snapshots, once a leader sends one. Does nothing without a damaged store. Raises OSError."""
+        if self._put_aside is not None:
+            self._put_aside()
+            self._put_aside = None
+
+    async def _when_there_is_room(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a step that fails for lack of space or open files: without its store this member can only wait."""
+        while True:
+            try:
+                return await step()
+            except NoSpace as error:
+                if self.full is None:
+                    log.error("the snapshot cannot be installed yet: %s", error.message)
+                self.full = error
+                await asyncio.sleep(COMMIT_RETRY_SECONDS)
+
+    def cause_of(self, error: BaseException) -> BaseException:
+        """Why this member has stopped. A damaged page can break any invariant, so it is looked for, for seconds per GiB.
+
+        Nothing writes to the store afterwards.
+        """
+        keyspace, page = self.store.keyspace, 0
+        assert isinstance(keyspace, LmdbKeyspace), "the daemon's store is a file"
+        try:
+            while not isinstance(error, Corruption) and (page := keyspace.check(page, PAGES_PER_STEP)):
+                pass
+        except Corruption as damaged:
+            error = damaged
+        keyspace.stop_commits()
+        return error
+
+    # Tasks and shutdown.
+
+    def _spawn(self, work: Any) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.on_failed(error)
+
+    async def close(self, journal_durable_index: Index) -> None:
+        """Commit the applied entries if the log has them, so that the next start replays less. Then close."""
+        self._cancel_compaction()
+        self.scrub.close()
+        was_replacing = self._replacing  # the store may be closed then, and the snapshot has all its data
+        for task in list(self._tasks):
+            task.cancel()
+        if self._committing is not None:
+            await asyncio.wait([self._committing])
+        if not was_replacing and journal_durable_index >= self.store.applied_index:
+            job = self.store.start_commit()
+            if job is not None:
+                try:
+                    await self._loop.run_in_executor(self.commit_thread, job.run)
+                except NoSpace as error:
+                    log.error(
+                        "the last commit failed because the disk is full, the log still has everything: %s",
+                        error.message,
+                    )
+                self.store.finish_commit(job)
+        self.commit_thread.shutdown()
+        if isinstance(self.store.keyspace, LmdbKeyspace):
+            self.store.keyspace.stop_copying()
+        self.snapshot_thread.shutdown(cancel_futures=True)
+        self.chunk_thread.shutdown()
+        self._incoming.close()
+        self.store.close()

@@ -1,0 +1,472 @@
+"""Applies a committed batch of commands, in order.
+
+Apply is deterministic: it reads only the batch and the state, never a clock, a random source or the order of a set. A
+command that is refused is answered with a failure and has changed nothing. Only corruption raises. Each command is
+atomic and, if it changes anything, creates one revision. `_HANDLERS` lists every command that can be in the log. The
+handler of a command that can be large returns steps (steps.py) instead of an answer.
+"""
+
+import re
+import struct
+from typing import Any, Callable, Final
+
+from raftkv.common.units import Milliseconds
+from raftkv.errors import (
+    AnswerDropped,
+    Corruption,
+    FencingTokenStale,
+    FutureRevision,
+    InvalidRequest,
+    NotANumber,
+    RaftKVError,
+    SessionExpired,
+    SessionWindow,
+    TooManySessions,
+    ValueTooLarge,
+)
+from raftkv.server.store.alarms import check_alarms
+from raftkv.server.store.auth.access import caller_error, check_access, is_system_command
+from raftkv.server.store.auth.commands import AUTH_HANDLERS
+from raftkv.server.store.leases import commands as lease_commands
+from raftkv.server.store.mvcc import operations
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.ranges import compacted
+from raftkv.server.store.mvcc.records import create_revision_of, lease_of, value_of
+from raftkv.server.store.mvcc.transactions import apply_txn
+from raftkv.server.store.pools.commands import POOL_HANDLERS, schedule_pools
+from raftkv.server.store.sessions import StoredSession
+from raftkv.server.store.state import State
+from raftkv.server.store.steps import Steps
+from raftkv.wire.commands import (
+    ALARM,
+    APPEND,
+    CHECKPOINT_LEASES,
+    COMPACT,
+    CREATE_CLUSTER,
+    DELETE_RANGE,
+    DOWNGRADE,
+    EXPIRE_LEASES,
+    EXPIRE_SESSIONS,
+    FORGET_MEMBER,
+    GUARDED,
+    INCREMENT,
+    LEASE_GRANT,
+    LEASE_REVOKE,
+    OK,
+    PUBLISH_MEMBER,
+    PUT,
+    READS,
+    RECORD_MEMBER,
+    SET_ALARM,
+    TAKE,
+    TXN,
+    Answer,
+    Command,
+    failure,
+)
+from raftkv.wire.protocol import SESSION_ID_BYTES
+from raftkv.wire.validate import count_plain_puts, validate
+
+_INT64_MIN: Final = -(2**63)
+_INT64_MAX: Final = 2**63 - 1
+_DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}\Z")
+_COMPACT_EFFECT: Final = struct.Struct(">7sq")
+_SESSION_EFFECT: Final = struct.Struct(">16sQQI")
+
+
+def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps[list[list[Answer]]]:
+    """Apply the groups of one log entry. Returns one list of answers per group."""
+    state.clock_ms = max(state.clock_ms, time_ms)
+    pools = state.pools
+    pools.seen = 0
+    answers: list[list[Answer]] = []
+    for group in groups:
+        answers += [(yield from _apply_group(state, group))]
+    if pools.requests.by_id or pools.dirty:
+        schedule_pools(state)  # resources that this entry has freed are granted again in the same entry
+    return answers
+
+
+def _apply_group(state: State, group: Any) -> Steps[list[Answer]]:
+    if type(group) is not list or len(group) != 6 or type(group[5]) is not list:
+        return []
+    session_id, register, ack_below, user, auth_revision, commands = group
+    state.user, state.auth_revision = user, auth_revision
+    if state.auth_enabled:
+        refusal = caller_error(state)
+        if refusal is not None:  # checked before the session, so that the client can retry after another login
+            return (yield from _run_some(state, commands, is_system_command, refusal))
+    if session_id is None:
+        answers: list[Answer] = []
+        while len(answers) < len(commands):
+            puts = _next_plain_puts(state, commands, len(answers))
+            if puts:
+                answers += _put_all(state, puts)
+                continue
+            answer = _run(state, commands[len(answers)])
+            answers.append(answer if type(answer) is list else (yield from _run_steps(state, answer)))
+        return answers
+    try:
+        session = _open_session(state, session_id, bool(register), ack_below, user)
+    except RaftKVError as error:
+        return (yield from _run_some(state, commands, lambda command: _sequence_of(command) == 0, failure(error)))
+    answers = yield from _run_once(state, session, commands)
+    state.effects.append(_SESSION_EFFECT.pack(session_id, session.ack_below, session.deadline_ms, len(session.answers)))
+    return answers
+
+
+def _run_some(
+    state: State, commands: list[Any], is_allowed: Callable[[Any], bool], refusal: Answer
+) -> Steps[list[Answer]]:
+    """Run the allowed commands of a group that is refused."""
+    answers: list[Answer] = []
+    for command in commands:
+        answer = _run(state, command) if is_allowed(command) else refusal
+        answers.append(answer if type(answer) is list else (yield from _run_steps(state, answer)))
+    return answers
+
+
+def _open_session(state: State, session_id: Any, register: bool, ack_below: Any, user: Any) -> StoredSession:
+    """Raises InvalidRequest, SessionExpired or TooManySessions."""
+    if type(session_id) is not bytes or len(session_id) != SESSION_ID_BYTES:
+        raise InvalidRequest(f"a session id must have {SESSION_ID_BYTES} bytes")
+    if type(ack_below) is not int or not 0 <= ack_below <= _INT64_MAX or not (user is None or type(user) is str):
+        raise InvalidRequest("the ack_below or user of a write group is invalid")
+    settings = state.cluster.settings
+    session = state.sessions.get(session_id)
+    if session is None:
+        if not register:
+            raise SessionExpired()
+        if len(state.sessions) >= settings.sessions_max:
+            raise TooManySessions(
+                f"the limit of {settings.sessions_max} sessions is reached (sessions_max): use fewer clients; unused sessions expire"
+            )
+        session = state.sessions.create(session_id, user)
+    elif session.user != user:
+        _check_owner(state, session, user)
+    session.acknowledge(ack_below)
+    state.sessions.renew(session_id, session, state.clock_ms, settings)
+    return session
+
+
+def _check_owner(state: State, session: StoredSession, user: Any) -> None:
+    """Raises InvalidRequest if the session belongs to another user.
+
+    A session that was created while authentication was off belongs to the first user that continues it. While
+    authentication is off, any client that knows the id may use the session.
+    """
+    if session.user is None:
+        session.user = user
+    elif state.auth_enabled or user is not None:
+        raise InvalidRequest("the session belongs to another user")
+
+
+def _run_once(state: State, session: StoredSession, commands: list[Any]) -> Steps[list[Answer]]:
+    """Run the commands that are new to the session. A repeated command gets its first answer and changes nothing."""
+    settings = state.cluster.settings
+    kept = session.answers
+    window_start = session.ack_below
+    window_end = window_start + settings.session_window
+    answers: list[Answer] = []
+    while len(answers) < len(commands):
+        puts = _next_plain_puts(state, commands, len(answers))
+        if puts:
+            sequences = [command[1] for command in puts]
+            if session.are_new(sequences, settings):
+                new = _put_all(state, puts)
+                session.keep_small(sequences, new)
+                answers += new
+                continue
+        for command in puts or (commands[len(answers)],):
+            sequence = _sequence_of(command)
+            if sequence <= 0:
+                answer = _run(state, command)
+                if type(answer) is not list:
+                    answer = yield from _run_steps(state, answer)
+            elif sequence in kept:
+                answer = kept[sequence] or failure(AnswerDropped())
+            elif window_start <= sequence < window_end:
+                answer = _run(state, command)
+                if type(answer) is not list:
+                    answer = yield from _run_steps(state, answer)
+                session.keep(sequence, answer, settings)
+            else:
+                details = {"ack_below": window_start, "window": settings.session_window}
+                answer = failure(SessionWindow(details=details, may_have_happened=sequence < window_start))
+            answers.append(answer)
+    return answers
+
+
+def _next_plain_puts(state: State, commands: list[Any], start: int) -> list[Command]:
+    """The commands from `start` on that `_put_all` can apply: puts without lease and flags that are allowed.
+
+    Empty if only one command is left: looking would cost more than it saves.
+    """
+    cluster = state.cluster
+    if len(commands) - start < 2 or cluster.alarms:
+        return []
+    end = start + count_plain_puts(commands, start, state.key_bytes_max, state.fast_value_bytes_max)
+    if state.auth_enabled:
+        for number in range(start, end):
+            try:
+                check_access(state, commands[number])
+            except RaftKVError:
+                end = number
+                break
+    return commands[start:end]
+
+
+def _put_all(state: State, puts: list[Command]) -> list[Answer]:
+    """Apply plain puts. This is the hot path; `_run` would give the same answers, events and digest."""
+    return [[OK, revision, None] for revision in state.mvcc.put_all(puts)]
+
+
+def _sequence_of(command: Any) -> int:
+    """The session sequence of a command. -1 if it is malformed: `_run` refuses it then, and no answer is kept."""
+    if type(command) is list and len(command) > 1 and type(command[1]) is int:
+        sequence: int = command[1]
+        return sequence
+    return -1
+
+
+def _run_steps(state: State, steps: Any) -> Steps[Answer]:
+    """Run the steps that a handler has returned."""
+    try:
+        answer: Answer = yield from steps
+        return answer
+    except Corruption:
+        raise
+    except RaftKVError as error:
+        assert not state.mvcc.sub, "a refused command changes nothing"
+        return failure(error)
+
+
+def _run(state: State, command: Any) -> Any:
+    """The answer to a command, which is a list, or the steps that lead to it."""
+    try:
+        if type(command) is not list or not command or type(command[0]) is not int:
+            raise InvalidRequest("a command must be a list that starts with its operation")
+        handler = _HANDLERS.get(command[0])
+        if handler is None:
+            raise _unknown_operation(command[0])
+        if state.auth_enabled:
+            check_access(state, command)
+        cluster = state.cluster
+        if cluster.alarms:
+            check_alarms(command, cluster)
+        return handler(state, command)
+    except Corruption:
+        raise
+    except RaftKVError as error:
+        assert not state.mvcc.sub, "a refused command changes nothing"
+        return failure(error)
+
+
+def _unknown_operation(operation: int) -> RaftKVError:
+    """The error for an operation that this version does not support.
+
+    Members with a newer version execute it. Answering it with a failure would make this store differ from theirs, so
+    the process must stop. Leaders do not propose operations that a member does not support (replica/service.py). This
+    check protects a member that is older than the version it has reported.
+    """
+    if operation in READS:
+        return InvalidRequest(f"operation {operation} is not a write")
+    return Corruption(
+        f"the log holds operation {operation}, which this version of raftkv does not know: upgrade this member; its data is intact"
+    )
+
+
+def _put(state: State, command: Command) -> Answer:
+    mvcc = state.mvcc
+    if count_plain_puts((command,), 0, state.key_bytes_max, state.fast_value_bytes_max):
+        return [OK, mvcc.put_all((command,)).start, None]
+    validate(command, state.cluster.settings)
+    mvcc.leases.check(command[4], command[2])
+    previous = operations.put(mvcc, command)
+    return [OK, mvcc.finish(), previous]
+
+
+def _delete_range(state: State, command: Command) -> Steps[Answer]:
+    validate(command, state.cluster.settings)
+    count, previous = yield from operations.delete_range(state.mvcc, command)
+    return [OK, state.mvcc.finish(), count, previous]
+
+
+def _txn(state: State, command: Command) -> Steps[Answer]:
+    settings = state.cluster.settings
+    validate(command, settings)
+    return apply_txn(state.mvcc, command, settings.range_reply_bytes_max)
+
+
+def _increment(state: State, command: Command) -> Answer:
+    """An existing key keeps its lease, so that a counter is still deleted with its owner.
+
+    A new key gets the command's.
+    """
+    validate(command, state.cluster.settings)
+    mvcc = state.mvcc
+    key = command[2]
+    old = mvcc.get(key)
+    number = 0
+    if old is not None:
+        text = value_of(old)
+        if _DECIMAL.match(text) is None:
+            raise NotANumber()
+        number = int(text)
+    total = number + command[3]
+    if not (_INT64_MIN <= number <= _INT64_MAX and _INT64_MIN <= total <= _INT64_MAX):
+        raise NotANumber("the value or the sum does not fit in 64 bits")
+    mvcc.put_over(old, key, b"%d" % total, _lease_after(mvcc, old, command))
+    return [OK, mvcc.finish(), total]
+
+
+def _append(state: State, command: Command) -> Answer:
+    """Leases are treated as by INCREMENT."""
+    settings = state.cluster.settings
+    validate(command, settings)
+    mvcc = state.mvcc
+    key, tail = command[2], command[3]
+    old = mvcc.get(key)
+    value = tail if old is None else value_of(old) + tail
+    if len(value) > settings.value_bytes_max:
+        raise ValueTooLarge(
+            f"the value would have {len(value)} bytes, at most {settings.value_bytes_max} are accepted (value_bytes_max)"
+        )
+    mvcc.put_over(old, key, value, _lease_after(mvcc, old, command))
+    return [OK, mvcc.finish(), len(value)]
+
+
+def _lease_after(mvcc: Mvcc, old: bytes | None, command: Command) -> int:
+    """The lease of a key that is changed in place. Raises LeaseNotFound or TooManyKeys."""
+    if old is not None:
+        return lease_of(old)
+    lease_id: int = command[4] if len(command) > 4 else 0
+    mvcc.leases.check(lease_id, command[2])
+    return lease_id
+
+
+def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
+    """GUARDED: run the inner write only if every guard key still exists and was created at the given revision."""
+    validate(command, state.cluster.settings)
+    _, _, guards, inner = command
+    _check_guards(state.mvcc, guards)
+    return _HANDLERS[inner[0]](state, inner)
+
+
+def _take(state: State, command: Command) -> Steps[Answer]:
+    settings = state.cluster.settings
+    validate(command, settings)
+    _check_guards(state.mvcc, command[2])
+    # The session has to keep the answer: a retry would not learn otherwise what was taken.
+    bytes_max = min(settings.range_reply_bytes_max, settings.session_answer_bytes_max // 4)
+    taken = yield from operations.take(state.mvcc, command, bytes_max, settings.key_bytes_max)
+    return [OK, state.mvcc.finish(), taken]
+
+
+def _check_guards(mvcc: Mvcc, guards: list[Any]) -> None:
+    """Raises FencingTokenStale."""
+    for key, create_revision in guards:
+        record = mvcc.get(key)
+        actual = 0 if record is None else create_revision_of(record)
+        if actual != create_revision:
+            raise FencingTokenStale(
+                f"the guard key was created at revision {create_revision}, "
+                + (f"but was created again at revision {actual}" if actual else "but no longer exists"),
+                details={"key": key, "create_revision": create_revision, "actual": actual},
+            )
+
+
+def _compact(state: State, command: Command) -> Answer:
+    """COMPACT: refuse reads below the revision from now on.
+
+    mvcc/compaction.py frees the space later. Creates no revision.
+    """
+    validate(command, state.cluster.settings)
+    mvcc = state.mvcc
+    revision = command[2]
+    if revision <= mvcc.compact_revision:
+        raise compacted(revision, mvcc.compact_revision)
+    if revision > mvcc.revision:
+        raise FutureRevision(f"revision {revision} has not been reached, the store is at {mvcc.revision}")
+    mvcc.compact_revision = revision
+    state.effects.append(_COMPACT_EFFECT.pack(b"compact", revision))
+    return [OK, mvcc.revision]
+
+
+def _publish_member(state: State, command: Command) -> Answer:
+    state.cluster.publish(command)
+    state.change_cluster()
+    return [OK, state.mvcc.revision]
+
+
+def _create_cluster(state: State, command: Command) -> Answer:
+    state.cluster.create(command)
+    state.change_cluster()
+    return [OK, state.mvcc.revision]
+
+
+def _set_alarm(state: State, command: Command) -> Answer:
+    state.cluster.set_alarm(command)
+    state.change_cluster()
+    return [OK, state.mvcc.revision]
+
+
+def _record_member(state: State, command: Command) -> Answer:
+    state.cluster.record(command)
+    state.change_cluster()
+    return [OK, state.mvcc.revision]
+
+
+def _forget_member(state: State, command: Command) -> Answer:
+    state.cluster.forget(command)
+    state.change_cluster()
+    return [OK, state.mvcc.revision]
+
+
+def _alarm(state: State, command: Command) -> Answer:
+    validate(command, state.cluster.settings)
+    member, kind, on = command[2:]
+    if not state.cluster.raise_alarm(member, kind, on):
+        return [OK, state.mvcc.revision, []]
+    state.change_cluster()
+    return [OK, state.mvcc.revision, [[member, kind]]]
+
+
+def _downgrade(state: State, command: Command) -> Answer:
+    validate(command, state.cluster.settings)
+    changed = state.cluster.announce_downgrade(command[2])
+    if changed:
+        state.change_cluster()
+    return [OK, state.mvcc.revision, changed]
+
+
+def _expire_sessions(state: State, command: Command) -> Answer:
+    expired = state.sessions.expire(state.clock_ms)
+    state.effects += expired
+    return [OK, state.mvcc.revision, len(expired)]
+
+
+_HANDLERS: Final[dict[int, Callable[[State, Command], Answer | Steps[Answer]]]] = {
+    PUT: _put,
+    DELETE_RANGE: _delete_range,
+    TXN: _txn,
+    INCREMENT: _increment,
+    APPEND: _append,
+    COMPACT: _compact,
+    LEASE_GRANT: lease_commands.grant,
+    LEASE_REVOKE: lease_commands.revoke,
+    GUARDED: _guarded,
+    TAKE: _take,
+    PUBLISH_MEMBER: _publish_member,
+    CREATE_CLUSTER: _create_cluster,
+    EXPIRE_SESSIONS: _expire_sessions,
+    EXPIRE_LEASES: lease_commands.expire,
+    CHECKPOINT_LEASES: lease_commands.checkpoint,
+    SET_ALARM: _set_alarm,
+    RECORD_MEMBER: _record_member,
+    FORGET_MEMBER: _forget_member,
+    **AUTH_HANDLERS,
+    **POOL_HANDLERS,
+    ALARM: _alarm,
+    DOWNGRADE: _downgrade,
+}

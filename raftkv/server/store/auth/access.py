@@ -1,0 +1,354 @@
+"""Permission checks while authentication is on: one rule per operation.
+
+An operation without a rule needs the role root.
+
+The rules are those of etcd's newest patch releases, including nested transactions, keep-alives and previous values.
+Commands that etcd does not have follow the same principle: the user must be able to read what the answer reveals, and
+to write what the command changes. Apply checks writes; the code that answers reads, watches, waits and admin requests
+checks those. Each check uses the applied state of this member, so a revoked permission is lost at once.
+
+The user of a write group is checked once, before its session is used, so that a client that logs in again finds its
+session unchanged. Commands that members propose have no user. They are not checked, because no client can send them.
+"""
+
+from typing import TYPE_CHECKING, Any, Callable, Final, Iterable, Sequence
+
+from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
+from raftkv.server.store.auth.permissions import Grants
+from raftkv.server.store.auth.users import Auth
+from raftkv.server.store.leases.leases import Leases
+from raftkv.wire.commands import (
+    ALARM,
+    APPEND,
+    COMPACT,
+    DELETE_RANGE,
+    DOWNGRADE,
+    GET,
+    GUARDED,
+    INCREMENT,
+    LEASE_GRANT,
+    LEASE_REVOKE,
+    LEASE_TTL,
+    LEASES,
+    PREV_KV,
+    PUT,
+    RANGE,
+    READ_TXN,
+    SYSTEM_WRITES,
+    TAKE,
+    TXN,
+    WITH_KEYS,
+    Answer,
+    Command,
+    failure,
+    prefix_range_end,
+)
+from raftkv.wire.pools import (
+    KEY_PREFIX,
+    POOL_ASK,
+    POOL_DELETE,
+    POOL_QUEUE,
+    POOL_RELEASE,
+    POOL_REQUEST,
+    POOL_SET,
+    POOL_SET_MACHINES,
+    POOL_WHY,
+    POOLS,
+    grant_key,
+    permission_key,
+    pool_key,
+)
+from raftkv.wire.protocol import (
+    BACKUP_CLOSE,
+    BACKUP_OPEN,
+    BACKUP_READ,
+    BACKUP_WAIT,
+    CHANGE_MEMBERS,
+    DEFRAGMENT,
+    KEEP_ALIVE,
+    MEMBERS,
+    MOVE_LEADER,
+    STATUS,
+    WAIT,
+    WATCH_CANCEL,
+    WATCH_CREATE,
+    WATCH_PROGRESS,
+)
+from raftkv.wire.users import (
+    AUTH_DISABLE,
+    AUTH_ENABLE,
+    AUTH_LIST,
+    AUTH_STATUS,
+    ROLE_ADD,
+    ROLE_DELETE,
+    ROLE_GET,
+    ROLE_GRANT_PERMISSION,
+    ROLE_REVOKE_PERMISSION,
+    USER_ADD,
+    USER_CHANGE_PASSWORD,
+    USER_DELETE,
+    USER_GET,
+    USER_GRANT_ROLE,
+    USER_REVOKE_ROLE,
+)
+from raftkv.wire.validate import validate
+
+if TYPE_CHECKING:
+    from raftkv.server.store.state import State
+
+
+class Access:
+    """Checks commands against the applied state.
+
+    Callers read `is_on` first, to avoid the cost while authentication is off.
+    """
+
+    __slots__ = ("_auth", "_leases")
+
+    def __init__(self, auth: Auth, leases: Leases) -> None:
+        self._auth = auth
+        self._leases = leases
+
+    @property
+    def is_on(self) -> bool:
+        return self._auth.enabled
+
+    @property
+    def generation(self) -> int:
+        """Changes whenever the result of a check may have changed."""
+        return self._auth.generation
+
+    def check(self, command: Sequence[Any], user: str | None, auth_revision: int) -> None:
+        """Check a validated command. Raises UserEmpty, AuthOldRevision or PermissionDenied."""
+        if not self._auth.enabled:
+            return
+        grants = self._auth.grants_of(user, auth_revision)
+        if not grants.is_root:
+            _RULES.get(command[0], _root_only)(self._leases, grants, command)
+
+    def readable_parts(
+        self, user: str | None, auth_revision: int, key: bytes, range_end: bytes
+    ) -> list[tuple[bytes, bytes]]:
+        """The parts of [key, range_end) that the user may read. Raises the same errors as `check_caller`."""
+        if not self._auth.enabled:
+            return [(key, range_end)]
+        grants = self._auth.grants_of(user, auth_revision)
+        return [(key, range_end)] if grants.is_root else grants.read.parts(key, range_end)
+
+    def check_caller(self, user: str | None, auth_revision: int) -> None:
+        """Check only the user, not a command. Raises the same errors as `check`."""
+        if self._auth.enabled:
+            self._auth.grants_of(user, auth_revision)
+
+
+def _require(permitted: bool) -> None:
+    if not permitted:
+        raise PermissionDenied()
+
+
+def _root_only(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """Only users with the role root."""
+    raise PermissionDenied("this operation requires the role root")
+
+
+def _any_user(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """Any authenticated user."""
+
+
+def _put(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """With a lease, the user must be able to write all keys of it, because they are deleted with the lease."""
+    _, _, key, _, lease_id, flags = command
+    _require(grants.write.covers_key(key))
+    if flags & PREV_KV:
+        _require(grants.read.covers_key(key))
+    if lease_id:
+        _require(grants.write.covers_all(_keys_of(leases, lease_id)))
+
+
+def _delete_range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _, _, key, range_end, flags = command
+    _require(grants.write.covers(key, range_end))
+    if flags & PREV_KV:
+        _require(grants.read.covers(key, range_end))
+
+
+def _range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _require(grants.read.covers(command[2], command[3]))
+
+
+def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """All branches are checked, including nested ones: the one that is taken reveals something about the compared keys."""
+    _, _, compares, success, failure = command
+    for compare in compares:
+        _require(grants.read.covers(compare[2], compare[4]))
+    for branch in (success, failure):
+        for operation in branch:
+            _RULES[operation[0]](leases, grants, operation)
+
+
+def _change_in_place(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """INCREMENT and APPEND answer with the new value, which reveals the old one. Leases are treated as by PUT."""
+    _require(grants.write.covers_key(command[2]))
+    _require(grants.read.covers_key(command[2]))
+    if len(command) > 4 and command[4]:
+        _require(grants.write.covers_all(_keys_of(leases, command[4])))
+
+
+def _guarded(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    for key, _ in command[2]:
+        _require(grants.read.covers_key(key))
+    _RULES[command[3][0]](leases, grants, command[3])
+
+
+def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """The answer also reveals when a key that it has replaced was created."""
+    _, _, guards, prefix, _, new_prefix = command
+    _require(grants.read.covers_all(key for key, _ in guards))
+    for start in (prefix, new_prefix) if new_prefix else (prefix,):
+        end = prefix_range_end(start)
+        _require(grants.read.covers(start, end) and grants.write.covers(start, end))
+
+
+def _lease_revoke(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _require(grants.write.covers_all(_keys_of(leases, command[2])))
+
+
+def _keep_alive(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    for lease_id in command[1]:
+        _require(grants.write.covers_all(map(permission_key, _keys_of(leases, lease_id))))
+
+
+def _lease_ttl(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    if command[1] & WITH_KEYS:
+        _require(grants.read.covers_all(_keys_of(leases, command[2])))
+
+
+def _get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _require(grants.read.covers_key(command[2]))
+
+
+def _watch(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _require(grants.read.covers(command[1] or b"\0", command[2]))
+
+
+def _wait(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _require(grants.read.covers_all(command[3]))
+
+
+def _user_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """A user may read itself."""
+    _require(command[2] == grants.user)
+
+
+def _role_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """A user may read its own roles."""
+    _require(command[2] in grants.roles)
+
+
+def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _require(grants.write.covers_key(pool_key(command[2])))
+
+
+def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """As for a put of the grant's key."""
+    _require(grants.write.covers_key(grant_key(command[2])))
+    _require(grants.write.covers_all(_keys_of(leases, command[3])))
+
+
+def _pool_release(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _require(grants.write.covers_key(grant_key(command[2])))
+
+
+def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    """A queue shows the requests of other users, so all of them must be readable."""
+    _require(grants.read.covers(KEY_PREFIX, prefix_range_end(KEY_PREFIX)))
+
+
+def _keys_of(leases: Leases, lease_id: int) -> Iterable[bytes]:
+    lease = leases.get(lease_id)
+    return () if lease is None else lease.keys
+
+
+_RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
+    PUT: _put,
+    DELETE_RANGE: _delete_range,
+    TXN: _txn,
+    INCREMENT: _change_in_place,
+    APPEND: _change_in_place,
+    GUARDED: _guarded,
+    TAKE: _take,
+    LEASE_GRANT: _any_user,
+    LEASE_REVOKE: _lease_revoke,
+    COMPACT: _root_only,
+    POOL_SET: _pool_change,
+    POOL_SET_MACHINES: _pool_change,
+    POOL_DELETE: _pool_change,
+    POOL_REQUEST: _pool_request,
+    POOL_ASK: _pool_request,
+    POOL_RELEASE: _pool_release,
+    POOLS: _pool_read,
+    POOL_QUEUE: _pool_read,
+    POOL_WHY: _pool_read,
+    ALARM: _root_only,
+    DOWNGRADE: _root_only,
+    GET: _get,
+    RANGE: _range,
+    LEASES: _any_user,
+    READ_TXN: _txn,
+    LEASE_TTL: _lease_ttl,
+    KEEP_ALIVE: _keep_alive,
+    WATCH_CREATE: _watch,
+    WATCH_CANCEL: _any_user,
+    WATCH_PROGRESS: _any_user,
+    WAIT: _wait,
+    STATUS: _any_user,
+    MEMBERS: _any_user,
+    MOVE_LEADER: _root_only,
+    CHANGE_MEMBERS: _root_only,
+    BACKUP_OPEN: _root_only,
+    BACKUP_WAIT: _root_only,
+    BACKUP_READ: _root_only,
+    BACKUP_CLOSE: _root_only,
+    DEFRAGMENT: _root_only,
+    AUTH_ENABLE: _root_only,
+    AUTH_DISABLE: _root_only,
+    USER_ADD: _root_only,
+    USER_DELETE: _root_only,
+    USER_CHANGE_PASSWORD: _root_only,
+    USER_GRANT_ROLE: _root_only,
+    USER_REVOKE_ROLE: _root_only,
+    ROLE_ADD: _root_only,
+    ROLE_DELETE: _root_only,
+    ROLE_GRANT_PERMISSION: _root_only,
+    ROLE_REVOKE_PERMISSION: _root_only,
+    AUTH_STATUS: _root_only,
+    USER_GET: _user_get,
+    ROLE_GET: _role_get,
+    AUTH_LIST: _root_only,
+}
+
+
+def caller_error(state: "State") -> Answer | None:
+    """The failure for all client commands of the current group if its user is rejected, otherwise None."""
+    try:
+        if not (state.user is None or type(state.user) is str) or type(state.auth_revision) is not int:
+            raise InvalidRequest("the user or auth revision of a write group is invalid")
+        state.access.check_caller(state.user, state.auth_revision)
+    except RaftKVError as error:
+        return failure(error)
+    return None
+
+
+def is_system_command(command: Any) -> bool:
+    """Whether only a member can have proposed this command."""
+    return type(command) is list and bool(command) and type(command[0]) is int and command[0] in SYSTEM_WRITES
+
+
+def check_access(state: "State", command: Command) -> None:
+    """Check a command of the current group.
+
+    It is validated first, because the rules expect valid commands. Raises RaftKVError.
+    """
+    if command[0] not in SYSTEM_WRITES:
+        validate(command, state.cluster.settings)
+        state.access.check(command, state.user, state.auth_revision)

@@ -1,0 +1,203 @@
+"""The replicated state of authentication: users, roles, and whether authentication is on. Stored as records in META.
+
+    auth                 -> [format, enabled, revision, since]
+    auth/user/<name>     -> [password hash, no_password, [role, ...], since]
+    auth/role/<name>     -> [[kind, key, range_end], ...]
+
+`revision` increases with every change, as in etcd. Logins before revision `since` are invalid: for a user, it is the
+revision of its last password change; for the cluster, that of the last time authentication was disabled. A change of a
+role ends no login, because permissions are looked up when a command is applied. access.py has the rules for each
+command.
+"""
+
+from collections import deque
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final, NamedTuple, Sequence
+
+import msgpack
+
+from raftkv.errors import AuthOldRevision, Corruption, PermissionDenied, Unsupported, UserEmpty
+from raftkv.server.store.auth.permissions import Grants, Permission
+from raftkv.server.store.keyspace.keyspace import META, Item, Keyspace, TableChange
+from raftkv.wire.identity import MEMBER_USER
+from raftkv.wire.users import ROOT
+
+FORMAT_VERSION: Final = 1
+AUTH_KEY: Final = b"auth"
+USER_PREFIX: Final = b"auth/user/"
+ROLE_PREFIX: Final = b"auth/role/"
+_END: Final = b"auth0"  # sorts after all of them
+_SCAN_ITEMS: Final = 1024
+_SCAN_BYTES: Final = 16 * 1024 * 1024
+ISSUED_MAX: Final = 100_000
+
+_generations = count(1)  # shared by all stores of a process, so that no two of them have the same generation
+
+
+@dataclass(slots=True, repr=False)
+class User:
+    """One user. `password` is a hash, or "" if there is none."""
+
+    password: str
+    no_password: bool
+    roles: list[str]  # sorted
+    since: int
+
+
+class IssuedToken(NamedTuple):
+    """A login token. Members accept it until it expires unused."""
+
+    digest: bytes
+    user: str
+    auth_revision: int
+
+
+class Auth:
+    """Users and roles. Code that changes them must call `record_change` with the keys of the changed records."""
+
+    __slots__ = ("_changed", "_grants", "enabled", "generation", "issued", "revision", "roles", "since", "users")
+
+    def __init__(self) -> None:
+        self.enabled = False
+        self.revision = 1
+        self.since = 0
+        self.users: dict[str, User] = {}
+        self.roles: dict[str, list[Permission]] = {}  # permissions by key
+        # Changes with every change of users and roles. Results of earlier checks must be computed again then.
+        self.generation = next(_generations)
+        # Tokens that this member has not registered yet. They are not replicated state.
+        self.issued: deque[IssuedToken] = deque(maxlen=ISSUED_MAX)
+        self._changed: set[bytes] = set()
+        self._grants: dict[str, Grants] = {}
+
+    # Permissions.
+
+    def grants_of(self, user: str | None, auth_revision: int) -> Grants:
+        """The permissions of a caller.
+
+        Raises UserEmpty, AuthOldRevision, or PermissionDenied if the user does not exist any more.
+        """
+        if user is None:
+            raise UserEmpty()
+        if user == MEMBER_USER:
+            return _MEMBER
+        known = self.users.get(user)
+        if known is None:
+            raise PermissionDenied(f"there is no user {user!r}")
+        if auth_revision < known.since or auth_revision < self.since:
+            raise AuthOldRevision()
+        grants = self._grants.get(user)
+        if grants is None:
+            permissions = [permission for role in known.roles for permission in self.roles.get(role, ())]
+            grants = self._grants[user] = Grants(user, known.roles, permissions, is_root=ROOT in known.roles)
+        return grants
+
+    def is_current(self, user: str, auth_revision: int) -> bool:
+        """Whether a login of this user at that auth revision is still valid."""
+        known = self.users.get(user)
+        return known is not None and auth_revision >= max(known.since, self.since)
+
+    # Changes.
+
+    def record_change(self, *keys: bytes, raises_revision: bool = True) -> bytes:
+        """Register changed records.
+
+        Returns them packed, for the digest. `raises_revision`: increase the auth revision.
+        """
+        if raises_revision:
+            self.revision += 1
+        self.generation = next(_generations)
+        self._grants.clear()
+        self._changed.add(AUTH_KEY)
+        self._changed.update(keys)
+        return _pack([[key, self._record(key)] for key in (AUTH_KEY, *keys)])
+
+    def take_changes(self) -> TableChange:
+        """The records that have changed since the last call, in order of their keys."""
+        puts: list[Item] = []
+        deletes: list[bytes] = []
+        for key in sorted(self._changed):
+            record = self._record(key)
+            if record is None:
+                deletes.append(key)
+            else:
+                puts.append((key, _pack(record)))
+        self._changed.clear()
+        return TableChange(META, puts, deletes)
+
+    def take_issued(self) -> list[IssuedToken]:
+        """The tokens issued since the last call."""
+        issued = list(self.issued)
+        self.issued.clear()
+        return issued
+
+    def take_over(self, other: "Auth") -> None:
+        """Replace another store's Auth with the same state. Its tokens that were not taken yet are taken from here."""
+        self.issued = other.issued
+        self.generation = other.generation
+
+    def _record(self, key: bytes) -> Sequence[Any] | None:
+        if key == AUTH_KEY:
+            return [FORMAT_VERSION, self.enabled, self.revision, self.since]
+        if key.startswith(USER_PREFIX):
+            user = self.users.get(key[len(USER_PREFIX) :].decode())
+            return None if user is None else [user.password, user.no_password, user.roles, user.since]
+        return self.roles.get(key[len(ROLE_PREFIX) :].decode())
+
+
+def user_key(name: str) -> bytes:
+    """The key of a user's record in META."""
+    return USER_PREFIX + name.encode()
+
+
+def role_key(name: str) -> bytes:
+    """The key of a role's record in META."""
+    return ROLE_PREFIX + name.encode()
+
+
+def auth_keys(keyspace: Keyspace) -> list[bytes]:
+    """The keys of all records in META about users and roles."""
+    found: list[bytes] = []
+    start: bytes | None = AUTH_KEY
+    while start is not None:
+        keys, start = keyspace.keys(META, start, _END, _SCAN_ITEMS)
+        found += keys
+    return found
+
+
+def load_auth(keyspace: Keyspace) -> Auth:
+    """The committed state. Off and empty if there is none. Raises Unsupported for a newer format, Corruption."""
+    auth = Auth()
+    start: bytes | None = AUTH_KEY
+    while start is not None:
+        window = keyspace.window(META, start, _END, _SCAN_ITEMS, _SCAN_BYTES)
+        for key, data in window.items:
+            try:
+                _load_record(auth, key, msgpack.unpackb(data))
+            except (ValueError, TypeError) as error:
+                raise Corruption(f"the record {key!r} of the store is damaged: {error}") from error
+        start = window.resume
+    return auth
+
+
+def _load_record(auth: Auth, key: bytes, record: Any) -> None:
+    if key == AUTH_KEY:
+        version, *state = record
+        if version != FORMAT_VERSION:
+            raise Unsupported(
+                f"users and roles have format {version}, but this version supports only {FORMAT_VERSION}: upgrade this member"
+            )
+        auth.enabled, auth.revision, auth.since = state
+    elif key.startswith(USER_PREFIX):
+        auth.users[key[len(USER_PREFIX) :].decode()] = User(*record)
+    elif key.startswith(ROLE_PREFIX):
+        auth.roles[key[len(ROLE_PREFIX) :].decode()] = [(kind, start, end) for kind, start, end in record]
+
+
+def _pack(items: Any) -> bytes:
+    packed: bytes = msgpack.packb(items, use_bin_type=True)
+    return packed
+
+
+_MEMBER: Final = Grants(MEMBER_USER, (), (), is_root=True)

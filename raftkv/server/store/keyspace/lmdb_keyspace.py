@@ -1,0 +1,703 @@
+"""The keyspace on LMDB: one file, crash-safe by copy-on-write pages and a synced commit.
+
+MDB_NOSYNC is never used. A write transaction belongs to its thread, so `commit` starts and ends it in one call. Reads
+use one read transaction, which is renewed after each commit: an older one would keep LMDB from reusing freed pages.
+py-lmdb releases the interpreter lock for every put. So the number of puts, not their size, decides how long a commit
+takes while the event loop is busy.
+"""
+
+import errno
+import logging
+import os
+import resource
+import signal
+import subprocess
+import sys
+from bisect import bisect_left
+from dataclasses import dataclass
+from functools import wraps
+from itertools import islice
+from operator import itemgetter
+from pathlib import Path
+from threading import Lock
+from time import perf_counter
+from typing import Any, Callable, Iterable, ParamSpec, Sequence, TypeVar
+from weakref import WeakValueDictionary
+
+import lmdb
+
+from raftkv.common.limits import Limits
+from raftkv.errors import Corruption, DiskFailure, NoSpace
+from raftkv.server.store.keyspace.keyspace import SHARED_KEY_BYTES, TABLE_NAMES, Item, TableChange, Window
+from raftkv.server.store.keyspace.lmdb_formats import LMDB_0_9, LMDB_1_0, Format, engine_options, format_of
+from raftkv.server.store.keyspace.lmdb_pages import PAGE_SIZES, Trees
+from raftkv.server.store.keyspace.lock_file import prepare_lock_file, release_lock_file, remove_lock_file
+from raftkv.server.store.keyspace.long_keys import change_bucket, find_in_bucket, split_long, unpack_bucket
+from raftkv.server.store.keyspace.page_sums import PageSums, damage, remove_sums
+from raftkv.server.support.repairs import DISK_FULL, with_repair
+
+log = logging.getLogger("raftkv.storage")
+
+_DAMAGED = (
+    *(lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError, lmdb.PageNotFoundError, lmdb.NotFoundError),
+    *(lmdb.IncompatibleError, lmdb.BadValsizeError, lmdb.BadTxnError, lmdb.CursorFullError, lmdb.PageFullError),
+    lmdb.BadDbiError,
+)
+"""What LMDB says about pages that make no sense. It checks little."""
+_ENDED_BY_DAMAGE = (signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV)
+_EXIT_DAMAGED = 3
+_STOP_SECONDS = 10
+_PROBE_BYTES = 1024 * 1024  # a disk that cannot reserve this much counts as full
+_EXHAUSTED = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_READERS_MAX = 126  # the event loop's transaction, copies, and processes that inspect the file
+_key_of, _value_of = itemgetter(0), itemgetter(1)
+_FROM_MEMORY_SECONDS_MAX = 5e-6  # for a get; an NVMe disk needs twice as long
+_FIRST_KEYS = 32  # read by `keys` at first: most ranges are small
+_UNWRITTEN_PAGES_MAX = 120_000  # LMDB writes pages before the commit when a transaction has changed 131,071
+_PAGES_PER_RECORD = 4  # its leaf, a neighbour that is split or merged, and at most as many branches
+_CONVERTED_BYTES = 16 * 1024 * 1024  # in one transaction
+
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_OPEN: WeakValueDictionary[str, "LmdbKeyspace"] = WeakValueDictionary()
+"""The writable keyspaces of this process by path, because LMDB must not open a file twice in one process."""
+
+
+def _reading(method: Callable[P, T]) -> Callable[P, T]:
+    """Raise an error of LMDB as one of ours."""
+
+    @wraps(method)
+    def read(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return method(*args, **kwargs)
+        except lmdb.Error as error:
+            keyspace = args[0]
+            assert isinstance(keyspace, LmdbKeyspace), "only its methods are decorated"
+            raise _store_error(error, keyspace.path) from error
+
+    return read
+
+
+@dataclass(slots=True)
+class _IdlePeriod:
+    """The time between two commits, in which this process does not write to the file. Each has an object of its own."""
+
+    written_ns: int  # the file's time of modification, as it was seen last
+
+
+class LmdbKeyspace:
+    """An open store file. Raises Corruption, Unsupported (its format), NoSpace or DiskFailure when it cannot be opened.
+
+    `read_only`: without locks and reader table, for a file that never changes, such as a snapshot.
+    """
+
+    def __init__(self, path: str, map_bytes: int, *, read_only: bool = False) -> None:
+        self.path = path
+        # In this order. `close` takes all of them, because it unmaps the file.
+        self._copying, self._checking, self._committing = Lock(), Lock(), Lock()
+        self._copy_file: int | None = None  # while a copy is written
+        self._copy_lock = Lock()
+        self._closed = False
+        self.may_be_changed = False
+        self._sums: PageSums | None = None
+        self._trees: Trees = {}  # of the transaction that reads
+        self._disk_reads = 0  # major page faults of the thread that reads, when it last compared something
+        self._file = -1  # to see when it was last written
+        self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
+        self._foreign_writes = self._compared_writes = 0  # seen; and those after which all pages were compared
+        self._writes_before_round = 0  # of the scrub
+        self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
+        existed = os.path.exists(path)
+        if not read_only and open_keyspace(path) is not None:  # old versions of py-lmdb do not check this
+            raise DiskFailure(f"{path} is already open in this process", details={"file": path})
+        try:
+            file_format = format_of(path)
+            # This refuses an unknown format before the checksums take its pages for damaged ones.
+            engine_options(path, file_format)
+            if not read_only:
+                if file_format == LMDB_1_0:
+                    _convert(path)
+                    file_format = LMDB_0_9
+                if existed and os.path.getsize(path):
+                    self._sums = PageSums(path)  # before LMDB, which ends the process at some damaged pages
+                prepare_lock_file(path)
+            self._env: Any = _open_environment(path, file_format, map_bytes, read_only)
+        except OSError as error:
+            raise disk_error(error, path) from error
+        except lmdb.Error as error:
+            raise _store_error(error, path) from error
+        missing_bytes = 0 if read_only else self._add_missing_pages()
+        try:
+            self._tables: list[Any] = self._open_tables(read_only)
+            self._begin_read()
+            if missing_bytes > self._env.info()["last_pgno"] * self._env.stat()["psize"] - self.used_bytes():
+                raise lmdb.CorruptedError("it was cut")
+        except lmdb.Error as error:
+            self._env.close()
+            if missing_bytes:
+                os.truncate(path, os.path.getsize(path) - missing_bytes)  # the next start finds the same
+            raise _store_error(error, path) from error
+        if not read_only:
+            if self._sums is None:
+                self._sums = PageSums(path)
+            self._sums.on_commit()
+            self._trees = self._sums.trees
+            self._file = self._sums.file
+            self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)
+        if not existed:
+            sync_directory(os.path.dirname(path))
+        if not read_only:
+            _OPEN[os.path.abspath(path)] = self
+
+    @classmethod
+    def open(cls, path: str, limits: Limits) -> "LmdbKeyspace":
+        """The store file of a member. Created if it does not exist."""
+        return cls(path, limits.map_bytes)
+
+    def get(self, table: int, key: bytes) -> bytes | None:
+        if self.may_be_changed:
+            self.may_be_changed = False
+            self._notice_foreign_writes()
+        began = perf_counter()
+        try:
+            is_shared = len(key) >= SHARED_KEY_BYTES
+            value = self._get(key[:SHARED_KEY_BYTES] if is_shared else key, None, self._tables[table])
+        except lmdb.Error as error:
+            raise _store_error(error, self.path) from error
+        if perf_counter() - began > _FROM_MEMORY_SECONDS_MAX or self._foreign_writes != self._compared_writes:
+            self._check_read(table, key, key, beside=0)
+        return find_in_bucket(key[:SHARED_KEY_BYTES], value, key) if is_shared and value is not None else value
+
+    def _notice_foreign_writes(self) -> None:
+        """Look whether another program has written to the file since the last commit.
+
+        Then no page in memory can be trusted until the scrub has compared all of them. What is written at the same time as a
+        commit is left to the scrub.
+        """
+        idle = self._idle
+        if idle is None:
+            return
+        try:
+            written_ns = os.fstat(self._file).st_mtime_ns
+        except OSError:
+            return  # closed just now, because another store takes its place
+        # The commit thread ends an idle period before it writes. So if this one still lasts, the time is not that of a later commit.
+        if written_ns == idle.written_ns or self._idle is not idle:
+            return
+        if self._foreign_writes == self._compared_writes:
+            log.warning("another program has written to %s: its pages are compared with their checksums", self.path)
+        idle.written_ns = written_ns
+        self._foreign_writes += 1
+
+    def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
+        """Compare the pages behind the last answer with their checksums, if they can be wrong. Raises Corruption.
+
+        They can if the disk was read for the answer, or another program has written to the file. All others were compared
+        before, and the scrub does it again. See `read_between` for the arguments.
+        """
+        self._notice_foreign_writes()
+        disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+        is_trusted = disk_reads == self._disk_reads and self._foreign_writes == self._compared_writes
+        if is_trusted or self._sums is None:
+            return
+        try:
+            self._sums.check_between(self._trees, TABLE_NAMES[table], start, end, beside=beside, values=values)
+        except OSError as error:
+            raise disk_error(error, self.path) from error
+        self._disk_reads = disk_reads
+
+    @_reading
+    def window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:
+        window = self._window(table, start, end, items_max, bytes_max)
+        self._check_read(table, start, end if window.resume is None else window.resume)
+        return window
+
+    def _window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:
+        assert items_max > 0, "a window has room for an item"
+        window = Window()
+        items = window.items
+        cursor = self._cursor(table)
+        if not cursor.set_range(start[:SHARED_KEY_BYTES]):
+            return window
+        size = 0
+        for key, value in cursor.iternext():
+            # Only keys in a shared record can sort before `start`: the cursor was set to the first 480 bytes of it.
+            for item in unpack_bucket(key, value) if len(key) == SHARED_KEY_BYTES else ((key, value),):
+                if item[0] < start:
+                    continue
+                if end is not None and item[0] >= end:
+                    return window
+                if len(items) >= items_max or size >= bytes_max:
+                    window.resume = item[0]
+                    return window
+                items.append(item)
+                size += len(item[1])
+        return window
+
+    @_reading
+    def keys(self, table: int, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
+        found, resume = self._keys(table, start, end, items_max)
+        self._check_read(table, start, end if resume is None else resume, values=False)
+        return found, resume
+
+    def _keys(self, table: int, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
+        assert items_max > 0, "a window has room for a key"
+        found: list[bytes] = []
+        cursor = self._cursor(table)
+        if not cursor.set_range(start[:SHARED_KEY_BYTES]):
+            return found, None
+        # Most keys are short: take them as lists, which is several times faster.
+        names_left = cursor.iternext(keys=True, values=False)
+        piece_max = min(_FIRST_KEYS, items_max + 1)
+        while piece := list(islice(names_left, piece_max)):
+            if max(map(len, piece)) == SHARED_KEY_BYTES:
+                break
+            found += piece
+            if end is not None and piece[-1] >= end:
+                del found[bisect_left(found, end) :]
+                names_left = iter(())
+            if len(found) > items_max:
+                return found[:items_max], found[items_max]
+            piece_max = min(4 * piece_max, items_max + 1 - len(found))
+        else:
+            return found, None
+        found.clear()
+        cursor.set_range(start[:SHARED_KEY_BYTES])
+        for key in cursor.iternext(keys=True, values=False):
+            if len(key) == SHARED_KEY_BYTES:
+                names = [name for name, _ in unpack_bucket(key, cursor.value()) if name >= start]
+            else:
+                names = [key]
+            for name in names:
+                if end is not None and name >= end:
+                    return found, None
+                if len(found) >= items_max:
+                    return found, name
+                found.append(name)
+        return found, None
+
+    @_reading
+    def floor(self, table: int, key: bytes) -> Item | None:
+        assert len(key) < SHARED_KEY_BYTES, "floor does not support shared records"
+        cursor = self._cursor(table)
+        found = cursor.set_range(key)
+        if (found and cursor.key() == key) or (cursor.prev() if found else cursor.last()):
+            item: Item = cursor.item()
+            self._check_read(table, min(item[0], key), key)
+            assert len(item[0]) < SHARED_KEY_BYTES, "floor does not support shared records"
+            return item
+        self._check_read(table, b"", key)
+        return None
+
+    def commit(self, changes: Iterable[TableChange]) -> None:
+        with self._committing:
+            assert not self._closed, "no commit after the keyspace is closed"
+            assert self._sums is not None, "only a writable keyspace commits"
+            self._sums.check_metas()
+            try:
+                # A process that was killed while it read the store would keep free pages from being reused.
+                self._env.reader_check()
+                with self._env.begin(write=True) as transaction:
+                    pages = 0
+                    for change in changes:
+                        pages += _changed_pages_max(change)
+                        if pages > _UNWRITTEN_PAGES_MAX:
+                            self._begin_writing()
+                        _write(transaction, self._tables[change.table], change)
+                    self._begin_writing()
+            except _DAMAGED as error:
+                raise damage(self.path, str(error)) from error
+            except (lmdb.Error, MemoryError) as error:
+                raise disk_error(error, self.path) from error
+            finally:
+                if self._idle is None:
+                    self._idle = _IdlePeriod(os.fstat(self._file).st_mtime_ns)
+            self._sums.on_commit()
+
+    def _begin_writing(self) -> None:
+        """LMDB may write to the file from now on. As late as possible, because that hides the writes of other programs."""
+        self._notice_foreign_writes()
+        self._idle = None
+
+    def stop_commits(self) -> None:
+        """For good, once a running one has ended: the file is about to be repaired, and this process to end."""
+        self._committing.acquire(timeout=_STOP_SECONDS)
+
+    @_reading
+    def renew(self) -> None:
+        self._transaction.abort()
+        # py-lmdb gives the new transaction the place of the old one in the reader table only if nothing refers to the old
+        # one. Other processes may have taken all other places.
+        self._cursors.clear()
+        del self._get, self._transaction
+        self._begin_read()
+        if self._sums is not None:
+            self._trees = self._sums.trees
+
+    def check(self, first_page: int, pages_max: int) -> int:
+        """Compare some pages with their checksums. Returns where to go on, 0 at the end of the file. Thread-safe.
+
+        Raises Corruption or DiskFailure.
+        """
+        with self._checking:
+            sums = self._sums
+            if self._closed or sums is None:
+                return 0
+            try:
+                if first_page == 0:
+                    self._writes_before_round = self._foreign_writes
+                    with self._committing:
+                        sums.check_metas()
+                if sums.damaged_page(sums.expected(first_page, pages_max), first_page) is not None:
+                    # Not always damage: a commit may have replaced the page meanwhile, and the next one may have used it.
+                    with self._committing:
+                        page = sums.damaged_page(sums.expected(first_page, pages_max), first_page)
+                    if page is not None:
+                        raise sums.damage(page)
+            except OSError as error:
+                raise disk_error(error, self.path) from error
+            next_page = first_page + pages_max
+            if next_page < sums.pages:
+                return next_page
+            self._compared_writes = self._writes_before_round
+            return 0
+
+    def copy(self, path: str) -> None:
+        """Raises Corruption, too: what was copied is compared with its checksums."""
+        with self._copying:
+            if self._closed:
+                raise OSError(errno.EBADF, "the store was closed before it could be copied", self.path)
+            sums = self._sums
+            with self._committing:
+                try:
+                    transaction = self._env.begin()  # keeps the pages of this state from being used again
+                except lmdb.Error as error:
+                    raise disk_error(error, path) from error
+                expected = sums.expected() if sums is not None else None
+            try:
+                self._write_copy(path, transaction)
+                page = sums.damaged_page(expected) if sums is not None and expected is not None else None
+            finally:
+                transaction.abort()
+            if sums is not None and page is not None:
+                raise sums.damage(page)
+
+    def _write_copy(self, path: str, transaction: Any) -> None:
+        stopped = False
+        try:
+            file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            self._copy_file = file
+            try:
+                self._env.copyfd(file, compact=True, txn=transaction)
+                os.fsync(file)
+            finally:
+                with self._copy_lock:
+                    stopped = self._copy_file is None
+                    self._copy_file = None
+                os.close(file)
+        except (lmdb.Error, OSError) as error:
+            if stopped:
+                raise OSError(errno.ECANCELED, "the copy was cancelled", path) from error
+            raise disk_error(error, path) from error
+
+    def stop_copying(self) -> None:
+        """Cancel a copy that another thread is writing. It fails with OSError (ECANCELED). Thread-safe.
+
+        LMDB cannot cancel a copy, but it stops when the disk is full. So the target is replaced by /dev/full.
+        """
+        with self._copy_lock:
+            if self._copy_file is not None:
+                full_device = os.open("/dev/full", os.O_WRONLY | os.O_CLOEXEC)
+                os.dup2(full_device, self._copy_file, inheritable=False)
+                os.close(full_device)
+                self._copy_file = None
+
+    def take_path(self, path: str) -> None:
+        """The open file was renamed to that of another store, which loses its path. LMDB itself is not affected."""
+        if _OPEN.get(os.path.abspath(self.path)) is self:
+            del _OPEN[os.path.abspath(self.path)]
+        replaced = _OPEN.get(os.path.abspath(path))
+        if replaced is not None and replaced._sums is not None:
+            replaced._sums.set_path(None)
+        self.path = path
+        _OPEN[os.path.abspath(path)] = self
+        if self._sums is not None:
+            self._sums.set_path(path)
+
+    def allocated_bytes(self) -> int:
+        if self._last_sizes is not None:
+            return self._last_sizes[0]
+        return int((self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"])
+
+    @_reading
+    def used_bytes(self) -> int:
+        if self._last_sizes is not None:
+            return self._last_sizes[1]
+        stats = [self._env.stat(), *(self._transaction.stat(table) for table in self._tables)]
+        pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
+        return int(pages * stats[0]["psize"])
+
+    @_reading
+    def records(self, table: int) -> int:
+        """The number of records in a table."""
+        return int(self._transaction.stat(self._tables[table])["entries"])
+
+    def close(self) -> None:
+        with self._copying, self._checking, self._committing:
+            if self._closed:
+                return
+            # Metrics still read the sizes while another store replaces this one.
+            self._last_sizes = (self.allocated_bytes(), self.used_bytes())
+            self._closed = True
+            owns_path = _OPEN.get(os.path.abspath(self.path)) is self  # otherwise another keyspace has taken it over
+            if owns_path:
+                del _OPEN[os.path.abspath(self.path)]
+            self._cursors.clear()
+            self._transaction.abort()
+            self._idle = None
+            self._env.close()
+            if self._sums is not None:
+                self._sums.close()
+            if owns_path:
+                release_lock_file(self.path)
+
+    def _open_tables(self, read_only: bool) -> list[Any]:
+        """Create the tables of a new store, all or none. In any other store they must exist: an empty one would hide data."""
+        if read_only:
+            return [self._env.open_db(name, create=False) for name in TABLE_NAMES]
+        with self._env.begin(write=True) as transaction:
+            is_new = not self._has_data(transaction)
+            return [self._env.open_db(name, transaction, create=is_new) for name in TABLE_NAMES]
+
+    def _has_data(self, transaction: Any) -> bool:
+        """Version 0.1.0 created the tables one by one, so a store without data may lack some."""
+        names = _table_names(transaction)
+        return any(transaction.stat(self._env.open_db(name, transaction, create=False))["entries"] for name in names)
+
+    def _add_missing_pages(self) -> int:
+        """Extend the file to the size that LMDB expects, and return by how many bytes.
+
+        LMDB leaves free pages at the end unwritten. If more pages than the free ones are missing, the file was cut.
+        Reading a missing page would end the process with SIGBUS, while a page of zeros is an error.
+        """
+        expected_bytes = (self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"]
+        missing_bytes = int(expected_bytes - os.path.getsize(self.path))
+        if missing_bytes <= 0:
+            return 0
+        os.truncate(self.path, expected_bytes)
+        return missing_bytes
+
+    def _begin_read(self) -> None:
+        self._transaction: Any = self._env.begin()
+        self._get: Callable[[bytes, None, Any], bytes | None] = self._transaction.get
+        self._cursors: dict[int, Any] = {}
+
+    def _cursor(self, table: int) -> Any:
+        cursor = self._cursors.get(table)
+        if cursor is None:
+            cursor = self._cursors[table] = self._transaction.cursor(self._tables[table])
+        return cursor
+
+
+def _open_environment(path: str, file_format: Format, map_bytes: int, read_only: bool, *, lock: bool = True) -> Any:
+    return lmdb.open(
+        path,
+        subdir=False,
+        map_size=map_bytes,
+        max_dbs=len(TABLE_NAMES),
+        max_readers=_READERS_MAX,
+        readahead=False,  # reads are random, so read-ahead would only evict hot pages
+        readonly=read_only,
+        lock=lock and not read_only,
+        mode=0o600,
+        **engine_options(path, file_format),
+    )
+
+
+def _table_names(transaction: Any) -> list[bytes]:
+    """LMDB 1.0 stores each with a zero byte at its end."""
+    return [name.removesuffix(b"\0") for name in transaction.cursor().iternext(values=False)]
+
+
+def _convert(path: str) -> None:
+    """Replace a file of LMDB 1.0, which no process uses, by one of LMDB 0.9 with the same records. All releases open that.
+
+    One rename switches between the two, so after a crash or an error the conversion starts again. Raises Corruption,
+    Unsupported, OSError, lmdb.Error.
+    """
+    size_bytes = os.path.getsize(path)
+    log.warning("%s has the format of LMDB 1.0: converting it to 0.9, which needs room for a copy of its data", path)
+    check_whole(path, size_bytes)
+    copy_path = path + ".tmp"
+    Path(copy_path).unlink(missing_ok=True)
+    try:
+        # The copy's pages are full, but some values that fitted into a leaf or a page may not do so in the other format.
+        copy_map_bytes = 2 * size_bytes + _CONVERTED_BYTES
+        with (
+            _open_environment(path, LMDB_1_0, size_bytes, read_only=True) as source,
+            _open_environment(copy_path, LMDB_0_9, copy_map_bytes, read_only=False, lock=False) as target,
+            source.begin() as reading,
+        ):
+            for name in _table_names(reading):
+                if name not in TABLE_NAMES:
+                    raise damage(path, "it has an unknown table")
+                table = source.open_db(name, reading, create=False)
+                if _copy_table(reading.cursor(table), target, name) != reading.stat(table)["entries"]:
+                    raise damage(path, f"records of the table {name.decode()} are missing or out of order")
+        remove_lock_file(path)  # that of LMDB 1.0 has another format, too
+        remove_sums(path)
+        os.rename(copy_path, path)
+    finally:
+        Path(copy_path).unlink(missing_ok=True)
+    sync_directory(os.path.dirname(path))
+
+
+def _copy_table(cursor: Any, target: Any, name: bytes) -> int:
+    """Append the records of a cursor to a new table, durably. Returns how many it has then."""
+    table, records, count = target.open_db(name), cursor.iternext(), 0
+    while True:
+        piece: list[Item] = []
+        size_bytes = 0
+        for record in records:
+            piece.append(record)
+            size_bytes += len(record[0]) + len(record[1]) + 200  # with its objects in memory
+            if size_bytes >= _CONVERTED_BYTES:
+                break
+        if not piece:
+            return count
+        with target.begin(write=True) as writing:
+            _, added = writing.cursor(table).putmulti(piece, append=True)  # it leaves out what is not in order
+            count += added
+
+
+def _changed_pages_max(change: TableChange) -> int:
+    """How many pages of LMDB a change can touch. A large value wastes less than half of its pages."""
+    value_bytes = sum(map(len, map(_value_of, change.puts)))
+    return _PAGES_PER_RECORD * (len(change.puts) + len(change.deletes)) + 2 * value_bytes // min(PAGE_SIZES)
+
+
+def _write(transaction: Any, table: Any, change: TableChange) -> None:
+    longest = max(max(map(len, change.deletes), default=0), max(map(len, map(_key_of, change.puts)), default=0))
+    puts: Sequence[Item] = change.puts
+    deletes: Sequence[bytes] = change.deletes
+    if longest >= SHARED_KEY_BYTES:
+        for prefix, (long_puts, long_deletes) in split_long(puts, deletes).items():
+            bucket = change_bucket(prefix, transaction.get(prefix, b"", table), long_puts, long_deletes)
+            if bucket:
+                transaction.put(prefix, bucket, db=table)
+            else:
+                transaction.delete(prefix, db=table)
+        puts = [item for item in puts if len(item[0]) < SHARED_KEY_BYTES]
+        deletes = [key for key in deletes if len(key) < SHARED_KEY_BYTES]
+    for key in deletes:
+        transaction.delete(key, db=table)
+    if puts:
+        with transaction.cursor(table) as cursor:
+            cursor.putmulti(puts, append=change.append)
+
+
+def open_keyspace(path: str) -> LmdbKeyspace | None:
+    """The writable keyspace that this process has open at a path, or None."""
+    return _OPEN.get(os.path.abspath(path))
+
+
+def check_whole(path: str, map_bytes: int) -> None:
+    """Read a file that no process uses. Raises Corruption if a page is damaged.
+
+    LMDB ends the process that comes upon one, so another process reads the file.
+    """
+    code = "import sys; from raftkv.server.store import lmdb_keyspace; lmdb_keyspace.read_whole(sys.argv[1], int(sys.argv[2]))"
+    words = [sys.executable, "-P", "-c", code, path, str(map_bytes)]  # -P: nothing from the working directory
+    done = subprocess.run(words, capture_output=True, check=False)
+    if -done.returncode in _ENDED_BY_DAMAGE or done.returncode == _EXIT_DAMAGED:
+        raise damage(path, "not all of its pages can be read")
+
+
+def read_whole(path: str, map_bytes: int) -> None:
+    """For `check_whole`. Ends the process if a page is damaged."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    try:
+        environment = _open_environment(path, format_of(path), map_bytes, read_only=True)
+        with environment, environment.begin() as transaction:
+            names = [name for name in _table_names(transaction) if name in TABLE_NAMES]
+            for name in names:
+                for _ in transaction.cursor(environment.open_db(name, transaction, create=False)):
+                    pass
+    except _DAMAGED:
+        sys.exit(_EXIT_DAMAGED)
+
+
+def sync_directory(path: str) -> None:
+    """Sync a directory, so that created and renamed files survive a crash. Raises NoSpace or DiskFailure."""
+    try:
+        directory = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+    except OSError as error:
+        raise disk_error(error, path) from error
+
+
+def _store_error(error: Exception, path: str) -> Corruption | NoSpace | DiskFailure:
+    if isinstance(error, _DAMAGED):
+        return damage(path, str(error))
+    return disk_error(error, path)
+
+
+def disk_error(error: Exception, path: str) -> NoSpace | DiskFailure:
+    """Classify an error of the disk or of LMDB. NoSpace is temporary, DiskFailure ends the process."""
+    missing = _what_is_missing(error, path)
+    if missing:
+        return NoSpace(f"{path} cannot be used for now: {missing}", details={"file": path})
+    return DiskFailure(f"{path}: {with_repair(error)}", details={"file": path})
+
+
+def _what_is_missing(error: Exception, path: str) -> str:
+    """The resource that is used up for now. Empty: none is, the disk is broken."""
+    text = str(error)
+    if isinstance(error, lmdb.MapFullError):
+        return "it has reached map_bytes"
+    if isinstance(error, lmdb.ReadersFullError):
+        return "too many other processes read the store"
+    if isinstance(error, MemoryError) or os.strerror(errno.ENOMEM) in text:
+        return "there is not enough memory or address space"
+    if isinstance(error, OSError):
+        return _word(text) if error.errno in _EXHAUSTED else ""
+    # py-lmdb gives most system errors as text only.
+    if os.strerror(errno.EAGAIN) in text:
+        return "LMDB cannot start the thread that copies: there are too many processes"
+    if isinstance(error, lmdb.DiskError) or any(os.strerror(one) in text for one in _EXHAUSTED):
+        return _word(text)
+    # LMDB reports a partial write as EIO ("short write, filesystem full?"), which a quota causes, too.
+    if os.strerror(errno.EIO) not in text:
+        return ""
+    if _is_at_size_limit(path):
+        return "it has reached the limit of the size of files (ulimit -f)"
+    return "" if _has_room(os.path.dirname(path) or ".") else DISK_FULL
+
+
+def _word(text: str) -> str:
+    return DISK_FULL if os.strerror(errno.ENOSPC) in text else text
+
+
+def _is_at_size_limit(path: str) -> bool:
+    limit_bytes, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    return limit_bytes != resource.RLIM_INFINITY and os.path.getsize(path) + _PROBE_BYTES > limit_bytes
+
+
+def _has_room(directory: str) -> bool:
+    """Whether space can be reserved. Free space is not enough: a quota may be used up."""
+    probe = os.path.join(directory, f"room-{os.getpid()}.tmp")
+    try:
+        file = os.open(probe, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            os.posix_fallocate(file, 0, _PROBE_BYTES)
+        finally:
+            os.close(file)
+            os.unlink(probe)
+    except OSError as error:
+        return error.errno not in _EXHAUSTED
+    return True

@@ -1,0 +1,390 @@
+"""Checksums of all pages of the store's file, because LMDB has none: a damaged page is noticed instead of served.
+
+They are in a file beside the store, `store.lmdb-sums`: a sequence of frames, one per commit, each with the two meta pages,
+the pages that the commit replaced, and the new ones with their checksums. The file is written again when it has grown.
+
+When the store is opened, its meta pages say how it relates to the last frame:
+
+- They are the same: all pages must have their checksums.
+- One of them is the next commit's: the process ended between the commit and the frame. The pages of the state before are
+  all still there and are checked; those of that commit get their checksums now.
+- Neither is known: the file is another one, or was used by a version without checksums. All pages get them now.
+- Anything else is damage.
+
+A commit copies what it leaves unchanged in a page, so the pages that it replaced are checked as well: otherwise damage
+would get a good checksum.
+"""
+
+import contextlib
+import logging
+import mmap
+import os
+import struct
+import time
+import zlib
+from array import array
+from threading import Lock
+from typing import Final
+
+from raftkv.errors import Corruption
+from raftkv.server.store.keyspace.lmdb_pages import (
+    META_BYTES,
+    PAGE_SIZES,
+    Trees,
+    all_trees,
+    changed_pages,
+    read_between,
+    read_meta,
+)
+from raftkv.server.support.flipped_bits import find, flip
+from raftkv.server.support.repairs import REPLACE_MEMBER
+
+log = logging.getLogger("raftkv.storage")
+
+SUMS_SUFFIX: Final = "-sums"
+PAGES_PER_STEP: Final = 256
+PAGES_PER_PIECE: Final = 64  # a tenth of a millisecond
+
+_MAGIC: Final = b"\xf1Sum"
+# Magic, checksum, numbers of replaced and of new pages, both meta pages.
+_FRAME: Final = struct.Struct(f"<4sIII{META_BYTES}s{META_BYTES}s")
+_CHECKED_FROM: Final = 8  # the frame's checksum covers what follows it
+_TRANSACTION_BYTES: Final = 8  # at the end of a meta page
+REWRITTEN_FROM_BYTES: Final = 256 * 1024
+_NUMBERS: Final = "I"  # 32 bits: 16 TiB of pages
+_NOT_IN_USE: Final = 0  # a checksum of 0 is kept as 1
+
+assert array(_NUMBERS).itemsize == 4, "the file has numbers of 32 bits"
+
+
+class PageSums:
+    """The checksums of one store file. One thread at a time may commit to it, and others may check pages meanwhile."""
+
+    def __init__(self, path: str, *, flips_back: bool = False) -> None:
+        """Check the whole file, which no process is changing. Raises Corruption, OSError.
+
+        `flips_back`: repair pages in which one bit has flipped. Of other damage, one case in 130,000 looks the same.
+        """
+        self._flips_back = flips_back
+        self.repaired_pages = 0
+        self._path = path
+        self._lock = Lock()  # for the file with the checksums
+        self._saved_path: str | None = path + SUMS_SUFFIX
+        self._sums = array(_NUMBERS)  # by the number of the page
+        self._metas = (b"", b"")
+        self._replaced: dict[int, int] = {}  # the checksums of what the last commit replaced: it may still be read
+        self.trees: Trees = {}  # of the last commit
+        self._log_bytes = 0  # of the file with the checksums; 0: it must be written again
+        self._map: mmap.mmap | None = None
+        self._view = memoryview(b"")
+        self.file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            self._page_bytes = self._find_page_bytes()
+            self._open()
+            os.posix_fadvise(self.file, 0, 0, os.POSIX_FADV_RANDOM)  # nothing gets into memory before it is compared
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Release the file."""
+        self._unmap()
+        if self.file >= 0:
+            os.close(self.file)
+            self.file = -1
+
+    def set_path(self, path: str | None) -> None:
+        """The open file was renamed. None: another store has taken its path, so its checksums are not saved any more."""
+        with self._lock:
+            old_path, self._saved_path = self._saved_path, None if path is None else path + SUMS_SUFFIX
+            if path is not None:
+                self._path = path
+                if old_path is not None and self._saved_path is not None:
+                    os.replace(old_path, self._saved_path)
+
+    def on_commit(self) -> None:
+        """Note what the last commit has written. Raises Corruption if it has copied something from a damaged page."""
+        metas = self._read_metas()
+        if metas != self._metas:
+            self._follow(metas)
+
+    def check_metas(self) -> None:
+        """Compare the meta pages with those of the last commit. No other commit is running. Raises Corruption."""
+        if self._read_metas() != self._metas:
+            raise damage(self._path, "a meta page was changed")
+
+    @property
+    def pages(self) -> int:
+        """The size of the file in pages."""
+        return len(self._sums)
+
+    def expected(self, first: int = 0, count: int | None = None) -> "array[int]":
+        """The checksums of some pages of the last commit; 0 for a page that is not in use."""
+        return self._sums[first:] if count is None else self._sums[first : first + count]
+
+    def damaged_page(self, expected: "array[int]", first: int = 0) -> int | None:
+        """The first page that does not have its checksum, beginning at `first`.
+
+        Right only while no commit uses the pages of that state again.
+        """
+        size = self._page_bytes
+        for start in range(0, len(expected), PAGES_PER_STEP):
+            data = memoryview(self._read(first + start, PAGES_PER_STEP))
+            for number, checksum in enumerate(expected[start : start + PAGES_PER_STEP]):
+                if checksum and (zlib.crc32(data[number * size : (number + 1) * size]) or 1) != checksum:
+                    return first + start + number
+        return None
+
+    def check_between(
+        self, trees: Trees, name: bytes, start: bytes, end: bytes | None, *, beside: int, values: bool
+    ) -> None:
+        """Compare what a read of these trees has used. They are at most one commit old. Raises Corruption, OSError."""
+
+        def read(number: int) -> bytes:
+            data = self._read(number, 1)
+            # A commit may replace the page at any moment. It fills `_replaced` before it clears `_sums`, so in this order one
+            # of the two has the checksum. LMDB does not use the page again while it is read.
+            if (zlib.crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
+                raise self.damage(number)
+            return data
+
+        read_between(trees[b"\0main"], name, name, read, beside=0)
+        read_between(trees[name], start, end, read, beside=beside, values=values)
+
+    def damage(self, page: int) -> Corruption:
+        """The error for a damaged page."""
+        return damage(self._path, f"page {page} does not have its checksum", page * self._page_bytes)
+
+    # Opening.
+
+    def _find_page_bytes(self) -> int:
+        """LMDB takes the page size of the machine on which it made the file. Both meta pages have it."""
+        size = mmap.PAGESIZE
+        for candidate in (size, *PAGE_SIZES):
+            meta = read_meta(os.pread(self.file, META_BYTES, candidate))
+            if meta is not None and meta.page_bytes == candidate:
+                return candidate
+        return size
+
+    def _open(self) -> None:
+        metas = self._read_metas()
+        if self._load() and self._flips_back:
+            metas = self._with_bits_flipped_back(metas)
+        if not self._sums or self._is_unknown(metas):
+            self._begin(metas)
+            return
+        repaired = self._repaired_pages()
+        if repaired and metas != self._metas:
+            # The commit after the last frame may have copied the damage into new pages, which have no checksums yet. So it is
+            # undone, and first: once the bit is back, nothing shows that it had flipped. The log still has its entries.
+            for page, known in enumerate(self._metas):
+                self._write(known, page)
+            metas = self._metas
+        for page, data in repaired.items():
+            self._repair(data, page)
+        self._map_all()
+        self.trees = self._find_trees(self._metas)
+        if metas != self._metas:
+            self._follow(metas)
+
+    def _is_unknown(self, metas: tuple[bytes, bytes]) -> bool:
+        """Whether neither meta page is that of the last frame. Raises Corruption if one of them was damaged."""
+        known = [_transaction(meta) for meta in self._metas]
+        newest = int(known[1] > known[0])
+        older = 1 - newest
+        if metas[newest] != self._metas[newest]:
+            if metas[older] == self._metas[older]:
+                raise damage(self._path, "its newest meta page was changed", newest * self._page_bytes)
+            log.info("%s gets new checksums: it is another file, or was used by a version without them", self._path)
+            return True
+        # The older page may have been written by one more commit. That one cannot lead to the same trees.
+        is_next = _transaction(metas[older]) == known[newest] + 1
+        is_same = metas[older][:-_TRANSACTION_BYTES] == self._metas[older][:-_TRANSACTION_BYTES]
+        if metas[older] != self._metas[older] and (is_same or not is_next):
+            raise damage(self._path, "its older meta page was changed", older * self._page_bytes)
+        return False
+
+    def _repaired_pages(self) -> dict[int, bytes]:
+        """The right content of all damaged pages. Raises Corruption if one cannot, or must not, be repaired."""
+        repaired: dict[int, bytes] = {}
+        page = self.damaged_page(self._sums)
+        while page is not None:
+            data = self._read(page, 1)
+            bit = find((zlib.crc32(data) or 1) ^ self._sums[page], len(data)) if self._flips_back else None
+            if bit is None:
+                raise self.damage(page)
+            repaired[page] = flip(data, bit)
+            page = self.damaged_page(self._sums[page + 1 :], page + 1)
+        return repaired
+
+    def _with_bits_flipped_back(self, metas: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
+        """The meta pages have no checksums, but copies."""
+        for page, (found, known) in enumerate(zip(metas, self._metas, strict=True)):
+            if (int.from_bytes(found) ^ int.from_bytes(known)).bit_count() == 1:
+                self._repair(known, page)
+        return self._read_metas()
+
+    def _repair(self, data: bytes, page: int) -> None:
+        self.repaired_pages += 1
+        log.error("flipped a bit in page %d of %s back: check the disk and the memory", page, self._path)
+        self._write(data, page)
+
+    def _write(self, data: bytes, page: int) -> None:
+        file = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            os.pwrite(file, data, page * self._page_bytes)
+            os.fsync(file)
+        finally:
+            os.close(file)
+
+    def _begin(self, metas: tuple[bytes, bytes]) -> None:
+        """Compute the checksums of all pages in use."""
+        self._sums, self._metas, self.trees, self._log_bytes = array(_NUMBERS), metas, {}, 0
+        self._follow(metas)
+
+    def _load(self) -> bool:
+        """Read the file with the checksums, up to the first frame that is not whole. Returns False if there is none."""
+        try:
+            with open(self._path + SUMS_SUFFIX, "rb") as file:
+                data = file.read()
+        except FileNotFoundError:
+            return False
+        offset = 0
+        while offset + _FRAME.size <= len(data):
+            magic, checksum, gone_count, added_count, *metas = _FRAME.unpack_from(data, offset)
+            end = offset + _FRAME.size + 4 * (gone_count + 2 * added_count)
+            if magic != _MAGIC or end > len(data) or zlib.crc32(data[offset + _CHECKED_FROM : end]) != checksum:
+                break
+            numbers = array(_NUMBERS, data[offset + _FRAME.size : end])
+            gone, rest = numbers[:gone_count], numbers[gone_count:]
+            self._apply(gone, rest[:added_count], rest[added_count:])
+            self._metas = (metas[0], metas[1])
+            offset = end
+        self._log_bytes = offset if offset == len(data) else 0
+        return offset > 0
+
+    # Following the commits.
+
+    def _follow(self, metas: tuple[bytes, bytes]) -> None:
+        """Note the pages that have changed since the last known state, and check those that were replaced."""
+        try:
+            self._map_all()
+            trees = self._find_trees(metas)
+            gone, added = changed_pages(self.trees, trees, self._page)
+            replaced, numbers = array(_NUMBERS, sorted(gone)), array(_NUMBERS, sorted(added))
+            checksums = self._compute(replaced)
+            for number, checksum in zip(replaced, checksums, strict=True):
+                if checksum != self._sums[number]:
+                    raise self.damage(number)
+            self._replaced = dict(zip(replaced, checksums, strict=True))  # before `_apply`: see `check_between`
+            sums = self._compute(numbers)
+        except (IndexError, ValueError, TypeError, struct.error) as error:
+            raise damage(self._path, f"its pages do not form a tree: {error}") from error
+        self._apply(replaced, numbers, sums)
+        self._metas, self.trees = metas, trees
+        with self._lock:
+            if self._saved_path is not None:
+                self._save(self._saved_path, replaced, numbers, sums)
+
+    def _compute(self, numbers: "array[int]") -> "array[int]":
+        """The checksums of some pages, in pieces: the event loop waits for the interpreter lock meanwhile."""
+        size, view, sums = self._page_bytes, self._view, array(_NUMBERS)
+        if numbers and (numbers[-1] + 1) * size > len(view):
+            raise IndexError(f"page {numbers[-1]} is behind the end of the file")
+        for start in range(0, len(numbers), PAGES_PER_PIECE):
+            pages = [view[number * size : (number + 1) * size] for number in numbers[start : start + PAGES_PER_PIECE]]
+            sums.extend([checksum or 1 for checksum in map(zlib.crc32, pages)])
+            time.sleep(0)
+        return sums
+
+    def _apply(self, gone: "array[int]", added: "array[int]", sums: "array[int]") -> None:
+        table = self._sums
+        for number in gone:
+            table[number] = _NOT_IN_USE
+        if added and added[-1] >= len(table):
+            table.extend([_NOT_IN_USE] * (added[-1] + 1 - len(table)))
+        for number, checksum in zip(added, sums, strict=True):
+            table[number] = checksum
+
+    def _save(self, path: str, gone: "array[int]", added: "array[int]", sums: "array[int]") -> None:
+        """Append a frame, or write the whole file again. After an error, the next commit tries to write all of it."""
+        is_whole = not self._log_bytes or self._log_bytes > REWRITTEN_FROM_BYTES + 16 * len(self._sums)
+        if is_whole:
+            gone = array(_NUMBERS)
+            added = array(_NUMBERS, [number for number, checksum in enumerate(self._sums) if checksum])
+            sums = array(_NUMBERS, [checksum for checksum in self._sums if checksum])
+        body = _FRAME.pack(_MAGIC, 0, len(gone), len(added), *self._metas)[_CHECKED_FROM:]
+        body += gone.tobytes() + added.tobytes() + sums.tobytes()
+        frame = _MAGIC + struct.pack("<I", zlib.crc32(body)) + body
+        target = path + ".tmp" if is_whole else path
+        try:
+            file = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if is_whole else 0), 0o600)
+            try:
+                written = os.pwrite(file, frame, 0 if is_whole else self._log_bytes)
+                if written < len(frame):
+                    raise OSError("the frame was not written completely")
+                os.fdatasync(file)
+            finally:
+                os.close(file)
+            if is_whole:
+                os.replace(target, path)
+            self._log_bytes = len(frame) + (0 if is_whole else self._log_bytes)
+        except OSError as error:
+            log.warning("the checksums of %s cannot be saved for now: %s", self._path, error)
+            self._log_bytes = 0
+
+    # Reading the store's file.
+
+    def _find_trees(self, metas: tuple[bytes, bytes]) -> Trees:
+        meta = read_meta(max(metas, key=_transaction))
+        if meta is None:
+            raise damage(self._path, "it has no meta page")
+        return all_trees(meta, self._page)
+
+    def _read_metas(self) -> tuple[bytes, bytes]:
+        first, second = (os.pread(self.file, META_BYTES, offset) for offset in (0, self._page_bytes))
+        return first, second
+
+    def _read(self, first: int, count: int) -> bytes:
+        return os.pread(self.file, count * self._page_bytes, first * self._page_bytes)
+
+    def _page(self, number: int) -> memoryview:
+        """A page through the map, as LMDB reads it. Raises IndexError for one behind the end of the file."""
+        start = number * self._page_bytes
+        if start + self._page_bytes > len(self._view):
+            raise IndexError(f"page {number} is behind the end of the file")
+        return self._view[start : start + self._page_bytes]
+
+    def _map_all(self) -> None:
+        if os.fstat(self.file).st_size > len(self._view):
+            self._unmap()
+            self._map = mmap.mmap(self.file, 0, prot=mmap.PROT_READ)
+            self._map.madvise(mmap.MADV_RANDOM)  # as above
+            self._view = memoryview(self._map)
+
+    def _unmap(self) -> None:
+        self._view.release()
+        self._view = memoryview(b"")
+        if self._map is not None:
+            self._map.close()
+            self._map = None
+
+
+def _transaction(meta_page: bytes) -> int:
+    """The number of the commit that wrote a meta page; -1 if it is none."""
+    meta = read_meta(meta_page)
+    return -1 if meta is None else meta.transaction
+
+
+def remove_sums(store_path: str) -> None:
+    """Before another file takes the place of a closed store: it gets checksums of its own."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(store_path + SUMS_SUFFIX)
+
+
+def damage(path: str, what: str, offset: int | None = None) -> Corruption:
+    """The error for a damaged store file."""
+    details: dict[str, object] = {"file": path}
+    if offset is not None:
+        details["offset"] = offset
+    return Corruption(f"{path} is damaged ({what}): {REPLACE_MEMBER}", details=details)

@@ -1,0 +1,132 @@
+"""The commands of leases: grant and revoke for clients, expire and checkpoint for the leader.
+
+Commands of the leader contain its term. In an entry of another term they change nothing: their proposer has lost
+leadership since, and its deadlines are obsolete (etcd#15247). Apply does not check deadlines. Only the leader's Lessor
+knows them.
+"""
+
+import struct
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, TooManyLeases
+from raftkv.server.store.steps import Steps
+from raftkv.wire.commands import OK, Answer, Command
+from raftkv.wire.validate import validate
+
+if TYPE_CHECKING:
+    from raftkv.server.store.state import State
+
+_DRAW: Final = struct.Struct(">QI")
+_EFFECT: Final = struct.Struct(">cqQ")
+_INT64_MAX: Final = 2**63 - 1
+
+
+def grant(state: "State", command: Command) -> Answer:
+    """LEASE_GRANT. A TTL below the minimum is raised to it, as etcd does."""
+    settings = state.cluster.settings
+    validate(command, settings)
+    _, _, lease_id, ttl_ms = command
+    leases = state.mvcc.leases
+    if lease_id in leases:
+        raise LeaseExists(f"lease {lease_id} already exists")
+    if len(leases) >= settings.leases_max:
+        raise TooManyLeases(
+            f"the limit of {settings.leases_max} leases is reached (leases_max): revoke some, or wait until some expire"
+        )
+    if not lease_id:
+        lease_id = new_lease_id(state)
+    ttl_ms = max(ttl_ms, settings.lease_ttl_ms_min)
+    leases.grant(lease_id, ttl_ms)
+    state.mvcc.stats.leases_granted += 1
+    state.effects.append(_EFFECT.pack(b"g", lease_id, ttl_ms))
+    return [OK, state.mvcc.revision, lease_id, ttl_ms]
+
+
+def new_lease_id(state: "State") -> int:
+    """An unused lease id above 0.
+
+    It is derived from the position in the log, so that every member computes the same.
+    """
+    while True:
+        state.ids_drawn += 1
+        digest = blake2b(_DRAW.pack(state.index, state.ids_drawn), digest_size=8).digest()
+        lease_id = int.from_bytes(digest) >> 1
+        if lease_id and lease_id not in state.mvcc.leases:
+            return lease_id
+
+
+def revoke(state: "State", command: Command) -> Steps[Answer]:
+    """LEASE_REVOKE: delete a lease and its keys, at one revision."""
+    validate(command, state.cluster.settings)
+    lease_id = command[2]
+    if lease_id not in state.mvcc.leases:
+        raise LeaseNotFound(f"lease {lease_id} does not exist")
+    count = yield from _end(state, lease_id)
+    return [OK, state.mvcc.revision, count]
+
+
+def expire(state: "State", command: Command) -> Steps[Answer]:
+    """EXPIRE_LEASES: delete leases with their keys, at one revision each.
+
+    Stops at the limit of keys that one command may delete.
+    """
+    term, lease_ids = _of_leader(command)
+    keys_left = state.cluster.settings.lease_expiry_keys_max
+    expired = 0
+    if term == state.term:
+        for lease_id in lease_ids:
+            if type(lease_id) is not int:
+                raise InvalidRequest("EXPIRE_LEASES must list lease ids")
+        for lease_id in lease_ids:
+            if keys_left <= 0:
+                break  # the leader lists the remaining leases again
+            if lease_id in state.mvcc.leases:
+                keys_left -= 1 + (yield from _end(state, lease_id))
+                expired += 1
+    state.mvcc.stats.leases_expired += expired
+    return [OK, state.mvcc.revision, expired]
+
+
+def checkpoint(state: "State", command: Command) -> Answer:
+    """CHECKPOINT_LEASES: set the remaining time that a new leader grants each lease."""
+    term, rows = _of_leader(command)
+    if not all(type(row) is list and len(row) == 2 and type(row[0]) is type(row[1]) is int for row in rows):
+        raise InvalidRequest("CHECKPOINT_LEASES must list lease ids with their remaining time")
+    leases = state.mvcc.leases
+    changed = 0
+    if term == state.term:
+        for lease_id, remaining_ms in rows:
+            lease = leases.get(lease_id)
+            if lease is not None:
+                remaining_ms = min(max(1, remaining_ms), lease.ttl_ms)
+                leases.set_remaining(lease_id, remaining_ms)
+                state.effects.append(_EFFECT.pack(b"c", lease_id, remaining_ms))
+                changed += 1
+    return [OK, state.mvcc.revision, changed]
+
+
+def _of_leader(command: Command) -> tuple[int, list[Any]]:
+    if len(command) != 4 or type(command[2]) is not int or type(command[3]) is not list:
+        raise InvalidRequest("a leader's lease command needs a term and a list")
+    return command[2], command[3]
+
+
+def _end(state: "State", lease_id: int) -> Steps[int]:
+    """Delete a lease and its keys, in key order, at one revision. Returns the number of keys."""
+    mvcc = state.mvcc
+    lease = mvcc.leases.get(lease_id)
+    assert lease is not None, "the caller has checked that the lease exists"
+    keys = sorted(lease.keys)
+    for start in range(0, len(keys), mvcc.keys_per_step):
+        if start:
+            yield
+        records = [mvcc.get(key) for key in keys[start : start + mvcc.keys_per_step]]
+        assert None not in records, "an attached key exists"
+        mvcc.delete(cast(list[bytes], records))
+    mvcc.leases.end(lease_id)
+    mvcc.leases.lost_keys.extend(keys)
+    mvcc.stats.leases_revoked += 1
+    state.effects.append(_EFFECT.pack(b"e", lease_id, len(keys)))
+    mvcc.finish()
+    return len(keys)

@@ -1,0 +1,193 @@
+"""The replicated state of leases: their TTLs and the keys attached to them, but no clock.
+
+A lease has a granted TTL and a remaining time that a new leader grants it. Both are equal at first. Only the leader's
+Lessor (replica/lessor.py) knows how much time has passed. It stores that here as checkpoints, so this module never
+expires a lease itself. Leases and attachments are kept in memory. Each commit writes the changes to table LEASES:
+
+    id (i64)               -> [ttl_ms, remaining_ms]
+    id (i64) + user key    -> empty: the key is attached
+"""
+
+import struct
+from collections import deque
+from typing import Final, Iterator, NamedTuple, Sequence
+
+import msgpack
+
+from raftkv.common.units import Milliseconds
+from raftkv.errors import LeaseNotFound, TooManyKeys
+from raftkv.server.store.keyspace.keyspace import LEASES, Item, Keyspace
+
+_ID: Final = struct.Struct(">q")
+_SCAN_ITEMS: Final = 4096
+_SCAN_BYTES: Final = 16 * 1024 * 1024
+
+GRANTED_OR_ENDED_MAX: Final = 1_000_000  # then they are dropped: a store that only replays a log has no lessor
+LOST_KEYS_MAX: Final = 100_000  # the last ones are kept
+
+
+class Lease:
+    """One lease.
+
+    `keys`: the attached keys. `remaining_ms`: the time that a new leader grants it, from the start of its leadership.
+    """
+
+    __slots__ = ("keys", "remaining_ms", "ttl_ms")
+
+    def __init__(self, ttl_ms: Milliseconds, remaining_ms: Milliseconds) -> None:
+        self.ttl_ms = ttl_ms
+        self.remaining_ms = remaining_ms
+        self.keys: set[bytes] = set()
+
+
+class LeaseChanges(NamedTuple):
+    """The changes for a commit: leases by id (None: deleted) and attachments by table key (False: deleted)."""
+
+    leases: dict[int, tuple[Milliseconds, Milliseconds] | None]
+    attachments: dict[bytes, bool]
+
+    def puts(self) -> list[Item]:
+        """Records to set, in key order. Call it in the commit thread, because packing is slow."""
+        records = [
+            (_ID.pack(lease_id), bytes(msgpack.packb(state)))
+            for lease_id, state in self.leases.items()
+            if state is not None
+        ]
+        return sorted(records + [(key, b"") for key, attached in self.attachments.items() if attached])
+
+    def deletes(self) -> list[bytes]:
+        """Records to delete, in key order."""
+        gone = [_ID.pack(lease_id) for lease_id, state in self.leases.items() if state is None]
+        return sorted(gone + [key for key, attached in self.attachments.items() if not attached])
+
+
+class Leases:
+    """All leases. `granted_or_ended` tells the Lessor which leases were granted (True) or ended (False), in order.
+
+    `lost_keys`: the keys that were deleted with their leases, for the upkeep of jobs.
+    """
+
+    __slots__ = ("_attachments_changed", "_leases", "_leases_changed", "granted_or_ended", "keys_max", "lost_keys")
+
+    def __init__(self) -> None:
+        self._leases: dict[int, Lease] = {}
+        self._leases_changed: dict[int, tuple[Milliseconds, Milliseconds] | None] = {}
+        self._attachments_changed: dict[bytes, bool] = {}
+        self.granted_or_ended: list[tuple[int, bool]] = []
+        self.lost_keys: deque[bytes] = deque(maxlen=LOST_KEYS_MAX)
+        self.keys_max = 1 << 62  # apply sets it from the replicated settings
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    def __contains__(self, lease_id: int) -> bool:
+        return lease_id in self._leases
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._leases)
+
+    def get(self, lease_id: int) -> Lease | None:
+        return self._leases.get(lease_id)
+
+    def ids(self) -> list[int]:
+        """All ids, ascending."""
+        return sorted(self._leases)
+
+    def check(self, lease_id: int, key: bytes) -> None:
+        """Check that a key can be attached to a lease. An id of 0 means no lease. Raises LeaseNotFound or TooManyKeys.
+
+        The number of keys is limited because all keys of a lease are deleted by one command.
+        """
+        if not lease_id:
+            return
+        lease = self._leases.get(lease_id)
+        if lease is None:
+            raise LeaseNotFound(f"lease {lease_id} does not exist")
+        if len(lease.keys) >= self.keys_max and key not in lease.keys:
+            raise TooManyKeys(
+                f"lease {lease_id} has reached its limit of {self.keys_max} keys (lease_keys_max): use another lease"
+            )
+
+    def take_granted_or_ended(self) -> Sequence[tuple[int, bool]]:
+        """The leases that were granted or ended since the last call."""
+        granted_or_ended = self.granted_or_ended
+        if granted_or_ended:
+            self.granted_or_ended = []
+        return granted_or_ended
+
+    def take_over(self, other: "Leases") -> None:
+        """Replace another store's leases with the same state.
+
+        The Lessor receives what it has not taken yet, and the upkeep of jobs the lost keys.
+        """
+        self.granted_or_ended = other.granted_or_ended
+        self.lost_keys = other.lost_keys
+
+    def release(self, leases_max: int) -> bool:
+        """Free some leases of a closed store. Returns True when none are left."""
+        for _ in range(min(leases_max, len(self._leases))):
+            self._leases.popitem()
+        return not self._leases
+
+    # Apply.
+
+    def grant(self, lease_id: int, ttl_ms: Milliseconds) -> None:
+        """Add a lease."""
+        assert lease_id not in self._leases, "an id is granted once at a time"
+        assert lease_id, "0 means no lease"
+        self._leases[lease_id] = Lease(ttl_ms, ttl_ms)
+        self._leases_changed[lease_id] = (ttl_ms, ttl_ms)
+        self._note_granted_or_ended(lease_id, True)
+
+    def end(self, lease_id: int) -> None:
+        """Delete a lease whose keys are already deleted."""
+        lease = self._leases.pop(lease_id)
+        assert not lease.keys, "the keys of a lease are deleted before it"
+        self._leases_changed[lease_id] = None
+        self._note_granted_or_ended(lease_id, False)
+
+    def set_remaining(self, lease_id: int, remaining_ms: Milliseconds) -> None:
+        """Set the time that a new leader grants the lease."""
+        lease = self._leases[lease_id]
+        lease.remaining_ms = remaining_ms
+        self._leases_changed[lease_id] = (lease.ttl_ms, remaining_ms)
+
+    def attach(self, lease_id: int, key: bytes) -> None:
+        """Attach the newest version of a key to a lease."""
+        self._leases[lease_id].keys.add(key)
+        self._attachments_changed[_ID.pack(lease_id) + key] = True
+
+    def detach(self, lease_id: int, key: bytes) -> None:
+        """Detach a key from a lease."""
+        self._leases[lease_id].keys.remove(key)
+        self._attachments_changed[_ID.pack(lease_id) + key] = False
+
+    def _note_granted_or_ended(self, lease_id: int, granted: bool) -> None:
+        if len(self.granted_or_ended) >= GRANTED_OR_ENDED_MAX:
+            self.granted_or_ended.clear()
+        self.granted_or_ended.append((lease_id, granted))
+
+    # Commit.
+
+    def take_changes(self) -> LeaseChanges:
+        """The changes since the last call. Nothing is copied, so the event loop is not delayed."""
+        changes = LeaseChanges(self._leases_changed, self._attachments_changed)
+        self._leases_changed, self._attachments_changed = {}, {}
+        return changes
+
+
+def load_leases(keyspace: Keyspace) -> Leases:
+    """The leases as committed."""
+    leases = Leases()
+    held = leases._leases
+    start: bytes | None = b"\0"
+    while start is not None:
+        window = keyspace.window(LEASES, start, None, _SCAN_ITEMS, _SCAN_BYTES)
+        for name, data in window.items:
+            (lease_id,) = _ID.unpack_from(name)
+            if len(name) == _ID.size:  # a lease sorts before its attachments
+                held[lease_id] = Lease(*msgpack.unpackb(data))
+            else:
+                held[lease_id].keys.add(name[_ID.size :])
+        start = window.resume
+    return leases

@@ -1,0 +1,57 @@
+"""The state record and the cluster record in table META. They are written in the same transaction as the data.
+
+If the applied index were saved separately from the data, members could diverge after a crash (etcd#13766).
+"""
+
+from dataclasses import astuple, dataclass
+from typing import Final
+
+import msgpack
+
+from raftkv.common.units import Index, Milliseconds, Revision, Term
+from raftkv.errors import Corruption, Unsupported
+from raftkv.server.store.keyspace.keyspace import META, Keyspace
+from raftkv.server.store.members import Cluster, unpack_cluster
+from raftkv.wire.settings import Settings
+
+FORMAT_VERSION: Final = 1
+STATE_KEY: Final = b"state"
+CLUSTER_KEY: Final = b"cluster"
+
+
+@dataclass(slots=True)
+class StoredState:
+    """The scalars of the state machine. `compact_revision` is -1 if nothing was ever compacted, as in etcd."""
+
+    applied_index: Index = 0
+    applied_term: Term = 0
+    revision: Revision = 1
+    compact_revision: Revision = -1
+    clock_ms: Milliseconds = 0
+    digest: int = 0
+
+    def pack(self) -> bytes:
+        packed: bytes = msgpack.packb([FORMAT_VERSION, *astuple(self)])
+        return packed
+
+
+def load_state(keyspace: Keyspace) -> StoredState:
+    """The state as last committed, or that of an empty store. Raises Unsupported for a newer format, Corruption."""
+    data = keyspace.get(META, STATE_KEY)
+    if data is None:
+        return StoredState()
+    try:
+        version, *items = msgpack.unpackb(data)
+    except (ValueError, TypeError) as error:
+        raise Corruption(f"the state record of the store is damaged: {error}") from error
+    if version != FORMAT_VERSION:
+        raise Unsupported(
+            f"the store has format {version}, but this version supports only {FORMAT_VERSION}: upgrade this member"
+        )
+    return StoredState(*items)
+
+
+def load_cluster(keyspace: Keyspace, settings: Settings) -> Cluster:
+    """The cluster as last committed. If there is none yet: one without an identity, with the given settings."""
+    data = keyspace.get(META, CLUSTER_KEY)
+    return Cluster(settings) if data is None else unpack_cluster(data)

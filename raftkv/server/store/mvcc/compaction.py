@@ -1,0 +1,266 @@
+"""Removes compacted history from disk, in rounds of short steps between other work.
+
+Apply refuses reads below the compacted revision at once, on every member alike. This module frees the space later. A
+round searches PAST for versions that were superseded at or before that revision, removes their events from the pages of
+LOG, then removes their pointers. It only plans the changes; the next commits write them. After a crash they are planned
+again. Events are removed before their pointers, because pointers below the compacted revision are never followed.
+
+Commits may add records during a round, but a new round starts only after the last one is durable. All events of the
+compacted revision itself are kept, for a watch that starts there.
+"""
+
+from bisect import bisect_left
+from heapq import merge
+from typing import Final, Iterator
+
+import msgpack
+
+from raftkv.common.units import Revision
+from raftkv.server.store.keyspace.keyspace import HEAD, LOG, META, PAST, Item, Keyspace, TableChange
+from raftkv.server.store.mvcc import version_index
+from raftkv.server.store.mvcc.event_pages import repack_page, unpack_page
+from raftkv.server.store.mvcc.records import DELETE_EVENT, POINTER_BYTES, POSITION, POSITION_BYTES
+
+COMPACTED_KEY: Final = b"compacted"
+
+WALK_ITEMS = 128
+WALK_BYTES = 128 * 1024
+PAGES_PER_STEP = 16
+PAGES_BYTES_PER_STEP = 512 * 1024
+ROUND_EVENTS_MAX = 50_000
+CHANGES_BYTES_MAX = 4 * 1024 * 1024
+_PIECE_ITEMS: Final = 64
+
+_IDLE, _WALKING, _REWRITING, _ENDING = "idle", "walking", "rewriting", "ending"
+
+
+class Compaction:
+    """The compaction of one keyspace. `done`: the revision up to which everything has been removed, durably."""
+
+    def __init__(self, keyspace: Keyspace, wanted: Revision) -> None:
+        self.done = load_compacted(keyspace)
+        self._keyspace = keyspace
+        self._wanted = wanted
+        self._phase = _IDLE
+        self._past = TableChange(PAST, [], [])
+        self._buffer = TableChange(LOG, [], [])
+        self._buffer_bytes = 0
+        self._removed: set[bytes] = set()  # positions in LOG
+        # The same positions, sorted per step and merged while pages are rewritten: sorting 50,000 at once took 25 ms.
+        self._unsorted: list[bytes] = []
+        self._pieces: list[list[bytes]] = []
+        self._order: Iterator[bytes] = iter(())
+        self._position: bytes | None = None  # the next one to remove from its page
+        self._start_when_wanted()
+
+    def on_durable(self, compact_revision: Revision) -> None:
+        """A commit is durable, including all changes taken before it.
+
+        `compact_revision`: the compacted revision in that commit.
+        """
+        self._wanted = max(self._wanted, compact_revision)
+        if self._phase == _ENDING and not self._buffer_bytes:
+            self._phase = _WALKING
+            if self._at_end:
+                self.done, self._phase = self._target, _IDLE
+        if self._phase == _IDLE:
+            self._start_when_wanted()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `step` has something to do."""
+        return self._phase in (_WALKING, _REWRITING) and self._buffer_bytes < CHANGES_BYTES_MAX
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether there are changes for a commit."""
+        return self._buffer_bytes > 0
+
+    @property
+    def wants_commit(self) -> bool:
+        """Whether compaction waits for a commit to take its changes."""
+        return self._buffer_bytes >= CHANGES_BYTES_MAX or (self._phase == _ENDING and self._buffer_bytes > 0)
+
+    def step(self) -> None:
+        """Plan more changes, for a millisecond or two."""
+        if not self.has_work:
+            return
+        if self._phase == _WALKING:
+            self._walk()
+        else:
+            self._rewrite_pages()
+
+    def take_changes(self) -> list[TableChange]:
+        """The changes for the next commit.
+
+        They are returned only once, so the commit must be repeated until it succeeds.
+        """
+        buffer, self._buffer, self._buffer_bytes = self._buffer, TableChange(LOG, [], []), 0
+        changes = _split_change(buffer)
+        if self._phase == _ENDING:
+            gone, self._past = self._past, TableChange(PAST, [], [])
+            changes += _split_change(gone)
+            if self._at_end:
+                changes.append(TableChange(META, [(COMPACTED_KEY, msgpack.packb(self._target))]))
+        return changes
+
+    def _start_when_wanted(self) -> None:
+        if self._wanted <= max(self.done, 1):  # revision 1 is the empty store, which has no superseded versions
+            return
+        self._target = self._wanted
+        self._below = POSITION.pack(self._target, 0)
+        self._through = POSITION.pack(self._target + 1, 0)
+        self._phase, self._at_end = _WALKING, False
+        self._resume: bytes | None = b"\0"
+        self._encoded = self._key = b""
+        # The previous record, if its last pointer is undecided: item, head of its value, other pointers, last pointer.
+        self._undecided: tuple[Item, bytes, list[bytes], bytes] | None = None
+
+    # PAST: find superseded versions.
+
+    def _walk(self) -> None:
+        assert self._resume is not None, "the walk is not finished"
+        window = self._keyspace.window(PAST, self._resume, None, WALK_ITEMS, WALK_BYTES)
+        for item in window.items:
+            key, encoded = version_index.decode_item(item)
+            if encoded != self._encoded:
+                self._end_key()
+                self._encoded, self._key = encoded, key
+            self._visit(item)
+        self._resume = window.resume
+        self._at_end = self._resume is None
+        if self._resume is None or self._resume[:-POSITION_BYTES] != self._encoded:
+            self._end_key()  # before the next commit, which may change HEAD and add records before this position
+        if self._unsorted:
+            self._pieces.append(sorted(self._unsorted))
+            self._unsorted = []
+        if self._at_end or len(self._removed) >= ROUND_EVENTS_MAX:
+            self._order, self._pieces = merge(*self._pieces), []
+            self._position = next(self._order, None)
+            self._phase = _REWRITING
+
+    def _visit(self, item: Item) -> None:
+        """Process one record of the current key. Records and their pointers are sorted, oldest first."""
+        head, pointers = version_index.unpack_pointers(item)
+        in_time = bisect_left(pointers, self._through)
+        if not in_time:
+            self._decide_last_pointer(superseded=False)
+            return
+        self._decide_last_pointer(superseded=True)
+        kept = [pointer for pointer in pointers[: in_time - 1] if not self._mark_removed(pointer)]
+        if in_time == len(pointers):
+            self._undecided = (item, head, kept, pointers[-1])
+            return
+        visible = pointers[in_time - 1]
+        if visible[POSITION_BYTES] != DELETE_EVENT or not self._mark_removed(visible):
+            kept.append(visible)
+        self._rewrite_record(item, head, kept + pointers[in_time:], len(pointers))
+
+    def _end_key(self) -> None:
+        """The current key has no further records. Its newest version is in HEAD, or is a tombstone."""
+        if self._undecided is not None:
+            record = self._keyspace.get(HEAD, self._key)
+            self._decide_last_pointer(superseded=record is not None and record[:POSITION_BYTES] < self._through)
+
+    def _decide_last_pointer(self, *, superseded: bool) -> None:
+        """Decide whether to keep the last pointer of the previous record.
+
+        A tombstone is not needed without older versions.
+        """
+        if self._undecided is None:
+            return
+        (item, head, kept, last), self._undecided = self._undecided, None
+        count = (len(item[1]) - len(head)) // POINTER_BYTES
+        if not ((superseded or last[POSITION_BYTES] == DELETE_EVENT) and self._mark_removed(last)):
+            kept = [*kept, last]
+        self._rewrite_record(item, head, kept, count)
+
+    def _mark_removed(self, pointer: bytes) -> bool:
+        """Mark an event as removed. Returns False for events of the compacted revision itself, which are kept."""
+        if pointer >= self._below:
+            return False
+        position = pointer[:POSITION_BYTES]
+        if position not in self._removed:
+            self._removed.add(position)
+            self._unsorted.append(position)
+        return True
+
+    def _rewrite_record(self, item: Item, head: bytes, kept: list[bytes], count: int) -> None:
+        if len(kept) == count:
+            return
+        name = item[0]
+        puts, deletes = self._past.puts, self._past.deletes
+        assert isinstance(puts, list) and isinstance(deletes, list), "changes are collected in lists"
+        if not kept:
+            deletes.append(name)
+            return
+        # A record is found by its oldest pointer.
+        new_name = name[:-POSITION_BYTES] + kept[0][:POSITION_BYTES]
+        if new_name != name:
+            deletes.append(name)
+        puts.append((new_name, head + b"".join(kept)))
+
+    # LOG: rewrite pages without the removed events.
+
+    def _rewrite_pages(self) -> None:
+        pages_bytes = 0
+        for _ in range(PAGES_PER_STEP):
+            if self._position is None:
+                self._phase = _ENDING
+                self._removed.clear()
+                self._buffer_bytes += 1  # removing the pointers and storing the progress are changes too
+                return
+            pages_bytes += self._rewrite_page(self._position)
+            if pages_bytes >= PAGES_BYTES_PER_STEP or self._buffer_bytes >= CHANGES_BYTES_MAX:
+                return
+
+    def _rewrite_page(self, position: bytes) -> int:
+        """Rewrite one page.
+
+        Returns its size. The page keeps its key even if its first event is removed, so it is still found by `floor`.
+        """
+        order, removed = self._order, self._removed
+        next_position: bytes | None = position
+        page = self._keyspace.floor(LOG, position)
+        if page is None:
+            self._position = next(order, None)  # the page was removed before a crash, but not the pointers
+            return 0
+        name, data = page
+        events = unpack_page(data)
+        last = max(events[-1][:POSITION_BYTES], position)
+        while next_position is not None and next_position <= last:
+            next_position = next(order, None)
+        self._position = next_position
+        kept = [event for event in events if event[:POSITION_BYTES] not in removed]
+        if len(kept) < len(events):
+            puts, deletes = self._buffer.puts, self._buffer.deletes
+            assert isinstance(puts, list) and isinstance(deletes, list), "changes are collected in lists"
+            if kept:
+                puts.append((name, repack_page(kept)))
+                self._buffer_bytes += len(puts[-1][1])
+            else:
+                deletes.append(name)
+                self._buffer_bytes += len(name)
+        return len(data)
+
+
+def load_compacted(keyspace: Keyspace) -> Revision:
+    """The revision up to which everything has been removed, durably. -1 if nothing was."""
+    data = keyspace.get(META, COMPACTED_KEY)
+    if data is None:
+        return -1
+    revision: Revision = msgpack.unpackb(data)
+    return revision
+
+
+def _split_change(change: TableChange) -> list[TableChange]:
+    """Split a change into pieces that do not hold the interpreter lock for long. A key is deleted before it is set."""
+    puts, deletes = change.puts, change.deletes
+    pieces = [
+        TableChange(change.table, deletes=deletes[start : start + _PIECE_ITEMS])
+        for start in range(0, len(deletes), _PIECE_ITEMS)
+    ]
+    pieces += [
+        TableChange(change.table, puts[start : start + _PIECE_ITEMS]) for start in range(0, len(puts), _PIECE_ITEMS)
+    ]
+    return pieces

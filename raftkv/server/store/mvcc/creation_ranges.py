@@ -1,0 +1,82 @@
+"""RANGE for the first keys of a long queue: sorted by creation, with a limit. Answered from creation_order.py.
+
+The answer is the one that ranges.py gives, because members of several versions answer the ranges in their log alike.
+"""
+
+from itertools import islice
+from typing import Any, Final, Sequence
+
+from raftkv.common.units import Revision
+from raftkv.server.store.mvcc.creation_order import OrderedRange
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.ranges import RangeCursor, ReplyBudget, range_bound
+from raftkv.server.store.mvcc.records import key_value, without_value
+from raftkv.wire.commands import COUNT_ONLY, KEYS_ONLY, OK, SORT_CREATE, SORT_DESCEND, SORT_NONE, Answer
+
+LIMIT_MAX: Final = 1_000
+SHORT_KEYS: Final = 64  # ranges with up to so many keys are read and sorted
+
+
+def open_range(
+    mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, *, live: bool = False, at: Revision | None = None
+) -> "RangeCursor | CreationCursor":
+    """The cursor for a valid RANGE. For the arguments and errors see RangeCursor."""
+    _, flags, _, range_end, limit, revision, order, target, min_mod, max_mod, _, _ = command
+    is_queue = target == SORT_CREATE and order != SORT_NONE and 0 < limit <= LIMIT_MAX and range_end
+    if is_queue and revision <= 0 and not (flags & COUNT_ONLY or min_mod or max_mod):
+        return CreationCursor(mvcc, command, reply_bytes_max, live, at)
+    return RangeCursor(mvcc, command, reply_bytes_max, live=live, at=at)
+
+
+class CreationCursor:
+    """One such range in progress, used as a RangeCursor. It answers at the revision at which it is complete."""
+
+    def __init__(
+        self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, live: bool, at: Revision | None
+    ) -> None:
+        self._mvcc = mvcc
+        self._command = command
+        self._reply_bytes_max = reply_bytes_max
+        self._live = live
+        self._at = at
+        self._ordered: OrderedRange | None = None
+        self._plain: RangeCursor | None = None
+        _, resume = mvcc.scan_keys(command[2], range_bound(command[2], command[3]), SHORT_KEYS)
+        if resume is None:
+            self._read_plainly()
+        self._answer: Answer = []
+
+    def switch_store(self, mvcc: Mvcc) -> None:
+        """Continue in another store with the same state."""
+        self._mvcc = mvcc
+        if self._plain is not None:
+            self._plain.switch_store(mvcc)
+
+    def step(self) -> bool:
+        """Continue for a few milliseconds. Returns True when the range is complete."""
+        if self._plain is not None:
+            return self._plain.step()
+        _, flags, key, range_end, limit, _, order, _, _, _, oldest, newest = self._command
+        ordered = self._mvcc.in_creation_order(key, range_bound(key, range_end))
+        is_replaced = self._ordered not in (None, ordered)  # by a range that overlaps: they would do so for ever
+        if is_replaced or (self._at is not None and self._at != self._mvcc.revision):  # the order is that of now
+            self._read_plainly()
+            return False
+        self._ordered = ordered
+        if ordered.resume is not None:
+            return False
+        keys = (ordered.descending if order == SORT_DESCEND else ordered.ascending)(oldest, newest)
+        found = map(self._mvcc.get, islice(keys, limit + 1))
+        records = [record for record in found if record is not None]
+        budget = ReplyBudget(limit, self._reply_bytes_max)
+        fit = budget.take(list(map(without_value, records)) if flags & KEYS_ONLY else records)
+        header = self._mvcc.revision_in_progress()
+        self._answer = [OK, header, list(map(key_value, fit)), budget.more, len(ordered)]
+        return True
+
+    def answer(self) -> Answer:
+        """The answer, once `step` has returned True."""
+        return self._answer if self._plain is None else self._plain.answer()
+
+    def _read_plainly(self) -> None:
+        self._plain = RangeCursor(self._mvcc, self._command, self._reply_bytes_max, live=self._live, at=self._at)

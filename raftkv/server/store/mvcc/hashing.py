@@ -1,0 +1,175 @@
+"""HashKV: a checksum of everything that can be read at a revision. Members with the same data have the same checksum.
+
+It does not cover the file, because compaction removes superseded versions at a different pace on each member. It covers
+the keys at the compacted revision in key order, then all later events up to the revision in order. It is computed in
+steps between other work. The value differs from etcd's, which covers etcd's own encoding.
+
+`hash_piece` does the same for a small piece, so that members can compare a large store little by little.
+"""
+
+import struct
+import zlib
+from itertools import takewhile
+from typing import Final
+
+from raftkv.common.units import Revision
+from raftkv.errors import Overloaded
+from raftkv.server.store.mvcc.history import position_of, read_events
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.ranges import (
+    HEAD_ITEMS_PER_STEP,
+    RECENT_ITEMS_PER_STEP,
+    RangeCursor,
+    ReplyBudget,
+    check_revision,
+    compacted,
+)
+from raftkv.server.store.mvcc.records import (
+    DELETE_EVENT,
+    POSITION,
+    POSITION_BYTES,
+    create_revision_of,
+    key_of,
+    key_value,
+    revision_of,
+)
+from raftkv.wire import builders
+from raftkv.wire.commands import KeyValueItems
+
+EVENTS_PER_STEP: Final = 512
+BYTES_PER_STEP: Final = 512 * 1024
+PAGE_BYTES: Final = 512 * 1024
+PIECE_BYTES: Final = 64 * 1024
+# What may have been written after the revision of a piece, if keys were deleted: reading it takes some ten milliseconds.
+LATER_EVENTS_MAX: Final = 32 * 1024
+LATER_BYTES_MAX: Final = 32 * 1024 * 1024
+_KEYS, _EVENTS = b"k", b"e"  # the first byte of a place
+FIRST_KEYS: Final = b""
+FIRST_EVENTS: Final = _EVENTS + position_of(0)
+_KEY_VALUE: Final = struct.Struct(">QQQqI")
+
+
+class ContentHash:
+    """One hash in progress. Call `step` until it returns True. Then `checksum` is the hash at `revision`.
+
+    If the store is compacted meanwhile, the computation restarts from the new compacted revision.
+    """
+
+    def __init__(self, mvcc: Mvcc, revision: Revision) -> None:
+        """`revision`: 0 or less means the current one. Raises FutureRevision, Compacted."""
+        if revision > 0:
+            check_revision(mvcc, revision)
+        self._mvcc = mvcc
+        self.revision: Revision = revision if revision > 0 else mvcc.revision
+        self._restart()
+
+    def _restart(self) -> None:
+        self.compact_revision: Revision = self._mvcc.compact_revision
+        self.checksum = 0
+        self._range: RangeCursor | None = None
+        self._position: bytes | None = position_of(max(self.compact_revision, 0) + 1)
+        if self.compact_revision > 0:
+            self._range = self._range_from(b"\0")
+
+    def _range_from(self, key: bytes) -> RangeCursor:
+        command = builders.range_(key, b"\0", revision=self.compact_revision, counted=False)
+        return RangeCursor(self._mvcc, command, PAGE_BYTES)
+
+    def step(self) -> bool:
+        """Continue for a few milliseconds.
+
+        Returns True when done. Raises Compacted if the revision was compacted meanwhile.
+        """
+        if self._mvcc.compact_revision != self.compact_revision:
+            check_revision(self._mvcc, self.revision)
+            self._restart()
+        if self._range is not None:
+            self._hash_range(self._range)
+        elif self._position is not None:
+            self._hash_events(self._position)
+        return self._range is None and self._position is None
+
+    def _hash_range(self, cursor: RangeCursor) -> None:
+        if not cursor.step():
+            return
+        _, _, key_values, more, _ = cursor.answer()
+        self.checksum = zlib.crc32(b"".join(map(_pack_key_value, key_values)), self.checksum)
+        self._range = self._range_from(key_values[-1][0] + b"\0") if more else None
+
+    def _hash_events(self, position: bytes) -> None:
+        records, following = read_events(self._mvcc, position, EVENTS_PER_STEP, BYTES_PER_STEP)
+        within = [record for record in records if revision_of(record) <= self.revision]
+        self.checksum = zlib.crc32(b"".join(within), self.checksum)
+        self._position = following if len(within) == len(records) else None
+
+
+def hash_piece(mvcc: Mvcc, revision: Revision, place: bytes) -> tuple[int, bytes]:
+    """The checksum of the piece that begins at a place, and the place of the next one. Both are equal for equal data.
+
+    The pieces from FIRST_KEYS on have the keys at the revision, those from FIRST_EVENTS on the events up to it. The last piece
+    of each kind leads to the first of the other. Members of different versions compare both results, so neither may change.
+    Raises Compacted (`after_compaction` has the next place), FutureRevision, and Overloaded (a newer revision is quicker).
+    """
+    check_revision(mvcc, revision)
+    kind, start = place[:1] or _KEYS, place[1:]
+    if kind == _KEYS:
+        return _hash_keys(mvcc, revision, start or b"\0")
+    if revision_of(start) <= mvcc.compact_revision:
+        raise compacted(revision_of(start), mvcc.compact_revision)
+    records, _ = read_events(mvcc, start, EVENTS_PER_STEP, PIECE_BYTES)
+    within = [record for record in records if revision_of(record) <= revision]
+    if not within:
+        return 0, FIRST_KEYS
+    last_revision, sub = POSITION.unpack(within[-1][:POSITION_BYTES])
+    return zlib.crc32(b"".join(within)), _EVENTS + position_of(last_revision, sub + 1)
+
+
+def _hash_keys(mvcc: Mvcc, revision: Revision, start: bytes) -> tuple[int, bytes]:
+    deleted = _deleted_after(mvcc, revision)
+    budget, records = ReplyBudget(0, PIECE_BYTES), list[bytes]()
+    following: bytes | None = start
+    while following is not None and not budget.more:
+        found, following = mvcc.scan(following, None, revision, RECENT_ITEMS_PER_STEP, deleted)
+        records += budget.take(found)
+    checksum = zlib.crc32(b"".join(_pack_key_value(key_value(record)) for record in records))
+    return checksum, _KEYS + key_of(records[-1]) + b"\0" if budget.more else FIRST_EVENTS
+
+
+def _deleted_after(mvcc: Mvcc, revision: Revision) -> list[bytes]:
+    """The keys that a scan at the revision would miss, in order. Raises Overloaded.
+
+    A range looks for them among all keys that have a history, which can be millions. The revision of a piece is only a
+    fraction of a second old, so the events since then are fewer.
+    """
+    if mvcc.is_recent(revision):
+        return []
+    events, following = read_events(mvcc, position_of(revision + 1), LATER_EVENTS_MAX, LATER_BYTES_MAX)
+    if following is not None:
+        raise Overloaded(f"too much was written after revision {revision}")
+    return sorted({key_of(event) for event in events if event[POSITION_BYTES] == DELETE_EVENT})
+
+
+def behind_new_keys(mvcc: Mvcc, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:
+    """Pass the keys at a place that were created after a revision. Returns the place behind them, and whether more follow.
+
+    One call takes a few milliseconds. Raises Compacted, FutureRevision.
+    """
+    check_revision(mvcc, revision)
+    # A key that was deleted meanwhile is no reason to stay, so none is looked for.
+    records, following = mvcc.scan(place[1:] or b"\0", None, revision, HEAD_ITEMS_PER_STEP, ())
+    new = list(takewhile(lambda record: create_revision_of(record) > created_after, records))
+    if following is not None and len(new) == len(records):
+        return _KEYS + following, True
+    # Not the place of the next old key: the piece is to show whether this member lacks one in between.
+    return _KEYS + key_of(new[-1]) + b"\0" if new else place, False
+
+
+def after_compaction(place: bytes, compact_revision: Revision) -> bytes:
+    """Where to go on when a piece was compacted."""
+    return place if place[:1] != _EVENTS else max(place, _EVENTS + position_of(compact_revision + 1))
+
+
+def _pack_key_value(items: KeyValueItems) -> bytes:
+    key, create_revision, mod_revision, version, lease, value = items
+    packed: bytes = _KEY_VALUE.pack(create_revision, mod_revision, version, lease, len(key)) + key + value
+    return packed

@@ -1,0 +1,456 @@
+"""Keys with revisions: put, delete, get and scan, at the newest or an older revision.
+
+The data model is that of etcd's mvcc package: everything that one command changes has one revision, and a sub revision
+orders the events inside it. The data is in three layers: the active overlay, the frozen overlay and the keyspace. A key
+is read from the newest layer that contains it. Superseded versions are searched in the same order, because those in a
+newer layer are newer.
+"""
+
+from bisect import bisect_left
+from operator import itemgetter
+from typing import Collection, Final, Iterator, Mapping, Sequence
+
+from raftkv.common.units import Revision
+from raftkv.server.store.keyspace.keyspace import HEAD, LOG, PAST, Keyspace
+from raftkv.server.store.leases.leases import Leases
+from raftkv.server.store.mvcc import version_index
+from raftkv.server.store.mvcc.creation_order import CreationOrder, OrderedRange
+from raftkv.server.store.mvcc.event_pages import find_event
+from raftkv.server.store.mvcc.gaps import Gaps
+from raftkv.server.store.mvcc.key_counts import KeyCounts
+from raftkv.server.store.mvcc.overlay import MISSING, RECORD_OVERHEAD_BYTES, Overlay
+from raftkv.server.store.mvcc.records import (
+    DELETE_EVENT,
+    GENERATION,
+    HEADER,
+    HEADER_BYTES,
+    POINTER_BYTES,
+    POSITION,
+    POSITION_BYTES,
+    PUT_EVENT,
+    create_revision_of,
+    key_of,
+    revision_of,
+    unpack_header,
+)
+from raftkv.server.store.stats import StoreStats
+from raftkv.server.store.steps import KEYS_PER_STEP
+from raftkv.wire.commands import Command
+
+_SLICE_BYTES_MAX = 1024 * 1024  # read from the keyspace by one step of a scan
+KEYS_PER_BLOCK = 4096  # counted at a time; takes less than a millisecond
+_SUB_MAX: Final = 0xFFFF_FFFF
+_NO_KEYS: Final[Mapping[bytes, bytes | None]] = {}
+
+assert (PUT_EVENT, DELETE_EVENT) == (0, 1), "the sum of kinds is the number of deletes"
+_kind_of: Final = itemgetter(POSITION_BYTES)
+_pack_header = HEADER.pack
+_unpack_generation = GENERATION.unpack_from
+
+
+class Indexes:
+    """What is kept about the current keys to answer some ranges without reading them."""
+
+    __slots__ = ("counts", "gaps", "order")
+
+    def __init__(self) -> None:
+        self.counts = KeyCounts()
+        self.gaps = Gaps()
+        self.order = CreationOrder()
+
+    def created(self, key: bytes, revision: Revision) -> None:
+        """A key was created at this revision."""
+        self.counts.change(key, 1)
+        self.gaps.created(key)
+        self.order.created(key, revision)
+
+    def deleted(self, key: bytes, revision: Revision) -> None:
+        """A key that was created at this revision was deleted."""
+        self.counts.change(key, -1)
+        self.order.deleted(key, revision)
+
+
+class Mvcc:
+    """The versioned map.
+
+    `revision` is that of the last finished command. Changes of a command in progress have the next one.
+    """
+
+    __slots__ = (
+        "_deleted_revision",
+        "active",
+        "compact_revision",
+        "events",
+        "frozen",
+        "indexes",
+        "is_applying",
+        "keys_per_step",
+        "keyspace",
+        "leases",
+        "revision",
+        "stats",
+        "sub",
+    )
+
+    def __init__(self, keyspace: Keyspace, revision: Revision, compact_revision: Revision, leases: Leases) -> None:
+        assert revision >= 1, "an empty store has revision 1"
+        assert compact_revision <= revision, "the compacted revision exists"
+        self.keyspace = keyspace
+        self.leases = leases  # updated with every put and delete of a key with a lease
+        self.indexes: Indexes | None = None  # from the first request on that needs one
+        self.active = Overlay()
+        self.frozen: Overlay | None = None
+        self.revision = revision
+        self.compact_revision = compact_revision
+        # All keys that existed at this revision or later are still in HEAD of the keyspace.
+        self._deleted_revision = revision
+        self.sub = 0
+        self.is_applying = False  # between two steps of a large entry: nobody may read
+        self.keys_per_step = KEYS_PER_STEP
+        self.events: list[bytes] = []  # of the entry in progress, for the digest
+        self.stats = StoreStats()  # replaced by that of the watch hub
+
+    def count_events(self, events: Sequence[bytes]) -> None:
+        """Add events of the entry that was applied to the statistics."""
+        deletes = sum(map(_kind_of, events))
+        self.stats.deletes += deletes
+        self.stats.puts += len(events) - deletes
+
+    def drop_frozen(self) -> None:
+        """Drop the frozen overlay, which is committed."""
+        assert self.frozen is not None, "there is a frozen overlay"
+        self._deleted_revision = max(self._deleted_revision, self.frozen.deleted_revision)
+        self.frozen = None
+
+    def is_recent(self, revision: Revision) -> bool:
+        """Whether a scan at `revision` is about as fast as one at head: it need not search PAST for deleted keys."""
+        return revision >= self._deleted_revision
+
+    def get(self, key: bytes) -> bytes | None:
+        """The newest record of a key. None if the key does not exist."""
+        record = self.active.head.get(key, MISSING)
+        if record is MISSING:
+            if self.frozen is not None:
+                record = self.frozen.head.get(key, MISSING)
+            if record is MISSING:
+                return self.keyspace.get(HEAD, key)
+        return record
+
+    def put_all(self, commands: Sequence[Command]) -> range:
+        """Apply plain puts (wire/validate.py), each as a complete command. Returns their revisions.
+
+        The same as `put_over` and `finish` for each of them, in one loop for speed.
+        """
+        assert not self.sub, "no other command is in progress"
+        active = self.active
+        head, past, log, events = active.head, active.past, active.log, self.events
+        frozen = _NO_KEYS if self.frozen is None else self.frozen.head
+        first = revision = self.revision + 1
+        size_bytes = 0
+        for _, _, key, value, _, _ in commands:
+            old = head.get(key, MISSING)
+            if old is MISSING:
+                active.unsorted.append(key)
+                old = frozen.get(key, MISSING)
+                if old is MISSING:
+                    old = self.keyspace.get(HEAD, key)
+            if old is None:
+                if self.indexes is not None:
+                    self.indexes.created(key, revision)
+                record = _pack_header(revision, 0, PUT_EVENT, revision, 1, 0, len(key)) + key + value
+            else:
+                create_revision, version, lease = _unpack_generation(old, POINTER_BYTES)
+                if lease:
+                    self.leases.detach(lease, key)
+                record = _pack_header(revision, 0, PUT_EVENT, create_revision, version + 1, 0, len(key)) + key + value
+                older = past.get(key)
+                if older is None:
+                    past[key] = old[:POINTER_BYTES]
+                elif isinstance(older, list):
+                    older.append(old[:POINTER_BYTES])
+                else:
+                    past[key] = [older, old[:POINTER_BYTES]]
+            head[key] = record
+            log.append(record)
+            events.append(record)
+            size_bytes += len(record) + RECORD_OVERHEAD_BYTES
+            revision += 1
+        active.size_bytes += size_bytes
+        self.revision = revision - 1
+        return range(first, revision)
+
+    def put_over(self, old: bytes | None, key: bytes, value: bytes, lease: int) -> None:
+        """Put a key whose previous record `old` the caller has just read (None: the key does not exist)."""
+        active = self.active
+        revision = self.revision + 1
+        held_by = 0
+        if old is None:
+            if self.indexes is not None:
+                self.indexes.created(key, revision)
+            header = _pack_header(revision, self.sub, PUT_EVENT, revision, 1, lease, len(key))
+        else:
+            create_revision, version, held_by = _unpack_generation(old, POINTER_BYTES)
+            header = _pack_header(revision, self.sub, PUT_EVENT, create_revision, version + 1, lease, len(key))
+            active.supersede(key, old[:POINTER_BYTES])
+        record = header + key + value
+        active.add(key, record, record)
+        self.events.append(record)
+        self.sub += 1
+        if lease != held_by:
+            if held_by:
+                self.leases.detach(held_by, key)
+            if lease:
+                self.leases.attach(lease, key)
+
+    def delete(self, records: Sequence[bytes]) -> None:
+        """Delete keys that exist, given by their newest records. This is inlined, because there may be millions."""
+        active, revision, sub = self.active, self.revision + 1, self.sub
+        head, log, past, events = active.head, active.log, active.past, self.events
+        for record in records:
+            _, _, _, create_revision, _, lease, key_bytes = unpack_header(record)
+            key = record[HEADER_BYTES : HEADER_BYTES + key_bytes]
+            tombstone = _pack_header(revision, sub, DELETE_EVENT, 0, 0, 0, key_bytes) + key
+            sub += 1
+            older = past.get(key)
+            if older is None:
+                past[key] = [record[:POINTER_BYTES], tombstone[:POINTER_BYTES]]
+            else:
+                pointers = past[key] = older if isinstance(older, list) else [older]
+                pointers += (record[:POINTER_BYTES], tombstone[:POINTER_BYTES])
+            if key not in head:
+                active.unsorted.append(key)
+            head[key] = None
+            log.append(tombstone)
+            active.size_bytes += len(tombstone) + RECORD_OVERHEAD_BYTES
+            events.append(tombstone)
+            if self.indexes is not None:
+                self.indexes.deleted(key, create_revision)
+            if lease:
+                self.leases.detach(lease, key)
+        if records:
+            active.deleted_revision = revision
+        self.sub = sub
+
+    def finish(self) -> Revision:
+        """End the command in progress. Returns the revision, which is increased if the command has changed anything."""
+        if self.sub:
+            self.revision += 1
+            self.sub = 0
+        return self.revision
+
+    def revision_in_progress(self) -> Revision:
+        """The revision that a range inside a transaction reports: already the next one after a change."""
+        return self.revision + 1 if self.sub else self.revision
+
+    def get_at(self, key: bytes, revision: Revision) -> bytes | None:
+        """The record of a key at `revision`, which must not be compacted."""
+        record = self.get(key)
+        if record is not None and revision_of(record) <= revision:
+            return record
+        return self._superseded(key, revision)
+
+    def scan(
+        self,
+        start: bytes,
+        end: bytes | None,
+        revision: Revision | None,
+        items_max: int,
+        deleted: Sequence[bytes] | None = None,
+    ) -> tuple[list[bytes], bytes | None]:
+        """One step of a scan over the keys that exist at `revision` (None: now, including changes in progress).
+
+        Returns their records in key order, and the key to continue at (None at the end). A step reads about `items_max`
+        keys. `deleted`: the keys that were deleted after `revision`, in order. With them, PAST need not be searched.
+        """
+        at_head = revision is None or (revision == self.revision and not self.sub)
+        if at_head and self.indexes is not None:
+            start = self.indexes.gaps.skip(start)
+        if end is not None and start >= end:
+            return [], None
+        window = self.keyspace.window(HEAD, start, end, items_max, _SLICE_BYTES_MAX)
+        stop = end if window.resume is None else window.resume
+        if revision is None or at_head:
+            newest, cut = self._overlaid(dict(window.items), start, stop, items_max)
+            records = [record for _, record in newest if record is not None]
+            if newest and newest[0][1] is None:  # it began with deleted keys
+                following = key_of(records[0]) if records else cut or window.resume
+                self._indexes().gaps.add(start, following or newest[-1][0] + b"\0")
+        else:
+            if deleted is not None:
+                older, cut = _between(deleted, start, stop, items_max)
+            else:
+                older, cut = ([], None) if self.is_recent(revision) else self._past_keys(start, stop, items_max)
+            newest, cut = self._overlaid(
+                {**dict.fromkeys(older), **dict(window.items)}, start, stop if cut is None else cut, items_max, cut
+            )
+            records = []
+            for key, record in newest:
+                if record is None or revision_of(record) > revision:
+                    record = self._superseded(key, revision)
+                if record is not None:
+                    records.append(record)
+        return records, window.resume if cut is None else cut
+
+    def scan_keys(self, start: bytes, end: bytes | None, items_max: int) -> tuple[int, bytes | None]:
+        """Like `list_keys`, but only counts them."""
+        keys, resume = self.list_keys(start, end, items_max)
+        return len(keys), resume
+
+    def list_keys(self, start: bytes, end: bytes | None, items_max: int) -> tuple[Collection[bytes], bytes | None]:
+        """Like `scan` at head, but reads no values, and the keys are in no order."""
+        if end is not None and start >= end:
+            return (), None
+        keys, resume = self.keyspace.keys(HEAD, start, end, items_max)
+        changed: dict[bytes, bytes | None] = {}
+        for layer in (self.frozen, self.active):
+            if layer is not None and layer.head:
+                names, left_out = layer.window(start, end if resume is None else resume, items_max)
+                if left_out is not None:
+                    resume = left_out
+                for key in names:
+                    changed[key] = layer.head[key]
+        if not changed:
+            return keys, resume
+        held = set(keys if resume is None else keys[: bisect_left(keys, resume)])
+        for key, record in changed.items():
+            if record is None:
+                held.discard(key)
+            elif resume is None or key < resume:
+                held.add(key)
+        return held, resume
+
+    def count_keys(self, start: bytes, end: bytes | None) -> int | None:
+        """The number of keys at head, including changes in progress. None: call it again, this was one step."""
+        return self._indexes().counts.count(start, end, lambda first, stop: self.scan_keys(first, stop, KEYS_PER_BLOCK))
+
+    def in_creation_order(self, start: bytes, end: bytes | None) -> OrderedRange:
+        """The keys of a range by creation, including changes in progress. Each call adds some until it is complete."""
+        order = self._indexes().order
+        ordered = order.get_or_add(start, end)
+        if ordered.resume is not None:
+            records, resume = self.scan(ordered.resume, end, None, self.keys_per_step)
+            order.extend(ordered, [(create_revision_of(record), key_of(record)) for record in records], resume)
+        return ordered
+
+    def _indexes(self) -> Indexes:
+        if self.indexes is None:
+            self.indexes = Indexes()
+        return self.indexes
+
+    def _overlaid(
+        self,
+        held: Mapping[bytes, bytes | None],
+        start: bytes,
+        stop: bytes | None,
+        items_max: int,
+        cut: bytes | None = None,
+    ) -> tuple[list[tuple[bytes, bytes | None]], bytes | None]:
+        """`held` updated with the records of both overlays, in key order, and the first key that was left out."""
+        merged: dict[bytes, bytes | None] = dict(held)
+        for layer in (self.frozen, self.active):
+            if layer is not None and layer.head:
+                keys, left_out = layer.window(start, stop, items_max)
+                if left_out is not None:
+                    stop = cut = left_out
+                head = layer.head
+                for key in keys:
+                    merged[key] = head[key]
+        ordered = sorted(merged)
+        if cut is not None:
+            del ordered[bisect_left(ordered, cut) :]
+        return [(key, merged[key]) for key in ordered], cut
+
+    def _superseded(self, key: bytes, revision: Revision) -> bytes | None:
+        """The version of a key at `revision`, if its newest version is later or deleted."""
+        for layer in (self.active, self.frozen):
+            pointer = version_index.newest_of(layer.pointers(key), revision) if layer is not None else None
+            if pointer is not None:
+                return self._event_at(pointer)
+        encoded = version_index.encode_key(key)
+        item = self.keyspace.floor(PAST, encoded + POSITION.pack(revision, _SUB_MAX))
+        if item is None or item[0][:-POSITION_BYTES] != encoded:
+            return None
+        return self._event_at(version_index.newest_pointer(item, revision))
+
+    def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
+        """The last events of a key that are not compacted, newest first: revision and record, which is None for a deletion."""
+        newest = self.get(key)
+        found: list[tuple[Revision, bytes | None]] = [] if newest is None else [(revision_of(newest), newest)]
+        for pointer in self._pointers(key):
+            # The version that was current at `compact_revision` is kept; older ones may be half removed.
+            if len(found) >= events_max or (found and found[-1][0] <= self.compact_revision):
+                break
+            found.append((revision_of(pointer), self._event_at(pointer)))
+        return found
+
+    def _pointers(self, key: bytes) -> Iterator[bytes]:
+        """The pointers to superseded versions and tombstones of a key, newest first."""
+        for layer in (self.active, self.frozen):
+            if layer is not None:
+                yield from reversed(layer.pointers(key))
+        encoded = version_index.encode_key(key)
+        position = version_index.LAST_POSITION
+        while True:
+            item = self.keyspace.floor(PAST, encoded + position)
+            if item is None or item[0][:-POSITION_BYTES] != encoded:
+                return
+            yield from reversed(version_index.unpack_pointers(item)[1])
+            position = (int.from_bytes(item[0][-POSITION_BYTES:]) - 1).to_bytes(POSITION_BYTES)
+
+    def _event_at(self, pointer: bytes) -> bytes | None:
+        """The record that a pointer refers to. None for a tombstone."""
+        if pointer[POSITION_BYTES] == DELETE_EVENT:
+            return None
+        position = pointer[:POSITION_BYTES]
+        for layer in (self.active, self.frozen):
+            record = layer.event_at(position) if layer is not None else None
+            if record is not None:
+                return record
+        page = self.keyspace.floor(LOG, position)
+        record = find_event(page[1], position) if page is not None else None
+        assert record is not None, "an event stays in LOG as long as PAST points to it"
+        return record
+
+    def _past_keys(self, start: bytes, end: bytes | None, keys_max: int) -> tuple[list[bytes], bytes | None]:
+        """Keys in the keyspace with superseded versions, in order, and the first one that was left out."""
+        found: list[bytes] = []
+        position = version_index.seek_key(start)
+        while True:
+            window = self.keyspace.window(PAST, position, None, 1, 1)
+            if not window.items:
+                return found, None
+            key, encoded = version_index.decode_item(window.items[0])
+            position = encoded + version_index.LAST_POSITION
+            if version_index.is_long(encoded):
+                # Keys with the same long prefix are ordered by digest, so the whole group must be sorted.
+                group, position = self._past_group(encoded[: version_index.PLAIN_KEY_BYTES])
+            else:
+                group = [key]
+            for member in group:
+                if end is not None and member >= end:
+                    return found, None
+                if member >= start:
+                    if len(found) >= keys_max:
+                        return found, member
+                    found.append(member)
+
+    def _past_group(self, prefix: bytes) -> tuple[list[bytes], bytes]:
+        """All keys that are stored under a truncated prefix, sorted, and the position after them."""
+        group: list[bytes] = []
+        position = prefix
+        while True:
+            window = self.keyspace.window(PAST, position, None, 1, 1)
+            if not window.items or not window.items[0][0].startswith(prefix):
+                return sorted(group), position
+            key, encoded = version_index.decode_item(window.items[0])
+            assert version_index.is_long(encoded), "only long keys are stored under a truncated prefix"
+            group.append(key)
+            position = encoded + version_index.LAST_POSITION
+
+
+def _between(keys: Sequence[bytes], start: bytes, end: bytes | None, keys_max: int) -> tuple[list[bytes], bytes | None]:
+    """The first of these sorted keys in a range, and the first one of the range that was left out."""
+    low, high = bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end)
+    if high - low <= keys_max:
+        return list(keys[low:high]), None
+    return list(keys[low : low + keys_max]), keys[low + keys_max]

@@ -1,0 +1,96 @@
+"""PUT, DELETE_RANGE and TAKE on the versioned map, for plain commands and for operations of a transaction.
+
+Commands were validated before (wire/validate.py). All errors are raised before the first change, so an error means that
+nothing has changed.
+"""
+
+from typing import Any, Iterator, Sequence
+
+from raftkv.common.units import Revision
+from raftkv.errors import KeyNotFound, KeyTooLarge
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.ranges import ReplyBudget, range_bound
+from raftkv.server.store.mvcc.records import key_of, key_value, lease_of, value_of
+from raftkv.server.store.steps import Steps
+from raftkv.wire.commands import IGNORE_LEASE, IGNORE_VALUE, PREV_KV, prefix_range_end
+
+
+def put(mvcc: Mvcc, command: Sequence[Any]) -> list[Any] | None:
+    """Apply one PUT. Returns the previous key-value if requested. Raises KeyNotFound."""
+    _, _, key, value, lease, flags = command
+    old = mvcc.get(key)
+    if flags & (IGNORE_VALUE | IGNORE_LEASE):
+        if old is None:
+            raise KeyNotFound("ignore_value and ignore_lease need an existing key")
+        if flags & IGNORE_VALUE:
+            value = value_of(old)
+        if flags & IGNORE_LEASE:
+            lease = lease_of(old)
+    mvcc.put_over(old, key, value, lease)
+    return key_value(old) if flags & PREV_KV and old is not None else None
+
+
+def delete_key(mvcc: Mvcc, command: Sequence[Any]) -> tuple[int, list[list[Any]]]:
+    """As `delete_range` for a DELETE_RANGE of one key, which takes no steps."""
+    record = mvcc.get(command[2])
+    if record is None:
+        return 0, []
+    mvcc.delete([record])
+    return 1, [key_value(record)] if command[4] & PREV_KV else []
+
+
+def delete_range(mvcc: Mvcc, command: Sequence[Any]) -> Steps[tuple[int, list[list[Any]]]]:
+    """Apply one DELETE_RANGE. Returns the count, and the previous key-values in key order if requested."""
+    _, _, key, range_end, flags = command
+    count = 0
+    previous: list[list[Any]] = []
+    for number, records in enumerate(pieces(mvcc, key, range_end)):
+        if number:
+            yield
+        mvcc.delete(records)
+        count += len(records)
+        if flags & PREV_KV:
+            previous += map(key_value, records)
+    return count, previous
+
+
+def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int) -> Steps[list[list[Any]]]:
+    """Apply one TAKE. Returns the key-values, of which only the first may exceed `bytes_max`. Raises KeyTooLarge."""
+    _, _, _, prefix, limit, new_prefix = command
+    budget, records = ReplyBudget(limit, bytes_max), list[bytes]()
+    start, end, window = prefix, range_bound(prefix, prefix_range_end(prefix)), limit
+    while start is not None and budget.count < limit and not budget.more:
+        if window > max(limit, mvcc.keys_per_step):
+            window = mvcc.keys_per_step
+            yield
+        found, start = mvcc.scan(start, end, None, window)
+        records += budget.take(found)
+        window *= 4  # deleted keys were in the way
+    if not new_prefix:
+        mvcc.delete(records)
+        return list(map(key_value, records))
+    new_keys = [new_prefix + key_of(record)[len(prefix) :] for record in records]
+    if (longest := max(map(len, new_keys), default=0)) > key_bytes_max:
+        raise KeyTooLarge(
+            f"a moved key would have {longest} bytes, at most {key_bytes_max} are accepted (key_bytes_max)"
+        )
+    mvcc.delete(records)
+    for key, record in zip(new_keys, records, strict=True):
+        mvcc.put_over(mvcc.get(key), key, value_of(record), 0)
+    return list(map(key_value, mvcc.events[len(mvcc.events) - len(records) :]))
+
+
+def pieces(mvcc: Mvcc, key: bytes, range_end: bytes, revision: Revision | None = None) -> Iterator[list[bytes]]:
+    """The records of a range, in pieces that take a step each.
+
+    `revision` None: the current ones, including changes in progress. Keys of earlier pieces may be deleted.
+    """
+    if not range_end:
+        record = mvcc.get(key) if revision is None else mvcc.get_at(key, revision)
+        yield [] if record is None else [record]
+        return
+    start: bytes | None = key
+    end = range_bound(key, range_end)
+    while start is not None:
+        records, start = mvcc.scan(start, end, revision, mvcc.keys_per_step)
+        yield records

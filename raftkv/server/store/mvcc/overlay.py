@@ -1,0 +1,112 @@
+"""One layer of changes that are applied but not committed yet, as dicts in front of the keyspace.
+
+Only apply writes to it. Once frozen for a commit, it never changes, so the commit thread can read it without a lock.
+Keys are kept in a few sorted runs of decreasing length. So a put costs one list append, and a range only sorts the keys
+added since the last one.
+"""
+
+from bisect import bisect_left
+from collections import deque
+from itertools import islice
+from typing import Final
+
+from raftkv.common.units import Revision
+from raftkv.server.store.mvcc.records import revision_of
+
+RECORD_OVERHEAD_BYTES: Final = 300  # dict slots and object headers of one event, measured
+
+MISSING: Final = b"\0missing"
+"""A layer has no entry for a key. Compared by identity. None means that the key is deleted."""
+
+
+class Overlay:
+    """One layer.
+
+    `head`: newest record per key, None when deleted. `log`: all events in order. `past`: pointers per key.
+    """
+
+    __slots__ = ("deleted_revision", "head", "log", "past", "runs", "size_bytes", "unsorted")
+
+    def __init__(self) -> None:
+        self.head: dict[bytes, bytes | None] = {}
+        self.log: list[bytes] = []
+        self.past: dict[bytes, bytes | list[bytes]] = {}  # most keys have one pointer; a list from the second one on
+        self.unsorted: list[bytes] = []  # keys of `head` that are in no run yet
+        self.runs: list[list[bytes]] = []  # disjoint, each sorted, each more than twice as long as the next
+        self.size_bytes = 0
+        self.deleted_revision: Revision = 0  # of the last delete in it
+
+    def add(self, key: bytes, record: bytes, newest: bytes | None) -> None:
+        """Add one event. `newest` is the record of the key from now on, None after a delete."""
+        head = self.head
+        if key not in head:
+            self.unsorted.append(key)
+        head[key] = newest
+        if newest is None:
+            self.deleted_revision = revision_of(record)
+        self.log.append(record)
+        self.size_bytes += len(record) + RECORD_OVERHEAD_BYTES
+
+    def supersede(self, key: bytes, pointer: bytes) -> None:
+        """Add a pointer to an older version or a tombstone of a key.
+
+        The pointers of a key are added in ascending order.
+        """
+        held = self.past.get(key)
+        if held is None:
+            self.past[key] = pointer
+        elif type(held) is list:
+            held.append(pointer)
+        else:
+            self.past[key] = [held, pointer]  # type: ignore[list-item]
+
+    def event_at(self, position: bytes) -> bytes | None:
+        """The event at a position (12 bytes). None if it is not in this layer."""
+        log = self.log
+        number = bisect_left(log, position)  # an event begins with its position
+        return log[number] if number < len(log) and log[number].startswith(position) else None
+
+    def pointers(self, key: bytes) -> list[bytes]:
+        """The pointers of a key, ascending."""
+        held = self.past.get(key)
+        if held is None:
+            return []
+        return held if isinstance(held, list) else [held]
+
+    def release(self, events_max: int) -> bool:
+        """Free some events of a layer that is no longer used. Returns True when none are left.
+
+        Freeing a whole layer at once would block the event loop for tens of milliseconds.
+        """
+        if self.runs:
+            self.runs.pop()
+        for table in (self.head, self.past):
+            # A deque without room takes the items from the iterator and drops them, all without the interpreter.
+            deque(islice(iter(table.popitem, None), min(events_max, len(table))), maxlen=0)
+        del self.log[-events_max:]
+        return not (self.runs or self.log or self.head or self.past)
+
+    def sort_keys(self) -> None:
+        """Merge the unsorted keys into the runs."""
+        if not self.unsorted:
+            return
+        merged, self.unsorted = self.unsorted, []
+        length = len(merged)
+        while self.runs and len(self.runs[-1]) <= 2 * length:
+            length += len(self.runs[-1])
+            merged += self.runs.pop()
+        merged.sort()
+        self.runs.append(merged)
+
+    def window(self, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
+        """Keys with start <= key < end in order, including deleted ones, and the first one that was left out."""
+        self.sort_keys()
+        found: list[bytes] = []
+        for run in self.runs:
+            low = bisect_left(run, start)
+            high = len(run) if end is None else bisect_left(run, end, low)
+            found += run[low : min(high, low + items_max + 1)]
+        found.sort()
+        if len(found) <= items_max:
+            return found, None
+        return found[:items_max], found[items_max]

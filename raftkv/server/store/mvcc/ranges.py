@@ -1,0 +1,338 @@
+"""RANGE with etcd's filters, sorting, limit and count, in steps that do not block the event loop.
+
+A range is answered at the revision at which it started, however many steps it takes and whatever is written meanwhile.
+Each step sorts the records that it has found. The sorted pieces are merged, about a thousand records per step, when the
+range is complete or when they exceed the memory limit: records that cannot be in the answer are dropped then. `count`
+is etcd's: all keys of the range, before limit and filters. Those behind the limit are not read, but counted
+(key_counts.py). A client that does not need the count sets the flag UNCOUNTED.
+"""
+
+from bisect import bisect_right
+from heapq import merge
+from itertools import accumulate, islice
+from typing import Any, Callable, Final, Iterator, Sequence
+
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted, FutureRevision
+from raftkv.server.store.mvcc.history import position_of, read_events
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.records import DELETE_EVENT, key_of, key_value, unpack_header, value_of, without_value
+from raftkv.wire.commands import (
+    COUNT_ONLY,
+    KEYS_ONLY,
+    OK,
+    SORT_CREATE,
+    SORT_DESCEND,
+    SORT_KEY,
+    SORT_MOD,
+    SORT_NONE,
+    SORT_VALUE,
+    SORT_VERSION,
+    UNCOUNTED,
+    Answer,
+    KeyValueItems,
+)
+
+MERGED_PER_STEP: Final = 1024
+# Counted per record in addition to its size, because packing 4 MiB of very small records would take too long.
+RECORD_COST_BYTES: Final = 64
+
+
+class ReplyBudget:
+    """Limits the records of an answer by number and size. `more`: some records did not fit."""
+
+    __slots__ = ("_bytes_left", "_limit", "count", "more")
+
+    def __init__(self, limit: int, bytes_max: int) -> None:
+        self._limit = limit
+        self._bytes_left = bytes_max
+        self.count = 0
+        self.more = False
+
+    def take(self, records: list[bytes]) -> list[bytes]:
+        """The first of `records` that still fit. The first record of an answer always fits."""
+        fit = records[: self._limit - self.count] if self._limit else records
+        size = sum(map(len, fit)) + RECORD_COST_BYTES * len(fit)
+        if size > self._bytes_left:
+            sizes = list(accumulate(len(record) + RECORD_COST_BYTES for record in fit))
+            fit = fit[: max(bisect_right(sizes, self._bytes_left), 0 if self.count else 1)]
+            size = sum(map(len, fit)) + RECORD_COST_BYTES * len(fit)
+        self._bytes_left -= size
+        self.count += len(fit)
+        self.more = self.more or len(fit) < len(records)
+        return fit
+
+
+class Sorter:
+    """Sorts records by a key function.
+
+    Equal records stay in the order in which they were added, also in descending order.
+    """
+
+    __slots__ = ("_descending", "_key", "_merged", "_pieces", "count", "exhausted", "held_bytes")
+
+    def __init__(self, key: Callable[[bytes], Any], descending: bool) -> None:
+        self._key = key
+        self._descending = descending
+        self._pieces: list[list[bytes]] = []
+        self._merged: Iterator[bytes] = iter(())
+        self.count = 0
+        self.exhausted = False
+        self.held_bytes = 0
+
+    def add(self, records: list[bytes]) -> None:
+        """Add records. Their keys must come after those of all records added before."""
+        self._pieces.append(sorted(records, key=self._key, reverse=self._descending))
+        self.count += len(records)
+        self.held_bytes += sum(map(len, records))
+
+    def start(self) -> None:
+        """Start to merge all records in order."""
+        self.exhausted = False
+        self._merged = merge(*self._pieces, key=self._key, reverse=self._descending)
+
+    def take(self) -> list[bytes]:
+        """The next records in order. `exhausted`: there are no more."""
+        records = list(islice(self._merged, MERGED_PER_STEP))
+        self.exhausted = len(records) < MERGED_PER_STEP
+        return records
+
+    def restart(self, records: list[bytes]) -> None:
+        """Continue with only these records, which are already sorted."""
+        self._pieces, self.count, self.held_bytes = [], 0, 0
+        self._merged = iter(())
+        if records:
+            self._pieces.append(records)
+            self.count, self.held_bytes = len(records), sum(map(len, records))
+
+
+HEAD_ITEMS_PER_STEP: Final = 2048
+RECENT_ITEMS_PER_STEP: Final = 512
+PAST_ITEMS_PER_STEP: Final = 256
+EVENTS_PER_STEP: Final = 1024
+EVENT_BYTES_PER_STEP: Final = 1024 * 1024
+# Up to this many revisions back, a count is that of now, without the changes since. Before, the keys are read.
+COUNTED_REVISIONS_MAX: Final = 100_000
+KEYS_PER_STEP: Final = 2048
+
+_SORT_KEYS: Final[dict[int, Callable[[bytes], Any]]] = {
+    SORT_KEY: key_of,
+    SORT_VERSION: lambda record: unpack_header(record)[4],
+    SORT_CREATE: lambda record: unpack_header(record)[3],
+    SORT_MOD: lambda record: unpack_header(record)[0],
+    SORT_VALUE: value_of,
+}
+
+
+def check_revision(mvcc: Mvcc, revision: Revision) -> None:
+    """Check that a revision above 0 can be read. Raises FutureRevision or Compacted."""
+    if revision > mvcc.revision:
+        raise FutureRevision(f"revision {revision} has not been reached, the store is at {mvcc.revision}")
+    if revision < mvcc.compact_revision:
+        raise compacted(revision, mvcc.compact_revision)
+
+
+def compacted(revision: Revision, compact_revision: Revision) -> Compacted:
+    """The error for a compacted revision. It contains the compacted revision of the store."""
+    return Compacted(
+        f"revision {revision} has been compacted, up to {compact_revision}",
+        details={"compact_revision": compact_revision},
+    )
+
+
+def range_bound(key: bytes, range_end: bytes) -> bytes | None:
+    """The exclusive end of a range of the protocol. None: to the end of all keys."""
+    if not range_end:
+        return key + b"\0"
+    return None if range_end == b"\0" else range_end
+
+
+def is_one_key(command: Sequence[Any]) -> bool:
+    """Whether `read_key` can answer this RANGE."""
+    _, flags, _, range_end, _, revision, _, _, *bounds = command
+    return not (range_end or flags & COUNT_ONLY or revision > 0 or any(bounds))
+
+
+def read_key(mvcc: Mvcc, command: Sequence[Any]) -> Answer:
+    """The answer to a RANGE of one key, as a RangeCursor gives it, including changes in progress."""
+    record = mvcc.get(command[2])
+    if record is None:
+        return [OK, mvcc.revision_in_progress(), [], False, 0]
+    found = key_value(without_value(record) if command[1] & KEYS_ONLY else record)
+    return [OK, mvcc.revision_in_progress(), [found], False, 1]
+
+
+class RangeCursor:
+    """One range in progress. Call `step` until it returns True, then `answer()`.
+
+    A step takes a few milliseconds at most. Raises FutureRevision or Compacted. Compacted can also be raised by `step`,
+    if the revision is compacted between two steps. `live`: the range is part of a transaction and sees its changes.
+    `at`: it is part of one that only reads, and that started at this revision.
+    """
+
+    def __init__(
+        self,
+        mvcc: Mvcc,
+        command: Sequence[Any],
+        reply_bytes_max: int,
+        *,
+        live: bool = False,
+        at: Revision | None = None,
+    ) -> None:
+        _, flags, key, range_end, limit, revision, order, target, *bounds = command
+        if revision > 0:
+            check_revision(mvcc, revision)
+        self._mvcc = mvcc
+        self._live = live and revision <= 0
+        self._revision: Revision = revision if revision > 0 else at or mvcc.revision
+        self._header: Revision = at or mvcc.revision_in_progress()
+        self._first: bytes = key
+        self._next: bytes | None = key
+        self._end = range_bound(key, range_end)
+        self._keys_only, self._count_only = bool(flags & KEYS_ONLY), bool(flags & COUNT_ONLY)
+        self._counted = self._count_only or not flags & UNCOUNTED
+        self._limit, self._reply_bytes_max = max(limit, 0), reply_bytes_max
+        self._bounds = bounds if any(bounds) else None
+        self._sorter: Sorter | None = None
+        if not self._count_only and (target != SORT_KEY or order == SORT_DESCEND):
+            self._sorter = Sorter(_SORT_KEYS[target], order == SORT_DESCEND)
+        # With KEYS_ONLY, values are dropped at once, unless the range is sorted by value.
+        self._values_dropped = self._keys_only and (self._sorter is None or target != SORT_VALUE)
+        self._budget = ReplyBudget(self._limit, reply_bytes_max)
+        self._key_values: list[KeyValueItems] = []
+        self._is_merging = False
+        self._merged: list[bytes] = []
+        self._full = self._count_only  # no later record can be in the answer
+        self._more = False
+        self._count = 0
+        self._is_long = False  # it has keys behind the limit, and they did not fit into one step
+        self._gained = 0  # keys created less keys deleted since the revision of the range, up to `_position`
+        self._position = b""
+        # As in etcd, SORT_NONE applies the limit before sorting by another target (its range.go fetches limit + 1).
+        self._fetched = 0
+        self._fetch_max = 0
+        if order == SORT_NONE and target != SORT_KEY and self._limit and self._bounds is None:
+            self._fetch_max = self._limit + 1
+
+    def switch_store(self, mvcc: Mvcc) -> None:
+        """Continue in another store with the same state.
+
+        The cursor holds only keys and records, no references into the old store.
+        """
+        assert mvcc.revision == self._mvcc.revision, "both stores have the same revision"
+        self._mvcc = mvcc
+
+    def step(self) -> bool:
+        """Continue for a few milliseconds. Returns True when the range is complete."""
+        if self._is_merging:
+            self._merge_step()
+        elif self._next is not None:
+            self._walk()
+            sorter = self._sorter
+            if sorter is not None and (self._next is None or sorter.held_bytes > 2 * self._reply_bytes_max):
+                self._is_merging = True
+                self._merged, self._budget = [], ReplyBudget(self._limit, self._reply_bytes_max)
+                sorter.start()
+                if sorter.count <= HEAD_ITEMS_PER_STEP:
+                    self._merge_step()
+        return self._next is None and not self._is_merging
+
+    def answer(self) -> Answer:
+        """The answer, once `step` has returned True."""
+        assert self._next is None and not self._is_merging, "the range is complete"
+        return [OK, self._header, self._key_values, self._more, self._count]
+
+    def _walk(self) -> None:
+        """Read the next keys of the range."""
+        assert self._next is not None, "there are more keys"
+        mvcc = self._mvcc
+        at_head = self._live or (self._revision == mvcc.revision and not mvcc.sub)
+        if at_head and self._full and not self._is_long:
+            counted, self._next = mvcc.scan_keys(self._next, self._end, KEYS_PER_STEP)
+            self._count += counted
+            self._is_long = True
+            return
+        if not self._live:
+            check_revision(mvcc, self._revision)
+        if self._full and (at_head or (not mvcc.sub and mvcc.revision - self._revision <= COUNTED_REVISIONS_MAX)):
+            self._count_all(at_head)
+            return
+        if at_head:
+            items_max = HEAD_ITEMS_PER_STEP
+        else:
+            items_max = RECENT_ITEMS_PER_STEP if mvcc.is_recent(self._revision) else PAST_ITEMS_PER_STEP
+        left = None  # how many more records the answer needs: one more than the limit shows that there are more
+        if self._limit and self._sorter is None and self._bounds is None:
+            left = self._limit + 1 - self._budget.count
+        window = items_max if left is None else min(items_max, left)
+        revision, wanted, covered = None if self._live else self._revision, window, window
+        records, self._next = mvcc.scan(self._next, self._end, revision, window)
+        while self._next is not None and len(records) < wanted and covered < items_max:
+            # Keys that were just deleted, as at the beginning of a queue: read on in growing pieces, not in many short steps.
+            window = min(2 * window, items_max - covered)
+            covered += window
+            following, self._next = mvcc.scan(self._next, self._end, revision, window)
+            records += following
+        if left is not None and not self._counted:
+            del records[left:]  # a scan may return more records than asked for, and continues behind all of them
+        self._count += len(records)
+        if not self._full:
+            self._add_records(records if self._bounds is None else list(filter(self._within_bounds, records)))
+        if self._full and not self._counted:
+            self._next = None
+
+    def _count_all(self, at_head: bool) -> None:
+        """Count the whole range, one step at a time. Writes may come in between."""
+        mvcc = self._mvcc
+        if not at_head:
+            position = self._position or position_of(self._revision + 1)
+            events, following = read_events(mvcc, position, EVENTS_PER_STEP, EVENT_BYTES_PER_STEP)
+            for event in events:
+                _, _, kind, _, version, _, _ = unpack_header(event)
+                key = key_of(event)
+                if self._first <= key and (self._end is None or key < self._end):
+                    self._gained += -1 if kind == DELETE_EVENT else version == 1
+            self._position = following or position_of(mvcc.revision + 1)
+            if following is not None:
+                return
+        count = mvcc.count_keys(self._first, self._end)
+        if count is not None:
+            self._count, self._next = count - self._gained, None
+
+    def _add_records(self, records: list[bytes]) -> None:
+        if self._fetch_max:
+            records = records[: self._fetch_max - self._fetched]
+        if self._values_dropped:
+            records = list(map(without_value, records))
+        self._fetched += len(records)
+        if self._sorter is None:
+            self._key_values += map(key_value, self._budget.take(records))
+            self._full = self._more = self._budget.more
+        else:
+            self._sorter.add(records)
+            self._full = 0 < self._fetch_max == self._fetched
+
+    def _merge_step(self) -> None:
+        """Merge the next records. Before the end of the range, this drops those that cannot be in the answer."""
+        assert self._sorter is not None, "there is a sorter"
+        records = self._sorter.take()
+        fit = self._budget.take(records)
+        self._merged += fit
+        if self._next is None:
+            self._key_values += map(key_value, map(without_value, fit) if self._keys_only else fit)
+        if self._budget.more or self._sorter.exhausted:
+            if self._budget.more and self._next is not None:
+                # Keep one more: records that sort after it must not take its place.
+                self._merged.append(records[len(fit)])
+            self._is_merging = False
+            self._more = self._more or self._budget.more
+            if self._next is not None:
+                self._sorter.restart(self._merged)
+
+    def _within_bounds(self, record: bytes) -> bool:
+        assert self._bounds is not None, "there are filters"
+        modified, _, _, created, _, _, _ = unpack_header(record)
+        min_mod, max_mod, min_create, max_create = self._bounds
+        modified_ok = (not min_mod or modified >= min_mod) and (not max_mod or modified <= max_mod)
+        created_ok = (not min_create or created >= min_create) and (not max_create or created <= max_create)
+        return bool(modified_ok and created_ok)

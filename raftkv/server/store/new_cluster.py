@@ -1,0 +1,61 @@
+"""Turns a store into the first state of a new cluster, for a forced recovery and for restoring a backup.
+
+The new cluster has one member and a new id, so that members of the old cluster are not accepted. Its revision is far
+above any that the old cluster can have reached, and everything before is compacted. So no watch continues with a gap,
+and fencing tokens of the old cluster are never valid again. Sessions are deleted, because the answers that they keep
+may not match the recovered data.
+"""
+
+from typing import Final
+
+from raftkv.common.units import NodeId, Revision
+from raftkv.server.raft.configurations import encode_configuration
+from raftkv.server.raft.messages import Configuration
+from raftkv.server.store.auth.users import auth_keys
+from raftkv.server.store.keyspace.keyspace import META, SESSIONS, Keyspace, TableChange
+from raftkv.server.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
+from raftkv.wire.settings import Settings
+
+REVISION_STEP: Final[Revision] = 1_000_000_000
+_KEYS_MAX: Final = 1024
+
+
+def reset_to_new_cluster(
+    keyspace: Keyspace,
+    settings: Settings,
+    *,
+    cluster_id: int,
+    cluster_name: str,
+    node_id: NodeId,
+    name: str,
+    address: str,
+    keep_users: bool = True,
+) -> None:
+    """Make the committed state of `keyspace` that of a new cluster with one member, durably.
+
+    No other code may use it meanwhile. `settings` are used only if the state has none. `address` is the member's peer
+    address. Without `keep_users` all users and roles are deleted, and authentication is off.
+    """
+    state = load_state(keyspace)
+    cluster = load_cluster(keyspace, settings)
+    state.revision += REVISION_STEP
+    state.compact_revision = state.revision
+    cluster.reset_to_new_cluster(
+        cluster_id, cluster_name, node_id, name, address, encode_configuration(Configuration(frozenset({node_id})))
+    )
+    sessions: list[bytes] = []
+    start: bytes | None = b"\0"
+    while start is not None:
+        keys, start = keyspace.keys(SESSIONS, start, None, _KEYS_MAX)
+        sessions += keys
+    keyspace.commit(
+        [
+            TableChange(
+                META,
+                [(STATE_KEY, state.pack()), (CLUSTER_KEY, cluster.pack())],
+                [] if keep_users else auth_keys(keyspace),
+            ),
+            TableChange(SESSIONS, [], sessions),
+        ]
+    )
+    keyspace.renew()

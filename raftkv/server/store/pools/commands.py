@@ -1,0 +1,334 @@
+"""The commands of pools, and `schedule_pools`, which grants requests at the end of each log entry.
+
+So resources that an entry has freed are granted again in the same entry. All grants of one decision share one revision.
+Decisions use only replicated time. POOL_TICK just advances that time: `schedule_pools` handles all deadlines that have
+passed, in whichever entry comes first.
+"""
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Callable, Final
+
+from raftkv.common.units import Milliseconds, Revision
+from raftkv.errors import (
+    DemandTooLarge,
+    FencingTokenStale,
+    InvalidRequest,
+    PoolBusy,
+    PoolExists,
+    PoolNotFound,
+    PoolRequestExists,
+    PoolRequestNotFound,
+    TooManyPoolRequests,
+)
+from raftkv.server.store.mvcc.records import create_revision_of
+from raftkv.server.store.pools.model import Amounts, Pool, Request
+from raftkv.server.store.pools.schedule import choose_grants, grace_ms
+from raftkv.wire.commands import OK, Answer, Command
+from raftkv.wire.pools import (
+    CREATE,
+    MACHINES_MAX,
+    POOL_ASK,
+    POOL_DELETE,
+    POOL_RELEASE,
+    POOL_REQUEST,
+    POOL_SET,
+    POOL_SET_MACHINES,
+    POOL_TICK,
+    grant_key,
+    request_key,
+)
+from raftkv.wire.validate import validate
+
+if TYPE_CHECKING:
+    from raftkv.server.store.state import State
+
+
+def set_pool(state: "State", command: Command) -> Answer:
+    """POOL_SET and POOL_SET_MACHINES.
+
+    If the new capacity is below the amount in use, grants are kept, but there are no new ones until there is room. So
+    are the grants on a machine that is removed.
+    """
+    validate(command, state.cluster.settings)
+    _, _, name, flags, settings, *machines = command
+    pools = state.pools
+    pool = pools.pools.get(name)
+    if flags & CREATE:
+        if pool is not None:
+            raise PoolExists(f"pool {name!r} already exists")
+        pools_max = state.cluster.settings.pools_max
+        if len(pools.pools) >= pools_max:
+            raise InvalidRequest(f"the limit of {pools_max} pools is reached (pools_max)")
+        pool = Pool({})
+    elif pool is None:
+        raise PoolNotFound(f"there is no pool {name!r}")
+    if machines:
+        pool = _with_machines(state, name, pool, machines[0])
+    elif pool.machines and "capacity" in settings:
+        raise InvalidRequest(f"the capacity of pool {name!r} is that of its machines: change those")
+    pools.set_pool(name, replace(pool, **settings))
+    return [OK, schedule_pools(state)]
+
+
+def _with_machines(state: "State", name: str, pool: Pool, changes: dict[str, Amounts | None]) -> Pool:
+    """The pool after some machines were added, changed, or removed (None). Raises PoolBusy or InvalidRequest."""
+    pools = state.pools
+    if not pool.machines:
+        pools.sync(state.mvcc.events)
+        if any(name in request.demand for request in pools.requests.granted.values()):
+            raise PoolBusy(f"pool {name!r} has grants without a machine: set its machines when they have ended")
+    machines = {each: amounts for each, amounts in {**pool.machines, **changes}.items() if amounts is not None}
+    if not 0 < len(machines) <= MACHINES_MAX:
+        raise InvalidRequest(f"pool {name!r} must have 1 to {MACHINES_MAX} machines, not {len(machines)}")
+    capacity: Amounts = {}
+    for amounts in machines.values():
+        for resource, amount in amounts.items():
+            capacity[resource] = capacity.get(resource, 0) + amount
+    return replace(pool, machines=machines, capacity=capacity)
+
+
+def delete_pool(state: "State", command: Command) -> Answer:
+    """POOL_DELETE."""
+    validate(command, state.cluster.settings)
+    name = command[2]
+    pools = state.pools
+    if name not in pools.pools:
+        raise PoolNotFound(f"there is no pool {name!r}")
+    pools.sync(state.mvcc.events)
+    users = sorted(request.id for request in pools.requests.values() if name in request.demand)
+    if users:
+        raise PoolBusy(f"{len(users)} requests use or wait for pool {name!r}, for example {users[0]!r}")
+    pools.set_pool(name, None)
+    return [OK, schedule_pools(state)]
+
+
+def request_grant(state: "State", command: Command) -> Answer:
+    """POOL_REQUEST and POOL_ASK.
+
+    If the same request exists already, the answer is its current state. POOL_ASK also changes its options.
+    """
+    validate(command, state.cluster.settings)
+    _, _, request_id, lease, _, _ = command
+    pools = state.pools
+    pools.sync(state.mvcc.events)
+    request = _request_of(state, command)
+    known = pools.requests.get(request_id)
+    if known is not None:
+        if not known.is_same(request):
+            pools_of_it = " and ".join(sorted(known.demand))
+            raise PoolRequestExists(
+                f"request {request_id!r} exists already, in pool {pools_of_it}, with another lease, demand, tenant or "
+                "class: all pools share the ids, use another one"
+            )
+        if command[0] == POOL_ASK:
+            return _change_request(state, known, request)
+        return _granted(state.mvcc.revision, known)
+    requests_max = state.cluster.settings.pool_requests_max
+    if len(pools.requests) >= requests_max:
+        raise TooManyPoolRequests(f"the limit of {requests_max} pool requests is reached (pool_requests_max)")
+    state.mvcc.leases.check(lease, request_key(request_id))
+    pools.set_request(request)
+    return _granted(schedule_pools(state, new_id=request_id), pools.requests[request_id])
+
+
+def _granted(revision: Revision, request: Request | None) -> Answer:
+    """The answer to a request, with its token, and its machines if it has some."""
+    if request is None:  # its new longest wait is over
+        return [OK, revision, 0]
+    return [OK, revision, request.token, *([request.machines] if request.machines else [])]
+
+
+def _change_request(state: "State", known: Request, later: Request) -> Answer:
+    changed = known.changed_to(later)
+    if changed == known:
+        return _granted(state.mvcc.revision, known)
+    state.pools.set_request(changed)
+    revision = schedule_pools(state, changed_id=known.id)
+    return _granted(revision, state.pools.requests.get(known.id))
+
+
+def _request_of(state: "State", command: Command) -> Request:
+    """Raises PoolNotFound, DemandTooLarge or InvalidRequest."""
+    _, _, request_id, lease, demand, options = command
+    pools = state.pools.pools
+    tenant, klass = options.get("tenant", ""), options.get("class", "")
+    for name, amounts in demand.items():
+        pool = pools.get(name)
+        if pool is None:
+            raise PoolNotFound(f"there is no pool {name!r}")
+        if klass and klass not in pool.classes:
+            raise InvalidRequest(f"pool {name!r} has no class {klass!r}")
+        quota = pool.quota_of(tenant) or {}
+        if pool.machines and not any(
+            all(amount <= capacity.get(resource, 0) for resource, amount in amounts.items())
+            for capacity in pool.machines.values()
+        ):
+            wanted = ", ".join(f"{amount} of {resource}" for resource, amount in sorted(amounts.items()))
+            raise DemandTooLarge(f"no machine of pool {name!r} has {wanted}")
+        for resource, amount in amounts.items():
+            if amount > pool.capacity.get(resource, 0):
+                raise DemandTooLarge(
+                    f"pool {name!r} has {pool.capacity.get(resource, 0)} of {resource} in total, but {amount} were requested"
+                )
+            if amount > quota.get(resource, amount):
+                raise DemandTooLarge(
+                    f"tenant {tenant!r} may have {quota[resource]} of {resource} in pool {name!r}, not {amount}"
+                )
+    if "avoid" in options and not any(pools[name].machines for name in demand):
+        raise InvalidRequest(f"no machine can be avoided: pool {min(demand)!r} has none")
+    longest_wait = [options.get("max_wait_ms", 0), *(pools[name].max_wait_ms for name in demand)]
+    longest_run = [options.get("max_run_ms", 0), *(pools[name].max_run_ms for name in demand)]
+    return Request(
+        request_id,
+        lease,
+        demand,
+        tenant,
+        klass,
+        options.get("weight", 0),
+        options.get("staleness_ms", 0),
+        _lowest_limit(longest_wait),
+        _lowest_limit(longest_run),
+        state.clock_ms,
+        state.mvcc.revision + 1,
+        avoid=sorted(set(options.get("avoid", ()))),
+    )
+
+
+def _lowest_limit(limits: list[int]) -> int:
+    """The lowest limit. 0 means no limit."""
+    return min((limit for limit in limits if limit), default=0)
+
+
+def release(state: "State", command: Command) -> Answer:
+    """POOL_RELEASE: release a grant, or cancel a waiting request. Refused if the token is wrong."""
+    validate(command, state.cluster.settings)
+    _, _, request_id, token = command
+    pools, mvcc = state.pools, state.mvcc
+    pools.sync(mvcc.events)
+    request = pools.requests.get(request_id)
+    if request is None:
+        raise PoolRequestNotFound(
+            f"there is no request {request_id!r}: it was released or cancelled, or its lease has ended"
+        )
+    if request.token != token:
+        raise FencingTokenStale(
+            f"request {request_id!r} "
+            + (f"was granted with token {request.token}" if request.token else "waits, it has no token yet")
+            + f", not {token}",
+            details={"key": grant_key(request_id), "create_revision": token, "actual": request.token},
+        )
+    _drop(state, request)
+    return [OK, schedule_pools(state)]
+
+
+def tick(state: "State", command: Command) -> Answer:
+    """POOL_TICK: the time of the entry has already advanced the replicated clock."""
+    return [OK, schedule_pools(state)]
+
+
+def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Revision:
+    """Handle changed keys and passed deadlines, then grant the requests that fit. Returns the revision.
+
+    `new_id`, `changed_id`: the request that the current command has added or changed. Its key is written only once,
+    with its final state.
+    """
+    pools, mvcc = state.pools, state.mvcc
+    pools.sync(mvcc.events)
+    now_ms = state.clock_ms
+    is_late = pools.deadline_ms is not None and pools.deadline_ms <= now_ms
+    if not (pools.dirty or is_late):
+        return mvcc.finish()
+    for name in sorted(pools.overwritten):
+        _drop(state, pools.requests[name])
+    for request in map(pools.requests.__getitem__, pools.requests.take_due(now_ms)):
+        if not request.waits:
+            _enforce_run_limit(state, request, now_ms)
+        elif request.id != new_id and request.max_wait_ms and request.submitted_ms + request.max_wait_ms <= now_ms:
+            _drop(state, request)
+    granted = choose_grants(pools.pools, pools.requests, now_ms)
+    for request in granted:
+        _grant(state, request, now_ms, is_new=request.id == new_id)
+    written = pools.requests.get(new_id or changed_id)
+    if written is not None and written.waits:
+        key = request_key(written.id)
+        mvcc.put_over(mvcc.get(key), key, _key_text(written), written.lease)
+    elif changed_id and written is not None and not written.notice_ms and written.id not in {one.id for one in granted}:
+        key = grant_key(written.id)
+        mvcc.put_over(mvcc.get(key), key, _key_text(written, "granted"), written.lease)
+    revision = mvcc.finish()
+    pools.seen = len(mvcc.events)
+    pools.dirty = False
+    pools.deadline_ms = pools.requests.next_deadline_ms(now_ms)
+    state.effects += pools.take_effects()
+    return revision
+
+
+def _enforce_run_limit(state: "State", request: Request, now_ms: Milliseconds) -> None:
+    """Announce the end of a grant that has exceeded its run time, and end it after the grace period."""
+    if not request.max_run_ms:
+        return
+    if not request.notice_ms and request.granted_ms + request.max_run_ms <= now_ms:
+        ends_ms = now_ms + grace_ms(request, state.pools.pools)
+        request = replace(request, notice_ms=now_ms, ends_ms=ends_ms)
+        if ends_ms > now_ms:
+            state.pools.set_request(request)
+            key = grant_key(request.id)
+            state.mvcc.put_over(state.mvcc.get(key), key, _key_text(request, "ending"), request.lease)
+            return
+    if request.notice_ms and request.ends_ms <= now_ms:
+        _drop(state, request)
+
+
+def _grant(state: "State", request: Request, now_ms: Milliseconds, *, is_new: bool) -> None:
+    mvcc = state.mvcc
+    holding = grant_key(request.id)
+    if not is_new:
+        waiting = request_key(request.id)
+        record = mvcc.get(waiting)
+        assert record is not None, "a waiting request has a key: sync removes both together"
+        mvcc.delete([record])
+    granted = replace(request, granted_ms=now_ms)
+    mvcc.put_over(mvcc.get(holding), holding, _key_text(granted, "granted"), request.lease)
+    written = mvcc.get(holding)
+    assert written is not None, "the key was just written"
+    granted.token = create_revision_of(written)
+    state.pools.set_request(granted)
+
+
+def _drop(state: "State", request: Request) -> None:
+    key = request_key(request.id) if request.waits else grant_key(request.id)
+    record = state.mvcc.get(key)
+    assert record is not None, "a request has a key: sync removes both together"
+    state.mvcc.delete([record])
+    state.pools.drop_request(request.id)
+
+
+def _key_text(request: Request, state: str = "waiting") -> bytes:
+    """The value of the request's key, for clients that watch it."""
+    fields: dict[str, Any] = {
+        "demand": request.demand,
+        "tenant": request.tenant,
+        "class": request.klass,
+        "weight": request.weight,
+        "staleness_ms": request.staleness_ms,
+        "submitted_ms": request.submitted_ms,
+        "state": state,
+        "max_run_ms": request.max_run_ms,
+    }
+    if request.notice_ms:
+        fields["ends_in_ms"] = request.ends_ms - request.notice_ms
+    if request.machines:
+        fields["machines"] = request.machines
+    return json.dumps(fields, sort_keys=True).encode()
+
+
+POOL_HANDLERS: Final[dict[int, Callable[["State", Command], Answer]]] = {
+    POOL_SET: set_pool,
+    POOL_SET_MACHINES: set_pool,
+    POOL_DELETE: delete_pool,
+    POOL_REQUEST: request_grant,
+    POOL_ASK: request_grant,
+    POOL_RELEASE: release,
+    POOL_TICK: tick,
+}

@@ -1,0 +1,164 @@
+"""The replicated records of pools and requests, and the weight of a request at a given time.
+
+A request waits until it is granted, and is deleted when it is released. All numbers are integers, in milli-points and
+in milliseconds of replicated time, so that every member computes the same order.
+"""
+
+from dataclasses import astuple, dataclass, field, replace
+from typing import Any, Final, Mapping
+
+import msgpack
+
+from raftkv.common.units import Milliseconds, Revision
+
+HOUR_MS: Final = 3_600_000
+MILLI: Final = 1_000
+ANY_TENANT: Final = "*"
+
+Amounts = dict[str, int]
+Demand = dict[str, Amounts]
+
+
+@dataclass(slots=True)
+class Pool:
+    """The capacity and rules of a pool.
+
+    A quota limits what one tenant holds at a time. `*` applies to tenants without their own quota. If the pool has
+    `machines`, its capacity is the sum of theirs, and each request gets one of them.
+    """
+
+    capacity: Amounts
+    threshold: int = 0
+    age_weight: int = 0
+    staleness_weight: int = 0
+    classes: dict[str, int] = field(default_factory=dict)
+    quotas: dict[str, Amounts] = field(default_factory=dict)
+    backfill: bool = False
+    max_wait_ms: Milliseconds = 0
+    max_run_ms: Milliseconds = 0
+    grace_ms: Milliseconds = 0
+    machines: dict[str, Amounts] = field(default_factory=dict)
+
+    def pack(self) -> bytes:
+        return _pack(astuple(self), 10)
+
+    def quota_of(self, tenant: str) -> Amounts | None:
+        return self.quotas.get(tenant, self.quotas.get(ANY_TENANT))
+
+
+@dataclass(slots=True)
+class Request:
+    """One request.
+
+    `token` 0: it waits. `notice_ms`: when the end of its grant was announced (0: not yet). `ends_ms`: when the grant
+    ends. `avoid`: machines that it gets only if no other one is large enough. `machines`: the ones it got, by pool.
+    """
+
+    id: str
+    lease: int
+    demand: Demand
+    tenant: str
+    klass: str
+    weight: int
+    staleness_ms: Milliseconds
+    max_wait_ms: Milliseconds
+    max_run_ms: Milliseconds
+    submitted_ms: Milliseconds
+    order: Revision
+    token: Revision = 0
+    granted_ms: Milliseconds = 0
+    notice_ms: Milliseconds = 0
+    ends_ms: Milliseconds = 0
+    avoid: list[str] = field(default_factory=list)
+    machines: dict[str, str] = field(default_factory=dict)
+
+    def pack(self) -> bytes:
+        return _pack(astuple(self), 15)
+
+    @property
+    def waits(self) -> bool:
+        return not self.token
+
+    def is_same(self, other: "Request") -> bool:
+        """Whether both ask for the same, so that the second one is a retry."""
+        return (
+            self.lease == other.lease
+            and self.demand == other.demand
+            and self.tenant == other.tenant
+            and self.klass == other.klass
+        )
+
+    def changed_to(self, other: "Request") -> "Request":
+        """This request with the options of a later one. It keeps its age. An announced end stays."""
+        if self.notice_ms:
+            return self
+        if not self.waits:
+            return replace(self, max_run_ms=other.max_run_ms)
+        return replace(
+            self,
+            weight=other.weight,
+            staleness_ms=max(self.staleness_ms, other.staleness_ms - (other.submitted_ms - self.submitted_ms)),
+            max_wait_ms=other.max_wait_ms,
+            max_run_ms=other.max_run_ms,
+            avoid=other.avoid,
+        )
+
+
+def _pack(fields: tuple[Any, ...], first_count: int) -> bytes:
+    """Without the fields after the first ones if they are empty: as version 0.1 packs it, which has only those."""
+    while len(fields) > first_count and not fields[-1]:
+        fields = fields[:-1]
+    packed: bytes = msgpack.packb(list(fields))
+    return packed
+
+
+def unpack_pool(data: bytes) -> Pool:
+    return Pool(*msgpack.unpackb(data))
+
+
+def unpack_request(data: bytes) -> Request:
+    return Request(*msgpack.unpackb(data))
+
+
+def settings_of(pool: Pool) -> dict[str, Any]:
+    """The settings of a pool as in POOL_SET, and its machines if it has some."""
+    settings = {name: getattr(pool, name) for name in Pool.__dataclass_fields__}
+    if not pool.machines:
+        del settings["machines"]
+    return settings
+
+
+def main_pool(request: Request) -> str:
+    """The pool whose weights apply to the request: the first by name."""
+    return min(request.demand)
+
+
+def weight_milli(request: Request, pools: Mapping[str, Pool], now_ms: Milliseconds) -> int:
+    """The weight in milli-points: that of the request and its class, increased by age and staleness."""
+    pool = pools.get(main_pool(request))
+    if pool is None:
+        return request.weight * MILLI
+    age_ms = max(0, now_ms - request.submitted_ms)
+    grown = pool.age_weight * age_ms + pool.staleness_weight * (request.staleness_ms + age_ms)
+    return (request.weight + pool.classes.get(request.klass, 0)) * MILLI + grown * MILLI // HOUR_MS
+
+
+def threshold_milli(request: Request, pools: Mapping[str, Pool]) -> int:
+    """The weight that a request must reach before it can be granted: the highest threshold of its pools."""
+    return max((pools[name].threshold for name in request.demand if name in pools), default=0) * MILLI
+
+
+def eligible_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds | None:
+    """The first time at which the weight reaches the threshold. None: never.
+
+    It does not depend on the current time, so that a restarted member computes the same value.
+    """
+    pool = pools.get(main_pool(request))
+    fixed = request.weight * MILLI if pool is None else (request.weight + pool.classes.get(request.klass, 0)) * MILLI
+    missing = threshold_milli(request, pools) - fixed
+    if missing <= 0:
+        return request.submitted_ms
+    if pool is None or not pool.age_weight + pool.staleness_weight:
+        return None
+    grown = missing * HOUR_MS - MILLI * pool.staleness_weight * request.staleness_ms
+    return request.submitted_ms + max(0, -(-grown // (MILLI * (pool.age_weight + pool.staleness_weight))))

@@ -1,0 +1,130 @@
+"""The replicated state of pools: records in META, which are part of commits, snapshots and the digest.
+
+Each request has a record, which the scheduler uses, and a key, which clients can watch, wait for and use as a guard.
+The key is under `raftkv.pools/r/` while the request waits, and under `raftkv.pools/g/` when it is granted. It is
+attached to the client's lease. If the key is deleted, `sync` sees that in the events of the entry and deletes the
+record too. So the resources of a failed worker are free in the entry that ends its lease.
+"""
+
+from typing import Final, Sequence
+
+from raftkv.common.units import Milliseconds
+from raftkv.server.store.keyspace.keyspace import META, Item, Keyspace, TableChange
+from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, lease_of
+from raftkv.server.store.pools.model import Pool, Request, unpack_pool, unpack_request
+from raftkv.server.store.pools.requests import Requests
+from raftkv.wire.pools import GRANT_PREFIX, KEY_PREFIX, REQUEST_PREFIX
+
+POOL_RECORD: Final = b"pool/p/"
+REQUEST_RECORD: Final = b"pool/r/"
+_END: Final = b"pool0"
+_SCAN_ITEMS: Final = 1024
+_SCAN_BYTES: Final = 4 * 1024 * 1024
+
+
+class Pools:
+    """All pools and requests.
+
+    `seen`: number of events of the current entry that `sync` has processed. `dirty`: the scheduler must run.
+    """
+
+    __slots__ = ("_changed", "_effects", "deadline_ms", "dirty", "overwritten", "pools", "requests", "seen")
+
+    def __init__(self) -> None:
+        self.pools: dict[str, Pool] = {}
+        self.requests = Requests(self.pools)
+        # The next time at which the scheduler must run even if nothing changes.
+        self.deadline_ms: Milliseconds | None = None
+        self.dirty = False
+        self.seen = 0
+        # Requests whose key was detached from its lease. They are ended, because the lease would no longer end them.
+        self.overwritten: set[str] = set()
+        self._changed: set[bytes] = set()
+        self._effects: list[bytes] = []
+
+    def set_pool(self, name: str, pool: Pool | None) -> None:
+        """Add or change a pool. None deletes it."""
+        if pool is None:
+            del self.pools[name]
+        else:
+            self.pools[name] = pool
+            self.requests.arrange_all()
+        self._mark_changed(POOL_RECORD + name.encode())
+
+    def set_request(self, request: Request) -> None:
+        """Add or change a request."""
+        self.requests.set(request)
+        self._mark_changed(REQUEST_RECORD + request.id.encode())
+
+    def drop_request(self, request_id: str) -> None:
+        """Delete a request that was released, cancelled or has expired."""
+        self.requests.drop(request_id)
+        self.overwritten.discard(request_id)
+        self._mark_changed(REQUEST_RECORD + request_id.encode())
+
+    def sync(self, events: Sequence[bytes]) -> None:
+        """Process the changes that other commands have made to the keys of requests."""
+        requests = self.requests
+        for record in events[self.seen :]:
+            key = key_of(record)
+            if key.startswith(KEY_PREFIX):
+                request = requests.get(key[len(REQUEST_PREFIX) :].decode(errors="replace"))
+                if request is None or not key.startswith(REQUEST_PREFIX if request.waits else GRANT_PREFIX):
+                    continue
+                if record[POSITION_BYTES] == DELETE_EVENT:
+                    self.drop_request(request.id)
+                elif lease_of(record) != request.lease:
+                    self.overwritten.add(request.id)
+                    self.dirty = True
+        self.seen = len(events)
+
+    def _mark_changed(self, name: bytes) -> None:
+        record = self._record(name)
+        self._changed.add(name)
+        self._effects.append(name + (b"" if record is None else record))
+        self.dirty = True
+
+    def take_effects(self) -> list[bytes]:
+        """The changes since the last call, in order, for the digest."""
+        effects, self._effects = self._effects, []
+        return effects
+
+    def take_changes(self) -> TableChange:
+        """The changes of table META since the last call, for the commit."""
+        puts: list[Item] = []
+        deletes: list[bytes] = []
+        for name in sorted(self._changed):
+            record = self._record(name)
+            if record is None:
+                deletes.append(name)
+            else:
+                puts.append((name, record))
+        self._changed.clear()
+        return TableChange(META, puts, deletes)
+
+    def _record(self, name: bytes) -> bytes | None:
+        if name.startswith(POOL_RECORD):
+            pool = self.pools.get(name[len(POOL_RECORD) :].decode())
+            return None if pool is None else pool.pack()
+        request = self.requests.get(name[len(REQUEST_RECORD) :].decode())
+        return None if request is None else request.pack()
+
+
+def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
+    """The committed state at a replicated time.
+
+    The next deadline is computed, because the scheduler ran after every entry.
+    """
+    loaded = Pools()
+    start: bytes | None = POOL_RECORD
+    while start is not None:
+        window = keyspace.window(META, start, _END, _SCAN_ITEMS, _SCAN_BYTES)
+        for name, data in window.items:
+            if name.startswith(POOL_RECORD):
+                loaded.pools[name[len(POOL_RECORD) :].decode()] = unpack_pool(data)
+            elif name.startswith(REQUEST_RECORD):
+                loaded.requests.set(unpack_request(data))
+        start = window.resume
+    loaded.requests.arrange_all()
+    loaded.deadline_ms = loaded.requests.next_deadline_ms(clock_ms)
+    return loaded

@@ -1,0 +1,224 @@
+"""Client sessions: every write is applied exactly once, however often it is sent (Raft dissertation 6.3).
+
+A session keeps the answers to its writes by sequence, within a window that the client advances with `ack_below`. A
+retry inside the window gets the first answer. A retry below the window or in an unknown session is refused, because its
+outcome is no longer known. Apply decides this from the log alone. Sessions are few and small compared to the data. All
+are kept in memory, and each commit writes those that have changed.
+"""
+
+from collections import OrderedDict
+from typing import Any, Final, Iterator
+
+import msgpack
+
+from raftkv.common.units import Milliseconds
+from raftkv.server.store.keyspace.keyspace import SESSIONS, Item, Keyspace
+from raftkv.wire.commands import FAILED, Answer
+from raftkv.wire.settings import Settings
+
+SMALL_ANSWER_BYTES: Final = 64  # answers up to this size contain no keys and values, and are never dropped
+FAILURE_BYTES: Final = 256  # the size that counts for any failure
+_SCAN_ITEMS: Final = 1024
+_SCAN_BYTES: Final = 16 * 1024 * 1024
+
+
+def _pack(items: Any) -> bytes:
+    packed: bytes = msgpack.packb(items, use_bin_type=True)
+    return packed
+
+
+SessionState = tuple[int, int, str | None, list[tuple[int, Answer | None]]]
+
+
+class StoredSession:
+    """One client's window of answers, in the order of the writes. An answer that was too large to keep is None."""
+
+    __slots__ = ("ack_below", "answer_bytes", "answers", "deadline_ms", "large", "user")
+
+    def __init__(self, user: str | None) -> None:
+        self.user = user
+        self.ack_below = 0
+        self.deadline_ms: Milliseconds = 0
+        self.answers: dict[int, Answer | None] = {}
+        self.large: dict[int, int] = {}  # size of each answer that may be dropped, oldest first
+        self.answer_bytes = 0  # sum of `large`
+
+    def acknowledge(self, ack_below: int) -> None:
+        """Forget the answers that the client has received."""
+        answers = self.answers
+        if ack_below <= self.ack_below:
+            return
+        if ack_below - self.ack_below >= len(answers) and max(answers, default=0) < ack_below:
+            # All of them, as under load: this takes a tenth of the time of the loop.
+            answers.clear()
+            self.large.clear()
+            self.answer_bytes = 0
+            self.ack_below = ack_below
+            return
+        if ack_below - self.ack_below <= len(answers):
+            gone = [sequence for sequence in range(self.ack_below, ack_below) if sequence in answers]
+        else:
+            gone = [sequence for sequence in answers if sequence < ack_below]
+        for sequence in gone:
+            del answers[sequence]
+            if self.large:
+                self.answer_bytes -= self.large.pop(sequence, 0)
+        self.ack_below = ack_below
+
+    def keep(self, sequence: int, answer: Answer, settings: Settings) -> None:
+        """Keep the answer to a write. Above the size limit, the oldest large answers are dropped and marked as None."""
+        answers = self.answers
+        assert sequence not in answers, "a write is answered once"
+        # Hot path: nearly all answers are three small items.
+        if len(answer) == 3 and type(answer[2]) is not list:
+            answers[sequence] = answer
+            return
+        assert self.ack_below <= sequence < self.ack_below + settings.session_window, (
+            "the sequence is inside the window"
+        )
+        size = answer_bytes(answer)
+        if size <= SMALL_ANSWER_BYTES:
+            self.answers[sequence] = answer
+            return
+        if size > settings.session_answer_bytes_max:
+            self.answers[sequence] = None
+            return
+        self.answers[sequence] = answer
+        self.large[sequence] = size
+        self.answer_bytes += size
+        while self.answer_bytes > settings.session_answer_bytes_max:
+            oldest = next(iter(self.large))
+            self.answer_bytes -= self.large.pop(oldest)
+            self.answers[oldest] = None
+
+    def are_new(self, sequences: list[int], settings: Settings) -> bool:
+        """Whether all of these writes are inside the window and have no answer yet."""
+        answers, start = self.answers, max(self.ack_below, 1)
+        end = self.ack_below + settings.session_window
+        for sequence in sequences:
+            if not start <= sequence < end or sequence in answers:
+                return False
+        return len(sequences) == 1 or len(set(sequences)) == len(sequences)
+
+    def keep_small(self, sequences: list[int], answers: list[Answer]) -> None:
+        """Keep answers of at most SMALL_ANSWER_BYTES to new writes."""
+        kept = self.answers
+        for sequence, answer in zip(sequences, answers, strict=True):
+            kept[sequence] = answer
+
+    def state(self) -> SessionState:
+        """A copy for the commit thread, which packs it. Answers never change."""
+        return self.ack_below, self.deadline_ms, self.user, list(self.answers.items())
+
+
+class Sessions:
+    """All sessions in the order in which they expire. All have the same TTL, and each use moves one to the end."""
+
+    __slots__ = ("_dirty", "by_id")
+
+    def __init__(self) -> None:
+        self.by_id: OrderedDict[bytes, StoredSession] = OrderedDict()
+        self._dirty: set[bytes] = set()  # changed since the last `take_changes`, including expired ones
+
+    def __len__(self) -> int:
+        return len(self.by_id)
+
+    def get(self, session_id: bytes) -> StoredSession | None:
+        return self.by_id.get(session_id)
+
+    def create(self, session_id: bytes, user: str | None) -> StoredSession:
+        assert session_id not in self.by_id, "a session is created once"
+        session = self.by_id[session_id] = StoredSession(user)
+        return session
+
+    def renew(self, session_id: bytes, session: StoredSession, now_ms: Milliseconds, settings: Settings) -> None:
+        """Extend a session to a whole TTL from now, in replicated time."""
+        assert self.by_id[session_id] is session, "the session exists"
+        session.deadline_ms = now_ms + settings.session_ttl_ms
+        self.by_id.move_to_end(session_id)
+        self._dirty.add(session_id)
+
+    def expire(self, now_ms: Milliseconds) -> list[bytes]:
+        """Delete the sessions whose deadline has passed. Returns their ids, sorted."""
+        expired: list[bytes] = []
+        for session_id, session in self.by_id.items():
+            if session.deadline_ms > now_ms:
+                break
+            expired.append(session_id)
+        for session_id in expired:
+            del self.by_id[session_id]
+        self._dirty.update(expired)
+        return sorted(expired)
+
+    def earliest_deadline_ms(self) -> Milliseconds | None:
+        """The replicated time at which the next session expires. None without sessions."""
+        for session in self.by_id.values():
+            return session.deadline_ms
+        return None
+
+    def release(self, sessions_max: int) -> bool:
+        """Free some sessions of a closed store. Returns True when none are left."""
+        for _ in range(min(sessions_max, len(self.by_id))):
+            self.by_id.popitem()
+        return not self.by_id
+
+    def take_changes(self) -> tuple[list[tuple[bytes, SessionState]], list[bytes]]:
+        """The sessions that a commit must write, and the ids that it must delete.
+
+        Sorted, because sets have no order.
+        """
+        changed: list[tuple[bytes, SessionState]] = []
+        gone: list[bytes] = []
+        for session_id in sorted(self._dirty):
+            session = self.by_id.get(session_id)
+            if session is None:
+                gone.append(session_id)
+            else:
+                changed.append((session_id, session.state()))
+        self._dirty.clear()
+        return changed, gone
+
+
+def load_sessions(keyspace: Keyspace) -> Sessions:
+    """The sessions as committed."""
+    loaded: list[tuple[int, bytes, StoredSession]] = []
+    start: bytes | None = b"\0"
+    while start is not None:
+        window = keyspace.window(SESSIONS, start, None, _SCAN_ITEMS, _SCAN_BYTES)
+        for session_id, data in window.items:
+            session = _unpack_session(data)
+            loaded.append((session.deadline_ms, session_id, session))
+        start = window.resume
+    sessions = Sessions()
+    for _, session_id, session in sorted(loaded, key=lambda item: item[:2]):
+        sessions.by_id[session_id] = session
+    return sessions
+
+
+def pack_sessions(changed: list[tuple[bytes, SessionState]]) -> Iterator[Item]:
+    """The records of the table SESSIONS."""
+    for session_id, state in changed:
+        yield session_id, _pack(state)
+
+
+def answer_bytes(answer: Answer) -> int:
+    """The size of an answer that counts towards the limit. It must be the same on every member.
+
+    The message of a failure may be worded differently in two versions. So the size of a failure is a constant:
+    otherwise two members could drop different answers.
+    """
+    return FAILURE_BYTES if answer[0] == FAILED else len(_pack(answer))
+
+
+def _unpack_session(data: bytes) -> StoredSession:
+    ack_below, deadline_ms, user, answers = msgpack.unpackb(data, strict_map_key=False)
+    session = StoredSession(user)
+    session.ack_below, session.deadline_ms = ack_below, deadline_ms
+    for sequence, answer in answers:
+        session.answers[sequence] = answer
+        if answer is not None:
+            size = answer_bytes(answer)
+            if size > SMALL_ANSWER_BYTES:
+                session.large[sequence] = size
+                session.answer_bytes += size
+    return session

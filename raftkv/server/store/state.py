@@ -1,0 +1,73 @@
+"""The replicated state that apply reads and changes, with the context of the entry that is being applied."""
+
+from typing import Any
+
+from raftkv.common.units import Index, Milliseconds, Term
+from raftkv.server.store.auth.access import Access
+from raftkv.server.store.auth.users import Auth
+from raftkv.server.store.members import Cluster
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.pools.pools import Pools
+from raftkv.server.store.sessions import Sessions
+from raftkv.wire.validate import plain_value_bytes_max
+
+
+class State:
+    """Everything that is replicated. `effects`: packed changes that the digest covers in addition to `mvcc.events`.
+
+    `index` and `term` are those of the entry that is being applied. `ids_drawn` counts the lease ids derived from them.
+    While `auth_enabled` is set, `access` checks every command of a client.
+    """
+
+    __slots__ = (
+        "access",
+        "auth",
+        "auth_enabled",
+        "auth_revision",
+        "clock_ms",
+        "cluster",
+        "cluster_changed",
+        "effects",
+        "fast_value_bytes_max",
+        "ids_drawn",
+        "index",
+        "key_bytes_max",
+        "mvcc",
+        "pools",
+        "sessions",
+        "term",
+        "user",
+    )
+
+    def __init__(
+        self, mvcc: Mvcc, sessions: Sessions, cluster: Cluster, auth: Auth, pools: Pools, clock_ms: Milliseconds
+    ) -> None:
+        self.mvcc = mvcc
+        self.sessions = sessions
+        self.cluster = cluster
+        self.auth = auth
+        self.pools = pools
+        self.access = Access(auth, mvcc.leases)
+        self.auth_enabled = auth.enabled
+        self.user: Any = None  # of the write group that is being applied
+        self.auth_revision: Any = 0
+        self.clock_ms = clock_ms
+        self.index: Index = 0
+        self.term: Term = 0
+        self.ids_drawn = 0
+        self.effects: list[bytes] = []
+        self.cluster_changed = False
+        self.key_bytes_max = self.fast_value_bytes_max = 0
+        self._adopt_settings()
+
+    def change_cluster(self) -> None:
+        """The cluster record has changed: commit it, add it to the digest, and use its settings."""
+        self.cluster_changed = True
+        self.effects.append(self.cluster.pack())
+        self._adopt_settings()
+
+    def _adopt_settings(self) -> None:
+        settings = self.cluster.settings
+        self.key_bytes_max = settings.key_bytes_max
+        self.fast_value_bytes_max = plain_value_bytes_max(settings)
+        self.mvcc.leases.keys_max = settings.lease_keys_max

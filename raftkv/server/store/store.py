@@ -1,0 +1,500 @@
+"""The deterministic state machine of one member: applies log entries, answers reads, and commits its state to disk.
+
+All methods run in the event loop and return at once; only CommitJob.run belongs to the commit thread. Three layers hold
+the data: the active overlay receives applied entries, the frozen overlay is being committed, and the keyspace is
+durable. `start_commit`, `CommitJob.run` and `finish_commit` move data down by one layer. After a restart, entries that
+were not committed are applied again from the log, with the same answers and the same digest.
+"""
+
+import struct
+import zlib
+from collections import deque
+from time import perf_counter
+from typing import Any, Callable, Collection, Final, Sequence, TypeAlias
+from weakref import WeakSet
+
+from msgpack.exceptions import UnpackException
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Index, Milliseconds, NodeId, Revision, Term
+from raftkv.errors import Corruption, InvalidRequest
+from raftkv.server.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, ENTRY_NOOP, Entry
+from raftkv.server.store.apply import apply_batch
+from raftkv.server.store.auth.commands import read_auth
+from raftkv.server.store.auth.users import load_auth
+from raftkv.server.store.commit import CommitJob
+from raftkv.server.store.keyspace.keyspace import Keyspace
+from raftkv.server.store.leases.leases import load_leases
+from raftkv.server.store.members import Cluster
+from raftkv.server.store.meta import StoredState, load_cluster, load_state
+from raftkv.server.store.mvcc.compaction import Compaction
+from raftkv.server.store.mvcc.creation_ranges import CreationCursor, open_range
+from raftkv.server.store.mvcc.hashing import ContentHash, behind_new_keys, hash_piece
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.overlay import Overlay
+from raftkv.server.store.mvcc.ranges import RangeCursor
+from raftkv.server.store.mvcc.records import key_value
+from raftkv.server.store.mvcc.transactions import TxnCursor
+from raftkv.server.store.pools.pools import load_pools
+from raftkv.server.store.pools.reads import read_pools
+from raftkv.server.store.sessions import load_sessions
+from raftkv.server.store.state import State
+from raftkv.server.store.steps import KEYS_PER_STEP, Steps
+from raftkv.server.store.watch.delivery import WatchHub
+from raftkv.wire.commands import GET, LEASES, OK, RANGE, READ_TXN, Answer, Command, decode_batch
+from raftkv.wire.pools import POOL_READS
+from raftkv.wire.settings import settings_of
+from raftkv.wire.users import AUTH_READS
+from raftkv.wire.validate import validate
+
+Cursor: TypeAlias = RangeCursor | CreationCursor | TxnCursor
+
+_SUMMARY: Final = struct.Struct(">QQQQ")
+_RELEASED_PER_ENTRY: Final = 1024
+_UNSORTED_MAX = 4096  # keys of the overlay; sorting these takes about a millisecond
+_STEPS_AT_END: Final = 4  # reporting an event takes less time than applying it, and most entries need no second step
+_SESSION_ITEMS: Final = 64  # releasing a session with its answers costs as much as releasing this many records
+
+
+class Store:
+    """The state machine of one member. Made by `Store.open`."""
+
+    def __init__(
+        self, keyspace: Keyspace, limits: Limits, stored: StoredState, keys_per_step: int = KEYS_PER_STEP
+    ) -> None:
+        cluster = load_cluster(keyspace, settings_of(limits))
+        mvcc = Mvcc(keyspace, stored.revision, stored.compact_revision, load_leases(keyspace))
+        mvcc.keys_per_step = keys_per_step
+        pools = load_pools(keyspace, stored.clock_ms)
+        self._state = State(mvcc, load_sessions(keyspace), cluster, load_auth(keyspace), pools, stored.clock_ms)
+        self._mvcc = mvcc
+        self.auth: Final = self._state.auth  # users and roles
+        self.access: Final = self._state.access  # checks permissions against the applied state
+        self.leases: Final = mvcc.leases  # the leader's Lessor keeps their deadlines
+        self.keyspace = keyspace
+        self._limits = limits
+        self.applied_index: Index = stored.applied_index
+        self.applied_term: Term = stored.applied_term  # of the last applied entry
+        self._durable_applied_index: Index = stored.applied_index
+        self.digest = stored.digest
+        """A checksum over all changes so far. Two members with the same applied index and different digests have diverged."""
+        self._job: CommitJob | None = None  # returned by start_commit and not finished yet
+        self._retired: deque[Overlay] = deque()  # committed; their memory is released in steps
+        self._steps: Steps[list[list[Answer]]] | None = None  # of an entry that is applied in part
+        self.is_applying = False  # there is such an entry. Nobody may read, because commands are atomic
+        self.on_step: Callable[[Entry, float], None] | None = None  # after each step of apply, with its seconds
+        self._watches: WatchHub | None = None
+        self._cursors: WeakSet[Cursor] = WeakSet()  # of ranges that are read in part
+        self._compaction = Compaction(keyspace, stored.compact_revision)
+        self._freezing_compact_revision: Revision = stored.compact_revision
+        self._failed: CommitJob | None = None  # found no disk space; start_commit returns it again
+
+    @classmethod
+    def open(cls, keyspace: Keyspace, limits: Limits, *, keys_per_step: int = KEYS_PER_STEP) -> "Store":
+        """Load the committed state from `keyspace`. Raises Unsupported for a newer format, Corruption.
+
+        `keys_per_step`: how many keys `apply_step` changes at a time. It has no influence on the result.
+        """
+        keyspace.renew()
+        return cls(keyspace, limits, load_state(keyspace), keys_per_step)
+
+    def attach_watch_hub(self, watches: WatchHub) -> None:
+        """Send all events to the hub from now on. The hub outlives this store."""
+        watches.attach(self._mvcc, self.access)
+        self._watches = watches
+
+    def close(self) -> None:
+        """Close the keyspace. No commit may be running. Entries that were not committed are still in the log."""
+        if self._watches is not None:
+            self._watches.detach()
+            self._watches = None
+        self.keyspace.close()
+
+    # Replacing another store.
+
+    def replace(self, other: "Store") -> None:
+        """Take over from `other`, which has applied the same entries. Watches, waits and ranges continue without interruption.
+
+        Afterwards `other` may only be closed and released.
+        """
+        assert self.applied_index == other.applied_index, "both stores have applied the same entries"
+        assert self.digest == other.digest, "the same log makes the same state"
+        assert self._steps is None and other._steps is None, "no entry is applied in part"
+        self._mvcc.leases.take_over(other._mvcc.leases)
+        self.auth.take_over(other.auth)
+        self.on_step, self._cursors = other.on_step, other._cursors
+        for cursor in self._cursors:
+            cursor.switch_store(self._mvcc)
+        watches, other._watches = other._watches, None
+        if watches is not None:
+            watches.switch_store(self._mvcc, self.access)
+            self._watches = watches
+
+    def release(self, items_max: int) -> bool:
+        """Free part of the memory of a closed store. Returns True when almost nothing is left.
+
+        Freeing all of it at once would block the event loop for as long as loading it did.
+        """
+        mvcc, state = self._mvcc, self._state
+        for layer in (mvcc.active, mvcc.frozen, *self._retired):
+            if layer is not None and not layer.release(items_max):
+                return False
+        return state.sessions.release(1 + items_max // _SESSION_ITEMS) and mvcc.leases.release(items_max)
+
+    # Position in the log.
+
+    @property
+    def durable_applied_index(self) -> Index:
+        """Everything up to this index is committed in the keyspace. Log compaction never goes beyond it."""
+        return self._durable_applied_index
+
+    @property
+    def clock_ms(self) -> Milliseconds:
+        """The replicated time of the last applied batch."""
+        return self._state.clock_ms
+
+    @property
+    def revision(self) -> Revision:
+        return self._mvcc.revision
+
+    @property
+    def compact_revision(self) -> Revision:
+        """Reads below this revision are refused. -1: nothing was ever compacted."""
+        return self._mvcc.compact_revision
+
+    @property
+    def has_room(self) -> bool:
+        """False while the uncommitted data exceeds its limit. No more writes may be accepted then.
+
+        An entry that is applied in part is always finished, because nothing can be committed before.
+        """
+        if self._steps is not None:
+            return True
+        size = records = 0
+        for layer in (self._mvcc.active, self._mvcc.frozen):
+            if layer is not None:
+                size += layer.size_bytes
+                records += len(layer.log)
+        return size <= self._limits.overlay_bytes_max and records <= self._limits.overlay_records_max
+
+    @property
+    def overlay_bytes(self) -> int:
+        """The size of the active overlay. A commit is due when it reaches limits.commit_bytes."""
+        return self._mvcc.active.size_bytes
+
+    @property
+    def db_size_bytes(self) -> int:
+        """The size of the keyspace on disk, including free pages."""
+        return self.keyspace.allocated_bytes()
+
+    @property
+    def db_size_in_use_bytes(self) -> int:
+        return self.keyspace.used_bytes()
+
+    # The cluster.
+
+    @property
+    def cluster_id(self) -> int:
+        """0 until the cluster is created."""
+        return self._state.cluster.cluster_id
+
+    @property
+    def cluster_name(self) -> str:
+        return self._state.cluster.cluster_name
+
+    @property
+    def configuration(self) -> bytes:
+        """The data of the last applied ENTRY_CONFIGURATION. Empty before the first one."""
+        return self._state.cluster.configuration
+
+    def members(self) -> list[dict[str, Any]]:
+        """The member records in order of id. `incarnation` is None until the member has published itself."""
+        members = self._state.cluster.members
+        return [dict(members[node_id]) for node_id in sorted(members)]
+
+    @property
+    def full_members(self) -> frozenset[NodeId]:
+        """Members whose store is over its quota. While there is one, writes that need space are refused."""
+        return frozenset(self._state.cluster.over_quota())
+
+    @property
+    def cluster(self) -> Cluster:
+        """Identity, members and alarms. Read-only for callers."""
+        return self._state.cluster
+
+    def is_removed(self, node_id: NodeId) -> bool:
+        """Whether this id belonged to a member that was removed."""
+        return node_id in self._state.cluster.removed
+
+    def removed_members(self) -> list[NodeId]:
+        """Ids of former members. They are never used again."""
+        return list(self._state.cluster.removed)
+
+    @property
+    def sessions_count(self) -> int:
+        return len(self._state.sessions)
+
+    @property
+    def earliest_deadline_ms(self) -> Milliseconds | None:
+        """The replicated time at which the leader should propose EXPIRE_SESSIONS next. None without sessions."""
+        return self._state.sessions.earliest_deadline_ms()
+
+    @property
+    def pool_deadline_ms(self) -> Milliseconds | None:
+        """The replicated time at which the leader should propose POOL_TICK next. None if no pool has a deadline."""
+        return self._state.pools.deadline_ms
+
+    # Writes.
+
+    def apply(self, entry: Entry) -> list[list[Answer]]:
+        """Apply one committed entry. Returns one list of answers per write group, and none for other kinds of entries.
+
+        Raises Corruption for an entry that cannot be decoded.
+        """
+        while True:
+            answers = self.apply_step(entry)
+            if answers is not None:
+                return answers
+
+    def apply_step(self, entry: Entry) -> list[list[Answer]] | None:
+        """As `apply`, for a few milliseconds. None: there is more to do, so call it again with the same entry.
+
+        Until then the store must not be read, see `is_applying`.
+        """
+        began_s = perf_counter()
+        answers: list[list[Answer]] | None = None
+        steps = self._steps or self._apply_in_steps(entry)
+        try:
+            next(steps)
+        except StopIteration as end:
+            answers = end.value
+        self._steps = steps if answers is None else None
+        self.is_applying = self._mvcc.is_applying = answers is None
+        if self.on_step is not None:
+            self.on_step(entry, perf_counter() - began_s)
+        return answers
+
+    def _apply_in_steps(self, entry: Entry) -> Steps[list[list[Answer]]]:
+        assert entry.index == self.applied_index + 1, "entries are applied in order, without gaps (5.3)"
+        assert entry.term >= self.applied_term, "terms never decrease along the log (3.5)"
+        self.keyspace.may_be_changed = True
+        state = self._state
+        answers: list[list[Answer]] = []
+        if entry.kind == ENTRY_COMMANDS:
+            time_ms, groups = _decode(entry)
+            state.index, state.term, state.ids_drawn = entry.index, entry.term, 0
+            answers = yield from apply_batch(state, time_ms, groups)
+        elif entry.kind == ENTRY_CONFIGURATION:
+            state.cluster.configure(entry.data)
+            state.change_cluster()
+        elif entry.kind != ENTRY_NOOP:
+            raise Corruption(
+                f"log entry {entry.index} has kind {entry.kind}, which this version does not support: upgrade this member"
+            )
+        yield from self._finish_entry(entry)
+        if len(self._mvcc.active.unsorted) >= _UNSORTED_MAX:
+            self._mvcc.active.sort_keys()  # so that no later range has to sort many at once
+        if self._retired:
+            self.release_committed(_RELEASED_PER_ENTRY)
+        return answers
+
+    def _finish_entry(self, entry: Entry) -> Steps[None]:
+        """Send the events of one entry to the watches, and add its effects to the digest."""
+        state, mvcc = self._state, self._mvcc
+        events, digest = mvcc.events, self.digest
+        start = 0
+        while len(events) - start > _STEPS_AT_END * mvcc.keys_per_step:
+            piece = events[start : start + mvcc.keys_per_step]
+            self._report_events(piece, more=True)
+            digest = zlib.crc32(b"".join(piece), digest)
+            start += len(piece)
+            yield
+        piece = events[start:] if start else events
+        self._report_events(piece, more=False)
+        summary = _SUMMARY.pack(entry.index, mvcc.revision, state.clock_ms, len(state.sessions.by_id))
+        self.digest = zlib.crc32(b"".join((*piece, *state.effects, summary)), digest)
+        self.applied_index, self.applied_term = entry.index, entry.term
+        mvcc.events.clear()
+        state.effects.clear()
+
+    def _report_events(self, events: list[bytes], *, more: bool) -> None:
+        watches = self._watches
+        if watches is not None and (watches.watchers or watches.waits.pending):
+            watches.feed(events, more=more)
+        if events:
+            self._mvcc.count_events(events)
+
+    def release_committed(self, events_max: int) -> bool:
+        """Free some memory of committed overlays. Returns True when none is left."""
+        if self._retired and self._retired[0].release(events_max):
+            self._retired.popleft()
+        return not self._retired
+
+    # Reads.
+
+    def read_gets(self, commands: Sequence[Command], bytes_max: int) -> tuple[list[Answer], int]:
+        """Answer the GETs at the start of `commands`, until their size reaches `bytes_max`.
+
+        Returns the answers and that size. It stops at any other command, and at a key that is not valid: `read` says why.
+        """
+        mvcc = self._mvcc
+        answers: list[Answer] = []
+        revision, size_bytes = mvcc.revision, 0
+        for command in commands:
+            if command[0] != GET or size_bytes >= bytes_max:
+                break
+            key = command[2]
+            if type(key) is not bytes or not key:
+                break
+            record = mvcc.get(key)
+            if record is None:
+                answers.append([OK, revision, None])
+            else:
+                answers.append([OK, revision, key_value(record)])
+                size_bytes += len(record)
+        mvcc.stats.ranges += len(answers)
+        return answers, size_bytes
+
+    def read(self, command: Command) -> Answer:
+        """Answer any read in one step. A range that may be large needs `range_cursor` instead.
+
+        Raises InvalidRequest or a subclass, FutureRevision, Compacted, UserNotFound, RoleNotFound, PoolNotFound or
+        PoolRequestNotFound.
+        """
+        state, kind = self._state, command[0]
+        if kind == GET and (answers := self.read_gets([command], 1)[0]):
+            return answers[0]
+        if kind in (RANGE, READ_TXN):
+            cursor = self.range_cursor(command)
+            while not cursor.step():
+                pass
+            return cursor.answer()
+        validate(command, self._limits)
+        if kind == LEASES:
+            return [OK, self._mvcc.revision, list(self.leases)]
+        if kind in AUTH_READS:
+            return read_auth(state, command)
+        if kind in POOL_READS:
+            return read_pools(state.pools, self._mvcc.revision, state.clock_ms, command)
+        raise InvalidRequest(f"operation {kind} is not a read")
+
+    def range_cursor(self, command: Command) -> Cursor:
+        """Start a RANGE or READ_TXN. Call `step` between other work until it returns True, then `answer()`.
+
+        Raises the same errors as `read`. The cursor survives commits and `replace`, but not the installation of a snapshot.
+        """
+        validate(command, self._limits)
+        reply_bytes_max = self._state.cluster.settings.range_reply_bytes_max
+        cursor: Cursor
+        if command[0] == READ_TXN:
+            cursor = TxnCursor(self._mvcc, command, reply_bytes_max)
+        elif command[0] == RANGE:
+            self._mvcc.stats.ranges += 1
+            cursor = open_range(self._mvcc, command, reply_bytes_max)
+        else:
+            raise InvalidRequest("a range cursor needs a RANGE")
+        self._cursors.add(cursor)
+        return cursor
+
+    def list_keys(self, start: bytes, items_max: int) -> tuple[Collection[bytes], bytes | None]:
+        """The next keys from `start` on, in no order, and the key to continue at (None at the end)."""
+        return self._mvcc.list_keys(start, None, items_max)
+
+    def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
+        """The last events of a key: see `Mvcc.events_of`."""
+        return self._mvcc.events_of(key, events_max)
+
+    def content_hash(self, revision: Revision) -> ContentHash:
+        """Start HashKV, which is computed in steps. Raises FutureRevision, Compacted."""
+        return ContentHash(self._mvcc, revision)
+
+    def hash_piece(self, revision: Revision, place: bytes) -> tuple[int, bytes]:
+        """The checksum of a small piece: see mvcc/hashing.py. Raises FutureRevision, Compacted, Overloaded."""
+        return hash_piece(self._mvcc, revision, place)
+
+    def behind_new_keys(self, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:
+        """The place of a piece with older keys: see mvcc/hashing.py. Raises FutureRevision, Compacted."""
+        return behind_new_keys(self._mvcc, revision, place, created_after)
+
+    # Commit.
+
+    def start_commit(self) -> CommitJob | None:
+        """Freeze everything applied since the last commit.
+
+        Returns a job for the commit thread, or None if there is nothing to commit.
+
+        There is at most one job at a time: also None until the last one was passed to `finish_commit`, and while an
+        entry is applied in part. A job that found no disk space is returned again.
+        """
+        if self._job is not None or self._steps is not None:
+            return None
+        mvcc, state = self._mvcc, self._state
+        if mvcc.frozen is not None:
+            assert self._failed is not None, (
+                "a frozen overlay without a running job belongs to one that found no disk space"
+            )
+            self._job, self._failed = self._failed, None
+            return self._job
+        if self.applied_index == self._durable_applied_index and not self._compaction.has_changes:
+            return None
+        overlay = mvcc.active
+        overlay.sort_keys()
+        mvcc.frozen, mvcc.active = overlay, Overlay()
+        changed, gone = state.sessions.take_changes()
+        self._freezing_compact_revision = mvcc.compact_revision
+        self._job = CommitJob(
+            self.keyspace,
+            overlay,
+            self.applied_index,
+            state=self._stored_state().pack(),
+            cluster=state.cluster.pack() if state.cluster_changed else None,
+            sessions=changed,
+            sessions_gone=gone,
+            leases=mvcc.leases.take_changes(),
+            records=[state.auth.take_changes(), state.pools.take_changes()],
+            compaction=self._compaction.take_changes(),
+        )
+        state.cluster_changed = False
+        return self._job
+
+    def finish_commit(self, job: CommitJob) -> None:
+        """Finish a job that has run.
+
+        If it found no disk space, its overlay stays and `start_commit` returns the job again.
+        """
+        assert job is self._job, "the job that start_commit returned"
+        self._job = None
+        if not job.committed:
+            self._failed = job
+            return
+        assert job.applied_index >= self._durable_applied_index, "commits move forward"
+        self.keyspace.renew()
+        self._mvcc.drop_frozen()
+        self._retired.append(job.release())
+        self._durable_applied_index = job.applied_index
+        self._compaction.on_durable(self._freezing_compact_revision)
+
+    @property
+    def compaction(self) -> Compaction:
+        """Removes compacted history from disk. Call its `step` between other work while it has some."""
+        return self._compaction
+
+    def _stored_state(self) -> StoredState:
+        return StoredState(
+            applied_index=self.applied_index,
+            applied_term=self.applied_term,
+            revision=self._mvcc.revision,
+            compact_revision=self._mvcc.compact_revision,
+            clock_ms=self._state.clock_ms,
+            digest=self.digest,
+        )
+
+
+def _decode(entry: Entry) -> tuple[Milliseconds, list[Any]]:
+    try:
+        time_ms, groups = decode_batch(entry.data)
+    except (ValueError, TypeError, UnpackException) as error:
+        raise Corruption(f"log entry {entry.index} is not a valid batch of commands: {error}") from error
+    if type(time_ms) is not int or type(groups) is not list:
+        raise Corruption(f"log entry {entry.index} is not a valid batch of commands")
+    return time_ms, groups

@@ -1,0 +1,422 @@
+"""The watch hub delivers events to all watches of one member.
+
+Apply passes it the events of each entry. They are queued per watched range, shared by all watchers of that range, until
+`step` delivers them. A watcher whose sink accepts no events, or that is behind by more than the queue holds, becomes
+lagging (etcd: unsynced). It reads history in slices from its own position until it has caught up. Lagging watchers
+delay no others and need no queue.
+
+Each watcher receives every event of its range once and in order. The module uses no clock and no sockets.
+"""
+
+from collections import deque
+from itertools import islice
+from typing import Any, Callable, Sequence
+
+from raftkv.common.limits import Limits
+from raftkv.common.units import Milliseconds, Revision
+from raftkv.errors import InvalidRequest, Overloaded, RaftKVError
+from raftkv.server.store.auth.access import Access
+from raftkv.server.store.mvcc.history import position_of, read_events
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.ranges import compacted, range_bound
+from raftkv.server.store.mvcc.records import key_of, revision_of
+from raftkv.server.store.stats import StoreStats
+from raftkv.server.store.watch.waits import Waits
+from raftkv.server.store.watch.watch_index import WatchedRange, WatchIndex
+from raftkv.server.store.watch.watcher import Batch, Event, Watcher, WatchSink, split_into_batches
+from raftkv.wire.identity import MEMBER_USER
+from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV, WATCH_PROGRESS_NOTIFY
+
+DELIVERIES_PER_STEP = 256
+LAGGING_PER_STEP = 256
+LAGGING_EXAMINED_PER_STEP = 1024
+HISTORY_EVENTS_PER_STEP = 512
+HISTORY_BYTES_PER_STEP = 256 * 1024
+PROGRESS_PER_TICK = 256
+BYTES_PER_STEP = 4 * 1024 * 1024  # delivered per step, counted once per watcher
+
+
+class WatchHub:
+    """All watches and waits of one member."""
+
+    def __init__(self, limits: Limits, *, history_events_per_step: int = HISTORY_EVENTS_PER_STEP) -> None:
+        self.waits = Waits()
+        self.stats = StoreStats()  # kept here because the hub outlives a store
+        self._limits = limits
+        self._history_events_per_step = history_events_per_step
+        self._mvcc: Mvcc | None = None
+        self._access: Access  # set with the store
+        self._index = WatchIndex()
+        self.watchers: dict[Watcher, None] = {}
+        self._lagging: dict[Watcher, None] = {}
+        self.dirty: list[WatchedRange] = []
+        self._ready: deque[Watcher] = deque()
+        self._touched: dict[WatchedRange, None] = {}  # ranges with queued events
+        self._notified: deque[Watcher] = deque()  # watchers that want progress notifications, in turn
+        self._progress_requests: dict[WatchSink, list[Callable[[Revision], None]]] = {}
+        self._may_answer_progress = False  # something has changed since the requests were looked at
+        self._fed_revision: Revision = 0
+        self._now_ms: Milliseconds = 0
+        self._delivered_bytes = 0  # in the current step
+        self.events_delivered = 0
+
+    # The store.
+
+    def attach(self, mvcc: Mvcc, access: Access) -> None:
+        """Use this store.
+
+        If it comes from a snapshot, watchers read the events that they have missed from its history.
+        """
+        assert self._mvcc is None, "no store is attached"
+        for watcher in self.watchers:
+            self._lag(watcher)
+        for watched in self._touched:
+            watched.clear()
+        self._touched.clear()
+        self._mvcc, self._access, mvcc.stats = mvcc, access, self.stats
+        self._fed_revision = mvcc.revision
+        self.waits.attach(mvcc, access)
+
+    def detach(self) -> None:
+        """The store is about to be closed."""
+        self._mvcc = None
+        self.waits.detach()
+
+    def switch_store(self, mvcc: Mvcc, access: Access) -> None:
+        """Switch to another store with the same state. Watches and waits continue without interruption."""
+        assert self._mvcc is not None and mvcc.revision == self._mvcc.revision, "both stores have the same revision"
+        self._mvcc, self._access, mvcc.stats = mvcc, access, self.stats
+        self.waits.switch_store(mvcc, access)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether there are watches or waits."""
+        return bool(self.watchers or self.waits.pending)
+
+    def feed(self, records: Sequence[bytes], *, more: bool = False) -> None:
+        """Queue the events of an applied entry, in order. `more`: it has further ones, so nothing is delivered yet."""
+        mvcc = self._mvcc
+        assert mvcc is not None, "a store is attached"
+        if self.watchers:
+            match = self._index.match
+            for record in records:
+                event: Event | None = None
+                for watched in match(key_of(record)):
+                    if watched.live:
+                        event = event or Event(record)
+                        self._add(mvcc, watched, event)
+        if not more:
+            self._fed_revision = mvcc.revision
+        if self.waits.pending:
+            self.waits.feed(records, more=more)
+
+    def _add(self, mvcc: Mvcc, watched: WatchedRange, event: Event) -> None:
+        limits = self._limits
+        if len(watched.events) >= limits.watch_queue_events_max or watched.size_bytes >= limits.watch_queue_bytes_max:
+            # The queue is full. Watchers that have not received all of it read the rest, and this event, from history.
+            for watcher in watched.watchers:
+                if watcher.position is None:
+                    if watcher.cursor == watched.next_cursor:
+                        watcher.position = event.position
+                    self._lag(watcher)
+            watched.clear()
+            return
+        if watched.prev_wanted and event.prev is None:
+            event.prev = mvcc.get_at(key_of(event.record), revision_of(event.record) - 1)
+        watched.events.append(event)
+        watched.size_bytes += len(event.record) + (len(event.prev) if event.prev is not None else 0)
+        if not watched.dirty:
+            watched.dirty = True
+            self.dirty.append(watched)
+            self._touched[watched] = None
+
+    # Starting and ending watches.
+
+    def create(
+        self, command: Sequence[Any], sink: WatchSink, tag: int, user: str | None = None, auth_revision: int = 0
+    ) -> tuple[Watcher, Revision]:
+        """Start a watch for a valid WATCH_CREATE. Also returns the store's revision.
+
+        Raises Compacted, InvalidRequest, Overloaded, or the errors of Access.check.
+        """
+        _, key, range_end, start_revision, flags = command
+        mvcc = self._mvcc
+        if mvcc is None:
+            raise Overloaded("this member is installing a snapshot")
+        self._access.check(command, user, auth_revision)
+        if start_revision and start_revision < max(mvcc.compact_revision, 0):
+            raise compacted(start_revision, mvcc.compact_revision)
+        key = key or b"\0"
+        end = range_bound(key, range_end)
+        if end is not None and key >= end:
+            raise InvalidRequest("the range of the watch is empty")
+        if len(self.watchers) >= self._limits.watchers_max:
+            raise Overloaded(
+                f"this member has reached its limit of {self._limits.watchers_max} watches (watchers_max): use another member"
+            )
+        watched = self._index.get_or_create(key, end)
+        watcher = Watcher(watched, sink, tag, flags, user, auth_revision, self._access.generation)
+        self._fed_revision = mvcc.revision
+        watcher.idle_since_ms = self._now_ms
+        watcher.cursor = watched.next_cursor
+        watched.watchers[watcher] = None
+        watched.prev_wanted += bool(flags & WATCH_PREV_KV)
+        watched.live += 1
+        self.watchers[watcher] = None
+        if flags & WATCH_PROGRESS_NOTIFY:
+            self._notified.append(watcher)
+        if 0 < start_revision <= mvcc.revision:
+            watcher.position = position_of(start_revision)
+            self._lag(watcher)
+        elif start_revision:
+            watcher.first_revision = start_revision
+        return watcher, mvcc.revision
+
+    def cancel(self, watcher: Watcher) -> None:
+        """End a watch. Does nothing if it has ended already."""
+        if watcher not in self.watchers:
+            return
+        del self.watchers[watcher]
+        watched = watcher.watched
+        del watched.watchers[watcher]
+        watched.prev_wanted -= bool(watcher.flags & WATCH_PREV_KV)
+        if watcher not in self._lagging:
+            watched.live -= 1
+        self._lagging.pop(watcher, None)
+        if not watched.watchers:
+            watched.clear()
+            self._index.remove(watched)
+        self._may_answer_progress = True
+
+    def cancel_all(self, error: RaftKVError) -> None:
+        """End all watches with this error."""
+        for watcher in list(self.watchers):
+            self._cancel_with_error(watcher, error)
+
+    def request_progress(self, sink: WatchSink, done: Callable[[Revision], None]) -> None:
+        """Call `done` with the revision as soon as all watches of the sink have received every event up to it."""
+        self._progress_requests.setdefault(sink, []).append(done)
+        self._may_answer_progress = True
+
+    def forget(self, sink: WatchSink) -> None:
+        """Drop the progress requests of a sink that is closed."""
+        self._progress_requests.pop(sink, None)
+
+    @property
+    def count(self) -> int:
+        return len(self.watchers)
+
+    def count_of(self, key: bytes) -> int:
+        """The number of watches of clients that include the key."""
+        found = self._index.match(key)
+        return sum(watcher.user != MEMBER_USER for watched in found for watcher in watched.watchers)
+
+    @property
+    def lagging_count(self) -> int:
+        """The number of watches that read history."""
+        return len(self._lagging)
+
+    # Delivery.
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether `step` has something to do now."""
+        if self._mvcc is None or self._mvcc.is_applying:
+            return False
+        if self._progress_requests and self._may_answer_progress:
+            return True
+        if not self.watchers:
+            return False
+        if self._ready or self.dirty:
+            return True
+        # Checking some is enough: `tick` calls `step` too, which moves blocked watchers to the end.
+        return any(watcher.sink.takes_events for watcher in islice(self._lagging, LAGGING_PER_STEP))
+
+    def step(self) -> None:
+        """Deliver queued events for a few milliseconds."""
+        if not (self.watchers or self._progress_requests) or self._mvcc is None:
+            return  # the most common case, once per iteration of the event loop
+        if self._mvcc.is_applying:
+            return  # a large entry has not reported all of its events yet
+        if self.dirty:
+            self._queue_ready()
+        ready = self._ready
+        self._delivered_bytes = 0
+        for _ in range(min(DELIVERIES_PER_STEP, len(ready))):
+            if self._delivered_bytes >= BYTES_PER_STEP:
+                break
+            watcher = ready.popleft()
+            watcher.queued = False
+            if watcher in self.watchers and watcher not in self._lagging:
+                self._deliver_live(watcher)
+        if self._touched and not ready and not self.dirty:
+            for watched in self._touched:
+                watched.clear()
+            self._touched.clear()
+        if self._lagging:
+            self._catch_up(self._mvcc)
+        if self._progress_requests:
+            self._answer_progress_requests()
+
+    def tick(self, now_ms: Milliseconds) -> None:
+        """Send progress notifications to watches that want them and have received nothing for a while."""
+        self._now_ms = now_ms
+        if self._mvcc is not None and self._mvcc.is_applying:
+            return
+        if self._lagging:
+            self.step()
+        notified, every_ms = self._notified, self._limits.watch_progress_interval_ms
+        for _ in range(min(PROGRESS_PER_TICK, len(notified))):
+            watcher = notified.popleft()
+            if watcher not in self.watchers:
+                continue
+            notified.append(watcher)
+            if self._mvcc is not None and now_ms - watcher.idle_since_ms >= every_ms and self._has_all(watcher):
+                watcher.idle_since_ms = now_ms
+                if watcher.sink.takes_events:
+                    watcher.sink.on_progress(watcher.tag, self._mvcc.revision)
+
+    def _queue_ready(self) -> None:
+        for watched in self.dirty:
+            watched.dirty = False
+            watched.batches.clear()
+            for watcher in watched.watchers:
+                if not watcher.queued and watcher.position is None:
+                    watcher.queued = True
+                    self._ready.append(watcher)
+        self.dirty.clear()
+
+    def _deliver_live(self, watcher: Watcher) -> None:
+        watched = watcher.watched
+        if watcher.cursor == watched.next_cursor:
+            return
+        if not watcher.sink.takes_events:
+            self._lag(watcher)
+            return
+        shared = (watcher.cursor, watcher.flags & (NO_PUT | NO_DELETE | WATCH_PREV_KV))
+        batches = None if watcher.first_revision else watched.batches.get(shared)
+        if batches is None:
+            events, size_bytes = watched.events[watcher.cursor - watched.base :], self._limits.watch_fragment_bytes
+            batches = split_into_batches(watcher, events, size_bytes, more=False, live=True)
+            if not watcher.first_revision:
+                watched.batches[shared] = batches
+        watcher.cursor = watched.next_cursor
+        self._deliver(watcher, batches)
+
+    def _deliver(self, watcher: Watcher, batches: Sequence[Batch]) -> None:
+        if batches and watcher.access_generation != self._access.generation:
+            refusal = watcher.check_access(self._access)
+            if refusal is not None:
+                self._cancel_with_error(watcher, refusal)
+                return
+        if batches:
+            watcher.idle_since_ms = self._now_ms
+        for batch in batches:
+            self.events_delivered += len(batch.events)
+            self._delivered_bytes += batch.size_bytes
+            watcher.sink.on_events(watcher.tag, batch)
+
+    # Lagging watchers.
+
+    def _lag(self, watcher: Watcher) -> None:
+        """Let a watcher read history, from the first event that it has not received."""
+        if watcher in self._lagging:
+            return
+        watched = watcher.watched
+        if watcher.position is None:
+            if watcher.cursor < watched.next_cursor:
+                watcher.position = watched.events[watcher.cursor - watched.base].position
+            else:
+                watcher.position = position_of(self._fed_revision + 1)
+        watcher.position = max(watcher.position, position_of(watcher.first_revision))  # earlier events may be compacted
+        watched.live -= 1
+        self._lagging[watcher] = None
+
+    def _catch_up(self, mvcc: Mvcc) -> None:
+        """Read a slice of history for the watcher that is furthest behind, and deliver it to all that need it."""
+        examined = list(islice(self._lagging, LAGGING_EXAMINED_PER_STEP))
+        for watcher in examined:  # move them to the end, so that the others are next
+            del self._lagging[watcher]
+            self._lagging[watcher] = None
+        self._cancel_compacted(mvcc, examined)
+        takers = [watcher for watcher in examined if watcher in self._lagging and watcher.sink.takes_events]
+        if not takers:
+            return
+        start = min(watcher.history_position for watcher in takers)
+        records, following = read_events(mvcc, start, self._history_events_per_step, HISTORY_BYTES_PER_STEP)
+        chosen = [watcher for watcher in takers if following is None or watcher.history_position < following]
+        del chosen[LAGGING_PER_STEP:]
+        by_range: dict[WatchedRange, list[Event]] = {watcher.watched: [] for watcher in chosen}
+        for record in records:
+            event: Event | None = None
+            for watched in self._index.match(key_of(record)):
+                events = by_range.get(watched)
+                if events is not None:
+                    event = event or Event(record)
+                    if watched.prev_wanted and event.prev is None:
+                        before = revision_of(record) - 1
+                        event.prev = mvcc.get_at(key_of(record), before) if before >= mvcc.compact_revision else None
+                    events.append(event)
+        within = 0  # the revision that continues after the slice, if any
+        if following is not None and records and revision_of(records[-1]) == revision_of(following):
+            within = revision_of(following)
+        shared: dict[tuple[WatchedRange, int, Revision, bytes], list[Batch]] = {}
+        for watcher in chosen:
+            if self._delivered_bytes >= BYTES_PER_STEP:
+                break
+            if watcher in self.watchers:
+                self._deliver_history(watcher, by_range[watcher.watched], following, within, shared)
+
+    def _deliver_history(
+        self,
+        watcher: Watcher,
+        events: Sequence[Event],
+        following: bytes | None,
+        within: Revision,
+        shared: dict[tuple[WatchedRange, int, Revision, bytes], list[Batch]],
+    ) -> None:
+        """Deliver a slice of history to one watcher. Watchers of one range at the same position share the batches."""
+        position = watcher.history_position
+        name = (watcher.watched, watcher.flags & (NO_PUT | NO_DELETE | WATCH_PREV_KV), watcher.first_revision, position)
+        own = shared.get(name)
+        if own is None:
+            wanted = watcher.wanted([event for event in events if event.position >= position])
+            more = bool(wanted) and revision_of(wanted[-1].record) == within
+            own = shared[name] = split_into_batches(watcher, wanted, self._limits.watch_fragment_bytes, more=more)
+        continued = bool(own) and revision_of(own[0].events[0].record) == watcher.unfinished_revision
+        batches = own
+        if watcher.unfinished_revision and not continued and within != watcher.unfinished_revision:
+            # The last batch announced more events of its revision, but the watcher filters them out.
+            batches = [Batch((), more=False, with_prev=False, revision=watcher.unfinished_revision), *own]
+            watcher.unfinished_revision = 0
+        if own:
+            watcher.unfinished_revision = within if own[-1].more else 0
+        watcher.position = following
+        if following is None:
+            watcher.cursor = watcher.watched.next_cursor
+            watcher.watched.live += 1
+            del self._lagging[watcher]
+        self._deliver(watcher, batches)
+
+    def _cancel_compacted(self, mvcc: Mvcc, examined: Sequence[Watcher]) -> None:
+        oldest = position_of(max(mvcc.compact_revision, 0))
+        for watcher in [watcher for watcher in examined if watcher.history_position < oldest]:
+            self._cancel_with_error(watcher, compacted(revision_of(watcher.history_position), mvcc.compact_revision))
+
+    def _cancel_with_error(self, watcher: Watcher, error: RaftKVError) -> None:
+        self.cancel(watcher)
+        watcher.sink.on_canceled(watcher.tag, error)
+
+    # Progress.
+
+    def _has_all(self, watcher: Watcher) -> bool:
+        return watcher not in self._lagging and watcher.cursor == watcher.watched.next_cursor
+
+    def _answer_progress_requests(self) -> None:
+        assert self._mvcc is not None, "a store is attached"
+        self._may_answer_progress = False
+        behind = {watcher.sink for watcher in self._lagging}
+        behind.update(watcher.sink for watcher in self._ready)
+        for sink in [sink for sink in self._progress_requests if sink not in behind]:
+            for done in self._progress_requests.pop(sink, ()):
+                done(self._mvcc.revision)

@@ -1,0 +1,142 @@
+"""Checks the Hello of a peer, sans-IO, in the same way on both sides of a connection.
+
+Members of other clusters, with another protocol, or whose disk was replaced are refused, because the consensus core
+would count their votes and acknowledgements. A refusal has a code, on which the refused member acts, and a
+message for operators that names both sides.
+"""
+
+from dataclasses import dataclass
+from typing import Callable, Final, NamedTuple, Protocol, TypeAlias
+
+from raftkv.common.units import NO_NODE, NodeId
+from raftkv.server.transport.frames import PROTOCOL_VERSION, Hello, Refusal, RoutedMessage
+
+# The codes of refusals.
+REMOVED: Final = "removed"  # a former member of this very cluster: it stops for good
+UNKNOWN: Final = "unknown_member"  # not a member, or its disk was replaced: without data, it may join as a new one
+FOUNDED: Final = "founded"  # as UNKNOWN, to a member that is about to found a cluster that has data
+SAME_NAME: Final = "same_name"  # a member of another cluster with the same name
+MISMATCH: Final = "mismatch"  # anything else, such as the protocol, the cluster's name or a certificate
+
+# Release 0.1.0 sends no code, and looks for these words in the message: for the first two, at its end. So messages keep them.
+WORDS: Final = {
+    REMOVED: "was removed from the cluster",
+    FOUNDED: "The cluster exists already, and new members need --join",
+    UNKNOWN: "is not part of this cluster",
+    SAME_NAME: "both clusters are called",
+}
+DISK_REPLACED: Final = "its disk was replaced"  # means UNKNOWN, too
+
+
+class Refused(NamedTuple):
+    """Why a peer is refused."""
+
+    code: str
+    message: str
+
+    def frame(self) -> Refusal:
+        """The code travels in front of the message, because release 0.1.0 closes a connection at a further field."""
+        return Refusal(f"{self.code}: {self.message}")
+
+
+def read_refusal(frame: Refusal) -> Refused:
+    """The inverse of Refused.frame, also for a peer that sends no code."""
+    code, _, message = frame.reason.partition(": ")
+    if code.isidentifier():  # no message without a code begins with a single word and a colon
+        return Refused(code, message)
+    message = frame.reason
+    for code in (REMOVED, FOUNDED):
+        if message.endswith(WORDS[code]):
+            return Refused(code, message)
+    if WORDS[UNKNOWN] in message or DISK_REPLACED in message:
+        return Refused(UNKNOWN, message)
+    return Refused(SAME_NAME if WORDS[SAME_NAME] in message else MISMATCH, message)
+
+
+# The owner's check of a Hello, especially id and incarnation; None accepts it. It raises RaftKVError if it cannot tell now:
+# the connection is closed then, and the peer tries again.
+CheckMember: TypeAlias = Callable[[Hello], Refused | None]
+
+
+class PeerEvents(Protocol):
+    """Callbacks of a PeerTransport's owner. They are never called from within the transport's own methods."""
+
+    def on_messages(self, messages: list[RoutedMessage]) -> None:
+        """All messages of one socket read, in order, from one peer; source and target are checked."""
+        ...
+
+    def on_peer_reset(self, node_id: NodeId) -> None:
+        """The peer's connection to this member ended without a Goodbye: its process has probably failed."""
+        ...
+
+    def on_peer_stopping(self, node_id: NodeId) -> None:
+        """The peer has announced that it stops. It still answers for a moment."""
+        ...
+
+    def on_peer_started(self, node_id: NodeId) -> None:
+        """The peer has opened a connection to this member."""
+        ...
+
+    def on_peer_connected(self, node_id: NodeId) -> None:
+        """Messages to the peer are sent from now on."""
+        ...
+
+    def on_peer_unreachable(self, node_id: NodeId) -> None:
+        """The connection to the peer ended, or messages to it were dropped (once per loop turn)."""
+        ...
+
+
+@dataclass(slots=True, kw_only=True)
+class Identity:
+    """Identity of this member. `cluster_id` is 0 until the first log entry is applied."""
+
+    cluster_id: int
+    cluster_name: str
+    node_id: NodeId
+    name: str
+    incarnation: int
+    version: str
+    address: str = ""  # where it listens for peers
+
+    def __post_init__(self) -> None:
+        assert self.node_id != NO_NODE, "0 is not a member id"
+        assert self.cluster_id >= 0, "ids are not negative"
+
+    def hello(self) -> Hello:
+        return Hello(
+            PROTOCOL_VERSION,
+            self.cluster_id,
+            self.cluster_name,
+            self.node_id,
+            self.name,
+            self.incarnation,
+            self.version,
+            self.address,
+        )
+
+
+def find_refusal(own: Identity, other: Hello, check_member: CheckMember) -> Refused | None:
+    """The reason to refuse a connection with `other`; None to accept it."""
+    if other.protocol_version != PROTOCOL_VERSION:
+        return Refused(
+            MISMATCH,
+            f"{own.name} (version {own.version}) speaks peer protocol {PROTOCOL_VERSION}, {other.name!r} (version"
+            f" {other.version!r}) speaks {other.protocol_version}",
+        )
+    if other.cluster_name != own.cluster_name:
+        return Refused(
+            MISMATCH,
+            f"{own.name} belongs to cluster {own.cluster_name!r}, {other.name!r} to cluster {other.cluster_name!r}:"
+            " correct --cluster-name, and start the new member with an empty data directory",
+        )
+    if own.cluster_id and other.cluster_id and own.cluster_id != other.cluster_id:
+        return Refused(
+            SAME_NAME,
+            f"{WORDS[SAME_NAME]} {own.cluster_name!r}, but {own.name} belongs to the one with id"
+            f" {own.cluster_id:x}, {other.name!r} to {other.cluster_id:x}",
+        )
+    if other.node_id == NO_NODE:
+        return Refused(MISMATCH, f"{other.name!r} did not send a member id")
+    if other.node_id == own.node_id:
+        return Refused(MISMATCH, f"{other.name!r} and {own.name} both claim to be member {own.node_id:x}")
+    return check_member(other)

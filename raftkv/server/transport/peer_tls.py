@@ -1,0 +1,79 @@
+"""TLS between members: checks that a member shows its own certificate.
+
+Each side shows a certificate signed by the peer CA. That alone would let any member impersonate another. So the
+certificate must also name the host where the member listens for peers, or the member itself. A member may have moved,
+so the host that it announces is accepted, unless the certificate belongs to another known member. If certificates name
+no hosts, certain common names can be required instead (peer_cert_allowed_cn).
+"""
+
+import asyncio
+from typing import Callable, Mapping
+
+from raftkv.common.units import NodeId
+from raftkv.errors import ConfigError
+from raftkv.server.transport.addresses import split_address
+from raftkv.server.transport.tls import TlsContexts, TlsFiles, matches_host, names_of
+
+
+class PeerTls:
+    """Loads the certificates of the peer port and checks those of other members. Raises ConfigError."""
+
+    def __init__(self, files: TlsFiles, allowed_common_name: str | None = None) -> None:
+        self.contexts = TlsContexts(files)
+        self.allowed_common_name = allowed_common_name  # or several, separated by commas
+        parts = [part.strip() for part in (allowed_common_name or "").split(",")]
+        # The whole text is one of them, because a common name may contain commas. An empty part allows nothing.
+        self._allowed_common_names = {allowed_common_name, *filter(None, parts)}
+        # Name and peer address of every member as the cluster recorded them. Set by the owner.
+        self.known_members: Callable[[], Mapping[NodeId, tuple[str, str]]] = dict
+
+    @property
+    def is_mutual(self) -> bool:
+        """Whether members authenticate each other."""
+        return self.contexts.files.asks_certificate
+
+    def server_name(self, address: str) -> str:
+        """The host name that the certificate of the member at this address must contain."""
+        return split_address(address)[0]
+
+    def check_certificate(
+        self, transport: asyncio.BaseTransport, node_id: NodeId, name: str, address: str
+    ) -> str | None:
+        """The reason to reject a member's certificate; None if it is the member's own, or if none is required.
+
+        `node_id`, `name` and `address` (for peers) are taken from the member's Hello.
+        """
+        if not self.is_mutual:
+            return None
+        common_name, names = names_of(transport)
+        if self.allowed_common_name is not None:
+            if common_name in self._allowed_common_names:
+                return None
+            return f"the certificate of {name!r} is that of {common_name!r}, not of {self.allowed_common_name!r}"
+        names = names or [common_name]  # old certificates have no subjectAltName
+        known = dict(self.known_members())
+        recorded_name, recorded_address = known.pop(node_id, (name, ""))
+        if _belongs_to(recorded_name, recorded_address, common_name, names):
+            return None
+        for other_name, other_address in known.values():
+            if _belongs_to(other_name, other_address, common_name, names):
+                return f"the certificate that {name!r} shows is that of {other_name!r}: it is for {', '.join(names)}"
+        if _belongs_to(recorded_name, address, common_name, names):
+            return None
+        host = _host_of(address) or "its host"
+        return (
+            f"the certificate of {name!r} is for {', '.join(names) or 'no name'}, not for {host} or {recorded_name!r}"
+        )
+
+
+def _belongs_to(name: str, address: str, common_name: str, names: list[str]) -> bool:
+    """Whether a certificate belongs to the member with this name at this address."""
+    host = _host_of(address)
+    return (host != "" and matches_host(host, names)) or matches_host(name, [*names, common_name])
+
+
+def _host_of(address: str) -> str:
+    try:
+        return split_address(address)[0]
+    except ConfigError:
+        return ""

@@ -1,0 +1,367 @@
+"""TLS for both ports: certificates that are reloaded when their files change, and the handshakes of incoming connections.
+
+New connections use the new certificates, open ones keep theirs. If a new file cannot be used, this is logged once and
+the previous certificates stay in use. A connection's protocol object is created after its TLS handshake.
+"""
+
+import asyncio
+import logging
+import os
+import socket
+import ssl
+import time
+from datetime import UTC, datetime
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Any, Callable, Final, NamedTuple, Sequence, cast
+
+from raftkv.errors import ConfigError
+from raftkv.server.transport.addresses import remote_host
+from raftkv.server.transport.certificate import not_after
+
+logger = logging.getLogger("raftkv.transport.tls")
+
+HANDSHAKE_DEADLINE_S: Final = 5.0
+SHUTDOWN_DEADLINE_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
+EXPIRY_WARNING_S: Final = 14 * 24 * 3600.0
+EXPIRY_WARNING_INTERVAL_S: Final = 24 * 3600.0
+
+
+class TlsFiles(NamedTuple):
+    """Paths of PEM files.
+
+    `ca_file` verifies the other side; with `asks_certificate`, clients must show a certificate.
+    """
+
+    cert_file: str
+    key_file: str
+    ca_file: str | None
+    asks_certificate: bool
+
+
+class TlsContexts:
+    """The TLS contexts of one port: for its incoming connections, and for outgoing ones with the same certificate.
+
+    Raises ConfigError for files that cannot be used.
+    """
+
+    def __init__(
+        self,
+        files: TlsFiles,
+        protocols: Sequence[str] = (),
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.files = files
+        self._protocols = list(protocols)
+        self._clock, self._wall_clock = clock, wall_clock
+        self._stamp = self._stamp_now()
+        self._failed_stamp: list[tuple[int, int, int] | None] = []
+        self._checked_at = self._expiry_checked_at = clock()
+        self.reloads = self.reloads_failed = 0
+        # The earliest expiry in the own certificate chain, in seconds since 1970; None if it cannot be parsed.
+        self.not_after: float | None = None
+        self._server, self._client = self._load()
+        self._check_expiry()
+
+    def server(self) -> ssl.SSLContext:
+        """The context for an incoming connection."""
+        self.reload_if_changed()
+        return self._server
+
+    def client(self) -> ssl.SSLContext:
+        """The context for an outgoing connection: the same certificate, and the server's certificate is verified."""
+        self.reload_if_changed()
+        return self._client
+
+    def reload_if_changed(self) -> None:
+        """Reload the certificates if their files have changed. The files are checked at most once per second.
+
+        Called at every new connection, and regularly: a member may run for months with the same connections.
+        """
+        now = self._clock()
+        if now - self._checked_at < CHECK_INTERVAL_S:
+            return
+        self._checked_at = now
+        stamp = self._stamp_now()
+        if stamp == self._stamp:
+            if now - self._expiry_checked_at >= EXPIRY_WARNING_INTERVAL_S:
+                self._check_expiry()
+            return
+        try:
+            self._server, self._client = self._load()
+        except ConfigError as error:
+            # The files are replaced one after the other, so certificate and key may not match for a moment. Or the key gets its
+            # owner a moment later, which changes no time stamp. So try again until they can be used.
+            if stamp != self._failed_stamp:
+                self._failed_stamp = stamp
+                self.reloads_failed += 1
+                logger.warning("the new certificates are not used yet: %s", error.message)
+            return
+        self._stamp = stamp
+        self.reloads += 1
+        logger.info("certificates were reloaded from %s", self.files.cert_file)
+        self._check_expiry()
+
+    def _check_expiry(self) -> None:
+        """Log a warning if the certificate in use expires soon."""
+        self._expiry_checked_at = self._clock()
+        if self.not_after is None or self.not_after - self._wall_clock() > EXPIRY_WARNING_S:
+            return
+        text = datetime.fromtimestamp(self.not_after, UTC).strftime("%Y-%m-%d %H:%M UTC")
+        logger.warning(
+            "the certificate in %s expires on %s: replace the file; no restart is needed", self.files.cert_file, text
+        )
+
+    def _stamp_now(self) -> list[tuple[int, int, int] | None]:
+        return [_stamp(path) for path in (self.files.cert_file, self.files.key_file, self.files.ca_file) if path]
+
+    def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+        server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        server.num_tickets = 0
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        files = self.files
+        for context in (server, client):
+            context.minimum_version = ssl.TLSVersion.TLSv1_2
+            # Resumed sessions skip the certificate check: an expired certificate would be accepted for hours.
+            context.options |= ssl.OP_NO_TICKET
+            _load_own(context, files)
+            if files.ca_file is not None:
+                _load_ca(context, files.ca_file)
+        if files.ca_file is None:
+            client.load_default_certs()
+        if files.asks_certificate:
+            server.verify_mode = ssl.CERT_REQUIRED
+        server.sslobject_class = _ServerSide
+        if self._protocols:
+            server.set_alpn_protocols(self._protocols)
+        with open(files.cert_file, encoding="utf-8", errors="replace") as file:
+            self.not_after = not_after(file.read())
+        return server, client
+
+
+def _load_own(context: ssl.SSLContext, files: TlsFiles) -> None:
+    for path in (files.cert_file, files.key_file):
+        _check_readable(path)
+    try:
+        # The empty password makes an encrypted key fail. Otherwise OpenSSL asks the terminal for it and blocks the
+        # loop.
+        context.load_cert_chain(files.cert_file, files.key_file, password="")
+    except (ssl.SSLError, OSError) as error:
+        raise ConfigError(
+            f"{files.cert_file} and {files.key_file} are not a certificate and its private key: {describe_tls_error(error)}"
+        ) from error
+
+
+def _load_ca(context: ssl.SSLContext, path: str) -> None:
+    _check_readable(path)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA can be trusted, as in etcd and curl
+    try:
+        context.load_verify_locations(path)
+    except (ssl.SSLError, OSError) as error:
+        raise ConfigError(f"{path} holds no certificates: {describe_tls_error(error)}") from error
+
+
+def _check_readable(path: str) -> None:
+    try:
+        with open(path, "rb"):
+            pass
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror or error}") from error
+
+
+def _stamp(path: str) -> tuple[int, int, int] | None:
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return found.st_mtime_ns, found.st_ino, found.st_size
+
+
+def describe_tls_error(error: Exception) -> str:
+    """OpenSSL's message without error numbers and source line."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_message or "the certificate is not trusted"
+    reason = getattr(error, "reason", None)
+    if isinstance(reason, str) and reason:
+        return reason.replace("_", " ").lower()
+    text = str(error).partition("] ")[2].partition(" (_ssl.c")[0] if str(error).startswith("[") else str(error)
+    return text or type(error).__name__
+
+
+# Names in certificates.
+
+
+def names_of(transport: asyncio.BaseTransport) -> tuple[str, list[str]]:
+    """Common name and subjectAltName entries of the other side's certificate; ("", []) if it has shown none."""
+    certificate: dict[str, Any] = transport.get_extra_info("peercert") or {}
+    common_name = ""
+    for part in certificate.get("subject", ()):
+        for name, value in part:
+            if name == "commonName":
+                common_name = value
+    return common_name, [
+        value for kind, value in certificate.get("subjectAltName", ()) if kind in ("DNS", "IP Address")
+    ]
+
+
+def common_name_of(transport: asyncio.BaseTransport | None) -> str:
+    """The user that a client's certificate names; "" if it has shown none, or the connection is closed."""
+    return "" if transport is None else names_of(transport)[0]
+
+
+def matches_host(host: str, names: Sequence[str]) -> bool:
+    """Whether one of the names matches the host; `*.` matches one label (RFC 6125, 6.4.3)."""
+    address = _address(host)
+    if address is not None:  # an IPv6 address has many spellings
+        return address in map(_address, names)
+    wanted = host.lower().rstrip(".")
+    for name in names:
+        pattern = name.lower().rstrip(".")
+        if pattern == wanted or (pattern.startswith("*.") and wanted.partition(".")[2] == pattern[2:] != ""):
+            return True
+    return False
+
+
+def _address(text: str) -> IPv4Address | IPv6Address | None:
+    try:
+        return ip_address(text)
+    except ValueError:
+        return None
+
+
+def abort_handshake(sock: socket.socket) -> None:
+    """Make a running TLS handshake fail at once.
+
+    Cancelling it is not enough: asyncio does not close the transport of a handshake that is cancelled in its first
+    iteration.
+    """
+    try:
+        sock.shutdown(socket.SHUT_RDWR)
+    except OSError:
+        pass  # the other side has closed it already
+
+
+# Incoming connections.
+
+
+class TlsHandshakes:
+    """The protocol factory of a port with TLS, for asyncio's server. `make` creates a connection's protocol after its handshake.
+
+    With `ssl=` instead, asyncio would use one context for ever, start any number of handshakes, and report none that fails.
+    """
+
+    def __init__(
+        self,
+        contexts: TlsContexts,
+        make: Callable[[], asyncio.Protocol],
+        *,
+        handshakes_max: Callable[[], int],
+        on_refused: Callable[[str, str], None],
+    ) -> None:
+        self._contexts = contexts
+        self._make = make
+        self._handshakes_max = handshakes_max
+        self._on_refused = on_refused  # called with the reason and the remote address
+        self.running: dict[asyncio.Task[None], socket.socket] = {}  # the oldest first
+        self._aborted: set[asyncio.Task[None]] = set()  # ended here, so not logged as failures
+
+    def __call__(self) -> asyncio.Protocol:
+        return _Accepted(self)
+
+    def start(self, transport: asyncio.Transport) -> None:
+        """Take the socket from a transport that has read nothing yet. `start_tls` could come after its first read."""
+        host = remote_host(transport.get_extra_info("peername"))
+        try:
+            sock = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
+        except OSError as error:
+            self._on_refused(f"cannot accept a connection: {error.strerror}", host)
+            return
+        finally:
+            transport.abort()
+        if len(self.running) >= max(1, self._handshakes_max()):
+            # Abort the oldest: if new ones were refused, a few handshakes that never end could block the port.
+            self._on_refused("too many TLS handshakes at once", host)
+            self._abort_oldest()
+        sock.setblocking(False)
+        task = asyncio.get_running_loop().create_task(self._encrypt(sock, host))
+        self.running[task] = sock
+        task.add_done_callback(self._on_ended)
+
+    async def close(self) -> None:
+        """Abort the handshakes in progress, and wait until they have ended."""
+        while self.running:
+            self._abort_oldest()
+        if self._aborted:
+            await asyncio.wait(tuple(self._aborted))
+
+    def _abort_oldest(self) -> None:
+        task = next(iter(self.running))
+        self._aborted.add(task)
+        abort_handshake(self.running.pop(task))
+
+    def _on_ended(self, task: asyncio.Task[None]) -> None:
+        self.running.pop(task, None)
+        self._aborted.discard(task)
+
+    async def _encrypt(self, sock: socket.socket, host: str) -> None:
+        # The event loop closes its socket when a handshake fails, and the alert that tells the client why would be lost.
+        for_alert = sock.dup()
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                self._make,
+                sock,
+                ssl=self._contexts.server(),
+                ssl_handshake_timeout=HANDSHAKE_DEADLINE_S,
+                ssl_shutdown_timeout=SHUTDOWN_DEADLINE_S,
+            )
+        except (OSError, ssl.SSLError, TimeoutError) as error:
+            if asyncio.current_task() not in self._aborted:
+                self._on_refused(f"TLS failed: {describe_tls_error(error)}", host)
+                send_alert(for_alert, error)
+            sock.close()
+        except asyncio.CancelledError:
+            sock.close()
+            raise
+        finally:
+            for_alert.close()
+
+
+class _Accepted(asyncio.Protocol):
+    def __init__(self, handshakes: TlsHandshakes) -> None:
+        self._handshakes = handshakes
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._handshakes.start(cast(asyncio.Transport, transport))
+
+
+class _ServerSide(ssl.SSLObject):
+    """Adds the bytes of the alert to the error of a handshake that failed."""
+
+    _outgoing: ssl.MemoryBIO
+
+    @classmethod
+    def _create(cls, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **options: Any) -> "_ServerSide":
+        made: _ServerSide = super()._create(incoming, outgoing, *args, **options)  # type: ignore[misc]
+        made._outgoing = outgoing
+        return made
+
+    def do_handshake(self) -> None:
+        try:
+            super().do_handshake()
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            raise
+        except ssl.SSLError as error:
+            error.alert = self._outgoing.read()  # type: ignore[attr-defined]
+            raise
+
+
+def send_alert(sock: socket.socket, error: Exception) -> None:
+    """Send the alert of a failed handshake, if there is one. The client may be gone."""
+    alert = getattr(error, "alert", b"")
+    if alert:
+        try:
+            sock.send(alert)
+        except OSError:
+            pass

@@ -1,0 +1,86 @@
+"""What remains of a damaged log, given the last entry that the store has applied. Sans-IO.
+
+The store holds the effect of all entries up to that one, so the log is needed only behind it. There are three cases:
+
+- The frames behind the last damage have all later entries. Nothing is lost, and the member votes as before.
+- They do not, but the last term is known. The member may have acknowledged entries that it does not have any more. It gets
+  a mark (mark.py), in a term that it has never taken part in.
+- The last term and vote are not known. The member could vote twice in a term, so it must not take part.
+
+What remains becomes a new log, which begins behind the store (`Wal.replace_damaged`).
+"""
+
+from raftkv.common.units import Index, Term
+from raftkv.server.raft.messages import Entry, HardState
+from raftkv.server.wal.frame import Identity
+from raftkv.server.wal.recovery import LogFiles, Recovered, add_side_files, set_mark
+from raftkv.server.wal.replay import Stretch
+from raftkv.server.wal.vote import Vote
+
+
+def knows_last_vote(files: LogFiles) -> bool:
+    """Whether a record behind the last damage or the file `vote` has the last term and vote."""
+    # An older version deletes the proof that the file is current even if it then stops at the mark, and writes nothing.
+    # Version 0.3.0 moves the mark into the file, where it counts as long as no later term was saved.
+    is_marked = files.copy is not None and (files.has_mark_file or 0 < files.copy.term == files.copy.lacks_before)
+    return files.replay.stretches[-1].knows_vote or files.is_copy_current or is_marked
+
+
+def last_vote(files: LogFiles) -> Vote:
+    """The latest term and vote that were saved, as far as they are known."""
+    state = max((stretch.state for stretch in reversed(files.replay.stretches)), key=lambda state: state.term)
+    in_log = Vote(state.term, state.vote)
+    return files.copy if files.copy is not None and files.copy.is_newer_than(in_log) else in_log
+
+
+def loses_nothing(files: LogFiles, applied_index: Index) -> bool:
+    """Whether the frames behind the last damage have all entries that are still needed."""
+    *earlier, last = files.replay.stretches
+    # Frames that end before the store, or in an earlier term than others, may be left over from an older copy of the log.
+    is_outdated = last.state.last_index < applied_index or (
+        last.knows_vote and any(stretch.state.term > last.state.term for stretch in earlier)
+    )
+    return _continues(last, applied_index) and not is_outdated
+
+
+def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_term: Term) -> Recovered:
+    """The new log. Its term and vote are right only if `knows_last_vote`."""
+    is_complete = loses_nothing(files, applied_index)
+    # An earlier stretch is the log as it once was. That is a valid log, so its entries are as good as those from a leader.
+    usable = [stretch for stretch in files.replay.stretches if _continues(stretch, applied_index)]
+    kept = usable[-1] if usable else Stretch(base=0)
+    start_index, start_term = applied_index, applied_term
+    if kept.state.start_index > applied_index:  # the store is lost, too
+        start_index, start_term = kept.state.start_index, kept.state.start_term
+    voted = last_vote(files)
+    recovered = Recovered(
+        identity,
+        HardState(voted.term, voted.vote, start_index),
+        start_index,
+        start_term,
+        _entries_behind(kept, start_index, start_term),
+        damage=files.damage[0 if is_complete else -1],
+    )
+    add_side_files(recovered, files)
+    if not is_complete:
+        # An earlier start may have set the mark for the same damage. The member has not taken part in that term unless it has
+        # saved the term, so the mark stays the same however often it starts.
+        set_mark(recovered, max(voted.term + 1, recovered.last_term + 1, files.mark))
+    return recovered
+
+
+def _continues(stretch: Stretch, applied_index: Index) -> bool:
+    """Whether no entry is missing between the store, or the start of the log, and the entries of the stretch."""
+    return stretch.base is not None and stretch.base <= max(applied_index, stretch.state.start_index)
+
+
+def _entries_behind(stretch: Stretch, index: Index, term: Term) -> list[Entry]:
+    """The entries that follow the committed entry of this index and term."""
+    assert stretch.base is not None and stretch.base <= index, "no entry is missing in between"
+    position = index - stretch.base
+    entries = stretch.entries[position:]
+    # The process may have ended after a snapshot was installed, but before the log recorded it. Then the log has other
+    # entries, which can never be committed. If the entry itself is lost, only a lower term behind it shows that.
+    if entries and (stretch.entries[position - 1].term != term if position else entries[0].term < term):
+        return []
+    return entries

@@ -1,0 +1,413 @@
+"""The log's format on disk: records, and the frame around those of one sync. Sans-IO; never change or reuse a number.
+
+A record is a kind byte and fixed fields, then what they announce; all little-endian. Kind 0 is padding and ends the frame.
+A frame has one checksum, chained to the frame before it, and is good as a whole or not at all. A long one ends with a
+second checksum of another kind, which says whether a bit that was flipped back is the only damage (flipped_bit.py).
+
+The frame is the unit of recovery because the sync is the unit of durability: a disk may persist the sectors of an
+unfinished sync in any order, and a frame is only begun once the sync of the one before it has returned. Hence the rule
+for a bad frame:
+
+- if a later frame follows it, the bad frame had been acknowledged, and this is corruption. Each frame contains its offset
+  and number, so later ones are found even if the bad one's length is wrong or zero;
+- if none follows, and sectors of it are missing, it is the last sync, which was not finished and not acknowledged: it is
+  cut. What is missing reads as zeros, because nothing was there before;
+- if none follows, and nothing is missing, it was written whole and is damaged. It may have been acknowledged.
+"""
+
+import struct
+from dataclasses import dataclass, field
+from typing import Callable, Final, Iterator, Sequence, TypeAlias
+from zlib import adler32, crc32
+
+from raftkv.common.units import Index, NodeId, Term
+from raftkv.server.raft.messages import Entry, HardState
+
+# Records.
+
+FORMAT_VERSION: Final = 1
+
+PADDING: Final = 0
+SEGMENT: Final = 1
+HARD_STATE: Final = 2
+ENTRIES: Final = 3
+LOG_START: Final = 4
+SNAPSHOT: Final = 5
+OLD_CHECK: Final = 6  # not written any more, because version 0.1.0 does not know it
+
+OLD_CHECK_BYTES: Final = 5
+
+_KIND_AND_VERSION = struct.Struct("<BB")
+_SEGMENT = struct.Struct("<BBQQQQHHQQQQQQ")
+_HARD_STATE = struct.Struct("<BQQQ")
+_ENTRIES = struct.Struct("<BIQ")
+_ENTRY = struct.Struct("<QIB")
+_ONE_ENTRY = struct.Struct("<BIQQIB")  # _ENTRIES and one _ENTRY
+_MARK = struct.Struct("<BQQ")
+
+MARK_BYTES: Final = _MARK.size
+CHECK_BYTES: Final = _SEGMENT.size + 8
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """Whose log this is. `incarnation`: 63 random bits, drawn when the data directory was made."""
+
+    cluster_name: str
+    node_id: NodeId
+    name: str
+    incarnation: int
+
+    def __str__(self) -> str:
+        return f"member {self.name!r} of cluster {self.cluster_name!r} (id {self.node_id:x}, incarnation {self.incarnation:x})"
+
+
+@dataclass(slots=True)
+class LogState:
+    """The state of a log without its entries: the hard state, the last compacted index and the last index."""
+
+    term: Term = 0
+    vote: NodeId = 0
+    commit: Index = 0
+    start_index: Index = 0  # entries up to here are gone
+    start_term: Term = 0
+    last_index: Index = 0
+
+    def copy(self) -> "LogState":
+        return LogState(self.term, self.vote, self.commit, self.start_index, self.start_term, self.last_index)
+
+
+@dataclass(slots=True)
+class SegmentHeader:
+    """The first record of a segment. `state` is that of the log before this segment's own records.
+
+    It is repeated when the log is closed, so that the state is known without the frames before. Older versions ignore it there.
+    """
+
+    identity: Identity
+    sequence: int
+    size_bytes: int  # preallocated: a shorter file was truncated
+    state: LogState = field(default_factory=LogState)
+
+
+@dataclass(slots=True)
+class LogStart:
+    """Entries up to `index` are not needed any more."""
+
+    index: Index
+    term: Term
+
+
+@dataclass(slots=True)
+class SnapshotMark:
+    """The whole log was replaced by a snapshot up to and including `index`."""
+
+    index: Index
+    term: Term
+
+
+Record: TypeAlias = SegmentHeader | HardState | list[Entry] | LogStart | SnapshotMark
+
+
+def encode_segment(header: SegmentHeader) -> bytes:
+    identity, state = header.identity, header.state
+    cluster_name, name = identity.cluster_name.encode(), identity.name.encode()
+    fixed = _SEGMENT.pack(
+        SEGMENT,
+        FORMAT_VERSION,
+        header.sequence,
+        header.size_bytes,
+        identity.node_id,
+        identity.incarnation,
+        len(cluster_name),
+        len(name),
+        state.term,
+        state.vote,
+        state.commit,
+        state.start_index,
+        state.start_term,
+        state.last_index,
+    )
+    return fixed + cluster_name + name
+
+
+def begin_check(padding_bytes: int) -> bytes:
+    """The record of CHECK_BYTES and padding that ends a long frame, without its last 8 bytes: its checksum.
+
+    It is that of a segment with the checksum as the name, because all versions ignore such a record at any other place.
+    """
+    return _SEGMENT.pack(SEGMENT, FORMAT_VERSION, *[0] * 4, padding_bytes, 8, *[0] * 6) + b" " * padding_bytes
+
+
+def encode_hard_state(term: Term, vote: NodeId, commit: Index) -> bytes:
+    return _HARD_STATE.pack(HARD_STATE, term, vote, commit)
+
+
+def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
+    """The pieces of one record. Asserts that the indexes have no gap: a hole in a log is found when written, not when read."""
+    if len(entries) == 1:
+        entry = entries[0]
+        data = entry.data
+        return [_ONE_ENTRY.pack(ENTRIES, 1, entry.index, entry.term, len(data), entry.kind), data]
+    assert entries, "an empty record would say nothing"
+    index = first_index = entries[0].index
+    pieces = [_ENTRIES.pack(ENTRIES, len(entries), first_index)]
+    for entry in entries:
+        assert entry.index == index, f"entry {entry.index} where {index} was due: the log has no gaps (3.5)"
+        pieces.append(_ENTRY.pack(entry.term, len(entry.data), entry.kind))
+        index += 1
+    pieces.extend(entry.data for entry in entries)
+    return pieces
+
+
+def encode_log_start(mark: LogStart) -> bytes:
+    return _MARK.pack(LOG_START, mark.index, mark.term)
+
+
+def encode_snapshot(mark: SnapshotMark) -> bytes:
+    return _MARK.pack(SNAPSHOT, mark.index, mark.term)
+
+
+def decode_records(body: memoryview) -> Iterator[Record]:
+    """The records of a good frame. Raises ValueError for what this version does not know."""
+    offset = 0
+    while offset < len(body):
+        kind = body[offset]
+        if kind == PADDING:
+            if any(body[offset:]):
+                raise ValueError("padding is not zero")
+            return
+        if kind == OLD_CHECK:
+            offset += OLD_CHECK_BYTES
+            continue
+        decoder = _DECODERS.get(kind)
+        if decoder is None:
+            raise ValueError(f"record kind {kind} is not known to this version")
+        try:
+            record, offset = decoder(body, offset)
+        except struct.error as error:
+            raise ValueError(f"a record of kind {kind} ends early") from error
+        yield record
+
+
+def _decode_segment(body: memoryview, offset: int) -> tuple[SegmentHeader, int]:
+    _, version = _KIND_AND_VERSION.unpack_from(body, offset)
+    if version != FORMAT_VERSION:
+        raise ValueError(f"format version {version}, this raftkv knows {FORMAT_VERSION}")
+    fields = _SEGMENT.unpack_from(body, offset)
+    _, _, sequence, size_bytes, node_id, incarnation, cluster_name_bytes, name_bytes = fields[:8]
+    cluster_name_at = offset + _SEGMENT.size
+    name_at = cluster_name_at + cluster_name_bytes
+    end = name_at + name_bytes
+    identity = Identity(
+        cluster_name=_take(body, cluster_name_at, name_at).decode(),
+        node_id=node_id,
+        name=_take(body, name_at, end).decode(),
+        incarnation=incarnation,
+    )
+    return SegmentHeader(identity, sequence, size_bytes, LogState(*fields[8:])), end
+
+
+def _decode_hard_state(body: memoryview, offset: int) -> tuple[HardState, int]:
+    _, term, vote, commit = _HARD_STATE.unpack_from(body, offset)
+    return HardState(term, vote, commit), offset + _HARD_STATE.size
+
+
+def _decode_entries(body: memoryview, offset: int) -> tuple[list[Entry], int]:
+    _, count, first_index = _ENTRIES.unpack_from(body, offset)
+    table_at = offset + _ENTRIES.size
+    data_at = table_at + count * _ENTRY.size
+    entries = []
+    for number, (term, size_bytes, kind) in enumerate(_ENTRY.iter_unpack(_take(body, table_at, data_at))):
+        entries.append(Entry(first_index + number, term, kind, _take(body, data_at, data_at + size_bytes)))
+        data_at += size_bytes
+    return entries, data_at
+
+
+def _decode_log_start(body: memoryview, offset: int) -> tuple[LogStart, int]:
+    _, index, term = _MARK.unpack_from(body, offset)
+    return LogStart(index, term), offset + _MARK.size
+
+
+def _decode_snapshot(body: memoryview, offset: int) -> tuple[SnapshotMark, int]:
+    _, index, term = _MARK.unpack_from(body, offset)
+    return SnapshotMark(index, term), offset + _MARK.size
+
+
+def _take(body: memoryview, start: int, end: int) -> bytes:
+    if end > len(body):
+        raise ValueError("a record is longer than its frame")
+    return bytes(body[start:end])
+
+
+_DECODERS: Final[dict[int, Callable[[memoryview, int], tuple[Record, int]]]] = {
+    SEGMENT: _decode_segment,
+    HARD_STATE: _decode_hard_state,
+    ENTRIES: _decode_entries,
+    LOG_START: _decode_log_start,
+    SNAPSHOT: _decode_snapshot,
+}
+
+
+# Frames.
+
+MAGIC: Final = b"\xf1Wal"
+ALIGNMENT: Final = 8
+HEADER_BYTES: Final = 32
+BODY_BYTES_MAX: Final = 2**32 - ALIGNMENT
+LONG_BYTES: Final = 16 * 1024
+
+# Frames start at multiples of 8 bytes. Magic, length of the body, batch (one more than the frame before), offset in the file,
+# seed (the checksum of the frame before); then the checksum: CRC-32 of these 28 bytes and the body, started from the seed.
+_PREFIX = struct.Struct("<4sIQQI")
+_CHECKSUM = struct.Struct("<I")
+_PLACE = struct.Struct("<QQ")  # batch and offset, 8 bytes behind the start
+_USED_BYTES_MIN: Final = 8  # a frame has more bytes that are not zero: magic, length, batch, checksum, a record's kind
+_CUT_BYTES_MIN: Final = 32  # so many zeros at the end of a frame are no end of a record
+_PADDING = tuple(bytes(-size % ALIGNMENT) for size in range(ALIGNMENT))
+_ZEROS = bytes(64 * 1024)
+_pack_prefix = _PREFIX.pack
+_pack_checksum = _CHECKSUM.pack
+
+
+@dataclass(slots=True)
+class Frame:
+    """A good frame of a file: `body` is padded with zeros, `end` is where the next one starts."""
+
+    batch: int
+    seed: int
+    checksum: int
+    body: memoryview
+    end: int
+
+
+def padded(size_bytes: int) -> int:
+    """The size of a whole frame with a body of `size_bytes`."""
+    if size_bytes >= LONG_BYTES:
+        size_bytes += CHECK_BYTES
+    return HEADER_BYTES + size_bytes + -size_bytes % ALIGNMENT
+
+
+def encode(records: Sequence[bytes], *, batch: int, offset: int, seed: int) -> tuple[bytes, bytes, int]:
+    """Header, padded body and checksum of a frame of these records, to be written at `offset`."""
+    body = b"".join(records)
+    if len(body) >= LONG_BYTES:
+        body += begin_check(-(len(body) + CHECK_BYTES) % ALIGNMENT)
+        body += b"%08x" % adler32(body)
+    elif len(body) % ALIGNMENT:
+        body += _PADDING[len(body) % ALIGNMENT]
+    assert 0 < len(body) <= BODY_BYTES_MAX, "a frame has a body, and its length fits into 32 bits"
+    assert offset % ALIGNMENT == 0, "frames are aligned, or the search behind a bad one would miss them"
+    prefix = _pack_prefix(MAGIC, len(body), batch, offset, seed)
+    checksum = crc32(body, crc32(prefix, seed))
+    return prefix + _pack_checksum(checksum), body, checksum
+
+
+def decode(data: memoryview, offset: int) -> Frame | None:
+    """The frame at `offset`, or None when there is no good one. Whether it continues a chain is for the caller to check."""
+    if offset + HEADER_BYTES > len(data):
+        return None
+    magic, length, batch, place, seed = _PREFIX.unpack_from(data, offset)
+    end = offset + HEADER_BYTES + length
+    if magic != MAGIC or place != offset or length == 0 or length % ALIGNMENT or end > len(data):
+        return None
+    body_start = offset + HEADER_BYTES
+    (checksum,) = _CHECKSUM.unpack_from(data, body_start - _CHECKSUM.size)
+    body = data[body_start:end]
+    if crc32(body, crc32(data[offset : offset + _PREFIX.size], seed)) != checksum:
+        return None
+    return Frame(batch, seed, checksum, body, end)
+
+
+def end_of(header: bytes, offset: int) -> int | None:
+    """The size of the whole frame that the header of a file's `offset` announces; None if the header makes no sense."""
+    magic, length, _, place, _ = _PREFIX.unpack_from(header)
+    if magic != MAGIC or place != offset or length == 0 or length % ALIGNMENT:
+        return None
+    return HEADER_BYTES + int(length)
+
+
+def link_of(whole: bytes) -> tuple[int, int]:
+    """Batch and seed: where in the chain the frame belongs."""
+    _, _, batch, _, seed = _PREFIX.unpack_from(whole)
+    return batch, seed
+
+
+def checksum_of(whole: bytes) -> int:
+    """The checksum that a frame with this content has."""
+    seed = int.from_bytes(whole[_PREFIX.size - 4 : _PREFIX.size], "little")
+    return crc32(memoryview(whole)[HEADER_BYTES:], crc32(whole[: _PREFIX.size], seed))
+
+
+def has_right_checksum(whole: bytes) -> bool:
+    """Whether the frame is good."""
+    (checksum,) = _CHECKSUM.unpack_from(whole, _PREFIX.size)
+    return int(checksum) == checksum_of(whole)
+
+
+def has_no_other_damage(whole: bytes) -> bool:
+    """Whether a long frame with the right checksum has the right second one, too. Those of version 0.1.0 have none."""
+    return len(whole) < HEADER_BYTES + LONG_BYTES or whole[-8:] == b"%08x" % adler32(memoryview(whole)[HEADER_BYTES:-8])
+
+
+def find_later(data: bytes, offset: int, batch_min: int) -> int | None:
+    """Where, at or behind `offset`, a frame of batch `batch_min` or later begins.
+
+    Its start is evidence enough, its checksum is not asked for: a frame that is bad too was still begun after the sync
+    of the one before it had returned. An old frame that a client stored as a value has another place or an earlier
+    batch.
+    """
+    start = offset
+    while (start := data.find(MAGIC, start)) >= 0:
+        if start % ALIGNMENT == 0 and start + HEADER_BYTES <= len(data):
+            batch, place = _PLACE.unpack_from(data, start + ALIGNMENT)
+            if place == start and batch >= batch_min:
+                return start
+        start += 1
+    return None
+
+
+def is_unused(data: bytes, offset: int) -> bool:
+    """Whether no frame was ever written at or behind `offset`. A few bits may have flipped there."""
+    end = used_until(data, offset)
+    return end - offset - data.count(0, offset, end) < _USED_BYTES_MIN
+
+
+def was_cut_off(data: bytes, offset: int, sector_bytes: int) -> bool:
+    """Whether the bad frame at `offset`, the last of the log, looks like a sync that was not finished."""
+    if is_unused(data, offset):
+        return True
+    end = used_until(data, offset)
+    announced = end_of(data[offset : offset + HEADER_BYTES], offset) if offset + HEADER_BYTES <= len(data) else None
+    # A header that makes no sense may lack the sector with its second part.
+    end = max(end, offset + HEADER_BYTES) if announced is None else min(offset + announced, len(data))
+    # A write that failed leaves the beginning. A short frame then has no record at all.
+    if announced is not None and not any(data[max(offset + HEADER_BYTES, end - _CUT_BYTES_MIN) : end]):
+        return True
+    return any(not any(data[first:last]) for first, last in _sectors(offset, end, sector_bytes))
+
+
+def lacks_only_sectors(data: bytes, offset: int, whole: bytes, sector_bytes: int) -> bool:
+    """Whether the frame at `offset` differs from `whole` only in sectors that read as zeros."""
+    return all(
+        data[first:last] == whole[first - offset : last - offset] or not any(data[first:last])
+        for first, last in _sectors(offset, offset + len(whole), sector_bytes)
+    )
+
+
+def _sectors(offset: int, end: int, sector_bytes: int) -> Iterator[tuple[int, int]]:
+    """The parts into which the borders of sectors divide a range of bytes."""
+    while offset < end:
+        sector_end = min(end, (offset // sector_bytes + 1) * sector_bytes)
+        yield offset, sector_end
+        offset = sector_end
+
+
+def used_until(data: bytes, offset: int) -> int:
+    """The end of what is not zero at or behind `offset`; `offset` itself when all of it is zero."""
+    end = len(data)
+    # Comparing blocks is ten times as fast as stripping bytes, and most of a segment is zeros.
+    while end - offset >= len(_ZEROS) and data[end - len(_ZEROS) : end] == _ZEROS:
+        end -= len(_ZEROS)
+    start = max(offset, end - len(_ZEROS))
+    return start + len(data[start:end].rstrip(b"\0"))

@@ -1,0 +1,103 @@
+"""The next segment's file, made ahead, so that a change of segment does not wait and a full disk is noticed early.
+
+Its blocks are reserved and read as zeros. It has a temporary name until its first frame is durable (segment.py). After a
+crash it is deleted.
+"""
+
+import errno
+import os
+from os.path import join
+from typing import Final
+
+from raftkv.server.wal.disk import Disk, File
+from raftkv.server.wal.segment import NEXT_NAME, PROBE_NAME
+
+_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+_PROBE_EVERY: Final = 10  # questions, which come twice a second
+
+
+def is_full(error: OSError) -> bool:
+    """Whether space, quota, open files or memory are used up for now. Everything else means that the disk is broken."""
+    return error.errno in _FULL
+
+
+class NextSegment:
+    """At most one file. `file` is None while the disk had no room for it; `refusal` is the reason then."""
+
+    __slots__ = ("_directory", "_disk", "_free_bytes_refused", "_questions", "file", "path", "refusal", "size_bytes")
+
+    def __init__(self, disk: Disk, directory: str) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._free_bytes_refused = -1
+        self._questions = 0  # since the last attempt to make a file
+        self.path = join(directory, NEXT_NAME)
+        self.refusal = ""
+        self.file: File | None = None
+        self.size_bytes = 0
+
+    def prepare(self, size_bytes: int) -> None:
+        """Have a file of at least `size_bytes`, if the disk has room for it. Raises OSError when the disk is broken."""
+        assert size_bytes > 0, "a segment holds something"
+        if self.size_bytes >= size_bytes:
+            return
+        self.close()
+        free_bytes = self._free_bytes()
+        if free_bytes < size_bytes:
+            self._free_bytes_refused, self.refusal = free_bytes, f"{free_bytes} bytes are free"
+            return
+        try:
+            self.file, self.size_bytes = self._make(self.path, size_bytes), size_bytes
+        except OSError as error:
+            if not is_full(error):
+                raise
+            self._free_bytes_refused, self.refusal = free_bytes, os.strerror(error.errno or 0)
+        else:
+            self._free_bytes_refused, self.refusal = -1, ""
+
+    def _make(self, path: str, size_bytes: int) -> File:
+        file = self._disk.open(path, create=True)
+        try:
+            file.preallocate(size_bytes)
+        except OSError:
+            file.close()
+            self._disk.unlink(path)
+            raise
+        return file
+
+    def could_prepare(self, size_bytes: int) -> bool:
+        """Whether there is a file, or it looks as if one could now be made. Any thread may ask."""
+        if self.file is not None:
+            return True
+        free_bytes = self._free_bytes()
+        if free_bytes < size_bytes or free_bytes > self._free_bytes_refused:
+            return free_bytes >= size_bytes
+        # A quota or the number of open files refuses although the file system has room. Only an attempt shows when that
+        # is over, and no write will make one while writes are refused.
+        self._questions += 1
+        if self._questions % _PROBE_EVERY:
+            return False
+        path = join(self._directory, PROBE_NAME)
+        try:
+            self._make(path, size_bytes).close()
+            self._disk.unlink(path)
+        except OSError:
+            return False
+        self._free_bytes_refused = -1
+        return True
+
+    def release(self) -> None:
+        """Forget the file, because it has become a segment."""
+        assert self.file is not None, "there is a file to release"
+        self.file, self.size_bytes = None, 0
+
+    def close(self) -> None:
+        if self.file is not None:
+            self.file.close()
+            self.file, self.size_bytes = None, 0
+
+    def _free_bytes(self) -> int:
+        try:
+            return self._disk.free_bytes(self._directory)
+        except OSError:
+            return 0

@@ -1,0 +1,222 @@
+"""Recovery: read a directory of segments, cut a torn tail, and make sure that what was read is really on the disk.
+
+`read_log` changes nothing, so the caller can still decide to stop. `recover` prepares an intact log for writing.
+
+What a process reads after a crash of the process may only be in the page cache, and after a failed fsync the cache calls
+clean what never reached the disk. So the last frame, the only one whose sync may not have returned, is written again from
+what was read, together with the zeros over the torn tail, and synced before the log is used.
+"""
+
+from dataclasses import dataclass, field
+from os.path import join
+
+from raftkv.common.units import NO_NODE, Index, Term
+from raftkv.errors import Corruption
+from raftkv.server.raft.messages import Entry, HardState
+from raftkv.server.wal import mark, vote
+from raftkv.server.wal.disk import Disk, File
+from raftkv.server.wal.frame import Identity, LogState
+from raftkv.server.wal.preallocation import is_full
+from raftkv.server.wal.replay import Replay, SegmentEnd
+from raftkv.server.wal.segment import NEWEST_NAME, NEXT_NAME, Segment, corruption, parse_name
+from raftkv.server.wal.vote import Vote
+
+_ZEROS_BYTES = 1024 * 1024
+
+
+@dataclass(slots=True)
+class LogFiles:
+    """What the files of a log directory hold."""
+
+    disk: Disk
+    directory: str
+    replay: Replay
+    end: SegmentEnd  # of the last segment
+    repaired: list[tuple[str, int, bytes]]  # path, offset and right content of each frame in which a bit had flipped
+    newest: int  # the highest number that a segment has or had
+    copy: Vote | None  # the file `vote`
+    is_copy_current: bool
+    mark: Term  # see mark.py
+    has_mark_file: bool  # otherwise the mark is that of version 0.3.0, in the file `vote`
+
+    @property
+    def damage(self) -> list[Corruption]:
+        """In the order of the log; empty if it is intact."""
+        return self.replay.damage
+
+
+@dataclass(slots=True)
+class Recovered:
+    """What the log holds. `entries` are log_start_index + 1 and on, without gaps."""
+
+    identity: Identity
+    hard_state: HardState
+    log_start_index: Index
+    log_start_term: Term
+    entries: list[Entry] = field(repr=False)
+    cut_bytes: int = 0  # the torn tail that was cut: an unfinished sync that was not acknowledged
+    segments: int = 0  # files
+    repaired_frames: int = 0  # in which a bit had flipped
+    lacks_before: Term = 0  # see mark.py
+    configuration: bytes = b""  # see vote.py
+    damage: Corruption | None = None  # this is what remains of a damaged log (damage.py)
+
+    @property
+    def last_index(self) -> Index:
+        return self.log_start_index + len(self.entries)
+
+    @property
+    def last_term(self) -> Term:
+        return self.entries[-1].term if self.entries else self.log_start_term
+
+
+@dataclass(slots=True)
+class Tail:
+    """Where writing goes on."""
+
+    closed: list[Segment]
+    active: Segment
+    file: File
+    offset: int
+    batch: int
+    seed: int
+    state: LogState
+
+
+def list_segments(disk: Disk, directory: str) -> list[tuple[int, str]]:
+    """Sequence and name of every segment, oldest first. Raises OSError."""
+    names = [(parse_name(name), name) for name in disk.list(directory)]
+    return sorted((parsed[0], name) for parsed, name in names if parsed is not None and parsed[0] != mark.SEQUENCE)
+
+
+def record_newest(disk: Disk, directory: str, sequence: int) -> None:
+    """Call it once the segment is durable. Raises OSError when the disk is broken.
+
+    Neither synced nor needed: with an older number, or none because the disk is full, less is noticed.
+    """
+    try:
+        file = disk.open(join(directory, NEWEST_NAME), create=True)
+        try:
+            file.pwritev((b"%d\n%d" % (sequence, sequence),), 0)
+        finally:
+            file.close()
+    except OSError as error:
+        if not is_full(error):
+            raise
+
+
+def _recorded_newest(disk: Disk, directory: str) -> int:
+    """The number in the file `newest`; 0 if it has none."""
+    if NEWEST_NAME not in disk.list(directory):
+        return 0
+    # The number stands there twice, so that a flipped bit is not taken for a lost segment. Older versions wrote it once.
+    newest, *copies = _read(disk, join(directory, NEWEST_NAME)).split(b"\n")
+    return int(newest) if newest.isdigit() and copies in ([], [newest]) else 0
+
+
+def read_log(disk: Disk, directory: str) -> LogFiles:
+    """Read everything, and change nothing. Raises OSError, and Corruption if there is no log that this version understands."""
+    names = list_segments(disk, directory)
+    if not names:
+        raise corruption(directory, 0, "it holds no log file")
+    replay = Replay(disk.sector_bytes)
+    repaired: list[tuple[str, int, bytes]] = []
+    for sequence, name in names:
+        path = join(directory, name)
+        end = replay.add_segment(path, name, sequence, _read(disk, path), is_last=name == names[-1][1])
+        repaired += [(path, first, end.data[first:last]) for first, last in end.repaired]
+    newest = max(sequence, _recorded_newest(disk, directory))
+    if newest > sequence:
+        replay.interrupt(corruption(path, 0, f"segment {sequence + 1} after it is missing"))
+    replay.finish(join(directory, names[0][1]))
+    copy = vote.read(disk, directory)
+    # The copy is written before the log. So a log with a later term shows that it is outdated, whatever the proof says.
+    last_term = max(stretch.state.term for stretch in replay.stretches)
+    is_copy_current = copy is not None and copy.term >= last_term and vote.is_current(disk, directory)
+    marked = mark.read(disk, directory)
+    lacks_before = max(marked, copy.lacks_before if copy else 0)
+    return LogFiles(disk, directory, replay, end, repaired, newest, copy, is_copy_current, lacks_before, marked > 0)
+
+
+def contents(files: LogFiles) -> Recovered:
+    """What an intact log holds. Raises the first damage of another one."""
+    if files.damage:
+        raise files.damage[0]
+    replay = files.replay
+    assert replay.identity is not None, "every segment begins with an identity"
+    (stretch,) = replay.stretches
+    state = stretch.state
+    recovered = Recovered(
+        replay.identity,
+        HardState(state.term, state.vote, state.commit),
+        state.start_index,
+        state.start_term,
+        stretch.entries,
+        cut_bytes=files.end.used_until - files.end.offset,
+        segments=len(replay.segments),
+        repaired_frames=len(files.repaired),
+    )
+    add_side_files(recovered, files)
+    return recovered
+
+
+def add_side_files(recovered: Recovered, files: LogFiles) -> None:
+    """Add what the file `vote` and the mark say to what the frames say."""
+    hard_state, copy = recovered.hard_state, files.copy
+    if copy is not None:
+        if copy.is_newer_than(Vote(hard_state.term, hard_state.vote)):
+            hard_state.term, hard_state.vote = copy.term, copy.vote
+        if files.is_copy_current:
+            recovered.configuration = copy.configuration
+    if files.mark > recovered.last_term:
+        set_mark(recovered, files.mark)
+
+
+def set_mark(recovered: Recovered, lacks_before: Term) -> None:
+    """The member may lack entries of earlier terms. It enters this one, and so leaves all that it took part in."""
+    recovered.lacks_before = lacks_before
+    if recovered.hard_state.term < lacks_before:
+        recovered.hard_state.term, recovered.hard_state.vote = lacks_before, NO_NODE
+
+
+def recover(files: LogFiles) -> Tail:
+    """Write the repaired bits and the tail of an intact log. Raises OSError."""
+    assert not files.damage, "a damaged log is never written to"
+    disk, directory, replay = files.disk, files.directory, files.replay
+    for path, offset, whole in files.repaired:
+        file = disk.open(path)
+        try:
+            file.pwritev((whole,), offset)
+            file.fdatasync()
+        finally:
+            file.close()
+    *closed, active = replay.segments
+    file = disk.open(join(directory, active.name))
+    try:
+        _make_durable(disk, directory, file, files.end)
+        record_newest(disk, directory, active.sequence)  # it may be missing, behind or damaged
+    except BaseException:
+        file.close()
+        raise
+    return Tail(closed, active, file, files.end.offset, replay.batch, replay.seed, replay.stretches[-1].state.copy())
+
+
+def _make_durable(disk: Disk, directory: str, file: File, end: SegmentEnd) -> None:
+    """Make the end of the log durable as it was read, and the names of the files too."""
+    # The frame at 0 was durable before its file had a name, see segment.py.
+    if end.last_frame_offset > 0:
+        file.pwritev((end.data[end.last_frame_offset : end.offset],), end.last_frame_offset)
+    for offset in range(end.offset, end.used_until, _ZEROS_BYTES):
+        file.pwritev((bytes(min(_ZEROS_BYTES, end.used_until - offset)),), offset)
+    file.fdatasync()
+    if NEXT_NAME in disk.list(directory):
+        disk.unlink(join(directory, NEXT_NAME))
+    disk.sync_directory(directory)
+
+
+def _read(disk: Disk, path: str) -> bytes:
+    file = disk.open(path)
+    try:
+        return file.pread(file.size(), 0)
+    finally:
+        file.close()

@@ -1,0 +1,249 @@
+"""Replay: from the bytes of the segments, oldest first, to the log that they describe. Sans-IO.
+
+Later records win: entries replace the suffix that they overlap, a snapshot replaces everything. Only the last segment may
+end in a torn frame (see frame.py for the rule).
+
+Damage is a bad frame anywhere else, a broken chain, or a missing segment. It does not end the replay, because the frames
+behind it may hold all that is still needed. It ends one stretch of frames, and the next good frame begins another.
+damage.py decides what the stretches are worth. Intact frames that make no sense to this version raise Corruption.
+"""
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftkv.common.units import Index
+from raftkv.errors import Corruption
+from raftkv.server.raft.messages import Entry, HardState
+from raftkv.server.wal import flipped_bit, frame
+from raftkv.server.wal.frame import Identity, LogStart, LogState, Record, SegmentHeader, SnapshotMark, decode_records
+from raftkv.server.wal.segment import Segment, corruption
+
+_FIRST_BATCH: Final = 1
+# Each bad frame takes milliseconds. With more, the rest of each damaged segment counts as lost.
+_DAMAGED_PLACES_MAX: Final = 100
+
+
+@dataclass(slots=True)
+class SegmentEnd:
+    """Where the frames of a segment end. Between `offset` and `used_until` lies a torn frame, if these differ.
+
+    `data`: the segment, with the bits flipped back in the frames at `repaired`.
+    """
+
+    data: bytes
+    last_frame_offset: int = 0
+    offset: int = 0
+    used_until: int = 0
+    repaired: list[tuple[int, int]] = field(default_factory=list)  # offset and end
+
+
+@dataclass(slots=True)
+class Stretch:
+    """What an unbroken chain of frames says about the log at the time of its last frame. An intact log is one stretch."""
+
+    state: LogState = field(default_factory=LogState)
+    entries: list[Entry] = field(default_factory=list)
+    # The index before entries[0]. It is above the log start if older frames are missing, and None until a record has
+    # told where the log ends.
+    base: Index | None = None
+    knows_vote: bool = False  # a record has told term and vote
+
+
+class Replay:
+    """Feed it every segment in order, then call `finish`."""
+
+    def __init__(self, sector_bytes: int = 512) -> None:
+        self._sector_bytes = sector_bytes
+        self.identity: Identity | None = None
+        self.stretches = [Stretch()]
+        self.damage: list[Corruption] = []
+        self.segments: list[Segment] = []
+        self.batch = 0
+        self.seed = 0
+        self._is_chained = False  # the next frame has to continue `batch` and `seed`
+        self._end = ("", 0)  # of the segment before: path and offset
+
+    def add_segment(self, path: str, name: str, sequence: int, data: bytes, *, is_last: bool) -> SegmentEnd:
+        """Replay one segment. Raises Corruption if it is intact, but not understood or not of this log."""
+        if self.segments and sequence != (before := self.segments[-1].sequence) + 1:
+            if sequence == before:  # nothing tells which of them is current
+                raise corruption(path, 0, "two files have this number")
+            self.interrupt(corruption(path, 0, f"segment {before + 1} before it is missing"))
+        segment = Segment(name, sequence, 0, 0)  # its header has the size
+        self.segments.append(segment)
+        end = SegmentEnd(data)
+        self._add_frames(path, end, is_last)
+        # Without its header the size is not known. But a segment is never written up to its last byte.
+        if len(data) < segment.size_bytes or (not segment.size_bytes and end.offset + frame.HEADER_BYTES > len(data)):
+            self.interrupt(corruption(path, len(data), "it was cut short"))
+        segment.last_index = self.stretches[-1].state.last_index
+        self._end = (path, end.offset)
+        return end
+
+    def interrupt(self, damage: Corruption) -> None:
+        """Frames are missing here: nothing that was replayed so far is known to hold behind this place."""
+        self.damage.append(damage)
+        self.stretches.append(Stretch())
+        self._is_chained = False
+
+    def finish(self, path: str) -> None:
+        """All segments are in. Entries that are missing behind the log start are damage, too."""
+        last = self.stretches[-1]
+        if not self.damage and last.base is not None and last.base > last.state.start_index:
+            missing = f"the entries {last.state.start_index + 1} to {last.base} are in no file"
+            self.damage.append(corruption(path, 0, f"{missing}: older segments are missing"))
+        assert last.base is None or last.state.last_index == last.base + len(last.entries), "the log has no gaps"
+
+    def _add_frames(self, path: str, end: SegmentEnd, is_last: bool) -> None:
+        """Replay all good frames of a segment, and move `end` behind the last one."""
+        while True:
+            found = frame.decode(memoryview(end.data), end.offset) or self._flip_back(end, is_last)
+            if found is None:
+                if not self._skip_bad_frame(path, end, is_last) or len(self.damage) > _DAMAGED_PLACES_MAX:
+                    return
+                continue
+            damage = self._check_header(path, found) if end.offset == 0 else self._check_chain(path, end, found)
+            if damage is not None:
+                # An intact frame at a wrong place was written for another file, and so may be those that follow it.
+                self.interrupt(damage)
+                return
+            self._apply_frame(path, end.offset, found)
+            end.last_frame_offset, end.offset = end.offset, found.end
+
+    def _check_header(self, path: str, first: frame.Frame) -> Corruption | None:
+        """The damage if this is not the first frame of the segment. A header that is right begins a stretch if it has to."""
+        segment = self.segments[-1]
+        try:
+            header = next(decode_records(first.body))
+        except (ValueError, StopIteration) as error:
+            raise corruption(path, 0, f"unreadable header: {error}") from error
+        if type(header) is not SegmentHeader or header.sequence != segment.sequence:
+            return corruption(path, 0, f"its header does not belong to segment {segment.sequence}")
+        if segment.sequence == 1 and (first.batch != _FIRST_BATCH or header.state != LogState()):
+            return corruption(path, 0, "the first segment does not begin an empty log")
+        if self.identity is not None and header.identity != self.identity:
+            raise corruption(path, 0, f"it belongs to {header.identity}, the files before it to {self.identity}")
+        self.identity, segment.size_bytes = header.identity, header.size_bytes
+        if self._is_chained:
+            # Only a stretch that has lost no frame knows the whole state that the header repeats.
+            has_other_state = not self.damage and header.state != self.stretches[-1].state
+            if first.batch != self.batch + 1 or first.seed != self.seed or has_other_state:
+                self.interrupt(corruption(*self._end, f"frames are missing: {segment.name} goes on from a later one"))
+        return None
+
+    def _check_chain(self, path: str, end: SegmentEnd, found: frame.Frame) -> Corruption | None:
+        if not self._is_chained or (found.batch == self.batch + 1 and found.seed == self.seed):
+            return None
+        return corruption(path, end.offset, f"batch {found.batch} does not follow batch {self.batch}")
+
+    def _flip_back(self, end: SegmentEnd, is_last: bool) -> frame.Frame | None:
+        """The bad frame at `end.offset` as it was written; None if it has more damage than a bit, or there is none."""
+        data, offset = end.data, end.offset
+        whole = flipped_bit.repaired(memoryview(data), offset)
+        if whole is None or (offset and self._is_chained and frame.link_of(whole) != (self.batch + 1, self.seed)):
+            return None
+        if offset and is_last and self._may_be_torn(data, offset):
+            return None  # see `_check_tail`
+        end.data = b"".join((data[:offset], whole, data[offset + len(whole) :]))
+        end.repaired.append((offset, offset + len(whole)))
+        return frame.decode(memoryview(end.data), offset)
+
+    def _may_be_torn(self, data: bytes, offset: int) -> bool:
+        return self._later_frame(data, offset) is None and frame.was_cut_off(data, offset, self._sector_bytes)
+
+    def _later_frame(self, data: bytes, offset: int) -> int | None:
+        """The bad frame at `offset` would be batch + 1, so what proves that it had been acknowledged is batch + 2 or later."""
+        return frame.find_later(data, offset + frame.ALIGNMENT, self.batch + 2)
+
+    def _skip_bad_frame(self, path: str, end: SegmentEnd, is_last: bool) -> bool:
+        """There is no good frame at `end.offset`. Move it to a later frame; False if there is none."""
+        data, offset = end.data, end.offset
+        end.used_until = frame.used_until(data, offset)
+        later = self._later_frame(data, offset) if end.used_until > offset else None
+        if offset == 0:
+            what = "its first frame is bad, and that was durable before the file got its name"
+            self.interrupt(corruption(path, 0, what))
+        elif later is not None:
+            self.interrupt(corruption(path, offset, f"a bad frame, with a later one behind it at byte {later}"))
+        elif is_last:  # whether an older segment lacks frames at its end, the header of the next one says
+            self._check_tail(path, data, offset)
+        if later is not None:
+            end.offset = later
+        return later is not None
+
+    def _check_tail(self, path: str, data: bytes, offset: int) -> None:
+        """No frame follows `offset` in the log: a clean end, a torn frame, or damage."""
+        if not frame.was_cut_off(data, offset, self._sector_bytes):
+            self.interrupt(corruption(path, offset, "its last frame, which was written whole"))
+            return
+        whole = flipped_bit.repaired(memoryview(data), offset)
+        if whole is None or frame.link_of(whole) != (self.batch + 1, self.seed):
+            return
+        # One bit makes the frame good. If a sector that reads as zeros would have that bit, then this is exactly what a torn
+        # write leaves. Otherwise the bit has flipped in a frame that has zeros of its own, or the checksum fits by chance:
+        # in one torn frame of 32,000 with 16 KiB, and less often in shorter ones. These two cannot be told apart.
+        if not frame.lacks_only_sectors(data, offset, whole, self._sector_bytes):
+            self.interrupt(corruption(path, offset, "its last frame may be damaged, or a write that was not finished"))
+
+    def _apply_frame(self, path: str, offset: int, found: frame.Frame) -> None:
+        self.batch, self.seed, self._is_chained = found.batch, found.checksum, True
+        try:
+            for record in decode_records(found.body):
+                self._apply(record, self.stretches[-1])
+        except ValueError as error:
+            raise corruption(path, offset, str(error)) from error
+
+    def _apply(self, record: Record, stretch: Stretch) -> None:
+        """One record. Raises ValueError when it does not fit to those before."""
+        state = stretch.state
+        if type(record) is list:
+            self._apply_entries(record, stretch)
+        elif type(record) is HardState:
+            state.term, state.vote, state.commit = record.term, record.vote, record.commit
+            stretch.knows_vote = True
+        elif type(record) is LogStart:
+            self._apply_log_start(record, stretch)
+        elif type(record) is SnapshotMark:
+            stretch.entries.clear()
+            stretch.base = state.last_index = state.start_index = record.index
+            state.start_term = record.term
+            self._forget_from(1)
+        elif type(record) is SegmentHeader and record.sequence:  # without one it is a checksum (frame.begin_check)
+            stretch.state, stretch.knows_vote = record.state.copy(), True
+            if stretch.base is None:
+                stretch.base = record.state.last_index
+
+    def _apply_entries(self, entries: list[Entry], stretch: Stretch) -> None:
+        state = stretch.state
+        first_index = entries[0].index
+        if stretch.base is None:
+            stretch.base = state.last_index = first_index - 1
+        if not state.start_index < first_index <= state.last_index + 1:
+            raise ValueError(
+                f"entry {first_index} does not fit to a log from {state.start_index + 1} to {state.last_index}"
+            )
+        if first_index <= stretch.base:
+            stretch.entries.clear()
+            stretch.base = first_index - 1
+        if first_index <= state.last_index:
+            del stretch.entries[first_index - stretch.base - 1 :]
+            self._forget_from(first_index)
+        stretch.entries.extend(entries)
+        state.last_index = entries[-1].index
+
+    def _apply_log_start(self, mark: LogStart, stretch: Stretch) -> None:
+        state, base = stretch.state, stretch.base
+        if base is not None and not state.start_index <= mark.index <= state.last_index:
+            raise ValueError(f"log start {mark.index} is outside of the log")
+        if base is not None and mark.index > base:
+            term = stretch.entries[mark.index - base - 1].term
+            if term != mark.term:
+                raise ValueError(f"log start {mark.index} has term {mark.term}, its entry {term}")
+            del stretch.entries[: mark.index - base]
+            stretch.base = mark.index
+        state.start_index, state.start_term = mark.index, mark.term
+
+    def _forget_from(self, index: Index) -> None:
+        """Older segments are not needed for entries from `index` on: they were replaced."""
+        for segment in self.segments:
+            segment.last_index = min(segment.last_index, index - 1)

@@ -1,1 +1,0 @@
-"""Leases as replicated state. Their deadlines are kept by the leader (raftkv/replica/lessor.py)."""

@@ -1,0 +1,103 @@
+"""Limits frames that request nothing: pings, settings, window updates, resets, empty frames (CVE-2023-44487 and similar attacks).
+
+Each of them costs work, so a peer has an allowance per time. Frames that accompany real requests must stay free, however many there are:
+Go's gRPC pings with each round trip that brings data, and other clients update a window for each message. So requests and responses
+*earn* frames.
+"""
+
+from typing import Final
+
+from raftkv.common.units import Milliseconds
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.limits import (
+    IDLE_FRAMES_BURST,
+    IDLE_FRAMES_PER_SECOND,
+    PING_INTERVAL_MS_MIN,
+    PING_STRIKES_MAX,
+    RESETS_BURST,
+    RESETS_PER_SECOND,
+    Http2Error,
+)
+
+EARNED_BY_REQUEST: Final = 4
+EARNED_BY_RESPONSE: Final = 4  # and one more per KiB
+_EARNED_MAX: Final = 65_536
+
+
+class TokenBucket:
+    """Limits a rate: up to `burst` at once, and `per_second` in the long run."""
+
+    __slots__ = ("_burst", "_left", "_per_ms", "_since_ms")
+
+    def __init__(self, burst: int, per_second: int) -> None:
+        self._burst = float(burst)
+        self._left = float(burst)
+        self._per_ms = per_second / 1000
+        self._since_ms: Milliseconds = 0
+
+    def take(self, now_ms: Milliseconds, count: int = 1) -> bool:
+        """Take `count` tokens. Returns False, and takes none, if there are too few."""
+        if self._left < count:
+            self._left = min(self._burst, self._left + (now_ms - self._since_ms) * self._per_ms)
+            self._since_ms = now_ms
+            if self._left < count:
+                return False
+        elif self._left == self._burst:
+            self._since_ms = now_ms
+        self._left -= count
+        return True
+
+
+class PingRule:
+    """Limits pings while nothing else is sent. Pings beside responses are free, because clients measure the round trip with them."""
+
+    def __init__(self, interval_ms_min: Milliseconds = PING_INTERVAL_MS_MIN) -> None:
+        self._interval_ms_min = interval_ms_min
+        self._last_ms = -interval_ms_min
+        self._strikes = 0
+        self._sent_count = 0
+
+    def check(self, now_ms: int, sent_count: int) -> None:
+        """Check one ping. `sent_count` grows with everything sent except control frames. Raises Http2Error."""
+        if sent_count != self._sent_count:
+            self._sent_count, self._strikes = sent_count, 0
+        elif now_ms - self._last_ms < self._interval_ms_min:
+            self._strikes += 1
+            if self._strikes > PING_STRIKES_MAX:
+                raise Http2Error(frames.ENHANCE_YOUR_CALM, "too_many_pings")
+        self._last_ms = now_ms
+
+
+class FloodGuard:
+    """The allowance of one connection. The methods raise Http2Error when it is used up."""
+
+    __slots__ = ("_idle_frames", "_pings", "_resets", "earned", "now_ms")
+
+    def __init__(self, ping_interval_ms_min: Milliseconds = PING_INTERVAL_MS_MIN) -> None:
+        self.now_ms: Milliseconds = 0  # time of the current `receive`
+        self.earned = 0  # frames earned by requests and responses, added by the connection
+        self._pings = PingRule(ping_interval_ms_min)
+        self._resets = TokenBucket(RESETS_BURST, RESETS_PER_SECOND)
+        self._idle_frames = TokenBucket(IDLE_FRAMES_BURST, IDLE_FRAMES_PER_SECOND)
+
+    def spend_frame(self) -> None:
+        """For a frame that may belong to a request or a response."""
+        if self.earned > 0:
+            self.earned = min(self.earned, _EARNED_MAX) - 1
+        else:
+            self.spend_idle(1)
+
+    def spend_idle(self, count: int) -> None:
+        """For frames that belong to no request; or for one that costs as much as `count` of them."""
+        if not self._idle_frames.take(self.now_ms, count):
+            raise Http2Error(frames.ENHANCE_YOUR_CALM, "too many frames without a request")
+
+    def spend_reset(self) -> None:
+        """For a stream that the peer ended before its response."""
+        if not self._resets.take(self.now_ms):
+            raise Http2Error(frames.ENHANCE_YOUR_CALM, "too many streams are reset")
+
+    def on_ping(self, sent_count: int) -> None:
+        """`sent_count` grows with everything sent except control frames."""
+        self.spend_frame()
+        self._pings.check(self.now_ms, sent_count)
