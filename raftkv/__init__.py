@@ -24,7 +24,28 @@ if TYPE_CHECKING:
     from raftkv.client.blocking.rendezvous import Store as Store
     from raftkv.client.blocking.semaphore import Semaphore as Semaphore
     from raftkv.client.blocking.verbs import Guarded as Guarded
+    from raftkv.client.client import AsyncClient, connect
     from raftkv.client.kept_lease import AsyncKeptLease
+    from raftkv.client.recipes.barrier import AsyncBarrier as AsyncBarrier
+    from raftkv.client.recipes.barrier import AsyncDoubleBarrier as AsyncDoubleBarrier
+    from raftkv.client.recipes.counter import AsyncCounter as AsyncCounter
+    from raftkv.client.recipes.election import AsyncElection as AsyncElection
+    from raftkv.client.recipes.election import Leader as Leader
+    from raftkv.client.recipes.group import AsyncGroup as AsyncGroup
+    from raftkv.client.recipes.group import GroupMember as GroupMember
+    from raftkv.client.recipes.jobs.jobs import AsyncJobClaim as AsyncJobClaim
+    from raftkv.client.recipes.jobs.jobs import AsyncJobs as AsyncJobs
+    from raftkv.client.recipes.jobs.model import Job as Job
+    from raftkv.client.recipes.jobs.options import NewJob as NewJob
+    from raftkv.client.recipes.lock import AsyncLock as AsyncLock
+    from raftkv.client.recipes.lock import Holder as Holder
+    from raftkv.client.recipes.pool import AsyncGrant as AsyncGrant
+    from raftkv.client.recipes.pool import AsyncPool as AsyncPool
+    from raftkv.client.recipes.queue import AsyncClaim as AsyncClaim
+    from raftkv.client.recipes.queue import AsyncQueue as AsyncQueue
+    from raftkv.client.recipes.queue import Item as Item
+    from raftkv.client.recipes.rendezvous.store import AsyncStore as AsyncStore
+    from raftkv.client.recipes.semaphore import AsyncSemaphore as AsyncSemaphore
     from raftkv.client.results import (
         DeleteResult,
         GrantedLease,
@@ -36,9 +57,7 @@ if TYPE_CHECKING:
         TxnResult,
         WaitResult,
     )
-    from raftkv.client.threads.watch import Watch as Watch
-    from raftkv.client.tls import Tls
-    from raftkv.client.txn import (
+    from raftkv.client.sansio.txn import (
         CreateRevision,
         Delete,
         Get,
@@ -51,44 +70,24 @@ if TYPE_CHECKING:
         exists,
         missing,
     )
-    from raftkv.client.txn import Txn as Txn
+    from raftkv.client.sansio.txn import Txn as Txn
+    from raftkv.client.sansio.watch_state import Event, WatchBatch
+    from raftkv.client.threads.watch import Watch as Watch
+    from raftkv.client.threads_client import Client
+    from raftkv.client.tls import Tls
     from raftkv.client.verbs import AsyncGuarded as AsyncGuarded
-    from raftkv.client.watch_state import Event, WatchBatch
     from raftkv.errors import *  # noqa: F403
     from raftkv.errors import FencingTokenStale, LockLost, NotAcquired, NotHeld, RaftKVError, WatchCompacted
     from raftkv.integrations.filelock import FileLock as FileLock
-    from raftkv.recipes.barrier import AsyncBarrier as AsyncBarrier
-    from raftkv.recipes.barrier import AsyncDoubleBarrier as AsyncDoubleBarrier
-    from raftkv.recipes.clients import AsyncClient, connect
-    from raftkv.recipes.counter import AsyncCounter as AsyncCounter
-    from raftkv.recipes.election import AsyncElection as AsyncElection
-    from raftkv.recipes.election import Leader as Leader
-    from raftkv.recipes.group import AsyncGroup as AsyncGroup
-    from raftkv.recipes.group import GroupMember as GroupMember
-    from raftkv.recipes.job_model import Job as Job
-    from raftkv.recipes.job_options import NewJob as NewJob
-    from raftkv.recipes.jobs import AsyncJobClaim as AsyncJobClaim
-    from raftkv.recipes.jobs import AsyncJobs as AsyncJobs
-    from raftkv.recipes.lock import AsyncLock as AsyncLock
-    from raftkv.recipes.lock import Holder as Holder
-    from raftkv.recipes.pool import AsyncGrant as AsyncGrant
-    from raftkv.recipes.pool import AsyncPool as AsyncPool
-    from raftkv.recipes.queue import AsyncClaim as AsyncClaim
-    from raftkv.recipes.queue import AsyncQueue as AsyncQueue
-    from raftkv.recipes.queue import Item as Item
-    from raftkv.recipes.rendezvous import AsyncStore as AsyncStore
-    from raftkv.recipes.semaphore import AsyncSemaphore as AsyncSemaphore
-    from raftkv.recipes.threads_client import Client
 
 __version__ = "0.3.1"
 
 _NAMES = {
+    "client.aio.watch": "AsyncWatch",
     "client.blocking.barrier": "Barrier DoubleBarrier",
-    "recipes.threads_client": "Client",
     "client.blocking.counter": "Counter",
     "client.blocking.election": "Election",
     "client.blocking.group": "Group",
-    "client.blocking.verbs": "Guarded",
     "client.blocking.jobs": "JobClaim Jobs",
     "client.blocking.kept_lease": "KeptLease",
     "client.blocking.lock": "Lock",
@@ -96,28 +95,29 @@ _NAMES = {
     "client.blocking.queue": "Claim Queue",
     "client.blocking.rendezvous": "Store",
     "client.blocking.semaphore": "Semaphore",
-    "client.verbs": "AsyncGuarded",
+    "client.blocking.verbs": "Guarded",
+    "client.client": "connect AsyncClient",
     "client.kept_lease": "AsyncKeptLease",
+    "client.recipes.barrier": "AsyncBarrier AsyncDoubleBarrier",
+    "client.recipes.counter": "AsyncCounter",
+    "client.recipes.election": "AsyncElection Leader",
+    "client.recipes.group": "AsyncGroup GroupMember",
+    "client.recipes.jobs.jobs": "AsyncJobClaim AsyncJobs",
+    "client.recipes.jobs.model": "Job",
+    "client.recipes.jobs.options": "NewJob",
+    "client.recipes.lock": "AsyncLock Holder",
+    "client.recipes.pool": "AsyncGrant AsyncPool",
+    "client.recipes.queue": "AsyncClaim AsyncQueue Item",
+    "client.recipes.rendezvous.store": "AsyncStore",
+    "client.recipes.semaphore": "AsyncSemaphore",
     "client.results": "KeyValue PutResult DeleteResult RangeResult TxnResult WaitResult Member GrantedLease LeaseInfo",
-    "client.tls": "Tls",
-    "client.txn": "Value Version CreateRevision ModRevision Lease exists missing Put Delete Get Range Txn",
-    "client.aio.watch": "AsyncWatch",
+    "client.sansio.txn": "Value Version CreateRevision ModRevision Lease exists missing Put Delete Get Range Txn",
+    "client.sansio.watch_state": "Event WatchBatch",
     "client.threads.watch": "Watch",
-    "client.watch_state": "Event WatchBatch",
+    "client.threads_client": "Client",
+    "client.tls": "Tls",
+    "client.verbs": "AsyncGuarded",
     "integrations.filelock": "FileLock",
-    "recipes.barrier": "AsyncBarrier AsyncDoubleBarrier",
-    "recipes.clients": "connect AsyncClient",
-    "recipes.counter": "AsyncCounter",
-    "recipes.election": "AsyncElection Leader",
-    "recipes.group": "AsyncGroup GroupMember",
-    "recipes.job_model": "Job",
-    "recipes.job_options": "NewJob",
-    "recipes.jobs": "AsyncJobClaim AsyncJobs",
-    "recipes.lock": "AsyncLock Holder",
-    "recipes.pool": "AsyncGrant AsyncPool",
-    "recipes.queue": "AsyncClaim AsyncQueue Item",
-    "recipes.rendezvous": "AsyncStore",
-    "recipes.semaphore": "AsyncSemaphore",
 }
 """What this module has, by its home. It also has all errors."""
 _HOME = {name: f"raftkv.{module}" for module, names in _NAMES.items() for name in names.split()}

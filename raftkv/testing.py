@@ -19,21 +19,21 @@ from typing import Any, Callable, Final, Iterator, Sequence
 
 import pytest
 
-from raftkv.client import clock
+from raftkv.client import engine_choice
 from raftkv.client.aio.engine import AsyncBaseEngine
 from raftkv.client.aio.watch import Feed, Watches
-from raftkv.client.endpoints import ClusterView, parse_endpoints
-from raftkv.client.lease_schedule import Renewal
+from raftkv.client.client import AsyncClient
 from raftkv.client.options import Options, Target
-from raftkv.client.signal_safe_lock import SignalSafeLock
+from raftkv.client.process import clock
+from raftkv.client.process.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio.endpoints import ClusterView, parse_endpoints
+from raftkv.client.sansio.lease_schedule import Renewal
+from raftkv.client.sansio.watch_state import WatchState
 from raftkv.client.threads.engine import BaseEngine
 from raftkv.client.threads.watch import Watch
-from raftkv.client.watch_state import WatchState
+from raftkv.client.threads_client import Client
 from raftkv.common.limits import MIB, Limits
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError, Unreachable, Unsupported
-from raftkv.recipes import engine_choice
-from raftkv.recipes.clients import AsyncClient
-from raftkv.recipes.threads_client import Client
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store

@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import Any, Callable, NamedTuple, Sequence
 
-from raftkv.client.endpoints import split_address
+from raftkv.client.sansio.endpoints import split_address
 from raftkv.server.transport.addresses import LISTENING_SOCKET
 from raftkv_cli import parent_death
 from raftkv_cli.probe import probe

@@ -7,8 +7,8 @@ import threading
 import time
 from typing import NamedTuple, Sequence
 
-from raftkv.client.connection_blocking import open_socket
-from raftkv.client.endpoints import split_address
+from raftkv.client.sansio.endpoints import split_address
+from raftkv.client.threads.connection import open_socket
 from raftkv.client.tls import TlsConnector
 
 REPLY_BYTES_MAX = 1024 * 1024

@@ -5,8 +5,8 @@ Invalid values are reported before the client connects, with the option or varia
 
 from typing import Mapping, NamedTuple
 
-from raftkv.client.endpoints import parse_endpoints
 from raftkv.client.options import DEFAULT_TIMEOUT_S, login_of, tls_of, variable
+from raftkv.client.sansio.endpoints import parse_endpoints
 from raftkv.client.tls import Tls, connector
 from raftkv.errors import ConfigError
 
@@ -71,7 +71,7 @@ def checked_endpoints(text: str, where: str) -> tuple[str, ...]:
 
 def _etcd_endpoints(endpoints: tuple[str, ...], where: str) -> tuple[str, ...]:
     """Returns etcd endpoints with their scheme, by which the client recognizes them. Raises ValueError."""
-    from raftkv.etcdclient.url import parse
+    from raftkv.client.etcd.url import parse
 
     scheme = endpoints[0].partition("://")[0].lower()
     try:

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from time import monotonic, sleep
 from typing import Callable, Iterator, TypeVar
 
+from raftkv.client.recipes.base.waiting import OUTAGE_PAUSE_S, is_outage
 from raftkv.errors import RaftKVError
-from raftkv.recipes.waiting import OUTAGE_PAUSE_S, is_outage
 from raftkv_cli.call import Call
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.spec import Option, integer_at_least, waiting_seconds

@@ -11,7 +11,7 @@ from time import monotonic
 from typing import Any, Awaitable, Callable, Final, Mapping, Sequence
 from zlib import crc32
 
-from raftkv.client.retry import REFUSED_LOGINS, STALE_LOGINS
+from raftkv.client.sansio.retry import REFUSED_LOGINS, STALE_LOGINS
 from raftkv.errors import (
     ClusterMismatch,
     Corruption,

@@ -10,10 +10,10 @@ and a timeout of None is that of the client. A `kind` is one of retry.py. Comman
 
 from typing import Any, Awaitable, Callable, Mapping, Protocol, Sequence, TypeAlias, TypeVar
 
-from raftkv.client.endpoints import ClusterView
-from raftkv.client.lease_schedule import Renewal
 from raftkv.client.options import Options, Target
-from raftkv.client.watch_state import WatchState
+from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.lease_schedule import Renewal
+from raftkv.client.sansio.watch_state import WatchState
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import Answer, Command
 

@@ -3,10 +3,10 @@
 from os import environ
 from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
-from raftkv.client.endpoints import parse_endpoints
-from raftkv.client.protocol import ClientProtocol
-from raftkv.client.retry import default_attempt_timeout_s
-from raftkv.client.session import ClientSession
+from raftkv.client.sansio.endpoints import parse_endpoints
+from raftkv.client.sansio.protocol import ClientProtocol
+from raftkv.client.sansio.retry import default_attempt_timeout_s
+from raftkv.client.sansio.session import ClientSession
 from raftkv.client.tls import Tls, TlsConnector, connector
 from raftkv.common.input_text import clean_value
 from raftkv.errors import ConfigError

@@ -6,7 +6,7 @@
 import os
 from typing import TYPE_CHECKING, Any, NamedTuple, Sequence
 
-from raftkv.client.endpoints import split_endpoints
+from raftkv.client.sansio.endpoints import split_endpoints
 from raftkv.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -20,21 +20,9 @@ from typing import (
     overload,
 )
 
-from raftkv.client import auth_requests, fork, requests, tracing
-from raftkv.client.auth_requests import AuthStatus, Kind, Permission
-from raftkv.client.clock import monotonic
 from raftkv.client.options import Options
-from raftkv.client.requests import (
-    DEFRAGMENT_TIMEOUT_S,
-    PAGE_KEYS,
-    Bytes,
-    LeaseId,
-    Pager,
-    SortBy,
-    Until,
-    as_bytes,
-    as_lease_id,
-)
+from raftkv.client.process import fork
+from raftkv.client.process.clock import monotonic
 from raftkv.client.results import (
     DEV_MODE,
     ComparedValue,
@@ -57,7 +45,20 @@ from raftkv.client.results import (
     txn_result,
     wait_result,
 )
-from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
+from raftkv.client.sansio import auth_requests, requests, tracing
+from raftkv.client.sansio.auth_requests import AuthStatus, Kind, Permission
+from raftkv.client.sansio.requests import (
+    DEFRAGMENT_TIMEOUT_S,
+    PAGE_KEYS,
+    Bytes,
+    LeaseId,
+    Pager,
+    SortBy,
+    Until,
+    as_bytes,
+    as_lease_id,
+)
+from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
 from raftkv.wire.commands import (
@@ -95,8 +96,8 @@ if TYPE_CHECKING:
     from raftkv.client.engine import AsyncEngine, AsyncSubmit
     from raftkv.client.kept_lease import AsyncKeptLease
     from raftkv.client.lanes import AsyncLane, AsyncLanes
-    from raftkv.client.lease_schedule import Renewal
-    from raftkv.client.txn import Txn
+    from raftkv.client.sansio.lease_schedule import Renewal
+    from raftkv.client.sansio.txn import Txn
 
 Default = TypeVar("Default")
 
@@ -200,7 +201,7 @@ class AsyncWrites:
 
     def txn(self) -> "Txn[Awaitable[TxnResult]]":
         """A transaction: `await kv.txn().if_(Value("k") == b"x").then(Put("k", "y")).else_(Get("k")).commit()`."""
-        from raftkv.client.txn import Txn
+        from raftkv.client.sansio.txn import Txn
 
         return Txn(self._commit)
 
@@ -448,7 +449,7 @@ class AsyncVerbs(AsyncWrites):
         raises the last error (None: no limit). `patience` is the older name of `reconnect_timeout`.
         Raises WatchCompacted when the next events are compacted: read the keys again, then watch from the revision of that read.
         """
-        from raftkv.client.watch_state import WatchState
+        from raftkv.client.sansio.watch_state import WatchState
 
         command = requests.watch(key, range_end, prefix, start_revision, prev_kv, only)
         reconnect_timeout = requests.renamed_argument("reconnect_timeout", reconnect_timeout, "patience", patience)
@@ -550,7 +551,7 @@ class AsyncVerbs(AsyncWrites):
         Never raises for a member that is down. Keys: name, id, endpoint, role, term, leader, commit_index, applied_index, revision,
         db_size_bytes, version, errors.
         """
-        from raftkv.client.status_collector import StatusCollector
+        from raftkv.client.sansio.status_collector import StatusCollector
 
         requests.check_number(timeout)  # an InvalidRequest of a member would be part of its status
         collector = StatusCollector(self._engine.cluster_view)

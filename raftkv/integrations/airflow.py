@@ -15,9 +15,9 @@ from time import monotonic
 from typing import Any, AsyncIterator, Callable, Final, Mapping, Sequence
 
 import raftkv
+from raftkv.client.recipes.base.waiting import OUTAGE_PAUSE_S, is_outage
 from raftkv.errors import InvalidRequest, LockLost, MissingExtra, NotAcquired, RaftKVError
 from raftkv.integrations.waiting import new_request_id, report
-from raftkv.recipes.waiting import OUTAGE_PAUSE_S, is_outage
 
 try:
     from airflow.providers.standard.operators.python import PythonOperator

@@ -2,7 +2,7 @@
 
 `instrument` wraps public methods of the clients and recipes, so a program without it pays nothing. The blocking recipes
 run the asyncio ones, so those are enough. Transactions, retries and work in the background are reported through
-client/tracing.py. Spans have no keys, values or messages: these may be confidential.
+client/sansio/tracing.py. Spans have no keys, values or messages: these may be confidential.
 """
 
 from contextlib import contextmanager
@@ -13,12 +13,12 @@ from inspect import iscoroutinefunction
 from typing import Any, Callable, ClassVar, ContextManager, Final, Iterator
 
 import raftkv
-from raftkv.client import tracing
 from raftkv.client.blocking.verbs import Verbs, Writes
+from raftkv.client.recipes.base.block import Block
+from raftkv.client.recipes.base.names import printable
+from raftkv.client.sansio import tracing
 from raftkv.client.verbs import AsyncVerbs, AsyncWrites
 from raftkv.errors import MissingExtra, NotAcquired, RaftKVError
-from raftkv.recipes.block import Block
-from raftkv.recipes.names import printable
 
 try:
     from opentelemetry import context, trace
@@ -161,7 +161,7 @@ def _wait(method: Any) -> Any:
 
 
 class _Hooks:
-    """The Tracer of client/tracing.py."""
+    """The Tracer of client/sansio/tracing.py."""
 
     def call(self, name: str) -> ContextManager[None]:
         return _call(name)

@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any, AsyncIterator, Callable, Final, Iterator, Mapping
 
 import raftkv
+from raftkv.client.recipes.base.waiting import OUTAGE_PAUSE_S, is_outage
 from raftkv.errors import LockLost, NotAcquired, RaftKVError
-from raftkv.recipes.waiting import OUTAGE_PAUSE_S, is_outage
 
 FIRST_REPORT_S: Final = 1.0
 REPORT_S: Final = 30.0

@@ -6,10 +6,10 @@ So the console and the upkeep use the recipes, and every access rule, as they ar
 import asyncio
 from typing import Final, Iterable, NoReturn, Sequence
 
-from raftkv.client import requests
 from raftkv.client.engine import AsyncSubmit
 from raftkv.client.options import Options
 from raftkv.client.results import LeaseInfo, lease_info
+from raftkv.client.sansio import requests
 from raftkv.client.verbs import AsyncVerbs
 from raftkv.common.units import Milliseconds
 from raftkv.errors import Unsupported

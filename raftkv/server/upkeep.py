@@ -1,11 +1,11 @@
 """The leader's upkeep of jobs and queues, because all workers may be busy: lost workers, time limits and delays.
 
-Each claim of a job, each time limit and each delay is a key on a lease (recipes/job_table.py). So the leader's clock decides,
+Each claim of a job, each time limit and each delay is a key on a lease (client/recipes/jobs/table.py). So the leader's clock decides,
 and the end of a lease tells which job to look at. Nothing is read periodically, and without jobs there is nothing to do.
-What has to be done is decided by the code that workers use, too (recipes/job_upkeep.py).
+What has to be done is decided by the code that workers use, too (client/recipes/jobs/upkeep.py).
 
 Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a prefix that is
-not known to be a queue (recipes/queue_mark.py), and there only what it has decoded.
+not known to be a queue (client/recipes/queue_mark.py), and there only what it has decoded.
 
 Followers remember such keys for a while, because a leader may fail before it has looked. A new leader also looks once at each
 queue that has such keys now. That finds what an older version has left over.
@@ -24,7 +24,7 @@ from raftkv.server.api.local import LocalApi
 from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
-    from raftkv.recipes.job_upkeep import Upkeep
+    from raftkv.client.recipes.jobs.upkeep import Upkeep
     from raftkv.server.member_client import MemberClient
 
 logger = logging.getLogger("raftkv.daemon.upkeep")
@@ -120,8 +120,8 @@ class JobUpkeep:
         upkeep = await self._upkeep_of(prefix, name) if is_of_job or is_of_item else None
         if upkeep is None:
             return
-        from raftkv.recipes.job_model import as_id
-        from raftkv.recipes.queue import item_number
+        from raftkv.client.recipes.jobs.model import as_id
+        from raftkv.client.recipes.queue import item_number
 
         if is_of_job and (job_id := as_id(name)):
             await upkeep.settle(job_id)
@@ -150,16 +150,16 @@ class JobUpkeep:
         if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:
-            await asyncio.to_thread(import_module, "raftkv.recipes.job_upkeep")
-            await asyncio.to_thread(import_module, "raftkv.recipes.queue_mark")
+            await asyncio.to_thread(import_module, "raftkv.client.recipes.jobs.upkeep")
+            await asyncio.to_thread(import_module, "raftkv.client.recipes.queue_mark")
             await asyncio.to_thread(import_module, "raftkv.server.member_client")
             from raftkv.server.member_client import MemberClient
 
             # Each change is conditional, so reads of what is applied here are enough.
             self._client = MemberClient(self._api, MEMBER, reads_here=True)
-        from raftkv.recipes.job_table import JobTable
-        from raftkv.recipes.job_upkeep import Upkeep
-        from raftkv.recipes.queue_mark import is_queue
+        from raftkv.client.recipes.jobs.table import JobTable
+        from raftkv.client.recipes.jobs.upkeep import Upkeep
+        from raftkv.client.recipes.queue_mark import is_queue
 
         return Upkeep(JobTable(self._client, prefix)) if await is_queue(self._client, prefix, name) else None
 

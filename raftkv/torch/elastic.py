@@ -38,10 +38,10 @@ from torch.distributed.elastic.rendezvous.api import (
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler, create_handler
 from torch.distributed.elastic.utils.logging import get_logger
 
+from raftkv.client.client import AsyncClient
 from raftkv.client.options import DEFAULT_ENDPOINTS, find_target
+from raftkv.client.threads_client import Client
 from raftkv.errors import ConfigError, RaftKVError
-from raftkv.recipes.clients import AsyncClient
-from raftkv.recipes.threads_client import Client
 from raftkv.torch.proxy import Proxy
 from raftkv.torch.run_state import NAME, RaftKVBackend, listed
 from raftkv.torch.store import AgentStore

@@ -1,7 +1,7 @@
 """A lighthouse for torchft without a single point of failure: one on each host, which meet in the cluster.
 
 Each serves the replicas on its host, on the loopback interface. It writes down which of them send heartbeats, and which
-wait for a quorum. One of the lighthouses is elected to form quorums (recipes/torchft_quorum.py). All of them watch the
+wait for a quorum. One of the lighthouses is elected to form quorums (client/recipes/rendezvous/torchft_quorum.py). All of them watch the
 last quorum, and answer the calls in it. What a lighthouse has written belongs to its lease, so a lost host is like
 replicas that have stopped.
 """
@@ -18,15 +18,12 @@ from pathlib import Path
 from socket import gethostname
 from typing import Any, Coroutine, Final
 
+from raftkv.client.client import AsyncClient, connect
 from raftkv.client.kept_lease import AsyncKeptLease
-from raftkv.client.txn import Delete, Operation, Put, Value, missing
-from raftkv.common.units import Milliseconds, Revision
-from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, MissingExtra, RaftKVError
-from raftkv.recipes.clients import AsyncClient, connect
-from raftkv.recipes.names import process_name
-from raftkv.recipes.rendezvous import OPERATIONS_PER_TXN
-from raftkv.recipes.rendezvous_round import REASON, Round, RoundIncarnation
-from raftkv.recipes.torchft_quorum import (
+from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.rendezvous.round import REASON, Round, RoundIncarnation
+from raftkv.client.recipes.rendezvous.store import OPERATIONS_PER_TXN
+from raftkv.client.recipes.rendezvous.torchft_quorum import (
     CALL_BYTES,
     LEAD,
     QUORUM,
@@ -40,6 +37,9 @@ from raftkv.recipes.torchft_quorum import (
     read_fields,
     read_member,
 )
+from raftkv.client.sansio.txn import Delete, Operation, Put, Value, missing
+from raftkv.common.units import Milliseconds, Revision
+from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, MissingExtra, RaftKVError
 
 try:
     from raftkv.torch.lighthouse_calls import HEARTBEAT, ClientConnection, LighthouseCall

@@ -15,9 +15,9 @@ import socket
 from typing import Callable, Final
 
 from raftkv.client.blocking.rendezvous import Store
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.threads_client import Client
 from raftkv.errors import DeadlineExceeded, InvalidRequest
-from raftkv.recipes.threads_client import Client
-from raftkv.recipes.waiting import Deadline
 
 _ATTEMPT: Final = "attempt"
 _CAME: Final = "came"

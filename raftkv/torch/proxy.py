@@ -19,9 +19,9 @@ import struct
 from collections import deque
 from typing import Any, Awaitable, Callable, Final
 
+from raftkv.client.recipes.lock import AsyncLock
+from raftkv.client.recipes.rendezvous.store import MANY_KEYS, AsyncStore
 from raftkv.errors import DeadlineExceeded, QueueEmpty, RaftKVError
-from raftkv.recipes.lock import AsyncLock
-from raftkv.recipes.rendezvous import MANY_KEYS, AsyncStore
 
 logger = logging.getLogger(__name__)
 

@@ -14,12 +14,12 @@ from torch.distributed.elastic.rendezvous.api import RendezvousConnectionError, 
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend, Token
 
 from raftkv.client.blocking.kept_lease import KeptLease
+from raftkv.client.recipes.rendezvous.round import shared_lease_id
+from raftkv.client.recipes.rendezvous.runs import STATE_PREFIX, TorchrunRecord
 from raftkv.client.results import TxnResult
-from raftkv.client.txn import ModRevision, Put, missing
+from raftkv.client.sansio.txn import ModRevision, Put, missing
+from raftkv.client.threads_client import Client
 from raftkv.errors import LeaseNotFound, RaftKVError
-from raftkv.recipes.rendezvous_round import shared_lease_id
-from raftkv.recipes.rendezvous_runs import STATE_PREFIX, TorchrunRecord
-from raftkv.recipes.threads_client import Client
 from raftkv.torch.local_times import LocalTimes
 from raftkv.torch.url import TTL_S
 

@@ -13,8 +13,8 @@ from typing import Any, Callable, Final, TypeVar
 import torch.distributed as dist
 
 from raftkv.client.blocking.rendezvous import Store
+from raftkv.client.threads_client import Client
 from raftkv.errors import DeadlineExceeded, LockLost, QueueEmpty, RaftKVError
-from raftkv.recipes.threads_client import Client
 from raftkv.torch.url import CALL_TIMEOUT_S
 
 T = TypeVar("T")

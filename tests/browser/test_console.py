@@ -7,8 +7,8 @@ import pytest
 from playwright.sync_api import expect
 
 import raftkv
-from raftkv.client.txn import Put
-from raftkv.recipes.rendezvous_runs import TorchrunRecord
+from raftkv.client.recipes.rendezvous.runs import TorchrunRecord
+from raftkv.client.sansio.txn import Put
 from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.browser

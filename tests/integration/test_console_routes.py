@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.client.txn import Put
-from raftkv.recipes import job_model
-from raftkv.recipes.job_options import NewJob
-from raftkv.recipes.rendezvous_runs import TorchrunRecord
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.rendezvous.runs import TorchrunRecord
+from raftkv.client.sansio.txn import Put
 from raftkv.server.console.events import STREAMS_PER_USER_MAX
 from raftkv.server.console.files import STATIC_PATH
 from raftkv.server.console.jobs import RUN_AGAIN

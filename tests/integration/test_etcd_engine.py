@@ -11,7 +11,7 @@ from typing import Any, Iterator
 import pytest
 
 import raftkv
-from raftkv.client.txn import Delete, Get, Put, Value
+from raftkv.client.sansio.txn import Delete, Get, Put, Value
 from raftkv.errors import (
     AuthFailed,
     ClientClosed,

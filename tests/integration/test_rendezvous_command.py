@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftkv
+from raftkv.client.recipes.rendezvous.runs import TorchrunRecord
 from raftkv.errors import LockLost
-from raftkv.recipes.rendezvous_runs import TorchrunRecord
 from raftkv.torch.meeting import meet
 from raftkv_jepsen.machines.waiting import wait_until
 

@@ -9,9 +9,9 @@ import random
 
 import pytest
 
+from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.errors import NotAcquired
-from raftkv.recipes.job_model import Job
-from raftkv.recipes.rendezvous_runs import close_run
 from raftkv.server import upkeep
 from tests.unit.daemon.test_upkeep import leader, quiet, write_as_last_release
 from tests.unit.recipes.conftest import new_cluster

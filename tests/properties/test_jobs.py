@@ -12,13 +12,19 @@ from functools import lru_cache, partial
 
 import pytest
 
+from raftkv.client.recipes.base import claims, entry_choice
+from raftkv.client.recipes.jobs import choice, claiming
+from raftkv.client.recipes.jobs import jobs as job_queue
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs import table as job_table
+from raftkv.client.recipes.jobs import upkeep as job_upkeep
+from raftkv.client.recipes.jobs import workers as job_workers
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.model import unpack_job
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.upkeep import Upkeep
 from raftkv.client.results import KeyValue
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, NotAcquired, OutcomeUnknown, Unreachable
-from raftkv.recipes import job_model, job_table, job_upkeep, job_workers
-from raftkv.recipes.job_model import unpack_job
-from raftkv.recipes.job_table import JobTable
-from raftkv.recipes.job_upkeep import Upkeep
-from raftkv.recipes.jobs import AsyncJobs
 from raftkv.server.upkeep import jobs_of
 from raftkv.wire.commands import RANGE, prefix_range_end
 from raftkv.wire.protocol import WAIT
@@ -33,15 +39,7 @@ GPUS = 3
 LOST_ANSWERS = 0.01
 CLOCKS_S = (0, 0, 0, -300, 300)
 STEPS_MAX = 200_000
-FILES = (
-    "/jobs.py",
-    "job_claiming.py",
-    "job_choice.py",
-    "entry_choice.py",
-    "job_table.py",
-    "job_workers.py",
-    "claims.py",
-)
+INTERRUPTED = (job_queue, claiming, choice, entry_choice, job_table, job_workers, claims)
 """Threads can be interrupted at any line of these."""
 
 action = ContextVar("action", default="")
@@ -144,7 +142,7 @@ class Story:
 
     def __init__(self, seed, monkeypatch, reply_bytes_max, threads=False):
         self.chance = random.Random(seed)
-        self.turns = Turns(self.chance, FILES, 0.01) if threads else None
+        self.turns = Turns(self.chance, INTERRUPTED, 0.01) if threads else None
         self.turn = self.turns.between if threads else partial(asyncio.sleep, 0)
         self.cluster = new_cluster(monkeypatch, self.chance, range_reply_bytes_max=reply_bytes_max)
         for module in (job_model, job_table, job_upkeep, job_workers):

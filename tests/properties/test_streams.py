@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.client.protocol import ClientProtocol
+from raftkv.client.sansio.protocol import ClientProtocol
 from raftkv.errors import ProtocolError
 from raftkv.server.raft import messages as raft
 from raftkv.server.transport.frames import FrameReader, PeerMessage, encode_frame

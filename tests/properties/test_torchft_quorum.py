@@ -7,8 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.errors import InvalidRequest
-from raftkv.recipes.torchft_quorum import (
+from raftkv.client.recipes.rendezvous.torchft_quorum import (
     CALL_BYTES,
     Options,
     Quorum,
@@ -19,6 +18,7 @@ from raftkv.recipes.torchft_quorum import (
     sized,
     varint,
 )
+from raftkv.errors import InvalidRequest
 
 NAMES = ("a:1", "b:1", "c:1", "d:1", "e:1")
 OPTIONS = Options(min_replicas=2, join_timeout_ms=1_000)

@@ -13,9 +13,9 @@ from datetime import datetime, timedelta
 import pytest
 
 import raftkv
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.rendezvous.runs import close_run, show_run
 from raftkv.errors import NoQuorum
-from raftkv.recipes.client_protocol import blocking, run
-from raftkv.recipes.rendezvous_runs import close_run, show_run
 from raftkv_jepsen.machines.waiting import wait_until
 
 

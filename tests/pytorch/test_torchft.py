@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.recipes.torchft_quorum import CALL_BYTES, QUORUM, Quorum, job_prefix
+from raftkv.client.recipes.rendezvous.torchft_quorum import CALL_BYTES, QUORUM, Quorum, job_prefix
 from raftkv_jepsen.machines.process import RAFTKV
 from raftkv_jepsen.machines.waiting import wait_until
 

@@ -7,9 +7,9 @@ what they ask.
 
 from typing import TYPE_CHECKING, Any, Callable
 
-from raftkv.client.endpoints import ClusterView
-from raftkv.client.protocol import failure_of, parse_handshake, timeout_ms
-from raftkv.client.retry import (
+from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.protocol import failure_of, parse_handshake, timeout_ms
+from raftkv.client.sansio.retry import (
     WRITE,
     WRITE_WITHOUT_SESSION,
     Decision,
@@ -23,7 +23,7 @@ from raftkv.client.retry import (
     default_attempt_timeout_s,
     window_full_error,
 )
-from raftkv.client.session import ClientSession, ClientSessions
+from raftkv.client.sansio.session import ClientSession, ClientSessions
 from raftkv.errors import ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.protocol import FORWARD, PING

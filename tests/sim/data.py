@@ -9,8 +9,8 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.client import requests
-from raftkv.client.retry import WRITE
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import WRITE
 from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
 from raftkv.server.store.mvcc.history import position_of, read_events

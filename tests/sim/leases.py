@@ -10,8 +10,8 @@ anything.
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Sequence
 
-from raftkv.client import requests
-from raftkv.client.retry import LEADER_READ, WRITE
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import LEADER_READ, WRITE
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import Answer, Command
 

@@ -8,8 +8,8 @@ and no request may be left.
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client import requests
-from raftkv.client.retry import LEADER_READ, READ, WRITE
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import LEADER_READ, READ, WRITE
 from raftkv.errors import RaftKVError
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import Answer, Command

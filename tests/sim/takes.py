@@ -11,9 +11,10 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 import raftkv
-from raftkv.client import lanes, requests
+from raftkv.client import lanes
 from raftkv.client.results import KeyValue
-from raftkv.client.retry import WRITE
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import WRITE
 from raftkv.client.take import AsyncTake
 from raftkv.common.units import Revision
 from raftkv.errors import AnswerDropped, DeadlineExceeded, RaftKVError

@@ -9,7 +9,7 @@ serializability. What a transaction writes is unique, so one that is done twice,
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.client.retry import READ, WRITE
+from raftkv.client.sansio.retry import READ, WRITE
 from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
 from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value

@@ -8,8 +8,8 @@ must be refused.
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.client import requests
-from raftkv.client.retry import READ, STALE_READ, WRITE
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import READ, STALE_READ, WRITE
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.identity import NEVER_OUTDATED, Caller

@@ -7,8 +7,8 @@ It is no older than what was known when the wait began. After the faults every w
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftkv.client import requests
-from raftkv.client.retry import LONG_READ, WRITE
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import LONG_READ, WRITE
 from raftkv.common.units import Revision
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import Answer, Command

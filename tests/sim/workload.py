@@ -6,9 +6,9 @@ unique, so that a reader says which write it saw.
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client import requests
-from raftkv.client.retry import READ as READ_KIND
-from raftkv.client.retry import WRITE as WRITE_KIND
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import READ as READ_KIND
+from raftkv.client.sansio.retry import WRITE as WRITE_KIND
 from raftkv.errors import RaftKVError
 from raftkv.wire.commands import Answer, Command
 from raftkv_jepsen.checkers.models import APPEND, CAS, DELETE, INCREMENT, READ, WRITE

@@ -8,7 +8,7 @@ import pytest
 
 @pytest.fixture(scope="module")
 def static(project):
-    return project / "raftkv" / "daemon" / "console" / "static"
+    return project / "raftkv" / "server" / "console" / "static"
 
 
 def test_libraries_are_as_published(static):

@@ -27,7 +27,7 @@ def test_every_source_file_is_in_it(wheel: zipfile.ZipFile, project: Path) -> No
     }
     assert {name for name in names if name.endswith(".py")} == expected
     assert {"raftkv/py.typed", "raftkv_cli/py.typed"} <= names
-    pages = (project / "raftkv" / "daemon" / "console" / "static").rglob("*")
+    pages = (project / "raftkv" / "server" / "console" / "static").rglob("*")
     assert {str(path.relative_to(project)) for path in pages if path.is_file()} <= names
 
 

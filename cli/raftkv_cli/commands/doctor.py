@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftkv.client.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose
+from raftkv.client.sansio.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose
 from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call

@@ -7,8 +7,8 @@ import os
 from functools import partial
 
 from raftkv.client.blocking.election import Election
-from raftkv.recipes.election import Leader
-from raftkv.recipes.names import process_name
+from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.election import Leader
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.holding import TTL_SECONDS, Holding

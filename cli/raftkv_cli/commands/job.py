@@ -15,9 +15,9 @@ from typing import Any
 
 from raftkv import Client
 from raftkv.client.blocking.jobs import JobClaim, Jobs
+from raftkv.client.recipes.base.reports import ENDING_SIGNALS
+from raftkv.client.recipes.jobs.model import Job
 from raftkv.errors import FencingTokenStale, JobNotFound
-from raftkv.recipes.job_model import Job
-from raftkv.recipes.job_reports import ENDING_SIGNALS
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.held_command import data_variables, is_runnable

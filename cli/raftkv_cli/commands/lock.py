@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any
 
 from raftkv.client.blocking.lock import Lock
+from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.lock import Holder
 from raftkv.errors import NotAcquired, RaftKVError
-from raftkv.recipes.lock import Holder
-from raftkv.recipes.names import process_name
 from raftkv_cli.call import Call
 from raftkv_cli.connect import login
 from raftkv_cli.console import answers, queue_times

@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any, Iterator, Mapping
 
 from raftkv.client.blocking.pool import Grant
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.pool import PoolRequest, list_pools, list_requests
 from raftkv.errors import LockLost, RaftKVError
-from raftkv.recipes.client_protocol import blocking, run
-from raftkv.recipes.pool import PoolRequest, list_pools, list_requests
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
 from raftkv_cli.held_command import hold_until_signal

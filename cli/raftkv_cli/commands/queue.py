@@ -6,8 +6,8 @@
 import os
 
 from raftkv.client.blocking.queue import Claim, Queue
+from raftkv.client.recipes.queue import Item
 from raftkv.errors import LockLost
-from raftkv.recipes.queue import Item
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.held_command import data_variables, is_runnable

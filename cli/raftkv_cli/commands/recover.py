@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Sequence
 
 from raftkv.client.options import tls_of
+from raftkv.client.threads_client import Client
 from raftkv.client.tls import Tls
 from raftkv.errors import Corruption, RaftKVError, UserEmpty
-from raftkv.recipes.threads_client import Client
 from raftkv_cli.call import Call
 from raftkv_cli.extras import names_missing_package
 from raftkv_cli.output import write_message

@@ -4,9 +4,9 @@ import getpass
 import os
 import socket
 
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.rendezvous.runs import RendezvousRun, close_run, list_runs, show_run
 from raftkv.errors import KeyNotFound
-from raftkv.recipes.client_protocol import blocking, run
-from raftkv.recipes.rendezvous_runs import RendezvousRun, close_run, list_runs, show_run
 from raftkv_cli.call import Call
 from raftkv_cli.output import at_once, readable, write_json, write_line, write_table
 from raftkv_cli.spec import Action, Argument, Option, UsageError, Verb, integer_at_least

@@ -2,7 +2,7 @@
 
 from typing import Any, cast, get_args
 
-from raftkv.client.auth_requests import Kind, Permission
+from raftkv.client.sansio.auth_requests import Kind, Permission
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli.call import Call, one_column
 from raftkv_cli.connect import OPEN_END

@@ -3,8 +3,8 @@
 The exit codes are those of `raftkv lock`: the command's own, 4 if the semaphore was not acquired, 1 if it was lost.
 """
 
-from raftkv.recipes.names import process_name
-from raftkv.recipes.semaphore import Entry
+from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.semaphore import Entry
 from raftkv_cli.call import Call
 from raftkv_cli.holding import TTL_SECONDS, Holding
 from raftkv_cli.output import lease_name, named_bytes, readable

@@ -2,7 +2,7 @@
 
 from typing import Any, Mapping
 
-from raftkv.client.diagnosis import UNREACHABLE
+from raftkv.client.sansio.diagnosis import UNREACHABLE
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import is_terminal, write_message, write_table

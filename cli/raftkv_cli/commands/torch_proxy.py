@@ -7,7 +7,7 @@ import signal
 import sys
 from typing import Any
 
-from raftkv.client.endpoints import split_address
+from raftkv.client.sansio.endpoints import split_address
 from raftkv.errors import ConfigError
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments

@@ -7,8 +7,8 @@ import operator
 import sys
 from typing import Any, Callable, Sequence
 
-from raftkv.client import txn as client_txn
 from raftkv.client.results import DeleteResult, OperationResult, PutResult, RangeResult, TxnResult
+from raftkv.client.sansio import txn as client_txn
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call

@@ -3,7 +3,7 @@
 import os
 from typing import Any
 
-from raftkv.client.watch_state import Event
+from raftkv.client.sansio.watch_state import Event
 from raftkv_cli.call import Call
 from raftkv_cli.output import kv_document, named_bytes, readable, shortened, write_bytes, write_json, write_line
 from raftkv_cli.signals import while_output_is_read

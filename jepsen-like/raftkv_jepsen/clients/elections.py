@@ -48,7 +48,7 @@ class Election(Protocol):
 
 
 class NativeElection:
-    """raftkv.recipes.election."""
+    """raftkv.client.recipes.election."""
 
     def __init__(self, kv: Any, name: str, ttl_s: float) -> None:
         self._kv = kv

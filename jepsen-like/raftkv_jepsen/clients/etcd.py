@@ -262,7 +262,7 @@ class EtcdClient:
         raise NotImplementedError("recipes are raftkv's")
 
     def lock(self, name: str, ttl_s: float) -> Lock:
-        raise NotImplementedError("etcd has no locks of raftkv.recipes")
+        raise NotImplementedError("etcd has no locks of raftkv.client.recipes")
 
 
 class GrpcUserConnection:

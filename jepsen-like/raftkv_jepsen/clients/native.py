@@ -7,13 +7,13 @@ library as it is, with or without sessions.
 from typing import Any, AsyncIterator, Final, Mapping, Sequence
 
 import raftkv
-from raftkv.client import requests
 from raftkv.client.aio.dispatcher import AsyncNativeDispatcher
-from raftkv.client.endpoints import ClusterView, parse_endpoints
 from raftkv.client.options import Options
 from raftkv.client.results import RangeResult, key_value_or_none
-from raftkv.client.retry import LONG_READ
-from raftkv.client.txn import Get, Put, Txn, Value, Version
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.endpoints import ClusterView, parse_endpoints
+from raftkv.client.sansio.retry import LONG_READ
+from raftkv.client.sansio.txn import Get, Put, Txn, Value, Version
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.clients.base import (
     GUARDS,
@@ -197,7 +197,7 @@ class NativeUserConnection:
 
 
 class NativeLock:
-    """raftkv.recipes.lock, for one owner."""
+    """raftkv.client.recipes.lock, for one owner."""
 
     def __init__(self, kv: Any, name: str, ttl_s: float) -> None:
         self._lock = kv.lock(name, ttl=ttl_s)

@@ -27,7 +27,7 @@ Share: TypeAlias = AsyncSemaphore | AsyncGrant | AsyncLock
 
 
 class Semaphores(Workload):
-    """raftkv.recipes.semaphore: clients compute the sum, under a condition that the cluster checks."""
+    """raftkv.client.recipes.semaphore: clients compute the sum, under a condition that the cluster checks."""
 
     name: ClassVar[str] = "semaphore"
     needs: ClassVar[frozenset[str]] = frozenset({RECIPES})
@@ -64,7 +64,7 @@ class Semaphores(Workload):
 
 
 class Pools(Semaphores):
-    """raftkv.recipes.pool: the state machine decides. Each request is for two pools, which it names in any order."""
+    """raftkv.client.recipes.pool: the state machine decides. Each request is for two pools, which it names in any order."""
 
     name: ClassVar[str] = "pool"
 
@@ -84,7 +84,7 @@ class Pools(Semaphores):
 
 
 class Readers(Semaphores):
-    """raftkv.recipes.lock: a reader has a small share, and a writer all. Writers acquire twice and release once."""
+    """raftkv.client.recipes.lock: a reader has a small share, and a writer all. Writers acquire twice and release once."""
 
     name: ClassVar[str] = "readers"
     clients_min: ClassVar[int] = 3

@@ -1,4 +1,4 @@
-"""Queues and jobs (raftkv.recipes): no item is lost or done twice, although workers return items, stop, and lose their sessions.
+"""Queues and jobs (raftkv.client.recipes): no item is lost or done twice, although workers return items, stop, and lose their sessions.
 
 Half of the clients put items, half work. A worker acknowledges its item, returns it, or abandons it. After healing the
 rest is worked off, and every acknowledged item must have been acknowledged by exactly one worker. Workers write under the
@@ -172,7 +172,7 @@ class Queues(Workload):
 
 
 class Jobs(Queues):
-    """raftkv.recipes.jobs: items are jobs. Acknowledging completes a job, returning it allows another attempt."""
+    """raftkv.client.recipes.jobs.jobs: items are jobs. Acknowledging completes a job, returning it allows another attempt."""
 
     name: ClassVar[str] = "jobs"
 

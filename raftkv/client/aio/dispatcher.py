@@ -12,20 +12,20 @@ from _thread import get_ident
 from collections import deque
 from typing import Any, Awaitable, Coroutine, Final, Protocol
 
-from raftkv.client import tracing
-from raftkv.client.connection import AsyncCall, Connection
-from raftkv.client.deadline_timer import NEVER, DeadlineTimer, split_expired
-from raftkv.client.denial import with_subject
-from raftkv.client.endpoints import ClusterView
-from raftkv.client.fork import after_fork
-from raftkv.client.home_loop import PARENTS, check_loop, require_loop
-from raftkv.client.links import Link
+from raftkv.client.aio.connection import AsyncCall, Connection
+from raftkv.client.aio.deadline_timer import NEVER, DeadlineTimer, split_expired
+from raftkv.client.aio.home_loop import PARENTS, check_loop, require_loop
+from raftkv.client.aio.links import Link
 from raftkv.client.options import (
     Options,
 )
-from raftkv.client.protocol import ClientProtocol, failure_of
-from raftkv.client.requests import check_number, draw
-from raftkv.client.retry import (
+from raftkv.client.process.fork import after_fork
+from raftkv.client.sansio import tracing
+from raftkv.client.sansio.denial import with_subject
+from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.protocol import ClientProtocol, failure_of
+from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.retry import (
     STALE_LOGINS,
     WRITE,
     WRITE_WITHOUT_SESSION,
@@ -39,7 +39,7 @@ from raftkv.client.retry import (
     limit_attempt_s,
     window_full_error,
 )
-from raftkv.client.session import WINDOW, ClientSession, ClientSessions, draw_session_id
+from raftkv.client.sansio.session import WINDOW, ClientSession, ClientSessions, draw_session_id
 from raftkv.errors import ClientClosed, ClusterMismatch, RaftKVError, SessionExpired
 from raftkv.wire.commands import Answer, Command
 

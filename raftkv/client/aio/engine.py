@@ -9,12 +9,12 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Awaitable, Generic, Protocol, Sequence, TypeVar
 
 from raftkv.client.aio.dispatcher import AsyncDispatcher, AsyncNativeDispatcher
-from raftkv.client.endpoints import ClusterView
+from raftkv.client.aio.home_loop import check_loop, is_over
 from raftkv.client.engine import AsyncSubmit, Renewer, Status
-from raftkv.client.home_loop import check_loop, is_over
 from raftkv.client.options import Options
-from raftkv.client.retry import LONG_READ, STALE_READ
-from raftkv.client.watch_state import WatchState
+from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.retry import LONG_READ, STALE_READ
+from raftkv.client.sansio.watch_state import WatchState
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.wire.commands import Answer, Command
 from raftkv.wire.protocol import STATUS

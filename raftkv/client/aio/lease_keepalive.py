@@ -9,12 +9,13 @@ from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Callable, Final, Literal
 
-from raftkv.client import at_exit, fork, requests
 from raftkv.client.aio.dispatcher import AsyncDispatcher
-from raftkv.client.clock import lease_clock_of, suspended_s
-from raftkv.client.home_loop import PARENTS, check_loop, running_loop
-from raftkv.client.lease_schedule import LOOK_S, NEVER, Renewal, RenewalSchedule
-from raftkv.client.retry import LEADER_READ, WRITE_WITHOUT_SESSION
+from raftkv.client.aio.home_loop import PARENTS, check_loop, running_loop
+from raftkv.client.process import at_exit, fork
+from raftkv.client.process.clock import lease_clock_of, suspended_s
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.lease_schedule import LOOK_S, NEVER, Renewal, RenewalSchedule
+from raftkv.client.sansio.retry import LEADER_READ, WRITE_WITHOUT_SESSION
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.wire.commands import Answer
 

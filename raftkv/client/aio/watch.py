@@ -10,16 +10,16 @@ from collections import deque
 from contextlib import suppress
 from typing import Any, AsyncIterator, Final
 
-from raftkv.client.connection import MemberConnection
-from raftkv.client.debug_log import debug
-from raftkv.client.endpoints import ClusterView
-from raftkv.client.fork import after_fork
-from raftkv.client.home_loop import PARENTS, check_loop, is_over
+from raftkv.client.aio.connection import MemberConnection
+from raftkv.client.aio.home_loop import PARENTS, check_loop, is_over
 from raftkv.client.options import Options
-from raftkv.client.pickling import refuse_pickle
-from raftkv.client.requests import check_number, draw
-from raftkv.client.retry import no_answer_error
-from raftkv.client.watch_state import (
+from raftkv.client.process.fork import after_fork
+from raftkv.client.process.pickling import refuse_pickle
+from raftkv.client.sansio.debug_log import debug
+from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.retry import no_answer_error
+from raftkv.client.sansio.watch_state import (
     FOR_EVER_S,
     SILENCE_ATTEMPTS,
     Event,

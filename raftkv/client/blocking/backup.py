@@ -7,7 +7,7 @@ from time import monotonic, sleep
 from typing import Any, Callable, Final, Mapping, Sequence
 from zlib import crc32
 
-from raftkv.client.retry import REFUSED_LOGINS, STALE_LOGINS
+from raftkv.client.sansio.retry import REFUSED_LOGINS, STALE_LOGINS
 from raftkv.errors import (
     ClusterMismatch,
     Corruption,

@@ -3,15 +3,15 @@
 from types import TracebackType
 from typing import Callable, Final, Protocol
 
-from raftkv.client import fork
 from raftkv.client.engine import Renewer
-from raftkv.client.lease_schedule import Renewal
-from raftkv.client.pickling import refuse_pickle
-from raftkv.client.requests import draw, draw_lease_id
+from raftkv.client.process import fork
+from raftkv.client.process.pickling import refuse_pickle
+from raftkv.client.process.shown import shown
 from raftkv.client.results import GrantedLease, TxnResult
-from raftkv.client.shown import shown
+from raftkv.client.sansio.lease_schedule import Renewal
+from raftkv.client.sansio.requests import draw, draw_lease_id
+from raftkv.client.sansio.txn import CreateRevision, Delete, Txn
 from raftkv.client.threads.lease_keepalive import ANY_FAILURE, Event, clock
-from raftkv.client.txn import CreateRevision, Delete, Txn
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError
 

@@ -3,13 +3,13 @@
 from itertools import takewhile
 from typing import Any, Final, Sequence, cast
 
-from raftkv.client import requests
 from raftkv.client.blocking.lanes import Lane
-from raftkv.client.clock import monotonic
 from raftkv.client.engine import Submit
+from raftkv.client.process.clock import monotonic
 from raftkv.client.results import KeyValue, RangeResult, range_result, txn_result
-from raftkv.client.retry import READ
-from raftkv.client.txn import Delete, ModRevision, Put, Range, Txn
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import READ
+from raftkv.client.sansio.txn import Delete, ModRevision, Put, Range, Txn
 from raftkv.common.units import Revision
 from raftkv.errors import AnswerDropped, DeadlineExceeded, FencingTokenStale, Unsupported
 from raftkv.wire.commands import TAKE, Answer, Command

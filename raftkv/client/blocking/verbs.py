@@ -2,21 +2,9 @@
 
 from typing import TYPE_CHECKING, Any, Callable, Iterator, Literal, Mapping, Sequence, TypeVar, cast, overload
 
-from raftkv.client import auth_requests, fork, requests, tracing
-from raftkv.client.auth_requests import AuthStatus, Kind, Permission
-from raftkv.client.clock import monotonic
 from raftkv.client.options import Options
-from raftkv.client.requests import (
-    DEFRAGMENT_TIMEOUT_S,
-    PAGE_KEYS,
-    Bytes,
-    LeaseId,
-    Pager,
-    SortBy,
-    Until,
-    as_bytes,
-    as_lease_id,
-)
+from raftkv.client.process import fork
+from raftkv.client.process.clock import monotonic
 from raftkv.client.results import (
     DEV_MODE,
     ComparedValue,
@@ -39,7 +27,20 @@ from raftkv.client.results import (
     txn_result,
     wait_result,
 )
-from raftkv.client.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
+from raftkv.client.sansio import auth_requests, requests, tracing
+from raftkv.client.sansio.auth_requests import AuthStatus, Kind, Permission
+from raftkv.client.sansio.requests import (
+    DEFRAGMENT_TIMEOUT_S,
+    PAGE_KEYS,
+    Bytes,
+    LeaseId,
+    Pager,
+    SortBy,
+    Until,
+    as_bytes,
+    as_lease_id,
+)
+from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
 from raftkv.wire.commands import (
@@ -76,9 +77,9 @@ if TYPE_CHECKING:
     from raftkv.client.blocking.kept_lease import KeptLease
     from raftkv.client.blocking.lanes import Lane, Lanes
     from raftkv.client.engine import Engine, Submit
-    from raftkv.client.lease_schedule import Renewal
+    from raftkv.client.sansio.lease_schedule import Renewal
+    from raftkv.client.sansio.txn import Txn
     from raftkv.client.threads.watch import Watch
-    from raftkv.client.txn import Txn
 
 Default = TypeVar("Default")
 
@@ -182,7 +183,7 @@ class Writes:
 
     def txn(self) -> "Txn[TxnResult]":
         """A transaction: `kv.txn().if_(Value("k") == b"x").then(Put("k", "y")).else_(Get("k")).commit()`."""
-        from raftkv.client.txn import Txn
+        from raftkv.client.sansio.txn import Txn
 
         return Txn(self._commit)
 
@@ -427,7 +428,7 @@ class Verbs(Writes):
         raises the last error (None: no limit). `patience` is the older name of `reconnect_timeout`.
         Raises WatchCompacted when the next events are compacted: read the keys again, then watch from the revision of that read.
         """
-        from raftkv.client.watch_state import WatchState
+        from raftkv.client.sansio.watch_state import WatchState
 
         command = requests.watch(key, range_end, prefix, start_revision, prev_kv, only)
         reconnect_timeout = requests.renamed_argument("reconnect_timeout", reconnect_timeout, "patience", patience)
@@ -529,7 +530,7 @@ class Verbs(Writes):
         Never raises for a member that is down. Keys: name, id, endpoint, role, term, leader, commit_index, applied_index, revision,
         db_size_bytes, version, errors.
         """
-        from raftkv.client.status_collector import StatusCollector
+        from raftkv.client.sansio.status_collector import StatusCollector
 
         requests.check_number(timeout)  # an InvalidRequest of a member would be part of its status
         collector = StatusCollector(self._engine.cluster_view)

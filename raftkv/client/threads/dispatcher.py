@@ -17,24 +17,18 @@ from _weakref import ref  # `weakref` would be one more import for the command l
 from time import monotonic, sleep
 from typing import Any, ContextManager, Coroutine, Protocol, TypeVar
 
-from raftkv.client import tracing
-from raftkv.client.connection_blocking import (
-    RECHECK_S,
-    BlockingConnection,
-    Borrower,
-    ConnectionLost,
-    Pool,
-)
-from raftkv.client.debug_log import debug
-from raftkv.client.denial import with_subject
-from raftkv.client.endpoints import ClusterView
-from raftkv.client.fork import after_fork
 from raftkv.client.options import (
     Options,
 )
-from raftkv.client.protocol import failure_of
-from raftkv.client.requests import check_number, draw
-from raftkv.client.retry import (
+from raftkv.client.process.fork import after_fork
+from raftkv.client.process.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio import tracing
+from raftkv.client.sansio.debug_log import debug
+from raftkv.client.sansio.denial import with_subject
+from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.protocol import failure_of
+from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.retry import (
     LONG_READ,
     STALE_LOGINS,
     WRITE,
@@ -50,8 +44,14 @@ from raftkv.client.retry import (
     limit_attempt_s,
     window_full_error,
 )
-from raftkv.client.session import WINDOW, ClientSession, ClientSessions, draw_session_id
-from raftkv.client.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio.session import WINDOW, ClientSession, ClientSessions, draw_session_id
+from raftkv.client.threads.connection import (
+    RECHECK_S,
+    BlockingConnection,
+    Borrower,
+    ConnectionLost,
+    Pool,
+)
 from raftkv.common.units import NO_NODE
 from raftkv.errors import ClientClosed, ClusterMismatch, DeadlineExceeded, RaftKVError, SessionExpired
 from raftkv.wire.commands import OK, Answer, Command

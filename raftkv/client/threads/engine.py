@@ -8,9 +8,9 @@ from _weakref import ref  # `weakref` would be one more import for the command l
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Final, Generic, Protocol, Sequence, TypeVar
 
-from raftkv.client.endpoints import ClusterView
 from raftkv.client.options import Options
-from raftkv.client.retry import LONG_READ, STALE_READ
+from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.retry import LONG_READ, STALE_READ
 from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
 from raftkv.errors import ClientClosed, RaftKVError
 from raftkv.wire.commands import Answer, Command
@@ -18,8 +18,8 @@ from raftkv.wire.protocol import STATUS
 
 if TYPE_CHECKING:
     from raftkv.client.engine import Renewer, Status, Submit
+    from raftkv.client.sansio.watch_state import WatchState
     from raftkv.client.threads.watch import Watch
-    from raftkv.client.watch_state import WatchState
 
     class ClosingRenewer(Renewer, Protocol):
         """A renewer, as its engine knows it."""

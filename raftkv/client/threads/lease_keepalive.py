@@ -9,11 +9,12 @@ import threading
 from time import monotonic
 from typing import Final
 
-from raftkv.client import at_exit, fork, requests
-from raftkv.client.clock import lease_clock
-from raftkv.client.lease_schedule import LOOK_S, NEVER, Renewal, RenewalSchedule
-from raftkv.client.retry import LEADER_READ, WRITE_WITHOUT_SESSION
-from raftkv.client.signal_safe_lock import SignalSafeLock
+from raftkv.client.process import at_exit, fork
+from raftkv.client.process.clock import lease_clock
+from raftkv.client.process.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.lease_schedule import LOOK_S, NEVER, Renewal, RenewalSchedule
+from raftkv.client.sansio.retry import LEADER_READ, WRITE_WITHOUT_SESSION
 from raftkv.client.threads.dispatcher import Dispatcher
 from raftkv.errors import ClientClosed, RaftKVError
 

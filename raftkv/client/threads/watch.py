@@ -1,6 +1,6 @@
 """Watches of the blocking client. Each has a connection of its own, which the iterating thread reads. TCP holds back the member when it is slow.
 
-`Watch` is what users see. NativeWatch reads the native protocol; EtcdWatch (etcdclient/watch_blocking.py) reads etcd's streams. Both fill `_batches`.
+`Watch` is what users see. NativeWatch reads the native protocol; EtcdWatch (client/etcd/threads_watch.py) reads etcd's streams. Both fill `_batches`.
 It imports little, because the command line waits for every import.
 """
 
@@ -9,16 +9,14 @@ from collections import deque
 from time import monotonic, sleep
 from typing import Any, Callable, Final, Iterator, Self
 
-from raftkv.client.connection_blocking import BlockingConnection, ConnectionLost
-from raftkv.client.debug_log import debug
-from raftkv.client.fork import after_fork
 from raftkv.client.options import Options
-from raftkv.client.pickling import refuse_pickle
-from raftkv.client.requests import check_number, draw
-from raftkv.client.retry import connection_lost_error, no_answer_error
-from raftkv.client.signal_safe_lock import SignalSafeLock
-from raftkv.client.threads.dispatcher import NativeDispatcher
-from raftkv.client.watch_state import (
+from raftkv.client.process.fork import after_fork
+from raftkv.client.process.pickling import refuse_pickle
+from raftkv.client.process.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio.debug_log import debug
+from raftkv.client.sansio.requests import check_number, draw
+from raftkv.client.sansio.retry import connection_lost_error, no_answer_error
+from raftkv.client.sansio.watch_state import (
     FOR_EVER_S,
     SILENCE_ATTEMPTS,
     Event,
@@ -27,6 +25,8 @@ from raftkv.client.watch_state import (
     WatchState,
     is_transient,
 )
+from raftkv.client.threads.connection import BlockingConnection, ConnectionLost
+from raftkv.client.threads.dispatcher import NativeDispatcher
 from raftkv.common.units import Revision
 from raftkv.errors import ClientClosed, RaftKVError
 

@@ -12,7 +12,7 @@ from celery.signals import worker_process_shutdown
 
 import raftkv
 from raftkv import Get, Put, Range, RangeResult, exists
-from raftkv.client import fork
+from raftkv.client.process import fork
 from raftkv.errors import LeaseNotFound
 from raftkv.integrations.celery.address import find, without_password
 from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush

@@ -28,9 +28,10 @@ from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, NamedTuple, T
 from urllib.parse import quote
 
 from raftkv import Delete, FencingTokenStale, KeyValue, LockLost, Put, Range, RangeResult, WatchCompacted, exists
-from raftkv.client import fork, requests
 from raftkv.client.lanes import LANES_MAX
-from raftkv.client.txn import BranchItem
+from raftkv.client.process import fork
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.txn import BranchItem
 from raftkv.errors import LeaseNotFound, RaftKVError
 
 if TYPE_CHECKING:

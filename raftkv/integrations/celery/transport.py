@@ -21,7 +21,7 @@ from kombu.utils.json import JSONEncoder, object_hook
 
 import raftkv
 from raftkv import Put, errors
-from raftkv.client import fork
+from raftkv.client.process import fork
 from raftkv.errors import LeaseNotFound, RaftKVError
 from raftkv.integrations.celery.address import LEASE_TTL_S, find, without_password
 from raftkv.integrations.celery.receiver import BYTES_MAX, DELIVERED_AGAIN, FRESH, Delivery, Puller, Receiver, part

@@ -30,7 +30,7 @@ PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
 
-# The last part of the key of a holder or a waiter: its lease, a random number, and a mark (recipes/key_queue.py).
+# The last part of the key of a holder or a waiter: its lease, a random number, and a mark (client/recipes/base/key_queue.py).
 # In a double barrier the number of participants follows instead.
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}

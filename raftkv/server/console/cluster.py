@@ -4,8 +4,8 @@ import re
 import time
 from typing import Any, Final
 
-from raftkv.client.diagnosis import PROBLEM, UNREACHABLE, Finding, diagnose
 from raftkv.client.results import member as member_of
+from raftkv.client.sansio.diagnosis import PROBLEM, UNREACHABLE, Finding, diagnose
 from raftkv.common.units import NodeId
 from raftkv.errors import InvalidRequest
 from raftkv.server.api.reports import MemberReport

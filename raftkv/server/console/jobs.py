@@ -8,14 +8,24 @@ import time
 from functools import partial
 from typing import Final, Sequence
 
+from raftkv.client.recipes.base.key_queue import newest
+from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.model import (
+    FAILED,
+    QUEUED,
+    RETRIED,
+    RUNNING,
+    STATES,
+    SUBMITTED,
+    TIMED_OUT,
+    Job,
+    unpack_job,
+)
+from raftkv.client.recipes.jobs.reason import reason
 from raftkv.client.results import KeyValue, RangeResult
-from raftkv.client.txn import Range
+from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound
-from raftkv.recipes.job_model import FAILED, QUEUED, RETRIED, RUNNING, STATES, SUBMITTED, TIMED_OUT, Job, unpack_job
-from raftkv.recipes.job_reason import reason
-from raftkv.recipes.jobs import AsyncJobs
-from raftkv.recipes.key_queue import newest
-from raftkv.recipes.paging import ranges_of
 from raftkv.server.console import queue_items
 from raftkv.server.console.call import COUNT_TIMEOUT_S, PAGE_S, Json, RouteCall, from_id, page, readable, to_id
 from raftkv.server.console.catalog import JOBS, QUEUE, Name

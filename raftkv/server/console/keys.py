@@ -3,11 +3,11 @@
 from base64 import b64encode
 from typing import Final
 
+from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.results import KeyValue, RangeResult
-from raftkv.client.txn import Range
+from raftkv.client.sansio.txn import Range
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, KeyNotFound, LeaseNotFound, RaftKVError
-from raftkv.recipes.paging import ranges_of
 from raftkv.server.console.call import Json, RouteCall, from_id, lease_name, page, readable, text_or_none, to_id
 from raftkv.server.store.mvcc.records import value_of
 from raftkv.wire.commands import prefix_range_end

@@ -9,11 +9,11 @@ import time
 from contextlib import suppress
 from typing import Final, Iterator, Sequence
 
+from raftkv.client.recipes.base.key_queue import CANDIDATE, mark_of
+from raftkv.client.recipes.lock import queue_entries, queue_order
+from raftkv.client.recipes.semaphore import Entry, semaphore_status
 from raftkv.client.results import KeyValue, LeaseInfo, RangeResult
 from raftkv.errors import InvalidRequest, KeyNotFound, RaftKVError
-from raftkv.recipes.key_queue import CANDIDATE, mark_of
-from raftkv.recipes.lock import queue_entries, queue_order
-from raftkv.recipes.semaphore import Entry, semaphore_status
 from raftkv.server.console.call import (
     ALL_KEYS,
     PAGE_S,

@@ -2,8 +2,8 @@
 
 from collections import defaultdict
 
+from raftkv.client.recipes.pool import AsyncPool, PoolInfo, PoolRequest, list_pools
 from raftkv.errors import PoolNotFound
-from raftkv.recipes.pool import AsyncPool, PoolInfo, PoolRequest, list_pools
 from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
 from raftkv.server.store.pools.schedule import BEHIND, BELOW_THRESHOLD, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.pools import REQUEST_PREFIX

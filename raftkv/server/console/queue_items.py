@@ -3,11 +3,11 @@
 import time
 from typing import Final
 
+from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.queue import PRIORITY_MAX, AsyncQueue, item_number
 from raftkv.client.results import KeyValue
-from raftkv.client.txn import Get
+from raftkv.client.sansio.txn import Get
 from raftkv.errors import InvalidRequest, JobNotFound, JobState
-from raftkv.recipes.paging import ranges_of
-from raftkv.recipes.queue import PRIORITY_MAX, AsyncQueue, item_number
 from raftkv.server.console.call import PAGE_S, Json, RouteCall, page, readable, text_or_none, to_id
 from raftkv.wire.commands import prefix_range_end
 

@@ -2,9 +2,8 @@
 
 import asyncio
 
-from raftkv.errors import KeyNotFound
-from raftkv.recipes.rendezvous_round import round_prefix
-from raftkv.recipes.rendezvous_runs import (
+from raftkv.client.recipes.rendezvous.round import round_prefix
+from raftkv.client.recipes.rendezvous.runs import (
     STATE_PREFIX,
     TORCHFT,
     TORCHRUN,
@@ -14,7 +13,8 @@ from raftkv.recipes.rendezvous_runs import (
     read_run,
     show_run,
 )
-from raftkv.recipes.torchft_quorum import job_prefix
+from raftkv.client.recipes.rendezvous.torchft_quorum import job_prefix
+from raftkv.errors import KeyNotFound
 from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
 
 

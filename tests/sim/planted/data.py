@@ -6,7 +6,7 @@ Their worlds use all of it.
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from raftkv.client.watch_state import WatchState
+from raftkv.client.sansio.watch_state import WatchState
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import RaftKVError
 from raftkv.server.replica.service import Service

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from raftkv.client import lanes
 from raftkv.client.results import KeyValue, RangeResult
-from raftkv.client.session import WINDOW
+from raftkv.client.sansio.session import WINDOW
 from raftkv.client.take import AsyncTake
 
 from .registry import bug, swapped

@@ -6,8 +6,8 @@ from typing import Any, Callable
 import pytest
 
 from raftkv import testing
+from raftkv.client.threads_client import Client
 from raftkv.common.limits import MIB, Limits
-from raftkv.recipes.threads_client import Client
 
 
 class Cluster(testing.Cluster):

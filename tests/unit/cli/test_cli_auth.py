@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.auth_requests import AuthStatus, Permission
+from raftkv.client.sansio.auth_requests import AuthStatus, Permission
 from raftkv.errors import AuthFailed
 from raftkv_cli import secrets
 from raftkv_cli.probe import ProbeReply

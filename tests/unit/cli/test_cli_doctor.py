@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import diagnosis
-from raftkv.client.diagnosis import diagnose
 from raftkv.client.results import Member
+from raftkv.client.sansio import diagnosis
+from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.errors import AuthFailed, UserEmpty
 from raftkv.server.support.repairs import user_name
 from raftkv.wire.protocol import DIRECTORY_LOST, WAITS_TO_JOIN

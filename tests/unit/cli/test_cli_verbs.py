@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from raftkv.client.recipes.pool import PoolRequest
 from raftkv.errors import NoSpace, PermissionDenied
-from raftkv.recipes.pool import PoolRequest
 from tests.unit.cli.cluster import Cluster
 
 OK, FAILED, USAGE, NOT_FOUND, NOT_DONE = 0, 1, 2, 3, 4

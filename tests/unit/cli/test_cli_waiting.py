@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from raftkv.client.recipes.lock import Holder
 from raftkv.client.results import KeyValue
 from raftkv.errors import NoQuorum, NotAcquired, PermissionDenied, RaftKVError, Unreachable
-from raftkv.recipes.lock import Holder
 from raftkv_cli import console, waiting
 from raftkv_cli.call import Call
 from raftkv_cli.probe import ProbeReply

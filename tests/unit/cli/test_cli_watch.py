@@ -8,7 +8,7 @@ from typing import Iterator
 import pytest
 
 from raftkv.client.results import KeyValue
-from raftkv.client.watch_state import Event, WatchBatch
+from raftkv.client.sansio.watch_state import Event, WatchBatch
 
 OK, INTERRUPTED = 0, 130
 

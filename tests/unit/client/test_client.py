@@ -7,7 +7,7 @@ from time import monotonic
 import pytest
 
 import raftkv
-from raftkv.client.session import WINDOW
+from raftkv.client.sansio.session import WINDOW
 from raftkv.errors import ClientClosed, DeadlineExceeded
 from raftkv.wire.commands import PUT
 from raftkv.wire.protocol import ACK

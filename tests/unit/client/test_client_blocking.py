@@ -189,14 +189,14 @@ def test_an_interrupted_call_finishes_its_sequence(cluster, monkeypatch):
     with raftkv.Client(cluster.endpoints) as kv:
         kv.put("k", "v")
         interrupts = [KeyboardInterrupt()]
-        receive = raftkv.client.connection_blocking.BlockingConnection.receive
+        receive = raftkv.client.threads.connection.BlockingConnection.receive
 
         def interrupted(*arguments: Any) -> Any:
             if interrupts:
                 raise interrupts.pop()
             return receive(*arguments)
 
-        monkeypatch.setattr("raftkv.client.connection_blocking.BlockingConnection.receive", interrupted)
+        monkeypatch.setattr("raftkv.client.threads.connection.BlockingConnection.receive", interrupted)
         with pytest.raises(KeyboardInterrupt):
             kv.put("k", "interrupted")
         assert kv.get("k") in (b"v", b"interrupted")

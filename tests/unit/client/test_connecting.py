@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from raftkv.client import name_lookup
+from raftkv.client.process import name_lookup
 from raftkv.errors import Unreachable
 
 SILENT = "silent.invalid:2379"

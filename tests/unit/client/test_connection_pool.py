@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.connection_blocking import BlockingConnection, Borrower, Pool
 from raftkv.client.options import Options
-from raftkv.client.protocol import ClientProtocol
-from raftkv.client.session import ClientSession
+from raftkv.client.sansio.protocol import ClientProtocol
+from raftkv.client.sansio.session import ClientSession
+from raftkv.client.threads.connection import BlockingConnection, Borrower, Pool
 from raftkv.errors import ClientClosed, DeadlineExceeded, Unreachable
 from raftkv.wire.commands import GET
 from tests.unit.client.fakeserver import FakeMember

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.client.denial import with_subject
+from raftkv.client.sansio.denial import with_subject
 from raftkv.errors import KeyNotFound, PermissionDenied
 from raftkv.wire.commands import GET, GUARDED, LEASES, PUT, Command
 

@@ -3,8 +3,8 @@
 import pytest
 
 import raftkv
-from raftkv.client.endpoints import ClusterView, Handshake, Peer, parse_endpoints, peer_or_none, split_address
 from raftkv.client.options import Options
+from raftkv.client.sansio.endpoints import ClusterView, Handshake, Peer, parse_endpoints, peer_or_none, split_address
 from raftkv.errors import ClusterMismatch, ConfigError
 
 A, B, C = "a:1", "b:1", "c:1"

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.client.connection_blocking import BlockingConnection
+from raftkv.client.threads.connection import BlockingConnection
 from raftkv.errors import DeadlineExceeded, OutcomeUnknown
 from raftkv.wire.commands import GET
 from tests.unit.client.conftest import eventually

@@ -1,6 +1,6 @@
 """When leases are renewed, and when they are at risk or lost."""
 
-from raftkv.client.lease_schedule import LEASES_PER_REQUEST, Renewal, RenewalSchedule
+from raftkv.client.sansio.lease_schedule import LEASES_PER_REQUEST, Renewal, RenewalSchedule
 
 
 class Owner:

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.client import lease_schedule
-from raftkv.client.connection_blocking import BlockingConnection
-from raftkv.client.requests import draw_lease_id
+from raftkv.client.etcd.idempotency import is_session
 from raftkv.client.results import GrantedLease, LeaseInfo
+from raftkv.client.sansio import lease_schedule
+from raftkv.client.sansio.requests import draw_lease_id
+from raftkv.client.threads.connection import BlockingConnection
 from raftkv.errors import (
     ClientClosed,
     FencingTokenStale,
@@ -25,7 +26,6 @@ from raftkv.errors import (
     OutcomeUnknown,
     RaftKVError,
 )
-from raftkv.etcdclient.idempotency import is_session
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK
 from raftkv.wire.protocol import FORWARD, KEEP_ALIVE
 from tests.forked import in_child

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.client import protocol
-from raftkv.client.protocol import ClientProtocol
+from raftkv.client.sansio import protocol
+from raftkv.client.sansio.protocol import ClientProtocol
 from raftkv.errors import AuthFailed, ClusterMismatch, ConfigError, Unreachable, UserEmpty
 from raftkv.wire.commands import PUT
 from raftkv.wire.passwords import verify_password
@@ -129,7 +129,7 @@ async def test_a_login_may_take_longer_than_a_greeting(guarded, open_client, mon
 
 
 async def test_a_member_that_does_not_answer_the_login_is_left(guarded, open_client, monkeypatch):
-    for module in ("raftkv.client.connection", "raftkv.client.connection_blocking"):
+    for module in ("raftkv.client.aio.connection", "raftkv.client.threads.connection"):
         monkeypatch.setattr(f"{module}.LOGIN_TIMEOUT_S", 0.2)
     guarded.members[0].holds_logins = True
     kv = open_client(guarded.endpoints, timeout=20.0, attempt_timeout=0.2, **ANN)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.client.endpoints import ClusterView
-from raftkv.client.retry import (
+from raftkv.client.sansio.endpoints import ClusterView
+from raftkv.client.sansio.retry import (
     LONG_READ,
     SILENT_ATTEMPTS_MAX,
     STALE_READ,

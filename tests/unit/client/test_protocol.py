@@ -3,8 +3,8 @@
 import msgpack
 import pytest
 
-from raftkv.client.protocol import ClientProtocol, failure_of, timeout_ms
-from raftkv.client.session import ClientSession
+from raftkv.client.sansio.protocol import ClientProtocol, failure_of, timeout_ms
+from raftkv.client.sansio.session import ClientSession
 from raftkv.errors import ClusterMismatch, KeyTooLarge, NoQuorum, ProtocolError, RequestTooLarge, ValueTooLarge
 from raftkv.wire.commands import FAILED, OK, failure
 from raftkv.wire.protocol import ACK, FORWARD, HELLO, PREFACE

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftkv.client import requests
-from raftkv.client.requests import Pager
-from raftkv.client.txn import (
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.requests import Pager
+from raftkv.client.sansio.txn import (
     CreateRevision,
     Delete,
     Get,

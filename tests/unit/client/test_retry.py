@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from raftkv import errors
-from raftkv.client.endpoints import ClusterView, Handshake, Peer
-from raftkv.client.retry import (
+from raftkv.client.sansio.endpoints import ClusterView, Handshake, Peer
+from raftkv.client.sansio.retry import (
     CONTROL,
     READ,
     STALE_READ,
@@ -20,7 +20,7 @@ from raftkv.client.retry import (
     connect_error,
     default_attempt_timeout_s,
 )
-from raftkv.client.session import ClientSession
+from raftkv.client.sansio.session import ClientSession
 from raftkv.errors import RaftKVError, Unreachable
 
 A, B, C = "a:1", "b:1", "c:1"

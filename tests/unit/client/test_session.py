@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.client.session import ClientSession, ClientSessions
+from raftkv.client.sansio.session import ClientSession, ClientSessions
 from raftkv.errors import OutcomeUnknown, SessionExpired
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.client.stall_timeout import STANDSTILL_S, STEPS, StallTolerantTimeout
+from raftkv.client.aio.stall_timeout import STANDSTILL_S, STEPS, StallTolerantTimeout
 
 
 class GivenLoop:

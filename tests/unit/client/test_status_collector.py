@@ -1,7 +1,7 @@
 """The rows of the status, from what the members answered."""
 
-from raftkv.client.endpoints import ClusterView, Peer
-from raftkv.client.status_collector import StatusCollector
+from raftkv.client.sansio.endpoints import ClusterView, Peer
+from raftkv.client.sansio.status_collector import StatusCollector
 
 
 def test_the_predecessor_of_a_member_that_answers_is_not_listed():

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import raftkv
-from raftkv.client import requests
 from raftkv.client.lanes import LANES_MAX
+from raftkv.client.sansio import requests
 from raftkv.common.limits import MIB
 from raftkv.errors import DeadlineExceeded, Unsupported
 from raftkv.wire.commands import GUARDED, OK, RANGE, TAKE, TXN, failure

@@ -14,8 +14,8 @@ import pytest
 import trustme
 
 import raftkv
-from raftkv.client.connection_blocking import BlockingConnection
-from raftkv.client.protocol import ClientProtocol
+from raftkv.client.sansio.protocol import ClientProtocol
+from raftkv.client.threads.connection import BlockingConnection
 from raftkv.client.tls import Tls, TlsConnector
 from tests.unit.client.fakeserver import FakeCluster
 

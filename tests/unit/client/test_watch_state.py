@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.client.endpoints import ClusterView, Peer
-from raftkv.client.watch_state import MemberSelector, WatchState, watch_command
+from raftkv.client.sansio.endpoints import ClusterView, Peer
+from raftkv.client.sansio.watch_state import MemberSelector, WatchState, watch_command
 from raftkv.errors import (
     ClusterMismatch,
     Compacted,

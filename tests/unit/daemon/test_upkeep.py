@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.client.recipes.base.idle_workers import MARK
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.leases import grant_for
+from raftkv.client.recipes.jobs.table import INDEXED
+from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import Overloaded
-from raftkv.recipes.idle_workers import MARK
-from raftkv.recipes.job_leases import grant_for
-from raftkv.recipes.job_table import INDEXED
-from raftkv.recipes.jobs import AsyncJobs
-from raftkv.recipes.queue import AsyncQueue
 from raftkv.server import upkeep
 from raftkv.server.upkeep import JobUpkeep, jobs_of
 from raftkv.wire.commands import GET, error_of

@@ -1,4 +1,4 @@
-"""An etcd without a network: programs of raftkv.etcdclient run against raftkv's own etcd API in this process, over a connection that loses messages.
+"""An etcd without a network: programs of raftkv.client.etcd run against raftkv's own etcd API in this process, over a connection that loses messages.
 
 What gets lost is drawn: the request, the answer, or the request arrives later, when its client has long tried again. Time is a number.
 """
@@ -7,11 +7,11 @@ import random
 from dataclasses import dataclass
 from typing import Any, Callable
 
-from raftkv.etcdclient.endpoints import EndpointRotation
-from raftkv.etcdclient.idempotency import EtcdSessions
-from raftkv.etcdclient.retry import Done, EtcdRetry, Send, Sleep, Step
-from raftkv.etcdclient.rpcs import Rpc
-from raftkv.etcdclient.writes import write
+from raftkv.client.etcd.endpoints import EndpointRotation
+from raftkv.client.etcd.idempotency import EtcdSessions
+from raftkv.client.etcd.retry import Done, EtcdRetry, Send, Sleep, Step
+from raftkv.client.etcd.rpcs import Rpc
+from raftkv.client.etcd.writes import write
 from raftkv.server.protocols.etcd.translate.methods import BY_PATH
 from raftkv.wire.commands import Command
 from raftkv.wire.etcd.statuses import Status

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 import raftkv
-from raftkv.client import requests
-from raftkv.client.retry import READ
+from raftkv.client.etcd.aio_engine import AsyncEtcdEngine
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import READ
 from raftkv.errors import ClientClosed, InvalidRequest, RaftKVError, Unreachable
-from raftkv.etcdclient.aio_engine import AsyncEtcdEngine
 from tests.forked import in_child
 
 

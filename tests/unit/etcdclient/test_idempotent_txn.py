@@ -4,10 +4,15 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import requests
 from raftkv.client.blocking.lanes import Lane
 from raftkv.client.blocking.take import Take
-from raftkv.client.retry import WRITE
+from raftkv.client.etcd.idempotency import TTL_S
+from raftkv.client.etcd.retry import EtcdRetry, Send
+from raftkv.client.etcd.rpcs import COMPACT, LEASE_REVOKE, Rpc
+from raftkv.client.etcd.rpcs import TXN as TXN_PATH
+from raftkv.client.etcd.wait_emulation import WaitEmulation
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.retry import WRITE
 from raftkv.errors import (
     AnswerDropped,
     DeadlineExceeded,
@@ -19,11 +24,6 @@ from raftkv.errors import (
     SessionExpired,
     Unsupported,
 )
-from raftkv.etcdclient.idempotency import TTL_S
-from raftkv.etcdclient.retry import EtcdRetry, Send
-from raftkv.etcdclient.rpcs import COMPACT, LEASE_REVOKE, Rpc
-from raftkv.etcdclient.rpcs import TXN as TXN_PATH
-from raftkv.etcdclient.wait_emulation import WaitEmulation
 from raftkv.wire.commands import OK, PREV_KV, PUT, RANGE, TAKE, TXN
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import Status

@@ -6,10 +6,10 @@ import sys
 import pytest
 
 import raftkv
+from raftkv.client.etcd import retry as failures
+from raftkv.client.etcd.retry import Outcome, classify
+from raftkv.client.etcd.url import parse
 from raftkv.errors import ConfigError, all_codes
-from raftkv.etcdclient import retry as failures
-from raftkv.etcdclient.retry import Outcome, classify
-from raftkv.etcdclient.url import parse
 from raftkv_cli.settings import checked_endpoints
 
 

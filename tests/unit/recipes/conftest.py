@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
+from raftkv.client.recipes.base import claim_watch
 from raftkv.common.limits import MIB, Limits
-from raftkv.recipes import claim_watch
 from raftkv.testing import Cluster, raftkv_cluster  # noqa: F401
 
 

@@ -3,7 +3,8 @@
 import asyncio
 import selectors
 
-from raftkv.recipes import job_upkeep, waiting
+from raftkv.client.recipes.base import waiting
+from raftkv.client.recipes.jobs import upkeep as job_upkeep
 from tests.unit.recipes.conftest import new_cluster
 
 POLL_S = 0.05

@@ -6,8 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 import raftkv
+from raftkv.client.recipes import group, lock, pool, queue, semaphore
+from raftkv.client.recipes.jobs import jobs
 from raftkv.errors import InvalidRequest
-from raftkv.recipes import group, jobs, lock, pool, queue, semaphore
 from tests.unit.recipes.conftest import queued
 
 ALIASES = [

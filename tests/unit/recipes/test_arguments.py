@@ -8,7 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.client.blocking.base_client import Recipes
-from raftkv.recipes.client_protocol import Blocking
+from raftkv.client.recipes.base.adapter import Blocking
 
 TWINS = {name.removeprefix("Async") for name in dir(raftkv) if re.match("Async[A-Z]", name)}
 RECIPES = [getattr(raftkv, prefix + name) for name in TWINS for prefix in ("Async", "")]

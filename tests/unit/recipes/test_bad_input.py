@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 import raftkv
+from raftkv.client.recipes.pool import list_pools, list_requests
 from raftkv.errors import RaftKVError
-from raftkv.recipes.pool import list_pools, list_requests
 from tests.integration.in_process import run_in_process
 
 HUGE = 10**18

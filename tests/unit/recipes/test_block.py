@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.pool import AsyncPool
+from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired
-from raftkv.recipes.jobs import AsyncJobs
-from raftkv.recipes.pool import AsyncPool
-from raftkv.recipes.queue import AsyncQueue
 
 
 async def test_an_item(kv):

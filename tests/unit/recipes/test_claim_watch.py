@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from raftkv.recipes import claim_watch
-from raftkv.recipes.jobs import AsyncJobs
-from raftkv.recipes.queue import AsyncQueue
+from raftkv.client.recipes.base import claim_watch
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.queue import AsyncQueue
 
 
 @pytest.fixture(autouse=True)

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from raftkv.client.recipes.barrier import AsyncDoubleBarrier
 from raftkv.errors import NotAcquired, Unreachable
-from raftkv.recipes.barrier import AsyncDoubleBarrier
 from tests.unit.recipes.conftest import lose_lease
 
 

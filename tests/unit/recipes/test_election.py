@@ -2,8 +2,8 @@
 
 import pytest
 
+from raftkv.client.recipes.election import AsyncElection
 from raftkv.errors import LockLost
-from raftkv.recipes.election import AsyncElection
 from tests.unit.recipes.conftest import lose_lease
 
 

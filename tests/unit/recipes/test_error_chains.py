@@ -3,8 +3,8 @@
 import pytest
 
 import raftkv
+from raftkv.client.recipes.base.holding import fail_acquisition
 from raftkv.errors import ClientClosed, DeadlineExceeded, OutcomeUnknown, Unreachable
-from raftkv.recipes.holding import fail_acquisition
 
 CALLS = {
     "lock": lambda kv: kv.lock("x").acquire(),

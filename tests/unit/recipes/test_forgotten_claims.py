@@ -4,9 +4,9 @@ import gc
 
 import pytest
 
+from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
+from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import FencingTokenStale
-from raftkv.recipes.jobs import AsyncJobClaim, AsyncJobs
-from raftkv.recipes.queue import AsyncQueue
 
 
 async def test_an_item_of_a_queue(kv):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.recipes.claims import SharedLease
-from raftkv.recipes.holding import enter_lease
+from raftkv.client.recipes.base.claims import SharedLease
+from raftkv.client.recipes.base.holding import enter_lease
 
 
 @pytest.mark.parametrize(("wait", "grant_timeout"), [(None, None), (0, None), (0.1, 5.0), (60.0, 60.0)])

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from raftkv.client import fork, kept_lease
+from raftkv.client import kept_lease
+from raftkv.client.process import fork
 from raftkv.errors import LockLost
 
 TTL_S = 10

@@ -2,11 +2,11 @@
 
 import pytest
 
+from raftkv.client.recipes.barrier import AsyncDoubleBarrier
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.client.recipes.semaphore import AsyncSemaphore
 from raftkv.errors import InvalidRequest
-from raftkv.recipes.barrier import AsyncDoubleBarrier
-from raftkv.recipes.jobs import AsyncJobs
-from raftkv.recipes.queue import AsyncQueue
-from raftkv.recipes.semaphore import AsyncSemaphore
 
 
 async def capacity(kv, number):

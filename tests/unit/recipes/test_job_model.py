@@ -4,9 +4,7 @@ import json
 
 import pytest
 
-from raftkv.client.results import KeyValue
-from raftkv.errors import InvalidRequest, JobState
-from raftkv.recipes.job_model import (
+from raftkv.client.recipes.jobs.model import (
     CANCELLED,
     ENDED,
     FAILED,
@@ -21,7 +19,9 @@ from raftkv.recipes.job_model import (
     queue_name,
     unpack_job,
 )
-from raftkv.recipes.job_options import NewJob
+from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.results import KeyValue
+from raftkv.errors import InvalidRequest, JobState
 
 
 def job(**changes: object) -> Job:

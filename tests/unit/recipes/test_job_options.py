@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.options import NewJob
 from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, JobState, NotAcquired
-from raftkv.recipes.job_options import NewJob
-from raftkv.recipes.jobs import AsyncJobs
 from tests.unit.recipes.conftest import until
 
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.errors import JobNotFound, NotAcquired
-from raftkv.recipes.jobs import AsyncJobs
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
+from raftkv.client.recipes.base.reports import as_text
+from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired, RaftKVError, ValueTooLarge
-from raftkv.recipes.job_reports import as_text
-from raftkv.recipes.queue import AsyncQueue
 
 
 class Unreadable:

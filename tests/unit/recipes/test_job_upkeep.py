@@ -5,9 +5,11 @@ from itertools import pairwise
 
 import pytest
 
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs import table as job_table
+from raftkv.client.recipes.jobs import upkeep as job_upkeep
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.errors import NotAcquired
-from raftkv.recipes import job_model, job_table, job_upkeep
-from raftkv.recipes.jobs import AsyncJobs
 
 
 @pytest.fixture

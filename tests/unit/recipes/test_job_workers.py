@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.resources import DEMAND, has_all
 from raftkv.errors import InvalidRequest, NotAcquired
-from raftkv.recipes.job_resources import DEMAND, has_all
-from raftkv.recipes.jobs import AsyncJobs
 from tests.unit.recipes.conftest import lose_lease
 
 

@@ -7,6 +7,11 @@ from itertools import chain
 
 import pytest
 
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.model import DOCUMENT_BYTES_MAX
+from raftkv.client.recipes.queue import CLAIMS_BEFORE_LAST, ITEMS_READ, AsyncQueue
+from raftkv.client.recipes.semaphore import AsyncSemaphore
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -15,11 +20,6 @@ from raftkv.errors import (
     LockLost,
     NotAcquired,
 )
-from raftkv.recipes import job_model
-from raftkv.recipes.job_model import DOCUMENT_BYTES_MAX
-from raftkv.recipes.jobs import AsyncJobs
-from raftkv.recipes.queue import CLAIMS_BEFORE_LAST, ITEMS_READ, AsyncQueue
-from raftkv.recipes.semaphore import AsyncSemaphore
 from tests.unit.recipes.conftest import new_cluster, until
 
 FIELDS_OF_0_1 = {

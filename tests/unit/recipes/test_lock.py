@@ -2,9 +2,9 @@
 
 import pytest
 
+from raftkv.client.recipes.lock import AsyncLock, queue_entries, queue_order
 from raftkv.client.results import KeyValue
 from raftkv.errors import NotAcquired
-from raftkv.recipes.lock import AsyncLock, queue_entries, queue_order
 
 
 def entry(key, created):

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
+from raftkv.client.recipes.barrier import AsyncDoubleBarrier
+from raftkv.client.recipes.election import AsyncElection
+from raftkv.client.recipes.group import AsyncGroup
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.lock import AsyncLock
+from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.client.recipes.semaphore import AsyncSemaphore
 from raftkv.errors import NotAcquired
-from raftkv.recipes.barrier import AsyncDoubleBarrier
-from raftkv.recipes.election import AsyncElection
-from raftkv.recipes.group import AsyncGroup
-from raftkv.recipes.jobs import AsyncJobs
-from raftkv.recipes.lock import AsyncLock
-from raftkv.recipes.queue import AsyncQueue
-from raftkv.recipes.semaphore import AsyncSemaphore
 
 NAME = "model-7"
 

@@ -5,10 +5,10 @@ import socket
 
 import pytest
 
-from raftkv.recipes.barrier import AsyncDoubleBarrier
-from raftkv.recipes.election import AsyncElection
-from raftkv.recipes.lock import AsyncLock
-from raftkv.recipes.semaphore import AsyncSemaphore
+from raftkv.client.recipes.barrier import AsyncDoubleBarrier
+from raftkv.client.recipes.election import AsyncElection
+from raftkv.client.recipes.lock import AsyncLock
+from raftkv.client.recipes.semaphore import AsyncSemaphore
 
 PROCESS = f"{socket.gethostname()}:{os.getpid()}".encode()
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.client.recipes.rendezvous.round import PREFIX, Round
 from raftkv.errors import LockLost
-from raftkv.recipes.rendezvous_round import PREFIX, Round
 
 
 class Leases:

@@ -5,25 +5,20 @@ import random
 import pytest
 
 from raftkv import testing
+from raftkv.client.recipes import queue
+from raftkv.client.recipes.base import entry_choice, key_queue, names, waiting
+from raftkv.client.recipes.jobs import choice, claiming, table
+from raftkv.client.recipes.jobs import jobs as job_queue
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.errors import NotAcquired
-from raftkv.recipes.jobs import AsyncJobs
-from raftkv.recipes.queue import AsyncQueue
 from tests.unit.recipes.conftest import new_cluster
 from tests.unit.recipes.turns import Turns
 
 THREADS = 6
 BURSTS = 4
 BURST = 8
-FILES = (
-    "jobs.py",
-    "job_claiming.py",
-    "job_choice.py",
-    "entry_choice.py",
-    "job_table.py",
-    "queue.py",
-    "waiting.py",
-    "names.py",
-)
+INTERRUPTED = (job_queue, claiming, choice, entry_choice, table, queue, key_queue, waiting, names)
 
 
 async def work_on_jobs(shared):
@@ -48,7 +43,7 @@ KINDS = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_thread_gets_jobs_until_there_are_none(monkeypatch, kind, seed):
     chance = random.Random(seed)
-    turns, cluster = Turns(chance, FILES), new_cluster(monkeypatch, chance)
+    turns, cluster = Turns(chance, INTERRUPTED), new_cluster(monkeypatch, chance)
     make, submit, work_on = KINDS[kind]
     kv = cluster.connect()
     monkeypatch.setattr(testing._AsyncLine, "between", lambda _: turns.between())

@@ -5,13 +5,13 @@ import threading
 
 import pytest
 
+from raftkv.client.recipes.barrier import AsyncDoubleBarrier
+from raftkv.client.recipes.base.holding import Thread
+from raftkv.client.recipes.election import AsyncElection
+from raftkv.client.recipes.group import AsyncGroup
+from raftkv.client.recipes.lock import AsyncLock
+from raftkv.client.recipes.semaphore import AsyncSemaphore
 from raftkv.errors import FencingTokenStale, InvalidRequest, LockLost, NotAcquired, NotHeld
-from raftkv.recipes.barrier import AsyncDoubleBarrier
-from raftkv.recipes.election import AsyncElection
-from raftkv.recipes.group import AsyncGroup
-from raftkv.recipes.holding import Thread
-from raftkv.recipes.lock import AsyncLock
-from raftkv.recipes.semaphore import AsyncSemaphore
 from tests.unit.recipes.conftest import kept_leases, lose_lease
 
 MOST = {

@@ -6,8 +6,8 @@ import pytest
 
 import raftkv
 from raftkv.client.blocking.base_client import Recipes
-from raftkv.recipes.lock import AsyncLock
-from raftkv.recipes.queue import AsyncQueue
+from raftkv.client.recipes.lock import AsyncLock
+from raftkv.client.recipes.queue import AsyncQueue
 
 
 @pytest.mark.parametrize("client", [raftkv.Client, raftkv.AsyncClient])

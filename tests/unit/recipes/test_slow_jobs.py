@@ -5,8 +5,8 @@ import random
 
 import pytest
 
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.errors import NotAcquired
-from raftkv.recipes.jobs import AsyncJobs
 from tests.unit.recipes.slow_cluster import run_slowly, slow_client
 
 SECONDS = 40

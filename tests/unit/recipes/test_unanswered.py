@@ -11,7 +11,7 @@ from typing import Any, Iterator
 import pytest
 
 import raftkv
-from raftkv.client.retry import WRITE
+from raftkv.client.sansio.retry import WRITE
 from raftkv.errors import FencingTokenStale, OutcomeUnknown, RaftKVError
 
 LONG_S = 100.0

@@ -8,7 +8,7 @@ import asyncio
 import sys
 import threading
 
-from raftkv.recipes.client_protocol import run
+from raftkv.client.recipes.base.adapter import run
 
 
 class Stopped(BaseException):
@@ -16,11 +16,11 @@ class Stopped(BaseException):
 
 
 class Turns:
-    """`files`: the ends of the names of the modules that can be interrupted at any line, with the probability `share`."""
+    """`modules` can be interrupted at any line, with the probability `share`."""
 
-    def __init__(self, chance, files=(), share=0.05):
+    def __init__(self, chance, modules=(), share=0.05):
         self._chance = chance
-        self._files = tuple(files)
+        self._files = {module.__file__ for module in modules}
         self._share = share
         self._waiting = {}
         self._errors = []
@@ -67,7 +67,7 @@ class Turns:
                 self._next()
 
     def _trace(self, frame, event, _):
-        if not frame.f_code.co_filename.endswith(self._files):
+        if frame.f_code.co_filename not in self._files:
             return None
         if event == "line" and not self._is_over and self._chance.random() < self._share:
             self._switch()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.client.retry import had_no_leader
+from raftkv.client.sansio.retry import had_no_leader
 from raftkv.common.limits import Limits
 from raftkv.errors import DeadlineExceeded, NoQuorum, NotLeader, Overloaded, Unreachable
 from raftkv.server.raft.config import RaftConfig, SavedState

@@ -7,7 +7,7 @@
 | /status | a JSON object |
 | /members | a JSON list; POST of a JSON object changes the membership (see docs/deployment.md), on the leader |
 | / | the console for browsers, the status as an HTML page for others |
-| /console/..., /api/v1/... | the files of the console and its JSON routes (daemon/console) |
+| /console/..., /api/v1/... | the files of the console and its JSON routes (server/console) |
 | /v3/... | the JSON gateway of the etcd API |
 
 Errors are JSON, never a traceback. A POST must have the content type application/json, so that a web page of another origin cannot

@@ -1,0 +1,331 @@
+"""Connections on asyncio. MemberConnection connects, greets and logs in; Connection carries calls, and watch.py has the one for watches.
+
+Connection is the hot path of the asyncio client. All requests of one loop turn leave in one write, with one session acknowledgement in front; one that is alone leaves at once. Answers are matched by id in a dict. A call is
+a slotted object and a future, without a task or a timer. A cancelled call stays in the table until its answer arrives or its attempt ends, because
+only then is its session sequence finished. links.py and dispatcher.py decide where calls go next.
+"""
+
+import asyncio
+from typing import Callable, Protocol, cast
+
+from raftkv.client.aio.home_loop import let_go
+from raftkv.client.aio.stall_timeout import StallTolerantTimeout
+from raftkv.client.options import Options
+from raftkv.client.process.name_lookup import note_accepting, resolve_async
+from raftkv.client.sansio.endpoints import split_address
+from raftkv.client.sansio.protocol import LOGIN_TIMEOUT_S, READ_BYTES, TIMEOUT_MS_MAX, ClientProtocol, oversize
+from raftkv.client.sansio.retry import Retry, connect_error, connection_lost_error, no_greeting_error
+from raftkv.client.sansio.session import ClientSession
+from raftkv.client.sansio.tracing import RetryListener
+from raftkv.errors import RaftKVError
+from raftkv.wire.commands import OK, Answer, Command
+
+
+class AsyncCall:
+    """One call of the application, over all its attempts."""
+
+    __slots__ = (
+        "attempt_deadline",
+        "command",
+        "deadline",
+        "future",
+        "kind",
+        "on_retry",
+        "retry",
+        "sent_at",
+        "sequence",
+        "session",
+        "started_at",
+    )
+
+    def __init__(
+        self,
+        command: Command,
+        kind: int,
+        future: asyncio.Future[Answer],
+        now: float,
+        deadline: float,
+        attempt_deadline: float,
+    ) -> None:
+        self.command = command
+        self.kind = kind
+        self.future = future
+        self.started_at = now
+        self.sent_at = now
+        self.deadline = deadline
+        self.attempt_deadline = attempt_deadline
+        self.retry: Retry | None = None  # created when the first attempt fails
+        self.on_retry: RetryListener | None = None
+        self.session: ClientSession | None = None
+        self.sequence = 0
+
+    def finish(self) -> None:
+        """The call will not be sent again, so its session sequence is free."""
+        if self.sequence and self.session is not None:
+            self.session.finish(self.sequence)
+            self.sequence = 0
+
+    def fail(self, error: BaseException) -> None:
+        """End the call with an error, unless it was cancelled."""
+        self.finish()
+        if not self.future.done():
+            self.future.set_exception(error)
+
+
+class MemberConnection(asyncio.Protocol):
+    """A connection to one member."""
+
+    def __init__(self, wire: ClientProtocol, options: Options) -> None:
+        loop = asyncio.get_running_loop()
+        self.wire = wire
+        self.received_at = loop.time()
+        self.closed: asyncio.Future[RaftKVError] = loop.create_future()
+        """With the reason."""
+        self._options = options
+        self._time = loop.time
+        self._transport: asyncio.Transport | None = None
+        self._timeout = StallTolerantTimeout(options.connect_timeout_s)
+        self._greeted = asyncio.Event()  # or it never will be
+        self._reason: RaftKVError | None = None
+
+    async def open(self, address: str) -> None:
+        """Connect, exchange greetings, and log in. Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login."""
+        try:
+            async with self._timeout:
+                await self._connect(*split_address(address))
+                await self._greeted.wait()
+            if self.wire.broken is not None or self.closed.done():
+                raise self.wire.broken or self.closed.result()
+        except BaseException as error:
+            self.close()
+            if isinstance(error, (OSError, UnicodeError)):
+                raise connect_error(error) from None
+            raise
+
+    async def _connect(self, host: str, port: int) -> None:
+        """To the first address of the host that accepts it. They share the time, so that one that swallows packets leaves some for the next."""
+        loop = asyncio.get_running_loop()
+        failure = OSError(f"{host} has no address")
+        found = await resolve_async(host, port)
+        for *_, target in found:
+            is_last = target is found[-1][4]
+            try:
+                async with asyncio.timeout(None if is_last else self._options.connect_timeout_s / len(found)):
+                    await loop.create_connection(lambda: self, target[0], port, **self._options.arguments(host))
+                if len(found) > 1:
+                    note_accepting(host, port, target)
+                return
+            except OSError as error:
+                failure = error
+        raise failure
+
+    def ping(self) -> None:
+        """Any answer updates `received_at`."""
+        self._write(self.wire.ping(self._options.connect_timeout_s))
+
+    def close(self, reason: RaftKVError | None = None) -> None:
+        """Close at once, without waiting for a member that does not read. Requests in flight are lost."""
+        self._reason = self._reason or reason
+        if self._transport is not None:
+            self._transport.abort()
+        elif not self.closed.done():
+            self.closed.set_result(self._reason or connection_lost_error(None))  # it was never open
+
+    def let_go(self) -> None:
+        """In a child of os.fork: leave the socket to the parent."""
+        let_go(self._transport)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        stream = cast(asyncio.Transport, transport)  # uvloop's are no subclass
+        self._transport = stream
+        if hasattr(stream, "max_size"):  # of asyncio's own transports, not of uvloop's
+            stream.max_size = READ_BYTES
+        stream.write(self.wire.greeting(self._options.connect_timeout_s))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        stream, self._transport = self._transport, None
+        error = self._reason or self.wire.broken
+        if error is None and self.wire.handshake is None:
+            error = no_greeting_error(exc, stream is not None and stream.get_extra_info("sslcontext") is not None)
+        if not self.closed.done():
+            self.closed.set_result(error or connection_lost_error(exc))
+        self._greeted.set()
+
+    def _receive(self, data: bytes) -> list[tuple[int, Answer]]:
+        """The answers that follow those to the greeting and the login."""
+        answers = self.wire.receive(data)
+        if reply := self.wire.take_reply():
+            self._write(reply)
+            self._timeout.restart(LOGIN_TIMEOUT_S)
+        if self.wire.handshake is not None or self.wire.broken is not None:
+            self._greeted.set()
+        return answers
+
+    def _write(self, data: bytes) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
+
+
+class ConnectionOwner(Protocol):
+    """What a Connection reports to: its link."""
+
+    @property
+    def on_answers(self) -> Callable[["Connection", list[tuple[AsyncCall, Answer]] | None], None]:
+        """Called when answers have arrived, with the calls whose answer is an error."""
+
+    def on_writable(self, connection: "Connection") -> None:
+        """The connection may take calls again."""
+
+    def on_closed(self, connection: "Connection", calls: list[AsyncCall], error: RaftKVError) -> None:
+        """The connection has ended. These calls had been sent on it."""
+
+
+class Connection(MemberConnection):
+    """Carries the calls of a link."""
+
+    def __init__(self, link: ConnectionOwner, wire: ClientProtocol, options: Options) -> None:
+        super().__init__(wire, options)
+        self.waiters: dict[int, AsyncCall] = {}
+        """By request id, in the order in which they were sent."""
+        self.usable = False
+        """Whether it takes calls: it is greeted, not draining, its write buffer is not full, and it is not suspected to be broken."""
+        self.draining = False
+        self.timers: list[asyncio.TimerHandle] = []
+        """Timers of the link. They are cancelled when the connection closes."""
+        self._link = link
+        self._call_soon = asyncio.get_running_loop().call_soon
+        self._out: list[bytes] = []
+        self._flushing = False
+        self._sends_one = False  # the last write had a single request: the next one does not wait for others
+        self._paused = False
+        self._suspect = False
+
+    # Calls out.
+
+    def send(self, call: AsyncCall, now: float) -> None:
+        """Send the call, together with the others of this loop turn. A request that cannot be encoded fails its call."""
+        wire = self.wire
+        command = call.command
+        retry = call.retry
+        if retry is not None and retry.current is not None and retry.current.forward:
+            command = wire.forward(command, call.session)
+        request_id = wire.last_id + 1
+        remaining_s = call.deadline - now
+        try:  # ClientProtocol.request without its calls: a fifth of what a put costs here
+            frame = wire.pack(
+                (request_id, int(remaining_s * 1000) + 1 if remaining_s < 1e6 else TIMEOUT_MS_MAX, command)
+            )
+        except Exception as error:  # msgpack cannot encode it: an error of the application, not of the connection
+            call.fail(error)
+            return
+        if len(frame) > wire.request_bytes_max:
+            assert wire.handshake is not None, "only greeted connections take calls"
+            call.fail(oversize(command, len(frame), wire.handshake))
+            return
+        wire.last_id = request_id
+        call.sent_at = now
+        self.waiters[request_id] = call
+        self._out.append(frame)
+        if not self._flushing:
+            if self._sends_one and len(self.waiters) == 1:
+                self._flush()
+            else:
+                self._flushing = True
+                self._call_soon(self._flush)
+
+    def ping_if_silent(self, since: float) -> None:
+        """Send a ping if nothing was received since then, and the oldest request is older than that. There is at least one request."""
+        if max(self.received_at, next(iter(self.waiters.values())).sent_at) <= since:
+            self.ping()
+
+    def mark_suspect(self) -> None:
+        """After a long idle time: take no calls until the member has answered a ping."""
+        self._suspect = True
+        self._update_usable()
+        self.ping()
+
+    def drain(self) -> None:
+        """Take no more calls, and close after the last answer."""
+        self.draining = True
+        self._update_usable()
+        if not self.waiters:
+            self.close()
+
+    def _flush(self) -> None:
+        self._flushing = False
+        out = self._out
+        self._sends_one = len(out) == 1
+        self._out = []
+        notice = self.wire.notice()
+        self._write(notice + b"".join(out) if notice else b"".join(out) if len(out) > 1 else out[0])
+
+    # asyncio.Protocol.
+
+    def data_received(self, data: bytes) -> None:
+        wire = self.wire
+        self.received_at = self._time()
+        if self.usable:
+            messages = wire.decode(data)
+        else:
+            messages = self._receive(data)
+            was_suspect, self._suspect = self._suspect, False
+            self._update_usable()
+            if was_suspect:
+                self._link.on_writable(self)
+        failed: list[tuple[AsyncCall, Answer]] | None = None
+        waiters = self.waiters
+        for message in messages:
+            try:
+                request_id, answer = message
+                call = waiters.pop(request_id, None)
+                status = answer[0]
+            except (TypeError, ValueError, LookupError):
+                wire.refuse(message)
+                break
+            if call is None:
+                if request_id == 0:
+                    wire.refuse(message)
+                    break
+                continue  # the answer to a ping, or to a call that has been sent to another member since
+            if status == OK:
+                session = call.session
+                if session is not None:
+                    session.registered = True
+                    session.finish(call.sequence)
+                future = call.future
+                if not future.done():
+                    future.set_result(answer)
+            elif failed is None:
+                failed = [(call, answer)]
+            else:
+                failed.append((call, answer))
+        self._link.on_answers(self, failed)
+        if wire.broken is not None or (self.draining and not waiters):
+            self.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self.usable = False
+        self.draining = True
+        for timer in self.timers:
+            timer.cancel()
+        self.timers.clear()
+        calls = list(self.waiters.values())
+        self.waiters.clear()
+        self._link.on_closed(self, calls, self.closed.result())
+
+    def pause_writing(self) -> None:
+        self._paused = True
+        self._update_usable()
+
+    def resume_writing(self) -> None:
+        self._paused = False
+        self._update_usable()
+        self._link.on_writable(self)
+
+    def _update_usable(self) -> None:
+        self.usable = (
+            self.wire.handshake is not None
+            and self.wire.broken is None
+            and not (self.draining or self._paused or self._suspect)
+        )

@@ -1,0 +1,78 @@
+"""The asyncio client that carries out what a blocking one has started, in an event loop with a thread of its own."""
+
+import asyncio
+import threading
+from concurrent.futures import Future
+from typing import Any, Callable, Coroutine, Final, Protocol, TypeVar
+
+from raftkv.client.client import AsyncClient
+from raftkv.client.engine_choice import Factory
+from raftkv.client.options import ASYNC_CLIENT_NAME, CLIENT_NAME, Options
+from raftkv.errors import RaftKVError
+
+T = TypeVar("T")
+
+CLOSE_TIMEOUT_S: Final = 5.0
+
+
+class Starter(Protocol):
+    """The blocking client that starts calls."""
+
+    _engine_factory: Factory
+    _options: Options
+
+
+class BackgroundClient(AsyncClient):
+    """It has the cluster, the options and the kind of engine of a blocking client, however that was made."""
+
+    def __init__(self, starter: Starter) -> None:
+        options = starter._options
+        if options.client_name == CLIENT_NAME:
+            options = options._replace(client_name=ASYNC_CLIENT_NAME)
+        self._open_engine(starter._engine_factory, options)
+
+
+class Background:
+    """Thread-safe. A forked child needs a new one: the thread stays with the parent."""
+
+    def __init__(self, starter: Starter) -> None:
+        self._kv = BackgroundClient(starter)
+        self._calls: set[asyncio.Task[Any]] = set()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="raftkv-background", daemon=True)
+        self._thread.start()
+
+    def start(self, call: "Callable[[AsyncClient], Coroutine[Any, Any, T]]") -> "Future[T]":
+        return asyncio.run_coroutine_threadsafe(self._run(call), self._loop)
+
+    def close(self) -> None:
+        """End all calls that still run, and close the client."""
+        if self._loop.is_closed():
+            return
+        if threading.current_thread() is self._thread:  # in a callback of a future: it cannot wait for itself
+            self._loop.create_task(self._end()).add_done_callback(lambda _: self._loop.stop())
+            return
+        try:
+            asyncio.run_coroutine_threadsafe(self._end(), self._loop).result(CLOSE_TIMEOUT_S)
+        except (RaftKVError, TimeoutError):
+            pass  # what it held expires by itself
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join(CLOSE_TIMEOUT_S)
+        if not self._thread.is_alive():
+            self._loop.close()
+
+    async def _run(self, call: "Callable[[AsyncClient], Coroutine[Any, Any, T]]") -> T:
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine runs in a task"
+        self._calls.add(task)
+        try:
+            return await call(self._kv)
+        finally:
+            self._calls.discard(task)
+
+    async def _end(self) -> None:
+        calls = list(self._calls)
+        for call in calls:
+            call.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)
+        await self._kv.close()

@@ -1,0 +1,74 @@
+"""Chooses the engine of a new client from its endpoints. `raftkv.testing` replaces `choose_engine`.
+
+An engine is imported when it is opened: the blocking client must start without asyncio, and both without gRPC.
+"""
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Iterator, TypeAlias
+
+from raftkv.client.options import Options, Target, speaks_etcd
+from raftkv.client.sansio.endpoints import parse_endpoints
+from raftkv.errors import MissingExtra
+
+if TYPE_CHECKING:
+    from raftkv.client.aio.watch import AsyncWatch
+    from raftkv.client.engine import AsyncEngine, Engine, EngineFactory
+    from raftkv.client.threads.watch import Watch
+
+Factory: TypeAlias = "EngineFactory[AsyncWatch, Watch]"
+
+
+def choose_engine(target: Target) -> Factory:
+    """What makes the engines for this target. Raises ConfigError."""
+    return EtcdFactory(target) if speaks_etcd(target.endpoints) else NativeFactory(target)
+
+
+class NativeFactory:
+    """Makes the engines for a raftkv cluster."""
+
+    def __init__(self, target: Target) -> None:
+        self.target = target
+        self._addresses = parse_endpoints(target.endpoints)
+
+    def open_async(self, options: Options) -> "AsyncEngine[AsyncWatch]":
+        from raftkv.client.aio.engine import AsyncNativeEngine
+
+        return AsyncNativeEngine(self._addresses, options)
+
+    def open(self, options: Options) -> "Engine[Watch]":
+        from raftkv.client.threads.engine import NativeEngine
+
+        return NativeEngine(self._addresses, options)
+
+
+class EtcdFactory:
+    """Makes the engines for an etcd cluster."""
+
+    def __init__(self, target: Target) -> None:
+        from raftkv.client.etcd.url import parse
+
+        self._etcd = parse(target.endpoints, target.tls, target.cluster_name)
+        self.target = target._replace(endpoints=self._etcd.addresses, tls=None)  # gRPC does the TLS
+
+    def open_async(self, options: Options) -> "AsyncEngine[AsyncWatch]":
+        with _needs_grpc():
+            from raftkv.client.etcd.aio_engine import AsyncEtcdEngine
+
+        return AsyncEtcdEngine(self._etcd, options)
+
+    def open(self, options: Options) -> "Engine[Watch]":
+        with _needs_grpc():
+            from raftkv.client.etcd.threads_engine import EtcdEngine
+
+        return EtcdEngine(self._etcd, options)
+
+
+@contextmanager
+def _needs_grpc() -> Iterator[None]:
+    """Raise MissingExtra if the block cannot import a package of the extra `etcd`."""
+    try:
+        yield
+    except ImportError as error:
+        if (error.name or "").startswith("raftkv"):
+            raise
+        raise MissingExtra(f"an etcd:// endpoint needs {error.name}: pip install 'raftkv[etcd]'") from None

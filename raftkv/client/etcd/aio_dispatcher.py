@@ -1,0 +1,88 @@
+"""The calls of the asyncio engine for etcd, by grpc.aio: see dispatcher.py."""
+
+import asyncio
+from typing import Any, AsyncGenerator
+
+import grpc.aio
+
+from raftkv.client.aio.home_loop import PARENTS, check_loop
+from raftkv.client.etcd.dispatcher import CLOSE_S_MAX, BaseEtcdDispatcher
+from raftkv.client.etcd.retry import Send
+from raftkv.client.etcd.url import EtcdTarget
+from raftkv.client.options import Options
+from raftkv.wire.commands import Answer, Command
+
+
+class AsyncEtcdDispatcher(BaseEtcdDispatcher):
+    """All calls of one asyncio client, in one event loop."""
+
+    def __init__(self, target: EtcdTarget, options_: Options) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.home: object = self.loop
+        self._tasks: set[asyncio.Task[Answer]] = set()
+        super().__init__(target, options_, grpc.aio, self.loop.time, asyncio.Lock)
+
+    def on_forked(self) -> None:
+        """The event loop belongs to the parent, too."""
+        self.home = PARENTS
+        self._closed = True
+
+    def submit(self, command: Command, kind: int, timeout_s: float | None) -> "asyncio.Future[Answer]":
+        """Start a call. The future ends with the answer or with a RaftKVError; cancelling it does not affect other calls."""
+        check_loop(self.home)
+        self.check_open()
+        task = self.loop.create_task(self._call(command, kind, self._timeout_of(timeout_s)))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:
+        """Like submit, but only to this address."""
+        return await self._ask(address, command, timeout_s)
+
+    async def close(self) -> None:
+        """End all calls with ClientClosed and close all channels. A second call does nothing."""
+        if self._closed:
+            return
+        self._closed = True
+        await self._end_session()
+        for channel in self._channels.values():
+            await channel.close()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=CLOSE_S_MAX)
+
+    async def _send(self, step: Send) -> Any:
+        try:
+            call = self._start(step)
+            return [response async for response in call] if step.rpc.streams else await call
+        except asyncio.CancelledError:
+            self.check_open()  # gRPC cancels the calls of a closed channel
+            raise
+
+    async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
+        stream = self.stream(address, kept_open(requests), timeout_s)
+        try:
+            async for response in stream:
+                yield response
+        except asyncio.CancelledError:
+            self.check_open()
+            raise
+        finally:
+            stream.cancel()
+
+    async def _pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def _acquire(self, lock: Any, timeout_s: float) -> bool:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return bool(await lock.acquire())
+        except TimeoutError:
+            return False
+
+
+async def kept_open(requests: list[Any]) -> Any:
+    """The requests of a stream that stays open until its reader cancels it."""
+    for request in requests:
+        yield request
+    await asyncio.get_running_loop().create_future()

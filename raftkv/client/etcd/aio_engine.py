@@ -1,0 +1,30 @@
+"""The engine of an asyncio client on an etcd cluster: `raftkv.connect("etcd://...")` has one."""
+
+from raftkv.client.aio.engine import AsyncBaseEngine
+from raftkv.client.aio.lease_keepalive import AsyncLeaseRenewer
+from raftkv.client.etcd.aio_dispatcher import AsyncEtcdDispatcher
+from raftkv.client.etcd.aio_watch import EtcdWatches
+from raftkv.client.etcd.threads_dispatcher import EtcdDispatcher
+from raftkv.client.etcd.url import EtcdTarget
+from raftkv.client.options import Options
+
+
+class AsyncEtcdEngine(AsyncBaseEngine[AsyncEtcdDispatcher]):
+    """Calls, watches and renewals share one dispatcher, because gRPC multiplexes them."""
+
+    def __init__(self, target: EtcdTarget, options: Options) -> None:
+        super().__init__(target.addresses, options)
+        self._target = target
+
+    async def hash(self, password: str) -> str:
+        """etcd hashes passwords itself."""
+        return password
+
+    def _new_dispatcher(self) -> AsyncEtcdDispatcher:
+        return AsyncEtcdDispatcher(self._target, self.options)
+
+    def _new_watches(self, dispatcher: AsyncEtcdDispatcher) -> EtcdWatches:
+        return EtcdWatches(dispatcher)
+
+    def _new_renewer(self, dispatcher: AsyncEtcdDispatcher) -> AsyncLeaseRenewer:
+        return AsyncLeaseRenewer(dispatcher, self.options.timeout_s, lambda: EtcdDispatcher(self._target, self.options))

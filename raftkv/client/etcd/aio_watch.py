@@ -1,0 +1,97 @@
+"""Watches of the asyncio client on etcd. Each is served by a task with its own stream.
+
+When a member fails, the watch continues on another one at the next revision. When its consumer is slow, the stream is not read, and gRPC holds etcd back.
+"""
+
+import asyncio
+from typing import NoReturn
+
+import grpc
+
+from raftkv.client.aio.watch import Feed, Watches
+from raftkv.client.etcd.aio_dispatcher import AsyncEtcdDispatcher, kept_open
+from raftkv.client.etcd.answers import watch_answer, watch_request
+from raftkv.client.etcd.retry import WatchRetry
+from raftkv.client.etcd.rpcs import log_in
+from raftkv.errors import ClientClosed, RaftKVError, Unreachable
+
+
+class EtcdWatches(Watches):
+    """All watches of one client on etcd."""
+
+    def __init__(self, dispatcher: AsyncEtcdDispatcher) -> None:
+        self._dispatcher = dispatcher
+        self.home = dispatcher.home
+        self._tasks: dict[Feed, asyncio.Task[None]] = {}
+        self._caught_up: dict[Feed, asyncio.Event] = {}
+
+    def add(self, watch: Feed) -> None:
+        if self._closed:
+            watch.fail(ClientClosed())
+            return
+        self._caught_up[watch] = asyncio.Event()
+        self._tasks[watch] = self._dispatcher.loop.create_task(self._serve(watch))
+
+    def remove(self, watch: Feed) -> None:
+        self._caught_up.pop(watch, None)
+        task = self._tasks.pop(watch, None)
+        if task is not None:
+            task.cancel()
+
+    def resume(self, watch: Feed) -> None:
+        super().resume(watch)
+        if watch in self._caught_up:
+            self._caught_up[watch].set()
+
+    async def close(self) -> None:
+        self._closed = True
+        tasks = list(self._tasks.values())
+        for watch in list(self._tasks):
+            watch.fail(ClientClosed())
+            self.remove(watch)
+        if tasks:
+            await asyncio.wait(tasks)
+
+    async def _serve(self, watch: Feed) -> None:
+        loop, rotation = self._dispatcher.loop, self._dispatcher.rotation
+        retry = WatchRetry(rotation)
+        watch.lost_at = loop.time()
+        while True:
+            address = rotation.current
+            try:
+                await self._stream(watch, address, retry)
+            except (grpc.RpcError, RaftKVError) as cause:
+                self._last_error, pause_s = retry.on_failed(address, cause)
+            watch.lost_at = watch.lost_at or loop.time()
+            if pause_s is None or loop.time() - watch.lost_at > watch.reconnect_timeout_s:
+                self._tasks.pop(watch, None)
+                watch.fail(self._last_error)
+                return
+            await asyncio.sleep(pause_s)
+
+    async def _stream(self, watch: Feed, address: str, retry: WatchRetry) -> NoReturn:
+        """Serve a watch until its stream ends. Raises grpc.RpcError or RaftKVError."""
+        dispatcher = self._dispatcher
+        if dispatcher.rotation.needs_login:
+            await dispatcher.run(log_in(), dispatcher.timeout_s)
+        stream = dispatcher.stream(address, kept_open([watch_request(watch.command())]))
+        try:
+            async with asyncio.timeout(dispatcher.options.attempt_timeout_s) as timeout:
+                async for response in stream:
+                    timeout.reschedule(None)
+                    watch.receive(watch_answer(response))
+                    watch.lost_at = None
+                    retry.on_served()
+                    if watch.is_full:
+                        await self._let_it_catch_up(watch)
+        except TimeoutError:
+            raise Unreachable("no answer in time") from None
+        finally:
+            stream.cancel()
+        raise Unreachable("the watch was ended by the member")
+
+    async def _let_it_catch_up(self, watch: Feed) -> None:
+        event = self._caught_up[watch]
+        event.clear()
+        watch.suspended = True
+        await event.wait()

@@ -1,0 +1,58 @@
+"""gRPC channels to one member: options, TLS, and the metadata of calls."""
+
+from pathlib import Path
+from typing import Any, Final
+
+import grpc
+
+from raftkv.client.etcd.rpcs import Rpc
+from raftkv.client.tls import Tls
+from raftkv.errors import ConfigError
+
+OPTIONS: Final = [
+    ("grpc.max_receive_message_length", -1),  # etcd answers a range with one message of any size
+    ("grpc.max_send_message_length", -1),
+    ("grpc.initial_reconnect_backoff_ms", 100),  # retry.py has its own pauses
+    ("grpc.min_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.keepalive_time_ms", 6000),  # etcd disconnects clients that ping more often than every 5 s
+    ("grpc.keepalive_timeout_ms", 3000),
+    ("grpc.http2.ping_timeout_ms", 3000),  # otherwise gRPC waits a minute for the answer to a ping
+    ("grpc.http2.max_pings_without_data", 0),  # a watch sends nothing else for hours
+    ("grpc.enable_retries", 0),  # retry.py knows what may be repeated
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.use_local_subchannel_pool", 1),  # otherwise the connection outlives the client
+]
+
+
+def options(tls: Tls | None) -> list[tuple[str, Any]]:
+    if tls is None or tls.server_name is None:
+        return OPTIONS
+    return [*OPTIONS, ("grpc.ssl_target_name_override", tls.server_name)]
+
+
+def credentials(tls: Tls) -> Any:
+    """Raises ConfigError that names the file which cannot be used."""
+    ca_file = tls.ca_file or _system_cas()
+    try:
+        roots, key, certificate = (Path(p).read_bytes() if p else None for p in (ca_file, tls.key_file, tls.cert_file))
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}") from None
+    return grpc.ssl_channel_credentials(roots, key, certificate)
+
+
+def _system_cas() -> str | None:
+    """The CAs that Python trusts. Without any, gRPC uses a list of its own."""
+    import ssl
+
+    return ssl.get_default_verify_paths().cafile
+
+
+def metadata(rpc: Rpc, token: str) -> list[tuple[str, str]]:
+    """`hasleader`: a member without a leader refuses at once instead of waiting for one."""
+    pairs = [] if rpc.leaderless else [("hasleader", "true")]
+    return [*pairs, ("token", token)] if token else pairs
+
+
+def serialize(message: Any) -> bytes:
+    return bytes(message.SerializeToString())

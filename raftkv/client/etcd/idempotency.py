@@ -1,0 +1,125 @@
+"""Idempotency keys make it safe to repeat a write on etcd, which has no client sessions of its own.
+
+A client has a lease, its session, and numbered keys attached to it. A write puts one of these keys in its own transaction, on the condition that the key's version is the
+one that the client knows. If an attempt gets no answer, the next one finds the version one higher exactly if the first was done. The key's create or mod revision tells when,
+and the answer is read from history. An attempt that arrives late finds a higher version, or no lease when the session has ended: it does nothing.
+
+When a write is abandoned with an unknown outcome (deadline, cancellation), the client raises the version of its key before its next write, and never uses the key
+again. So an abandoned write is done before the client's later writes, or never, as in a session of raftkv.
+"""
+
+import os
+from itertools import count
+from typing import Callable, Final
+
+from raftkv.client.process.clock import MACHINE
+
+IDEMPOTENCY_PREFIX: Final = b"raftkv-sessions/"
+TTL_S: Final = 60
+RENEW_AFTER: Final = 0.5  # of the time to live
+_SIGN: Final = 0x7EA5  # the first bits of the ids of sessions
+_SIGN_SHIFT: Final = 48
+
+
+class IdempotencyKey:
+    """A key for one write at a time, with the version that the client knows."""
+
+    __slots__ = ("key", "version")
+
+    def __init__(self, key: bytes) -> None:
+        self.key = key
+        self.version = 0
+
+
+class EtcdSession:
+    """A lease and its idempotency keys. Threads share it."""
+
+    __slots__ = ("_doubtful", "_free", "_numbers", "gone", "lease_id", "renew_at", "valid_until")
+
+    def __init__(self, lease_id: int, sent_at: float, ttl_s: float) -> None:
+        self.lease_id = lease_id
+        self.gone = False
+        self._free: list[IdempotencyKey] = []
+        self._doubtful: dict[IdempotencyKey, None] = {}
+        self._numbers = count(1)
+        self.renewed(sent_at, ttl_s)
+
+    def renewed(self, sent_at: float, ttl_s: float) -> None:
+        self.valid_until = sent_at + ttl_s
+        self.renew_at = sent_at + ttl_s * RENEW_AFTER
+
+    def take(self) -> IdempotencyKey:
+        """An idempotency key for one write."""
+        try:
+            return self._free.pop()
+        except IndexError:
+            return IdempotencyKey(IDEMPOTENCY_PREFIX + b"%x/%d" % (self.lease_id, next(self._numbers)))
+
+    def give_back(self, idempotency_key: IdempotencyKey) -> None:
+        """The outcome of its write is known."""
+        self._free.append(idempotency_key)
+
+    def doubt(self, idempotency_key: IdempotencyKey) -> None:
+        """Its write was abandoned, and may still be executed."""
+        self._doubtful[idempotency_key] = None
+
+    def doubtful(self) -> list[IdempotencyKey]:
+        """The keys of abandoned writes, whose versions have to be raised before the next write."""
+        return list(self._doubtful)
+
+    def settle(self, idempotency_keys: list[IdempotencyKey]) -> None:
+        """Their versions were raised."""
+        for idempotency_key in idempotency_keys:
+            self._doubtful.pop(idempotency_key, None)
+
+
+class EtcdSessions:
+    """The session of one client. The dispatcher lets one call at a time open it."""
+
+    __slots__ = ("_clock", "_draw_id", "current")
+
+    def __init__(self, draw_id: Callable[[], int], clock: Callable[[], float] = MACHINE.lease_clock) -> None:
+        self.current: EtcdSession | None = None
+        self._clock = clock
+        self._draw_id = draw_id
+
+    @property
+    def is_due(self) -> bool:
+        """Whether it has to be opened or renewed before the next write."""
+        session = self.current
+        return session is None or session.gone or self._clock() >= session.renew_at
+
+    @property
+    def lease_id(self) -> int | None:
+        """The lease of an open session that has not expired."""
+        session = self.current
+        return None if session is None or session.gone or self._clock() >= session.valid_until else session.lease_id
+
+    def now(self) -> float:
+        return self._clock()
+
+    def draw_id(self) -> int:
+        return self._draw_id()
+
+
+def draw_lease_id() -> int:
+    """A random id, so that a second attempt finds the lease of the first one."""
+    return 1 + int.from_bytes(os.urandom(8), "little") % (_SIGN << _SIGN_SHIFT)
+
+
+def draw_session_id() -> int:
+    """A random id that is recognised as that of a session."""
+    return _SIGN << _SIGN_SHIFT | int.from_bytes(os.urandom(6), "little")
+
+
+def is_session(lease_id: int) -> bool:
+    """Whether a lease is a client's session, not one that an application has granted."""
+    return lease_id >> _SIGN_SHIFT == _SIGN
+
+
+def covers_idempotency_keys(key: bytes, range_end: bytes) -> bool:
+    """Whether a range contains idempotency keys. etcd refuses a transaction that deletes and puts the same key."""
+    if not range_end:
+        return key.startswith(IDEMPOTENCY_PREFIX)
+    past = IDEMPOTENCY_PREFIX[:-1] + bytes((IDEMPOTENCY_PREFIX[-1] + 1,))
+    return key < past and (range_end == b"\0" or range_end > IDEMPOTENCY_PREFIX)

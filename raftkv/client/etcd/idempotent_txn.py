@@ -1,0 +1,270 @@
+"""One conditional transaction on etcd, repeated until its outcome is known, with the idempotency keys of idempotency.py.
+
+The outer transaction compares the version of the idempotency key, the guards, and the key that must not have changed. The user's comparisons are in an inner transaction,
+so that one call tells whether the user's conditions or ours failed.
+"""
+
+from typing import Any, Final, NamedTuple, Sequence
+
+from raftkv.client.etcd import rpcs
+from raftkv.client.etcd.idempotency import IDEMPOTENCY_PREFIX, EtcdSession, IdempotencyKey
+from raftkv.client.etcd.messages import branch_items, equals, kv_items, operation, read, writes
+from raftkv.client.etcd.retry import Uncertain
+from raftkv.client.etcd.rpcs import Rpc, Steps
+from raftkv.common.units import Revision
+from raftkv.errors import (
+    AnswerDropped,
+    Compacted,
+    FencingTokenStale,
+    LeaseNotFound,
+    PermissionDenied,
+    RaftKVError,
+    SessionExpired,
+)
+from raftkv.wire.commands import (
+    COMPARE_CREATE,
+    COMPARE_MOD,
+    COMPARE_VERSION,
+    DELETE_RANGE,
+    PREV_KV,
+    PUT,
+    RANGE,
+    Command,
+    KeyValueItems,
+)
+from raftkv.wire.etcd import rpc_pb2 as rpc
+
+PART = 64  # operations of an inner transaction count for the outer one, too
+OPERATIONS_MAX: Final = 128  # in a transaction: etcd's default
+_THEN, _ELSE, _SETTLED = b"1", b"0", b""
+
+
+class Request(NamedTuple):
+    """The operations, and the conditions for them."""
+
+    guards: Sequence[tuple[bytes, Revision]]
+    compares: Sequence[Any]
+    success: Sequence[Command]
+    failure: Sequence[Command]
+    unchanged: tuple[bytes, Revision] | None = None
+    """A key and its mod revision: the key must not have changed since."""
+
+
+class Applied(NamedTuple):
+    """The transaction was applied at this revision, by this attempt or by one whose answer was lost."""
+
+    revision: Revision
+    succeeded: bool
+    items: list[list[Any]]
+
+
+class Changed(NamedTuple):
+    """Not applied: the key that must not have changed has this value now."""
+
+    kv: KeyValueItems | None
+
+
+class SessionGone(Exception):
+    """The lease of the idempotency keys has ended; nothing was done."""
+
+
+def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request) -> Steps:
+    """Applied or Changed. Raises FencingTokenStale, SessionGone, SessionExpired; Uncertain only without an idempotency key."""
+    again = False
+    while True:
+        try:
+            response = yield Rpc(rpcs.TXN, _outer(session, idempotency_key, request, again), safe=not _writes(request))
+        except Uncertain:
+            if idempotency_key is None:
+                raise
+            again = True
+            continue
+        except LeaseNotFound as error:
+            if idempotency_key is not None and session is not None:
+                yield from _check_session(session, again)
+            raise _of_all(error, again) from None
+        except PermissionDenied as error:
+            if idempotency_key is None:
+                raise
+            raise _denied(error, again) from None
+        except RaftKVError as error:
+            raise _of_all(error, again) from None
+        if response.succeeded or _is_plain(idempotency_key, request):
+            return _applied(idempotency_key, request, response)
+        if idempotency_key is not None:
+            found = response.responses[0].response_range.kvs
+            if found and found[0].version == idempotency_key.version + 1:
+                idempotency_key.version += 1
+                succeeded = found[0].value == _THEN
+                return (yield from _recall(request, succeeded, found[0].mod_revision))
+            if idempotency_key.version and not found:
+                raise _session_gone(again)
+            if again and not found and session is not None:
+                yield from _check_session(
+                    session, again
+                )  # an attempt may have been applied, and its key be deleted with the session
+        return _refused(request, response.responses[0 if idempotency_key is None else 1 :])
+
+
+def finish_abandoned(session: EtcdSession) -> Steps:
+    """Make sure that abandoned writes are either applied by now, or never will be. Raises SessionGone, PermissionDenied."""
+    while idempotency_keys := session.doubtful()[:OPERATIONS_MAX]:
+        puts = [
+            _put_idempotency_key(session, idempotency_key, _SETTLED, True)[0] for idempotency_key in idempotency_keys
+        ]
+        try:
+            yield Rpc(rpcs.TXN, rpc.TxnRequest(success=puts), safe=True)
+        except LeaseNotFound:
+            raise SessionGone() from None
+        except PermissionDenied as error:
+            raise _denied(error, again=False) from None
+        except RaftKVError as error:
+            raise _of_all(error, again=False) from None
+        session.settle(idempotency_keys)
+
+
+def _outer(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request, again: bool) -> Any:
+    if _is_plain(idempotency_key, request):
+        branches = [operation(one) for one in request.success], [operation(one) for one in request.failure]
+        return rpc.TxnRequest(compare=request.compares, success=branches[0], failure=branches[1])
+    compares = [equals(COMPARE_CREATE, key, revision) for key, revision in request.guards]
+    failure = [rpc.RequestOp(request_range=rpc.RangeRequest(key=key, keys_only=True)) for key, _ in request.guards]
+    if request.unchanged is not None:
+        key, revision = request.unchanged
+        compares.append(equals(COMPARE_MOD, key, revision))
+        failure.append(rpc.RequestOp(request_range=rpc.RangeRequest(key=key)))
+    if idempotency_key is not None:
+        compares.insert(0, equals(COMPARE_VERSION, idempotency_key.key, idempotency_key.version))
+        failure.insert(0, rpc.RequestOp(request_range=rpc.RangeRequest(key=idempotency_key.key)))
+    then = [
+        *_put_idempotency_key(session, idempotency_key, _THEN, again or writes(request.success)),
+        *map(operation, request.success),
+    ]
+    if not _writes(request) and not request.compares:
+        parts = [then[start : start + PART] for start in range(0, len(then), PART)] or [[]]
+        then = [rpc.RequestOp(request_txn=rpc.TxnRequest(success=part)) for part in parts]
+    elif request.compares:
+        other = [
+            *_put_idempotency_key(session, idempotency_key, _ELSE, again or writes(request.failure)),
+            *map(operation, request.failure),
+        ]
+        inner = rpc.TxnRequest(compare=request.compares, success=then, failure=other)
+        then = [rpc.RequestOp(request_txn=inner)]
+    return rpc.TxnRequest(compare=compares, success=then, failure=failure)
+
+
+def _put_idempotency_key(
+    session: EtcdSession | None, idempotency_key: IdempotencyKey | None, value: bytes, is_needed: bool
+) -> list[Any]:
+    """A branch that changes nothing needs no idempotency key, unless an earlier attempt may still arrive: it must find a higher version."""
+    if idempotency_key is None or session is None or not is_needed:
+        return []
+    return [rpc.RequestOp(request_put=rpc.PutRequest(key=idempotency_key.key, value=value, lease=session.lease_id))]
+
+
+def _is_plain(idempotency_key: IdempotencyKey | None, request: Request) -> bool:
+    """Whether the transaction can be sent as it is, with as many operations as etcd allows.
+
+    One that only reads cannot: up to 3.5.4, etcd executes it within the caller's deadline, and *panics* when that passes. One that contains
+    another transaction goes through the log.
+    """
+    return idempotency_key is None and not request.guards and request.unchanged is None and _writes(request)
+
+
+def _writes(request: Request) -> bool:
+    return writes(request.success) or writes(request.failure)
+
+
+def _applied(idempotency_key: IdempotencyKey | None, request: Request, response: Any) -> Applied:
+    revision = response.header.revision
+    succeeded, responses = True, list(response.responses)
+    if _is_plain(idempotency_key, request):
+        succeeded = response.succeeded
+    elif not _writes(request) and not request.compares:
+        responses = [one for part in responses for one in part.response_txn.responses]
+    elif request.compares:
+        inner = responses[0].response_txn
+        succeeded, responses = inner.succeeded, list(inner.responses)
+    branch = request.success if succeeded else request.failure
+    if len(responses) == len(branch) + 1:
+        assert idempotency_key is not None, "only the idempotency key is put first"
+        idempotency_key.version += 1
+        del responses[0]
+    return Applied(revision, succeeded, branch_items(branch, responses, revision))
+
+
+def _refused(request: Request, responses: Sequence[Any]) -> Changed:
+    """Raises FencingTokenStale, also when the key has changed as well."""
+    for (key, wanted), response in zip(request.guards, responses, strict=False):
+        kvs = response.response_range.kvs
+        actual = kvs[0].create_revision if kvs else 0
+        if actual != wanted:
+            raise FencingTokenStale(
+                f"the guard was created at revision {wanted}, "
+                + (f"the key is of revision {actual} now" if actual else "the key is gone"),
+                details={"key": key, "create_revision": wanted, "actual": actual},
+            )
+    assert request.unchanged is not None, "there is no other condition"
+    kvs = responses[-1].response_range.kvs
+    return Changed(kv_items(kvs[0]) if kvs else None)
+
+
+def _check_session(session: EtcdSession, again: bool) -> Steps:
+    """Find out which lease does not exist: that of the session, or the user's."""
+    response = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=session.lease_id), safe=True)
+    if response.TTL < 0:
+        raise _session_gone(again)
+
+
+def _session_gone(again: bool) -> Exception:
+    if again:
+        return SessionExpired("the session ended while the write was repeated: it may have happened")
+    return SessionGone()
+
+
+def _denied(error: PermissionDenied, again: bool) -> PermissionDenied:
+    return PermissionDenied(
+        f"{error.message}: the user needs write permission for the key, and for {IDEMPOTENCY_PREFIX.decode()} unless session=False",
+        may_have_happened=again,
+    )
+
+
+def _of_all(error: RaftKVError, again: bool) -> RaftKVError:
+    """A refusal holds for the last attempt. The outcome of an earlier one without an answer is unknown."""
+    error.may_have_happened = again
+    return error
+
+
+# Lost answers, restored from history.
+
+
+def _recall(request: Request, succeeded: bool, revision: Revision) -> Steps:
+    branch = request.success if succeeded else request.failure
+    items: list[list[Any]] = []
+    try:
+        for position, command in enumerate(branch):
+            items.append((yield from _recall_one(branch, position, command, revision)))
+    except Compacted:
+        raise AnswerDropped("the write was applied, but its answer is compacted history") from None
+    return Applied(revision, succeeded, items)
+
+
+def _recall_one(branch: Sequence[Command], position: int, command: Command, revision: Revision) -> Steps:
+    kind = command[0]
+    if kind == PUT:
+        previous = None
+        if command[5] & PREV_KV:
+            response = yield read(rpc.RangeRequest(key=command[2], revision=revision - 1))
+            previous = kv_items(response.kvs[0]) if response.kvs else None
+        return [PUT, revision, previous]
+    if kind == DELETE_RANGE:
+        response = yield read(rpc.RangeRequest(key=command[2], range_end=command[3], revision=revision - 1))
+        kvs = [kv_items(kv) for kv in response.kvs]
+        return [DELETE_RANGE, revision, len(kvs), kvs if command[4] & PREV_KV else []]
+    before, behind = writes(branch[:position]), writes(branch[position + 1 :])
+    if kind == RANGE and not (before and behind):
+        request = operation(command).request_range
+        request.revision = request.revision or (revision if before else revision - 1)
+        response = yield read(request)
+        return [RANGE, revision, [kv_items(kv) for kv in response.kvs], response.more, response.count]
+    raise AnswerDropped("the transaction was applied, but its answer was lost and cannot be told from history")

@@ -1,0 +1,123 @@
+"""Watches of the blocking client on etcd. Each has its own stream, and a thread that reads it, because gRPC has no time limit for one response.
+
+That thread is at most one response ahead of the consumer, so gRPC holds etcd back when the consumer is slow.
+"""
+
+import threading
+from queue import Empty, SimpleQueue
+from time import monotonic
+from typing import Any, Callable
+
+import grpc
+
+from raftkv.client.etcd.answers import watch_answer, watch_request
+from raftkv.client.etcd.retry import WatchRetry
+from raftkv.client.etcd.rpcs import log_in
+from raftkv.client.etcd.threads_dispatcher import EtcdDispatcher, StreamRequests
+from raftkv.client.sansio.watch_state import WatchState
+from raftkv.client.threads.dispatcher import run
+from raftkv.client.threads.watch import Watch
+from raftkv.errors import ClientClosed, RaftKVError, Unreachable
+
+
+class _Stream:
+    """The stream of one watch at one member."""
+
+    def __init__(self, dispatcher: EtcdDispatcher, address: str, request: Any) -> None:
+        self.responses: SimpleQueue[Any] = SimpleQueue()
+        """The last one is an exception."""
+        self.room = threading.Semaphore(0)
+        self.answer_by = monotonic() + dispatcher.options.attempt_timeout_s
+        """For the first response; 0: it has arrived."""
+        self._requests = StreamRequests([request])
+        self._call = dispatcher.stream(address, iter(self._requests))
+        threading.Thread(target=self._read, name="raftkv-watch", daemon=True).start()
+
+    def end(self) -> None:
+        self._requests.end()
+        self._call.cancel()
+        self.room.release()
+
+    def _read(self) -> None:
+        try:
+            for response in self._call:
+                self.responses.put(response)
+                self.room.acquire()
+            self.responses.put(Unreachable("the watch was ended by the member"))
+        except grpc.RpcError as error:
+            self.responses.put(error)
+
+
+class EtcdWatch(Watch):
+    """A watch on etcd. When its stream ends, it opens another one at the next member."""
+
+    def __init__(
+        self,
+        dispatcher: EtcdDispatcher,
+        state: WatchState,
+        timeout_s: float,
+        reconnect_timeout_s: float | None,
+        on_closed: "Callable[[EtcdWatch], None]",
+    ) -> None:
+        super().__init__(state, timeout_s, reconnect_timeout_s, on_closed)
+        self._dispatcher = dispatcher
+        self._stream: _Stream | None = None
+        self._address = ""
+        self._retry = WatchRetry(dispatcher.rotation)
+        self._ended = threading.Event()
+
+    def _release(self) -> None:
+        self._ended.set()
+        self._hang_up()
+
+    def _step(self, timeout_s: float) -> None:
+        try:
+            if (stream := self._stream) is not None:
+                self._read(stream, timeout_s)
+            elif self._closed is None:
+                self._open()
+        except ClientClosed:
+            raise
+        except (grpc.RpcError, RaftKVError) as cause:
+            self._on_failed(cause)
+
+    def _open(self) -> None:
+        dispatcher = self._dispatcher
+        self._address = dispatcher.rotation.current
+        if dispatcher.rotation.needs_login:
+            run(dispatcher.run(log_in(), dispatcher.timeout_s))
+        self._stream = _Stream(dispatcher, self._address, watch_request(self._state.command()))
+        if self._closed is not None:  # meanwhile
+            self._hang_up()
+
+    def _read(self, stream: _Stream, timeout_s: float) -> None:
+        """Read one response, if it comes in time. Raises grpc.RpcError, or the error that ends the watch."""
+        try:
+            response = stream.responses.get(timeout=min(timeout_s, self._dispatcher.options.attempt_timeout_s))
+        except Empty:
+            if 0 < stream.answer_by < monotonic():
+                raise Unreachable("no answer in time") from None
+            return
+        if isinstance(response, Exception):
+            raise response
+        stream.room.release()
+        self._batches.extend(self._state.receive(watch_answer(response)))
+        stream.answer_by = self._lost_at = 0.0
+        self._retry.on_served()
+
+    def _hang_up(self) -> None:
+        with self._lock:
+            stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.end()
+
+    def _on_failed(self, cause: Exception) -> None:
+        self._hang_up()
+        if self._closed is not None:
+            return
+        self._lost_at = self._lost_at or monotonic()
+        error, pause_s = self._retry.on_failed(self._address, cause)
+        if pause_s is None:
+            self._end(error, quietly=False)
+        elif not self._end_if_too_late(error):
+            self._ended.wait(pause_s)

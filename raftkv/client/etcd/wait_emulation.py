@@ -1,0 +1,70 @@
+"""`wait` and `wait_for` for etcd, which has no such call: read the keys, and watch them until the condition holds. SANS-IO.
+
+The condition is checked after every revision that changed one of the keys, for all keys at that revision, as raftkv's members do.
+"""
+
+from typing import Any
+
+from raftkv.client.etcd.answers import watch_request
+from raftkv.client.etcd.messages import kv_items, read
+from raftkv.client.etcd.rpcs import Program
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted
+from raftkv.wire.commands import OK, Answer, Command, KeyValueItems
+from raftkv.wire.etcd import kv_pb2
+from raftkv.wire.etcd import rpc_pb2 as rpc
+from raftkv.wire.protocol import WATCH_CREATE
+from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_EXISTS
+
+
+class WaitEmulation:
+    """One WAIT."""
+
+    __slots__ = ("_all", "_condition", "_keys", "_revision")
+
+    def __init__(self, command: Command) -> None:
+        _, self._condition, self._all, self._keys, self._revision = command
+
+    def read_keys(self, revision: Revision = 0) -> Program:
+        """Read all keys at one revision (0: the current one): [OK, revision, key-values]. If it is compacted, at the current one."""
+        found: list[KeyValueItems | None] = []
+        for key in self._keys:  # not in one transaction: see _is_plain in idempotent_txn.py
+            try:
+                response = yield read(rpc.RangeRequest(key=key, revision=revision))
+            except Compacted:
+                return (yield from self.read_keys())
+            revision = revision or response.header.revision
+            found.append(kv_items(response.kvs[0]) if response.kvs else None)
+        return [OK, revision, found]
+
+    def is_over(self, seen: Answer) -> bool:
+        """Whether the condition holds for these keys."""
+        met = map(self._is_met, seen[2])
+        return all(met) if self._all else any(met)
+
+    def requests(self, seen: Answer) -> list[Any]:
+        """The watches from the next revision on, one per key."""
+        return [
+            watch_request([WATCH_CREATE, key, b"", seen[1] + 1, 0], watch_id=number)
+            for number, key in enumerate(dict.fromkeys(self._keys), 1)
+        ]
+
+    def on_event(self, event: Any) -> Revision:
+        """The revision at which to read the keys because of this event; 0: the event cannot fulfil the condition."""
+        deleted = event.type == kv_pb2.Event.DELETE
+        return int(event.kv.mod_revision) if self._is_met(None if deleted else kv_items(event.kv)) else 0
+
+    def answer_of(self, event: Any) -> Answer | None:
+        """The answer, if the event contains it: with a single key."""
+        if len(self._keys) != 1:
+            return None
+        deleted = event.type == kv_pb2.Event.DELETE
+        return [OK, event.kv.mod_revision, [None if deleted else kv_items(event.kv)]]
+
+    def _is_met(self, kv: KeyValueItems | None) -> bool:
+        if self._condition == UNTIL_EXISTS:
+            return kv is not None
+        if self._condition == UNTIL_DELETED:
+            return kv is None
+        written = kv is not None and kv[2] > self._revision
+        return written if self._condition == UNTIL_CHANGED else kv is None or written

@@ -1,0 +1,216 @@
+"""Writes of keys: PUT, DELETE_RANGE, TXN, INCREMENT and APPEND, each of them also under guards.
+
+INCREMENT and APPEND read the value, compute the new one, and write it if the key has not changed. Otherwise they repeat this with the new value, which the refusal contains.
+"""
+
+import re
+from typing import Callable, Final, Sequence
+
+from raftkv.client.etcd import rpcs
+from raftkv.client.etcd.idempotency import (
+    IDEMPOTENCY_PREFIX,
+    TTL_S,
+    EtcdSession,
+    EtcdSessions,
+    IdempotencyKey,
+    covers_idempotency_keys,
+)
+from raftkv.client.etcd.idempotent_txn import OPERATIONS_MAX, Applied, Request, SessionGone, attempt, finish_abandoned
+from raftkv.client.etcd.messages import compare, kv_items, read, writes
+from raftkv.client.etcd.rpcs import Pause, Program, Rpc, Steps
+from raftkv.common.units import Revision
+from raftkv.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    LeaseExists,
+    NotANumber,
+    RaftKVError,
+    SessionExpired,
+    Unreachable,
+)
+from raftkv.wire.commands import (
+    APPEND,
+    DELETE_RANGE,
+    GUARDED,
+    INCREMENT,
+    OK,
+    PUT,
+    TXN,
+    Command,
+    KeyValueItems,
+)
+from raftkv.wire.etcd import rpc_pb2 as rpc
+
+RACES_WITHOUT_PAUSE: Final = 3  # after so many lost races there is a pause before each attempt
+PAUSE_S_MAX: Final = 0.1
+SESSIONS_MAX: Final = 3  # sessions that may end during one call
+_DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}\Z")
+_INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
+
+
+def write(sessions: EtcdSessions | None, command: Command, draw: Callable[[], float]) -> Program:
+    """A write of keys. Without a session, or without room for an idempotency key, it ends at the first attempt without an answer.
+
+    With a session, abandoned writes are finished first in any case.
+    """
+    guards: Sequence[tuple[bytes, Revision]] = ()
+    inner = command
+    if command[0] == GUARDED:
+        guards, inner = [(key, revision) for key, revision in command[2]], command[3]
+    if sessions is None:
+        return (yield from _do(None, None, guards, inner, draw))
+    for _ in range(SESSIONS_MAX):
+        session = (yield from open_session(sessions)) if sessions.is_due else sessions.current
+        assert session is not None, "it is open"
+        try:
+            yield from finish_abandoned(session)
+            if not _has_room(inner, len(guards)):
+                return (yield from _do(None, None, guards, inner, draw))
+            return (yield from _write_once(session, guards, inner, draw))
+        except SessionGone:
+            session.gone = True
+    raise SessionExpired("new sessions expire immediately", may_have_happened=False)
+
+
+def _write_once(
+    session: EtcdSession, guards: Sequence[tuple[bytes, Revision]], command: Command, draw: Callable[[], float]
+) -> Program:
+    """Raises SessionGone."""
+    idempotency_key = session.take()
+    try:
+        answer = yield from _do(session, idempotency_key, guards, command, draw)
+    except BaseException as error:  # a GeneratorExit when the deadline passes
+        if isinstance(error, RaftKVError) and not error.may_have_happened:
+            session.give_back(idempotency_key)
+        else:
+            session.doubt(idempotency_key)
+        raise
+    session.give_back(idempotency_key)
+    return answer
+
+
+def open_session(sessions: EtcdSessions) -> Steps:
+    """The session, renewed or new.
+
+    It is replaced only when etcd says that it has ended: until then its abandoned writes may still be executed.
+    """
+    session, sent_at = sessions.current, sessions.now()
+    if session is not None and not session.gone:
+        request = rpc.LeaseKeepAliveRequest(ID=session.lease_id)
+        (response,) = yield Rpc(rpcs.LEASE_KEEP_ALIVE, [request], safe=True, streams=True)
+        if response.TTL > 0:
+            session.renewed(sent_at, response.TTL)
+            return session
+        session.gone = True
+    lease_id, ttl_s = sessions.draw_id(), TTL_S
+    try:
+        ttl_s = (yield Rpc(rpcs.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease_id, TTL=TTL_S), safe=True)).TTL
+    except LeaseExists:
+        pass  # granted by an attempt that was not answered: the id is random
+    sessions.current = EtcdSession(lease_id, sent_at, ttl_s)
+    return sessions.current
+
+
+def _do(
+    session: EtcdSession | None,
+    idempotency_key: IdempotencyKey | None,
+    guards: Sequence[tuple[bytes, Revision]],
+    command: Command,
+    draw: Callable[[], float],
+) -> Program:
+    kind = command[0]
+    if kind in (INCREMENT, APPEND):
+        return (yield from _change(session, idempotency_key, guards, command, draw))
+    if kind == TXN:
+        compares = [compare(*items) for items in command[2]]
+        done = yield from attempt(session, idempotency_key, Request(guards, compares, command[3], command[4]))
+        return [OK, done.revision, done.succeeded, done.items]
+    assert kind in (PUT, DELETE_RANGE), "calls.py passes no other commands"
+    done = yield from attempt(session, idempotency_key, Request(guards, (), [command], ()))
+    return [OK, *done.items[0][1:]]
+
+
+def _change(
+    session: EtcdSession | None,
+    idempotency_key: IdempotencyKey | None,
+    guards: Sequence[tuple[bytes, Revision]],
+    command: Command,
+    draw: Callable[[], float],
+) -> Program:
+    """INCREMENT and APPEND. The key keeps its lease; a new one gets the command's."""
+    key, lease_of_new = command[2], command[4] if len(command) > 4 else 0
+    response = yield read(rpc.RangeRequest(key=key))
+    kv: KeyValueItems | None = kv_items(response.kvs[0]) if response.kvs else None
+    lost_races = 0
+    while True:
+        value = _changed(command, b"" if kv is None else kv[5], kv is not None)
+        put = [PUT, 0, key, value, lease_of_new if kv is None else kv[4], 0]
+        done = yield from attempt(
+            session, idempotency_key, Request(guards, (), [put], (), (key, 0 if kv is None else kv[2]))
+        )
+        if isinstance(done, Applied):
+            # An attempt whose answer was lost wrote the same value, because it had the same condition.
+            return [OK, done.revision, int(value) if command[0] == INCREMENT else len(value)]
+        kv = done.kv
+        lost_races += 1
+        if lost_races > RACES_WITHOUT_PAUSE:
+            yield Pause(min(PAUSE_S_MAX, 0.002 * 2 ** min(lost_races - RACES_WITHOUT_PAUSE, 8)) * draw())
+
+
+def _changed(command: Command, old: bytes, exists: bool) -> bytes:
+    """Raises NotANumber."""
+    if command[0] == APPEND:
+        return old + bytes(command[3])
+    delta = command[3]
+    if type(delta) is not int or not _INT64_MIN <= delta <= _INT64_MAX:
+        raise InvalidRequest(f"the number to add must be a 64-bit integer, not {delta!r}")
+    if exists and _DECIMAL.match(old) is None:
+        raise NotANumber()
+    number = int(old) if exists else 0
+    total = number + delta
+    if not (_INT64_MIN <= number <= _INT64_MAX and _INT64_MIN <= total <= _INT64_MAX):
+        raise NotANumber("the value or the sum does not fit in 64 bits")
+    return b"%d" % total
+
+
+def _has_room(command: Command, guards: int) -> bool:
+    """Whether its transaction has room for an idempotency key, and does not delete it."""
+    if command[0] == DELETE_RANGE:
+        return not covers_idempotency_keys(command[2], command[3])
+    if command[0] != TXN:
+        return guards < OPERATIONS_MAX - 2
+    sizes = len(command[2]), len(command[3]), len(command[4])
+    if not writes(command[3]) and not writes(command[4]):
+        return bool(guards)
+    return max(sizes) + 1 + max(1, guards + 1) <= OPERATIONS_MAX and not any(
+        map(_touches_idempotency_keys, (*command[3], *command[4]))
+    )
+
+
+def _touches_idempotency_keys(operation: Command) -> bool:
+    if operation[0] == TXN:
+        return any(map(_touches_idempotency_keys, (*operation[3], *operation[4])))
+    if operation[0] == DELETE_RANGE:
+        return covers_idempotency_keys(operation[2], operation[3])
+    return operation[0] == PUT and bytes(operation[2]).startswith(IDEMPOTENCY_PREFIX)
+
+
+def contended_key(command: Command) -> bytes | None:
+    """The key that a write has to read first. Other such writes of this client to the same key wait."""
+    inner = command[3] if command[0] == GUARDED else command
+    return bytes(inner[2]) if inner[0] in (INCREMENT, APPEND) else None
+
+
+def no_session_error(timeout_s: float) -> Unreachable:
+    """Another call of this client tried to open the session all that time."""
+    return Unreachable(f"no member could be reached within {timeout_s:.3g} s: no session could be opened for the write")
+
+
+def turn_timeout_error(timeout_s: float) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"not sent within {timeout_s:.3g} s: other calls of this client change the same key", may_have_happened=False
+    )
+
+
+def is_write_of_keys(command: Command) -> bool:
+    return command[0] in (PUT, DELETE_RANGE, TXN, INCREMENT, APPEND, GUARDED)

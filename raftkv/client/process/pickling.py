@@ -1,0 +1,56 @@
+"""How clients, and what they make, reach other processes by pickle: as arguments of a spawned worker, for example.
+
+Connections, sessions and leases stay in their process. So the other one gets a new object, made with the same
+arguments, that holds nothing. Leases, claims and the like cannot be made again, so they are refused.
+"""
+
+from typing import TYPE_CHECKING, Any, Callable, NoReturn, Self
+
+from raftkv.client.process.shown import shown
+from raftkv.errors import InvalidRequest
+
+
+class Remade:
+    """Pickled as its class and the arguments that it was made with."""
+
+    _made_with: tuple[tuple[Any, ...], dict[str, Any]]
+
+    if not TYPE_CHECKING:  # type checkers and editors show the arguments of __init__
+
+        def __new__(cls, *args: Any, **options: Any) -> Self:
+            made = object.__new__(cls)
+            made._made_with = args, options
+            return made
+
+    __repr__ = shown
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        return _make, (type(self), *self._made_with)
+
+
+def _make(cls: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    return cls(*args, **options)
+
+
+def check_login(options: dict[str, Any]) -> None:
+    """Raise InvalidRequest if a password would be pickled for anything else than a new process.
+
+    Its start sends the pickle through a pipe. Other pickles may be stored, or sent in clear.
+    """
+    if not options.get("password"):
+        return
+    from multiprocessing.context import get_spawning_popen
+
+    if get_spawning_popen() is None:
+        raise InvalidRequest(
+            "a client with a password can be passed only to a new process, as an argument of multiprocessing.Process: "
+            "elsewhere, make a client where it is used"
+        )
+
+
+def refuse_pickle(self: Any) -> NoReturn:
+    """For `__reduce__` of what belongs to its process. Raises InvalidRequest."""
+    raise InvalidRequest(
+        f"a {type(self).__name__} belongs to its process and cannot be pickled: pass the client, or what made it, and "
+        "acquire another one there"
+    )

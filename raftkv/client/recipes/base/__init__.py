@@ -1,0 +1,1 @@
+"""What several recipes share: waiting, holding, queues of keys, claims and paging."""

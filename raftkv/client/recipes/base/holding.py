@@ -1,0 +1,438 @@
+"""What a task or thread holds through a recipe: a key on a lease, from its acquisition to its release.
+
+Locks, semaphores, elections, double barriers and groups differ only in how they join their queue of keys
+(key_queue.py). `AsyncParticipant._take` does the rest.
+
+`blocking/holding.py` forwards to this file.
+"""
+
+import threading
+from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
+from contextlib import suppress
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Final,
+    Literal,
+    NoReturn,
+    Self,
+    overload,
+)
+
+from raftkv.client.process.fork import inherited_error
+from raftkv.client.process.pickling import Remade
+from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, is_blocking
+from raftkv.client.recipes.base.names import prefix_of, printable
+from raftkv.client.recipes.base.waiting import Deadline, check_seconds, own_timeout
+from raftkv.client.sansio.requests import Bytes, check_number
+from raftkv.client.sansio.txn import CreateRevision, Delete
+from raftkv.client.sansio.txn import Lease as LeaseOf
+from raftkv.common.units import Revision
+from raftkv.errors import (
+    ClientClosed,
+    InvalidRequest,
+    LeaseNotFound,
+    LockLost,
+    NotAcquired,
+    NotHeld,
+    RaftKVError,
+    Unreachable,
+)
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from raftkv.client.verbs import AsyncGuarded
+
+TTL_S: Final = 10.0
+
+
+async def enter_lease(
+    kv: ClientOperations, ttl: float, given: Any, what: str, timeout: float | None = None, *, reuses: bool = False
+) -> LeaseHandle:
+    """Returns the caller's lease `given`, or a new one of the recipe's own.
+
+    `reuses`: it may be that of an earlier holder, and serve a later one (kept_lease.py). So its only key needs a name
+    that was never used, for which nobody waits any more, and no write with the lease may be under way at its end.
+
+    `timeout` limits the wait for other owners. The grant itself has at least the client's default timeout, so that a
+    slow connection or disk does not fail an `acquire` with a short `timeout`. Raises NotHeld in a forked child if
+    `given` belongs to the parent process.
+    """
+    if given is not None:
+        if not hasattr(given, "lost"):
+            raise TypeError(f"`lease` must be a lease that the client keeps alive, from `kv.lease(ttl)`, not {given!r}")
+        handle = LeaseHandle(kv, given, what, is_own=False)
+        if handle.is_inherited:
+            raise inherited_error("this lease")
+        return handle
+    lease = kv.lease(ttl, timeout=max(timeout, kv._timeout_s) if timeout else None)
+    try:
+        if reuses:
+            lease._reuse()
+        return await LeaseHandle.enter(kv, lease, what)
+    except RaftKVError as error:
+        fail_acquisition(error, "a lease")
+
+
+class Place:
+    """What one owner has of a recipe: a key on a lease."""
+
+    def __init__(self, lease: LeaseHandle) -> None:
+        self.lease = lease
+        self.key = b""
+        """Set before it is written. Empty: there is none."""
+        self.token: Revision = 0
+        """The create revision of the key. 0 while it is unknown whether it was written."""
+        self.depth = 1
+        """How often the owner has acquired it."""
+
+    async def leave(self) -> bool:
+        """Delete the key. Returns whether it was gone already, because somebody has revoked its lease or deleted it.
+
+        This costs no request: the answer to the one that deletes the key says it. If this fails, the lease's expiry
+        deletes it. A forked child leaves the key to its parent.
+        """
+        lease, key = self.lease, self.key
+        if lease.is_inherited:
+            return False
+        if lease.is_own or not key:
+            return await lease.end(key, self.token) == 0
+        # Another owner may have a key of the same name.
+        ours = CreateRevision(key) == self.token if self.token else LeaseOf(key) == lease.id
+        try:
+            done = await lease.kv.txn().if_(ours).then(Delete(key)).commit()
+        except RaftKVError:
+            return False
+        return bool(self.token) and not done.succeeded
+
+    async def leave_lost(self) -> None:
+        """As `leave`, after the owner has lost it. The cluster may still have the key: then the owner would wait for itself."""
+        if self.lease.is_own:
+            with suppress(RaftKVError):  # it has ended, or it expires
+                await self.lease.kv.lease_revoke(self.lease.id)
+        await self.leave()
+
+
+def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
+    """Raise the error of a failed acquisition, which has surely not happened.
+
+    If the outcome of a request is unknown, that is Unreachable: a key that was written after all is deleted with its lease.
+    """
+    if not error.may_have_happened:
+        raise error
+    cls = ClientClosed if isinstance(error, ClientClosed) else Unreachable
+    raise cls(f"{what} could not be acquired: {error.message}", details=error.details) from error
+
+
+class Holdings:
+    """What each task or thread holds through one recipe object, which they can share like a threading.Lock.
+
+    A task or thread does not hold what it has not acquired. There is one exception: a caller that has never tried to
+    acquire anything through the object can inspect and release what the only owner holds. Examples are a thread that
+    waits for `lost`, and the end of a test fixture. A caller that has tried cannot do so, because it would write and
+    release under the token of another owner.
+
+    `caller_id` returns the owner that calls it.
+    """
+
+    def __init__(self, caller_id: Callable[[], object]) -> None:
+        self.caller_id = caller_id
+        self._held: dict[object, Place] = {}
+        self._blocks: dict[object, int] = {}
+        """How many `with` blocks each owner is in."""
+        self._owners: WeakSet[object] = WeakSet()
+        """Those that have tried to acquire something."""
+
+    def enter(self) -> object:
+        """The caller wants to acquire something. Returns it, as an owner."""
+        caller = self.caller_id()
+        if caller is not None:
+            self._owners.add(caller)
+        return caller
+
+    def of(self, owner: object) -> Place | None:
+        """What this owner holds in this process."""
+        held = self._held.get(owner)
+        return None if held is None or held.lease.is_inherited else held
+
+    def take_lost(self, owner: object) -> Place | None:
+        """Forget what this owner has lost, so that it can acquire again. Within a `with` block it stays, because the end of the block reports the loss."""
+        held = self.of(owner)
+        if held is None or owner in self._blocks or not held.lease.lost.is_set():
+            return None
+        return self._held.pop(owner, None)
+
+    def find(self) -> tuple[object, Place] | None:
+        """The caller and what it holds. If it has never tried to acquire anything: the only owner, and what that holds."""
+        caller = self.caller_id()
+        held = self._held.get(caller)
+        if held is not None:
+            return caller, held
+        if len(self._held) != 1 or (caller is not None and caller in self._owners):
+            return None
+        return next(iter(self._held.items()), None)
+
+    @property
+    def who(self) -> str:
+        """Who does not hold it, for an error."""
+        return "this thread or task, but by another one" if self._held else "this object"
+
+    def add(self, owner: object, held: Place) -> None:
+        """The owner holds it from now on."""
+        for other, inherited in list(self._held.items()):
+            if inherited.lease.is_inherited:
+                self._held.pop(other, None)
+        self._held[owner] = held
+
+    def remove(self, owner: object) -> None:
+        """The owner holds nothing any more."""
+        self._held.pop(owner, None)
+
+    def enter_block(self) -> None:
+        """The caller's `with` block begins."""
+        caller = self.caller_id()
+        self._blocks[caller] = self._blocks.get(caller, 0) + 1
+
+    def exit_block(self) -> tuple[object, Place] | None:
+        """A `with` block ends. Returns the owner and its place, or None if the block has released it already.
+
+        Web frameworks and test fixtures can end it in another thread or task than it has begun in. The block is then
+        attributed to an owner that has lost its place, or else to the first owner.
+        """
+        owner = self.caller_id()
+        if owner not in self._blocks:
+            owner = min(self._blocks, key=self._is_kept, default=owner)
+        left = self._blocks.pop(owner, 1) - 1
+        if left:
+            self._blocks[owner] = left
+        held = self._held.get(owner)
+        return None if held is None else (owner, held)
+
+    def _is_kept(self, owner: object) -> int:
+        held = self._held.get(owner)
+        return 2 if held is None else not held.lease.lost.is_set()
+
+
+class Thread:
+    """The calling thread, as an owner. Unlike its number, no later thread has the same."""
+
+    _own = threading.local()
+
+    @classmethod
+    def current(cls) -> "Thread":
+        """That of the caller."""
+        own: Thread | None = getattr(cls._own, "thread", None)
+        if own is None:
+            own = cls._own.thread = cls()
+        return own
+
+
+def _current_task() -> object:
+    import asyncio
+
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # no loop runs yet: `asyncio.run(lock.acquire())`
+        return None
+
+
+class AsyncParticipant(Remade):
+    """A recipe in which each task or thread has a key on a lease. The base of double barriers and groups, too."""
+
+    _reuses_lease = False
+    """See `enter_lease`."""
+    _held_advice = "make a second one"
+
+    def __init__(
+        self, kv: ClientOperations, name: Bytes, what: str, ttl: float, timeout: float | None, lease: Any
+    ) -> None:
+        """`what` an owner holds, for messages: the name follows it."""
+        check_seconds(ttl, "ttl")
+        check_number(timeout)
+        self._kv = kv
+        self._prefix = prefix_of(name)
+        self._name = printable(name)
+        self._what = f"{what} {self._name!r}"
+        self._ttl = ttl
+        self._timeout = timeout
+        self._lease = lease
+        self._holdings = Holdings(Thread.current if is_blocking(kv) else _current_task)
+
+    @property
+    def lost(self) -> "asyncio.Event":
+        """An event, set when the lease has ended, or may have expired because it could not be renewed.
+
+        Raises NotHeld.
+        """
+        return self._held()[1].lease.lost
+
+    @property
+    def valid_for(self) -> float:
+        """Seconds from now for which it is certainly held, even if no renewal succeeds. Raises NotHeld."""
+        return self._held()[1].lease.valid_for
+
+    def _held(self) -> tuple[object, Place]:
+        """The owner, and what it holds."""
+        found = self._holdings.find()
+        if found is None:
+            raise NotHeld(f"{self._what} is not held by {self._holdings.who}")
+        return found
+
+    def _owned(self) -> Place:
+        """What is held. Raises NotHeld also in a forked child."""
+        place = self._held()[1]
+        place.lease.check_process()
+        return place
+
+    async def _take(
+        self, owner: object, deadline: Deadline, join: Callable[[Place, Deadline], Awaitable[None]]
+    ) -> Revision:
+        """Acquire a place, and return its token. Whenever this raises, it has left the place.
+
+        `join` writes the key of a new place, and waits until the owner holds it.
+        """
+        if (lost := self._holdings.take_lost(owner)) is not None:
+            await lost.leave_lost()
+        self._check_not_held(owner)
+        while True:
+            lease = await enter_lease(
+                self._kv, self._ttl, self._lease, self._what, deadline.timeout_s, reuses=self._reuses_lease
+            )
+            place = Place(lease)
+            try:
+                await join(place, deadline)
+                self._check_not_held(owner)  # two calls at once
+                break
+            except BaseException as error:
+                if not isinstance(error, NotAcquired):
+                    place.token = 0  # a request may still be under way, so the lease serves no later holder
+                await place.leave()
+                if lease.is_own and isinstance(error, LockLost) and not deadline.has_passed:
+                    continue  # with a new lease, at the end of the queue
+                if lease.is_own and isinstance(error, LeaseNotFound) and lease.kept._former is not None:
+                    continue  # somebody has revoked the idle lease of an earlier holder
+                if isinstance(error, RaftKVError):
+                    fail_acquisition(error, self._what)
+                raise
+        self._holdings.add(owner, place)
+        return place.token
+
+    def _check_not_held(self, owner: object) -> None:
+        if self._holdings.of(owner) is not None:
+            raise InvalidRequest(
+                f"this thread or task already holds {self._what} through this object: {self._held_advice}"
+            )
+
+    async def _leave(self, owner: object, place: Place) -> bool:
+        """Give up a place. Returns whether it was lost before."""
+        place.lease.check_owner()
+        was_lost = place.lease.lost.is_set()
+        self._holdings.remove(owner)
+        return await place.leave() or was_lost
+
+    async def _release(self, owner: object, place: Place) -> None:
+        """What the end of a `with` block does."""
+        if await self._leave(owner, place):
+            raise LockLost(f"{self._what} was lost before it was released")
+
+    async def _end_block(self, error: BaseException | None) -> None:
+        found = self._holdings.exit_block()
+        if found is None:
+            return
+        try:
+            await self._release(*found)
+        except (LockLost, NotHeld):  # NotHeld: in a forked child
+            if error is None:
+                raise
+
+
+class AsyncHeld(AsyncParticipant):
+    """A recipe whose holders have a fencing token. The base of locks, semaphores and elections."""
+
+    _reuses_lease = True
+
+    @property
+    def held(self) -> bool:
+        """Whether this object has acquired it and not yet released it. It may have been lost since: see `lost`.
+
+        False in forked children.
+        """
+        found = self._holdings.find()
+        return found is not None and not found[1].lease.is_inherited
+
+    @property
+    def token(self) -> Revision:
+        """The fencing token. It is larger than those of all earlier holders. Raises NotHeld."""
+        return self._owned().token
+
+    @property
+    def key(self) -> bytes:
+        """The key that represents what is held, which is lost when the key is deleted. Raises NotHeld."""
+        return self._owned().key
+
+    def guard(self, kv: Any = None) -> "AsyncGuarded":
+        """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost.
+
+        Raises NotHeld.
+        """
+        place = self._owned()
+        client: ClientOperations = self._kv if kv is None else kv
+        return client.guarded(place.key, place.token)
+
+
+class AsyncAcquirable(AsyncHeld):
+    """A recipe that is used as threading.Lock is. The base of locks and semaphores."""
+
+    @overload
+    def acquire(self, timeout: None = None, *, blocking: Literal[False]) -> Coroutine[Any, Any, bool]: ...
+
+    @overload
+    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]: ...
+
+    @own_timeout
+    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, Revision]:
+        """Wait for the lock or the share, for `timeout` seconds at most (None: no limit; 0: only if it is free).
+
+        Without `timeout` it waits as long as `with` does: for the object's own `timeout`. Returns the fencing token.
+        Raises NotAcquired when the time is over. Raises InvalidRequest when this thread or task already holds it
+        through this object, unless that is a re-entrant lock, and when a semaphore exists with another capacity.
+        Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
+        lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
+
+        With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
+        """
+        # Its owner is the task that calls it, also if asyncio.wait_for runs the coroutine in another one.
+        owner = self._holdings.enter()
+        return self._acquire(owner, timeout) if blocking else self._try(owner, timeout)
+
+    async def release(self) -> None:
+        """Release it.
+
+        Raises NotHeld when it is not held, and LockLost when it was lost before: others may have held it meanwhile.
+        """
+        await self._release(*self._held())
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        self._holdings.enter_block()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        await self._end_block(error)
+
+    async def _acquire(self, owner: object, timeout: float | None) -> Revision:
+        raise NotImplementedError
+
+    async def _try(self, owner: object, timeout: float | None) -> bool:
+        """Whether it could be acquired without waiting."""
+        if timeout is not None:
+            raise InvalidRequest("blocking=False does not wait: leave timeout out")
+        try:
+            await self._acquire(owner, 0)
+        except NotAcquired:
+            return False
+        return True

@@ -1,0 +1,158 @@
+"""Workers that wait for work: a new job wakes few of them, not all.
+
+| key | is |
+|---|---|
+| `NAME/idle/...` | an idle worker, on its lease. The worker waits until somebody writes this key |
+| `NAME/lookout` | the coordinator, one of the idle workers. It waits for a change of the wake-up key instead |
+| `NAME/bell` | the wake-up key, which every client writes when it adds work |
+
+The coordinator wakes as many other workers as there is work for, and works itself only if nobody else is idle.
+An idle worker also polls for work every IDLE_S seconds, so nothing stays undone if the coordinator fails.
+"""
+
+import re
+from typing import Container, Final
+
+from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.names import nonce
+from raftkv.client.recipes.base.paging import page, ranges_of, read
+from raftkv.client.recipes.base.waiting import Deadline, wait_keys
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.requests import put_keeping_lease
+from raftkv.client.sansio.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, Value, exists, missing
+from raftkv.common.units import Revision
+from raftkv.errors import RaftKVError
+
+IDLE_S: Final = 10.0
+UPKEEP_S: Final = 2.0
+"""How often the coordinator polls while the queue needs upkeep, for example while other workers have claims."""
+FEW: Final = 8
+"""So few idle workers all watch the coordinator's key, and replace it at once."""
+WOKEN_MAX: Final = 64
+WAKE_UP_KEY: Final = b"bell"
+COORDINATOR_KEY: Final = b"lookout"
+MARK: Final = b"raftkv queue"
+"""The value of the wake-up key. It registers the queue for the upkeep by the leader (queue_mark.py)."""
+
+_IDLE_NAME: Final = re.compile(rb"idle/\d{20}/[0-9a-f]{8}")
+
+
+def wake_workers(prefix: bytes) -> Put:
+    """The operation that writes the wake-up key, and so tells the workers of new work.
+
+    It belongs to each transaction that queues a job: while that key is unchanged, workers do not read the queue again.
+    """
+    return Put(prefix + WAKE_UP_KEY, MARK)
+
+
+class IdleWorker:
+    """One worker, during one call of `claim` and while it has one lease."""
+
+    def __init__(self, lease: LeaseHandle, prefix: bytes, deadline: Deadline) -> None:
+        self.lease = lease
+        self.deadline = deadline
+        self._kv = lease.kv
+        self._prefix = prefix
+        self._key = b""
+        self._watched: list[bytes] = []
+        self._entered: Revision = 0
+        self.is_coordinator = False
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether `worker_counts` includes this worker."""
+        return bool(self._key)
+
+    def presence(self, revision: Revision) -> list[Operation]:
+        """The operations by which this worker counts as one (worker_counts) from now on, whatever it does until `leave`."""
+        if self._key:
+            return []
+        self._key = self._new_key(revision)
+        return [Put(self._key, "woken", lease=self.lease.id)]
+
+    async def wait(self, revision: Revision, *, needs_upkeep: bool) -> None:
+        """Wait until there may be work that there was not at `revision`, or until the deadline passes.
+
+        With `needs_upkeep`, the coordinator returns sooner, to poll the queue. Raises LockLost when the lease is lost.
+        """
+        if not self.is_coordinator and not await self._enter(revision):
+            return
+        if self.is_coordinator:
+            keys, after = [self._prefix + WAKE_UP_KEY], revision
+        else:
+            keys, after = self._watched, self._entered
+        until = self.deadline.at_most(UPKEEP_S if needs_upkeep and self.is_coordinator else IDLE_S)
+        await wait_keys(self._kv, keys, until="differs", any=True, after=after, deadline=until, lease=self.lease)
+
+    async def _enter(self, revision: Revision) -> bool:
+        """Become idle, or the coordinator if there is none. False if there may be work since `revision`."""
+        wake_up_key, coordinator_key = self._prefix + WAKE_UP_KEY, self._prefix + COORDINATOR_KEY
+        self._key = self._key or self._new_key(revision)
+        quiet = ModRevision(wake_up_key) < revision + 1
+        done = await (
+            self._kv.txn()
+            .if_(quiet)
+            .then(
+                Put(self._key, "", lease=self.lease.id),
+                Get(wake_up_key),
+                Get(coordinator_key),
+                page(self._prefix + b"idle/", limit=FEW + 1, keys_only=True),
+            )
+            .else_(Put(self._key, "woken", lease=self.lease.id))
+            .commit()
+        )
+        if not done.succeeded:
+            return False
+        wake_up, found, idle = ranges_of(done)
+        if not wake_up.kvs:
+            await self._kv.put_if_absent(wake_up_key, MARK)
+            return False
+        self._entered = done.revision
+        self._watched = [self._key, coordinator_key] if len(idle.kvs) <= FEW else [self._key]
+        if found.kvs:
+            return True
+        put = Put(coordinator_key, self._key, lease=self.lease.id)
+        made = await self._kv.txn().if_(missing(coordinator_key), quiet).then(put, Delete(self._key)).commit()
+        self.is_coordinator = made.succeeded
+        return made.succeeded
+
+    def _new_key(self, revision: Revision) -> bytes:
+        return self._prefix + b"idle/%020d/%s" % (revision, nonce().encode())
+
+    async def wake_others(self, count: int, leases: Container[int] | None = None) -> int:
+        """Wake so many idle workers, or only those with one of these leases. Returns how many there were."""
+        count = min(count, WOKEN_MAX)
+        (idle,) = await read(self._kv, page(self._prefix + b"idle/", limit=count + WOKEN_MAX))
+        # A woken worker still counts as one (worker_counts), so its key stays. It ends with its lease, too.
+        sleeping = [kv for kv in idle.kvs if self._is_sleeping(kv) and (leases is None or kv.lease in leases)][:count]
+        if sleeping:
+            await self._kv.txn().then(*(_wake_up(self._kv, kv.key) for kv in sleeping)).commit()
+        return len(sleeping)
+
+    def _is_sleeping(self, entry: KeyValue) -> bool:
+        """Whether a key below `idle/` is that of a worker that waits, and not one of another program."""
+        return not entry.value and entry.lease != 0 and _IDLE_NAME.fullmatch(entry.key, len(self._prefix)) is not None
+
+    async def leave(self) -> None:
+        """Stop waiting. A coordinator wakes another worker, which takes its place."""
+        try:
+            if self.is_coordinator:
+                self.is_coordinator = False
+                coordinator_key = self._prefix + COORDINATOR_KEY
+                await self._kv.txn().if_(Value(coordinator_key) == self._key).then(Delete(coordinator_key)).commit()
+                self._key = b""
+                await self.wake_others(1)
+            elif self._key:
+                key, self._key = self._key, b""
+                await self._kv.delete(key)
+        except RaftKVError:
+            pass  # the keys end with the lease
+
+
+def _wake_up(kv: ClientOperations, key: bytes) -> BranchItem:
+    return kv.txn().if_(exists(key)).then(Operation(put_keeping_lease(key, "woken")))
+
+
+def worker_counts(prefix: bytes) -> list[Operation]:
+    """Operations that count the workers: the sum of their counts is about how many there are."""
+    return [Range(prefix=prefix + table, count_only=True) for table in (b"c/", b"idle/", COORDINATOR_KEY)]

@@ -1,0 +1,30 @@
+"""The names of recipes, of their owners and of their keys."""
+
+import os
+from socket import gethostname
+
+from raftkv.client.sansio.requests import Bytes, as_bytes
+from raftkv.errors import InvalidRequest
+
+
+def prefix_of(name: Bytes) -> bytes:
+    """The prefix of all keys of a recipe. Raises InvalidRequest for an empty name."""
+    text = as_bytes(name)
+    if not text:
+        raise InvalidRequest("the name is empty")
+    return text + b"/"
+
+
+def printable(name: Bytes) -> str:
+    """A name as text, for messages."""
+    return as_bytes(name).decode(errors="backslashreplace")
+
+
+def process_name() -> str:
+    """HOST:PID, by which others find the owner of a lock or the like that has not named itself."""
+    return f"{gethostname()}:{os.getpid()}"
+
+
+def nonce() -> str:
+    """A random part of a name."""
+    return os.urandom(4).hex()

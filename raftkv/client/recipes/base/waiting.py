@@ -1,0 +1,122 @@
+"""How recipes wait: durations and deadlines, requests that wait, and outages of the cluster.
+
+A wait is one request, which the cluster answers when the condition is true; there is no polling. It is repeated
+before the waiter's own lease could expire, so that a waiter that has lost its place in a queue learns it in time, and
+when no member could serve it.
+"""
+
+from functools import wraps
+from typing import Any, Awaitable, Callable, Final, Sequence, TypeVar, cast
+
+from raftkv.client.process.clock import monotonic
+from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.results import WaitResult
+from raftkv.client.sansio.requests import Bytes, Until, check_number
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, LockLost, RaftKVError
+
+WAIT_S_MAX: Final = 60.0
+OUTAGE_PAUSE_S: Final = 1.0
+"""The pause before a caller repeats an acquisition that has failed because of an outage."""
+
+T = TypeVar("T")
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def check_seconds(seconds: float, what: str) -> None:
+    """Raise InvalidRequest unless `seconds` is a positive, finite number, and TypeError for no number."""
+    check_number(seconds, what)
+    if not 0 < seconds < float("inf"):
+        raise InvalidRequest(f"{what} must be a number of seconds above 0, not {seconds!r}")
+
+
+def check_duration(seconds: float, what: str) -> None:
+    """As check_seconds, but 0 is allowed."""
+    check_number(seconds, what)
+    if not 0 <= seconds < float("inf"):
+        raise InvalidRequest(f"{what} must be a number of seconds of 0 or more, not {seconds!r}")
+
+
+def own_timeout(method: Method) -> Method:
+    """Called without its `timeout`, the method uses the one that its object was made with: `self._timeout`.
+
+    A default value could not tell this from `timeout=None`, which means no limit. `acquire(True)` is that of
+    threading.Lock: it waits as without an argument. With `blocking=False` there is no time to wait.
+    """
+
+    @wraps(method)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        timeout = args[0] if args else kwargs.pop("timeout", True)
+        if timeout is True:
+            timeout = self._timeout if kwargs.get("blocking", True) else None
+        return method(self, timeout, *args[1:], **kwargs)
+
+    return cast(Method, call)
+
+
+class Deadline:
+    """The time at which the caller's `timeout` (seconds) is over; None: never."""
+
+    __slots__ = ("_ends_at", "timeout_s")
+
+    def __init__(self, timeout: float | None) -> None:
+        check_number(timeout)
+        self.timeout_s = timeout
+        self._ends_at = float("inf") if timeout is None else monotonic() + timeout
+
+    @property
+    def remaining_s(self) -> float:
+        return max(0.0, self._ends_at - monotonic())
+
+    @property
+    def has_passed(self) -> bool:
+        return monotonic() >= self._ends_at
+
+    def at_most(self, seconds: float) -> "Deadline":
+        """This one, or an earlier one in so many seconds."""
+        return Deadline(min(self.remaining_s, seconds))
+
+
+async def wait_keys(
+    kv: ClientOperations,
+    keys: Sequence[Bytes],
+    *,
+    deadline: Deadline,
+    until: Until,
+    any: bool = False,
+    after: Revision = 0,
+    lease: LeaseHandle | None = None,
+) -> WaitResult | None:
+    """Wait as `wait_for` does, and return its result, or None when the deadline passed.
+
+    Raises LockLost when the lease was lost meanwhile.
+    """
+    return await repeat_wait(
+        lambda wait_s: kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s), deadline, lease
+    )
+
+
+async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline, lease: LeaseHandle | None) -> T | None:
+    """As `wait_keys`, for any request that waits. `wait` sends it with a timeout in seconds."""
+    while not deadline.has_passed:
+        wait_s = min(deadline.remaining_s, WAIT_S_MAX)
+        if lease is not None:
+            lease.check()
+            wait_s = min(wait_s, lease.valid_for)
+        if wait_s <= 0:
+            continue
+        try:
+            return await wait(wait_s)
+        except RaftKVError as error:
+            if not error.retryable:
+                raise
+    return None
+
+
+def is_outage(error: RaftKVError, *, gets_new_lease: bool = True) -> bool:
+    """Whether an acquisition has failed only because the cluster did not answer, so that it can be repeated.
+
+    An outage that is longer than the TTL ends the waiter's lease, which raises LockLost. Another try can then succeed
+    only if it `gets_new_lease`. Callers repeat only if the cluster has answered before: its address may be wrong.
+    """
+    return error.retryable or (gets_new_lease and isinstance(error, LockLost))

@@ -1,0 +1,230 @@
+"""How a worker reads the queue of jobs. entry_choice.py says which job it claims next.
+
+The request that ends a job also reads the next one. So a worker needs two requests for each job, and reads the queue only now
+and then. A job for several workers is not left out: a worker joins it as soon as there is no other job before it.
+"""
+
+import sys
+from itertools import takewhile
+from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
+
+from raftkv.client.recipes.base.entry_choice import EntryChoice, random_below
+from raftkv.client.recipes.base.paging import PAGE_KEYS, after, page, ranges_of, read
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.model import QUEUED, Job
+from raftkv.client.recipes.jobs.resources import NO_RESOURCES, has_all
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.upkeep import LAST_UPKEEP_KEY
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.txn import Get, Operation
+from raftkv.common.units import Revision
+
+QUEUED_READ: Final = 32
+JOBS_READ: Final = 2
+
+
+class QueueView(NamedTuple):
+    """What a worker has seen of the queue at one revision."""
+
+    queued: Sequence[KeyValue]
+    """The entries of the first jobs."""
+    shared: KeyValue | None
+    """The entry of a job for several workers, which this worker joins."""
+    job: Job | None
+    """Otherwise, the job to claim. None if nothing is queued, or not any more."""
+    last_upkeep: KeyValue | None
+    """The key that records the last upkeep by a worker."""
+    revision: Revision
+    is_paused: bool
+    """No job starts."""
+    failures: int
+    """How many attempts in a row have failed on this machine."""
+    others: Sequence[Mapping[str, Any]]
+    """The resources of jobs before these that this worker does not have."""
+
+    @property
+    def is_for_any(self) -> bool:
+        """Whether other workers can do the chosen job as well as this one."""
+        return self.job is None or not (self.job.resources or self.job.failed_on)
+
+
+class SkippedJobs:
+    """The queued jobs that a worker does not try for now, usually because there are too few workers for them."""
+
+    def __init__(self, workers: int = sys.maxsize) -> None:
+        self._workers = workers
+        self._entries: set[bytes] = set()
+
+    def __bool__(self) -> bool:
+        return bool(self._entries)
+
+    def add(self, entry: bytes, workers: int) -> None:
+        """Skip this job, and all for more than so many workers: new ones may come all the time."""
+        self._entries.add(entry)
+        self._workers = workers
+
+    def add_one(self, entry: bytes) -> None:
+        """Skip only this job."""
+        self._entries.add(entry)
+
+    def clear(self) -> None:
+        self._workers = sys.maxsize
+        self._entries.clear()
+
+    def without(self, entries: Iterable[KeyValue]) -> list[KeyValue]:
+        """These entries, but none of the skipped jobs."""
+        return [kv for kv in entries if kv.key not in self._entries and job_model.workers_of(kv) <= self._workers]
+
+
+class JobChoice(EntryChoice):
+    """The choices of one worker."""
+
+    def __init__(self, table: JobTable, resources: Mapping[str, Any], failures_key: bytes) -> None:
+        super().__init__(table.prefix)
+        self._table = table
+        self._resources = resources
+        self._failures_key = failures_key
+        self._demands: dict[int, Mapping[str, Any]] = {0: {}, NO_RESOURCES: {}}
+        """What jobs ask for, by `demand_of` their entries."""
+        self._prefix = table.prefix + b"q/"
+        self._first = b""
+        """The first entry, as long as the queue is unchanged."""
+        self._documents: list[KeyValue] = []
+        """Those of the next jobs, as they were when they were read."""
+
+    def id_of(self, entry: bytes) -> str:
+        """The id of the job that an entry stands for."""
+        return job_model.id_of_queue_name(entry[len(self._prefix) :])
+
+    def entry_of(self, job: Job) -> bytes:
+        """The entry of a queued job."""
+        return self._prefix + job_model.queue_name(job)
+
+    def resources_of(self, entry: KeyValue) -> Mapping[str, Any]:
+        """What a job asks for, by an entry that `read_queue` has returned."""
+        return self._demands.get(job_model.demand_of(entry), {})
+
+    # Without reading the queue.
+
+    def take_ids(self) -> list[str]:
+        """The ids of jobs to read with the end of another one, so that the next one is known."""
+        wanted = 0 if self.is_outdated else max(self._jobs_read - len(self._documents), 0)
+        return [self.id_of(entry.key) for entry in self.take(wanted)]
+
+    def on_documents(self, documents: Iterable[KeyValue | None]) -> None:
+        """The documents of the jobs in `take_ids`."""
+        self._documents[:0] = [document for document in documents if document is not None]
+
+    def take_job(self) -> Job | None:
+        """The next job, if it is known. Claim it only if the queue `is_unchanged`."""
+        return None if self.is_outdated else self._next_queued()
+
+    # From the queue.
+
+    async def read_queue(self, skipped: SkippedJobs) -> QueueView:
+        """Read the beginning of the queue and choose a job, but none of those in `skipped`.
+
+        The jobs that were next so far are read with the queue, because in most cases they still are.
+        """
+        kv, likely = self._table.kv, self.take(self._jobs_read)
+        own = (self._table.prefix + LAST_UPKEEP_KEY, self._table.paused_key, self._failures_key)
+        reads = [*map(Get, own), *self._reads_of(likely)]
+        done = await (
+            kv.txn()
+            .if_(self.is_unchanged)
+            # Without the first entry, each read would pass all entries that were claimed in the last second.
+            .then(*reads, page(self._prefix, limit=QUEUED_READ, start=self._first), *self._reads_behind())
+            .else_(*reads, page(self._prefix, limit=QUEUED_READ))
+            .commit()
+        )
+        last_upkeep, paused, failures, *found = ranges_of(done)
+        documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
+        others: list[Mapping[str, Any]] = []
+        entries = await self._entries_of(first, others)
+        queued = skipped.without(entries)
+        while not queued and first.more:
+            following = page(self._prefix, limit=PAGE_KEYS, start=after(first.kvs[-1]))
+            (first,) = await read(kv, following)
+            following_entries = await self._entries_of(first, others)
+            entries += following_entries
+            queued = skipped.without(following_entries)
+        start = entries[0].key if entries else b""
+
+        shared, singles = None, list(takewhile(is_single, queued))
+        if len(singles) < len(queued):
+            if random_below(self.spread) >= len(singles):  # the others are for other workers
+                shared, singles = queued[len(singles)], []
+        elif behind:
+            singles = list(filter(is_single, skipped.without(await self._entries_of(behind[0], [])))) or singles
+        near = singles[: self.spread]
+        self._first = start
+        self._documents = [
+            each.kvs[0] for entry, each in zip(likely, documents, strict=True) if entry in near and each.kvs
+        ]
+        self.on_read([entry for entry in singles if entry not in likely], done.revision, is_quiet=done.succeeded)
+        job = self._next_queued() or await self._read_job()
+        count = int(failures.kvs[0].value) if failures.kvs and failures.kvs[0].value.isdigit() else 0
+        last = last_upkeep.kvs[0] if last_upkeep.kvs else None
+        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others)
+
+    async def skip_if_stale(self, entry: KeyValue, skipped: SkippedJobs) -> None:
+        """Skip an entry that stands for no queued job, as after damage: otherwise it would be tried without end."""
+        job_key = self._table.job_key(self.id_of(entry.key))
+        entries, documents = await read(self._table.kv, Get(entry.key), Get(job_key))
+        job = self._table.job_in(documents)
+        if entries.kvs and (job is None or job.state != QUEUED):
+            skipped.add_one(entry.key)
+
+    async def _entries_of(self, found: RangeResult, others: list[Mapping[str, Any]]) -> list[KeyValue]:
+        """Those of jobs for this worker: other recipes of the same name can have keys here.
+
+        Adds the resources of jobs for other workers to `others`, once each.
+        """
+        start = len(self._prefix)
+        entries = [kv for kv in found.kvs if job_model.is_queue_name(kv.key[start:])]
+        unknown = {demand: entry for entry in entries if (demand := job_model.demand_of(entry)) not in self._demands}
+        jobs = await self._table.find_all([self.id_of(entry.key) for entry in unknown.values()])
+        self._demands.update((demand, job.resources) for demand, job in zip(unknown, jobs, strict=True) if job)
+        able = []
+        for entry in entries:
+            wanted = self._demands.get(job_model.demand_of(entry))
+            if wanted is not None and has_all(self._resources, wanted):
+                able.append(entry)
+            elif wanted is not None and wanted not in others:
+                others.append(wanted)
+        return able
+
+    def _reads_behind(self) -> list[Operation]:
+        """With many workers: reads entries behind a random number of the first ones, of the same priority."""
+        skipped = random_below(self.spread) if self.spread > QUEUED_READ and self._first else 0
+        if not skipped:
+            return []
+        name = job_model.queue_name_behind(self._first[len(self._prefix) :], skipped)
+        return [page(self._first[: self._priority_ends], limit=QUEUED_READ, start=self._prefix + name)]
+
+    async def _read_job(self) -> Job | None:
+        """The next job that still waits."""
+        if entries := self.take(self._jobs_read):
+            found = await read(self._table.kv, *self._reads_of(entries))
+            self.on_documents(each.kvs[0] for each in found if each.kvs)
+        return self._next_queued()
+
+    @property
+    def _jobs_read(self) -> int:
+        """How many jobs to read at once. If workers compete, the next one may no longer wait."""
+        return min(self.spread, JOBS_READ)
+
+    def _reads_of(self, entries: Sequence[KeyValue]) -> list[Operation]:
+        return [Get(self._table.job_key(self.id_of(entry.key))) for entry in entries]
+
+    def _next_queued(self) -> Job | None:
+        while self._documents:
+            job = self._table.job_of(self._documents.pop(0))
+            if job is not None and job.state == QUEUED:
+                return job
+        return None
+
+
+def is_single(entry: KeyValue) -> bool:
+    """Whether a queued job is for one worker."""
+    return job_model.workers_of(entry) == 1

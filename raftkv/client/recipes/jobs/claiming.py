@@ -1,0 +1,332 @@
+"""How a worker claims its next job. job_choice.py chooses the job, and idle_workers.py decides who wakes up for it.
+
+A job for several workers starts when the last of them has claimed it. Workers wait for it only if there are enough of
+them, and leave it if the idle ones are too few for the jobs before it in the queue. So two half-filled jobs do not wait
+for each other, a job that can never start delays nobody, and one that can is not overtaken for ever.
+"""
+
+from dataclasses import replace
+from typing import Final, NamedTuple, Sequence
+
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.claims import SharedLease
+from raftkv.client.recipes.base.idle_workers import UPKEEP_S, WAKE_UP_KEY, IdleWorker, wake_workers, worker_counts
+from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.base.paging import page, ranges_of
+from raftkv.client.recipes.base.waiting import Deadline, wait_keys
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.choice import JobChoice, QueueView, SkippedJobs
+from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job, unpack_job
+from raftkv.client.recipes.jobs.table import Attempt, JobTable, is_claim
+from raftkv.client.recipes.jobs.upkeep import Upkeep
+from raftkv.client.recipes.jobs.workers import FAILURES_MAX, Wanted, WorkerTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Compare, Delete, Get, Put, missing
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted, NotAcquired, RaftKVError, RequestTooLarge, ValueTooLarge
+
+RACES_MAX: Final = 20
+"""A claim with a timeout of 0 gives up after so many failed tries."""
+RACES_BEFORE_CHECK: Final = 5
+"""After so many failed tries, the worker checks whether the first entry of the queue still stands for a queued job."""
+COMPARED_MAX: Final = 100
+"""A transaction has a limited number of comparisons. Each further worker also writes the compared document."""
+ASIDE_POLL_S: Final = 5.0
+"""How often a worker whose machine is set aside checks whether that is still so."""
+PATIENCE_S: Final = 5.0
+"""How long a worker waits for others although there seem to be too few: those between two jobs are not counted."""
+
+
+class StartedJob(NamedTuple):
+    """A job that has started with a claim of this worker."""
+
+    attempt: Attempt
+    rank: int
+    """The number of this worker among the job's workers, from 0."""
+    lease: LeaseHandle
+
+
+class JobClaimer:
+    """Claims jobs of one queue for one worker. The tasks and threads that share an AsyncJobs share this object."""
+
+    def __init__(
+        self, table: JobTable, workers: WorkerTable, upkeep: Upkeep, shared_lease: SharedLease, worker_name: str
+    ) -> None:
+        """`worker_name` is empty if the program has not named the worker."""
+        self._kv = table.kv
+        self._prefix = table.prefix
+        self._table = table
+        self._workers = workers
+        self._upkeep = upkeep
+        self._shared_lease = shared_lease
+        self._worker_name = worker_name
+        self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker))
+        self.has_failures = False
+        """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
+
+    @property
+    def worker(self) -> str:
+        """The name of this process in the history of jobs. Each forked child has its own default name."""
+        return self._worker_name or process_name()
+
+    async def claim(self, idle: IdleWorker) -> StartedJob:
+        """Claim the next job and wait until it starts.
+
+        Raises NotAcquired at the deadline of `idle`, and LockLost or LeaseNotFound when the worker's lease has ended.
+        """
+        lease, deadline = idle.lease, idle.deadline
+        skipped, races = SkippedJobs(), 0
+        while True:
+            lease.check()
+            await self._workers.register(lease, self.worker)
+
+            # The end of the previous job has often read the next one, which saves a read of the queue.
+            if (started := await self._claim_read_ahead(lease)) is not None:
+                return started
+
+            view = await self.choice.read_queue(skipped)
+            queued = [] if view.is_paused else view.queued
+            self.has_failures = view.failures > 0
+
+            # A machine on which job after job fails claims nothing for a while, if other machines can work.
+            if view.failures >= FAILURES_MAX and await self._wait_if_set_aside(idle):
+                continue
+
+            # A job that has just failed on this machine is left to another one, and this worker chooses again.
+            if view.job is not None and await self._workers.has_other(view.job, self.worker):
+                skipped.add_one(self.choice.entry_of(view.job))
+                await idle.wake_others(1, await self._workers.able([Wanted(view.job.resources, view.job.failed_on)]))
+                continue
+
+            # The upkeep can queue jobs, which outdates the view. A caller that will not wait for the next regular
+            # upkeep gets one now, before it is told that there is no job.
+            is_due = self._upkeep.is_due(view.last_upkeep, self.choice.upkeep_s, bool(queued))
+            if (is_due or (deadline.timeout_s == 0 and not queued)) and await self._upkeep.run(view.last_upkeep):
+                continue
+
+            # The coordinator hands jobs to idle workers, and claims one itself only if they are too few.
+            is_delegated = idle.is_coordinator and await self._delegate(idle, view, queued)
+            if queued and not is_delegated:
+                if (started := await self._try_claim(view, idle, skipped)) is not None:
+                    return started
+                # Usually another worker was faster. But an entry whose job is damaged would fail without end.
+                races += 1
+                if races % RACES_BEFORE_CHECK == 0:
+                    await self.choice.skip_if_stale(queued[0], skipped)
+                # A timeout of 0 is over at once, yet one lost race does not prove that no job is free.
+                if deadline.has_passed and (deadline.timeout_s or races > RACES_MAX):
+                    raise NotAcquired("no job could start in time")
+                continue
+
+            # There is no job for this worker now.
+            if deadline.has_passed:
+                raise NotAcquired("the queue is paused" if view.is_paused else "no job could be claimed in time")
+            # Nothing writes the wake-up key if delegated or skipped jobs stay queued, so the coordinator then polls.
+            await idle.wait(view.revision, needs_upkeep=bool(queued or skipped) or self._upkeep.is_needed)
+            skipped.clear()  # the workers that a skipped job lacked may have come meanwhile
+
+    async def _claim_read_ahead(self, lease: LeaseHandle) -> StartedJob | None:
+        """Claim one of the jobs that were read earlier. None means that the queue has to be read."""
+        while (job := self.choice.take_job()) is not None:
+            if job.failed_on:
+                # It may have to be left to another machine, which `claim` decides after it has read the queue.
+                self.choice.forget()
+                return None
+            # If a job was queued since the read, that one may come first, and the condition fails.
+            if (started := await self._start(job, [], lease, self.choice.is_unchanged)) is not None:
+                return started
+        return None
+
+    async def _wait_if_set_aside(self, idle: IdleWorker) -> bool:
+        """If this machine is set aside, wait for a while and return True. Raises NotAcquired after the deadline."""
+        if not await self._workers.is_set_aside(self.worker):
+            return False
+        if idle.deadline.has_passed:
+            raise NotAcquired(
+                f"{job_model.machine_of(self.worker)} is set aside, because its last {FAILURES_MAX} attempts or more "
+                "have failed: `reinstate` lets it claim jobs again"
+            )
+        await idle.leave()  # otherwise it would be woken for jobs that it does not claim
+        keys, until = [self._workers.failures_key(self.worker)], idle.deadline.at_most(ASIDE_POLL_S)
+        await wait_keys(self._kv, keys, until="deleted", deadline=until, lease=idle.lease)
+        return True
+
+    async def _delegate(self, idle: IdleWorker, view: QueueView, queued: Sequence[KeyValue]) -> bool:
+        """As the coordinator, wake idle workers for the queued jobs. Returns whether they suffice for `queued`."""
+        if view.others:
+            # These jobs need resources that this worker lacks, so it wakes the workers that have them.
+            able = await self._workers.able([Wanted(resources) for resources in view.others])
+            await idle.wake_others(len(able), able)
+        # An arbitrary idle worker may be unable to do the chosen job. Then this worker claims it.
+        if not queued or not view.is_for_any:
+            return False
+        wanted = sum(map(job_model.workers_of, queued))
+        return await idle.wake_others(wanted) >= wanted
+
+    async def _try_claim(self, view: QueueView, idle: IdleWorker, skipped: SkippedJobs) -> StartedJob | None:
+        """Claim the chosen job and wait until it starts.
+
+        None means that the queue has to be read again. Either the job or its claims have changed, or there are too
+        few workers for it, which adds it to `skipped`.
+        """
+        if view.shared is not None:
+            return await self._join(view.shared, view.revision, idle, skipped)
+        started = None if view.job is None else await self._start(view.job, [], idle.lease)
+        if started is None:
+            self.choice.on_lost()
+        return started
+
+    async def _start(
+        self, job: Job, claims: Sequence[KeyValue], lease: LeaseHandle, *more_conditions: Compare
+    ) -> StartedJob | None:
+        """Claim a job as the last of its workers; `claims` are those of the others. None if the job has changed."""
+        key = self._new_claim_key(job, lease)
+        owners = [claim.value.decode(errors="replace") for claim in claims]
+        begun = job.begun([*owners, self.worker], self.worker)
+        also = [Put(key, self.worker, lease=lease.id)]
+        conditions = [*more_conditions, missing(self._table.paused_key), *map(is_claim, claims[:COMPARED_MAX])]
+        try:
+            written = await self._table.write(job, begun, *conditions, also=also)
+            if written is not None:
+                lease.check()  # it may have expired before the answer arrived
+                self.choice.on_claimed()
+                return self._started(written, key, written.revision, len(claims), lease, written.revision)
+        except (ValueTooLarge, RequestTooLarge):
+            # A client of version 0.1 has submitted it. It must not block the jobs behind it.
+            refused = begun.failed(self.worker, "")
+            await self._table.write(job, replace(refused, error="it is too large to start", history=[]))
+            return None
+        except BaseException:
+            await self.withdraw(job.id, key)  # the write may have happened
+            raise
+        return None
+
+    def _new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
+        return self._table.claims_prefix(job.id) + lease.new_name().encode()
+
+    def _started(
+        self, job: Job, key: bytes, token: Revision, rank: int, lease: LeaseHandle, revision: Revision
+    ) -> StartedJob:
+        """Describe the attempt that began at `revision`. Its keys follow from the arguments, so they are not read."""
+        claim = KeyValue(key, token, token, 1, lease.id, self.worker.encode())
+        limits = {self._table.timer_key(job.id): job.run_limit, self._table.progress_key(job.id): job.progress_limit}
+        timers = [KeyValue(key, revision, revision, 1, 0, b"") for key, seconds in limits.items() if seconds]
+        return StartedJob(Attempt(job, claim, job.workers, timers), rank, lease)
+
+    async def withdraw(self, job_id: str, key: bytes) -> None:
+        """Delete a claim that may exist although nobody works on its job. Its lease is kept alive, so it would stay."""
+        try:
+            while True:
+                job, own = await self._table.find(job_id), await self._kv.get_kv(key)
+                if job is None or own is None:
+                    return
+                if job.state == RUNNING:
+                    back = job.given_back(self.worker)
+                    if await self._table.write(job, back, is_claim(own)) is not None:
+                        return
+                    continue
+                if await self._leave(job, key):
+                    return
+        except RaftKVError:
+            await self._shared_lease.end()  # the claim then ends with the lease
+
+    # Jobs for several workers.
+
+    async def _join(
+        self, entry: KeyValue, revision: Revision, idle: IdleWorker, skipped: SkippedJobs
+    ) -> StartedJob | None:
+        """As `_try_claim`, for a job for several workers."""
+        lease, deadline = idle.lease, idle.deadline
+        # From here on this worker is counted. If workers were counted only while they wait, slow ones would never find
+        # enough others, because those are reading the queue, too.
+        presence = [] if deadline.has_passed else idle.presence(revision)
+        job_id = self.choice.id_of(entry.key)
+        reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id))]
+        done = await self._kv.txn().then(*presence, *worker_counts(self._prefix), *reads).commit()
+        workers = sum(found.count for found in ranges_of(done)[:-2]) + (not idle.is_counted)
+        if wanted := self.choice.resources_of(entry):
+            workers = await self._workers.count(wanted) + (not idle.is_counted)
+        while True:
+            documents, found = ranges_of(done)[-2:]
+            job = unpack_job(documents.kvs[0]) if documents.kvs else None
+            if job is None or job.state != QUEUED:
+                return None
+            claims = await self._table.all_claims(job.id, found, done.revision)
+            if len(claims) + 1 >= job.workers:  # this worker is the last one
+                return await self._start(job, claims, lease)
+            if deadline.has_passed or workers < job.workers:  # waiting could not start the job
+                skipped.add(entry.key, workers)
+                return None
+            key = self._new_claim_key(job, lease)
+            conditions = [self._table.unchanged(job), missing(key), *map(is_claim, claims[:COMPARED_MAX])]
+            # Write the document unchanged: its new revision shows the others that a claim was added.
+            same = Put(self._table.job_key(job.id), job.pack())
+            writes = Put(key, self.worker, lease=lease.id), same, wake_workers(self._prefix)
+            try:
+                done = await self._kv.txn().if_(*conditions).then(*writes).else_(*reads).commit()
+                if done.succeeded:
+                    skipped.clear()  # if this worker leaves the job, it considers all jobs again
+                    await idle.leave()
+                    return await self._wait_for_others(job.id, key, lease, deadline)
+            except BaseException:
+                await self.withdraw(job.id, key)
+                raise
+
+    async def _wait_for_others(
+        self, job_id: str, key: bytes, lease: LeaseHandle, deadline: Deadline
+    ) -> StartedJob | None:
+        """Wait until the last worker starts the job. None if this worker has left the job, or has lost its claim."""
+        job_key, running_key = self._table.job_key(job_id), self._table.running_key(job_id)
+        patience = Deadline(PATIENCE_S)
+        while True:
+            reads = [Get(job_key), Get(key), Get(running_key)]
+            done = await self._kv.txn().then(*reads, *worker_counts(self._prefix)).commit()
+            documents, own, running, claimed, *free = ranges_of(done)
+            if not documents.kvs or not own.kvs:
+                return None
+            job = unpack_job(documents.kvs[0])
+            if job.state == RUNNING and running.kvs:
+                started = running.kvs[0].create_revision
+                claims = await self._claims_at(job_id, started)
+                rank = next(rank for rank, claim in enumerate(claims) if claim.key == key)
+                lease.check()
+                return self._started(job, key, own.kvs[0].create_revision, rank, lease, started)
+            idle = sum(found.count for found in free)
+            workers = claimed.count + idle
+            if job.resources:
+                workers = await self._workers.count(job.resources)
+            if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have ended
+                patience = Deadline(PATIENCE_S)
+            if deadline.has_passed or patience.has_passed or await self._is_needed_before(job, workers, idle):
+                if await self._leave(job, key):
+                    return None
+                continue  # the job has changed, and may have started with this worker
+            # The wake-up key announces new jobs, one of which may come before this one.
+            keys, until = [job_key, self._prefix + WAKE_UP_KEY], deadline.at_most(UPKEEP_S)
+            await wait_keys(self._kv, keys, until="differs", any=True, after=done.revision, deadline=until, lease=lease)
+
+    async def _leave(self, job: Job, key: bytes) -> bool:
+        """Delete a claim of a job that has not started. False when the job has changed."""
+        same = Put(self._table.job_key(job.id), job.pack())
+        left = self._kv.txn().if_(self._table.unchanged(job)).then(Delete(key), same, wake_workers(self._prefix))
+        return (await left.commit()).succeeded
+
+    async def _claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
+        """The claims with which a job started: some may be lost since."""
+        try:
+            return await self._table.claims(job_id, revision)
+        except Compacted:
+            return await self._table.claims(job_id)
+
+    async def _is_needed_before(self, job: Job, workers: int, idle: int) -> bool:
+        """Whether the idle workers are too few for the queued jobs before this one."""
+        skipped = SkippedJobs(workers)
+        while queued := (await self.choice.read_queue(skipped)).queued:
+            for entry in queued:
+                if self.choice.id_of(entry.key) == job.id:
+                    return False
+                idle -= job_model.workers_of(entry)
+                if idle < 0:
+                    return True
+                skipped.add(entry.key, workers)
+        return False

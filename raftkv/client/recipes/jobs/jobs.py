@@ -1,0 +1,649 @@
+"""Jobs: tasks with a state, claimed by workers, so that neither a failed nor a late worker can corrupt the state.
+
+This file has the interface, and the reports of workers. job_table.py has the keys and the transaction behind each
+change, job_model.py the rules, job_claiming.py how a worker gets its next job, and job_upkeep.py what happens to the
+jobs of failed workers.
+
+`blocking/jobs.py` forwards to this file.
+"""
+
+import builtins
+from contextlib import suppress
+from dataclasses import replace
+from heapq import nsmallest
+from typing import Any, AsyncIterator, Awaitable, Callable, Container, Final, Iterable, Literal, Mapping, Sequence
+
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.block import begins_block
+from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
+from raftkv.client.recipes.base.entry_choice import checked_priority
+from raftkv.client.recipes.base.holding import TTL_S
+from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
+from raftkv.client.recipes.base.names import nonce
+from raftkv.client.recipes.base.paging import page, pages
+from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success
+from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.choice import JobChoice
+from raftkv.client.recipes.jobs.claiming import JobClaimer, StartedJob
+from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, unpack_job
+from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.jobs.reason import reason
+from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, Attempt, JobTable, is_claim
+from raftkv.client.recipes.jobs.upkeep import Upkeep
+from raftkv.client.recipes.jobs.work_loop import work_async
+from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.requests import Bytes
+from raftkv.client.sansio.txn import Delete, Put, exists
+from raftkv.common.units import Revision
+from raftkv.errors import (
+    FencingTokenStale,
+    InvalidRequest,
+    JobNotFound,
+    JobState,
+    LeaseNotFound,
+    NotAcquired,
+    RaftKVError,
+    RequestTooLarge,
+    ValueTooLarge,
+)
+
+READ_AHEAD_BYTES_MAX: Final = 4096
+"""The end of a job with a larger payload reads no other jobs: they may be as large, and each member would read them."""
+BRIEF_BYTES_MAX: Final = 100
+
+Action = Literal["cancel", "release", "retry", "remove"]
+IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
+    "cancel": lambda job: not job.has_ended,
+    "release": lambda job: job.state == SUBMITTED and not job.every,
+    "retry": lambda job: job.state in job_model.RETRIED and not job.every,
+    "remove": lambda job: job.has_ended,
+}
+"""Which jobs an action on all changes. A recurring one was cancelled on purpose, so only `retry` of its id starts it again."""
+
+
+class AsyncJobClaim(AsyncHold):
+    """A claimed job.
+
+    Its `with` block completes the job at the end or after `sys.exit(0)`, and reports a failure after another exception.
+    It gives the job back when the program is interrupted: by Ctrl-C, a signal that ends it, or a cancelled task.
+    """
+
+    def __init__(self, jobs: "AsyncJobs", started: StartedJob) -> None:
+        attempt = started.attempt
+        super().__init__(started.lease, {kv.key: kv.create_revision for kv in (attempt.claim, *attempt.timers)})
+        self._jobs = jobs
+        self._is_reported = False
+        self._attempt = attempt
+        self.job: Job = attempt.job
+        """The job as it was when it started."""
+        self.rank: int = started.rank
+        """The number of this worker among the job's workers, from 0."""
+        jobs._shared_lease.tokens.add(self.token)
+
+    @property
+    def id(self) -> str:
+        """The id of the job."""
+        return self.job.id
+
+    async def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
+        """Report the progress as text, and a link to more of it, such as the job's log.
+
+        Raises FencingTokenStale when the claim is lost: the job was cancelled, timed out, or queued again.
+        """
+        self._lease.check_owner()
+        return await self._jobs.heartbeat(self.id, self.token, progress, link=link)
+
+    async def complete(self, result: object = "") -> Job:
+        """Report success. Raises FencingTokenStale when the claim is lost: then the result is discarded.
+
+        The result is kept as text: bytes are decoded, other values are stored as JSON. A job for several workers has
+        succeeded when all have completed it. Raises InvalidRequest when the result is too large: then the job has failed.
+        """
+        return await self._end(lambda known: self._jobs._complete(self.id, self.token, result, known))
+
+    async def fail(self, error: object, *, retry: bool = True) -> Job:
+        """Report a failure, by a text or an exception.
+
+        The job is queued again unless this was its last attempt or `retry` is False. Raises FencingTokenStale.
+        """
+        return await self._end(lambda known: self._jobs._fail(self.id, self.token, error, retry, known))
+
+    async def nack(self, *, delay: float = 0.0) -> Job:
+        """Queue the job again, for any worker, at once or after `delay` seconds. This does not count as an attempt.
+
+        After the third time in a row, a job waits by itself: 2, 4, 8 ... 60 seconds. Raises FencingTokenStale.
+        """
+        check_duration(delay, "delay")
+        return await self._end(lambda known: self._jobs._give_back(self.id, self.token, delay, known))
+
+    give_back = nack
+    """The older name of `nack`."""
+
+    async def _end(self, report: Callable[[Attempt | None], Any]) -> Job:
+        self._lease.check_owner()
+        self._is_reported = True
+        # With one worker, the attempt is as it began unless the job was changed since, which the cluster checks.
+        known = self._attempt if self.job.workers == 1 else None
+        try:
+            job: Job = await report(known)
+        except (FencingTokenStale, JobNotFound, InvalidRequest):
+            self._close()
+            raise
+        self._close()
+        return job
+
+    def _close(self) -> None:
+        self._jobs._shared_lease.tokens.discard(self.token)
+        super()._close()
+
+    async def __aenter__(self) -> "AsyncJobClaim":
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        if not self._is_open or (error is not None and self._lease.is_inherited):  # a forked child that ends
+            return
+        has_succeeded = is_success(error)
+        try:
+            if has_succeeded and not self._is_reported:
+                await self.complete()
+            elif error is not None and not self._is_reported and not is_interrupt(error):
+                await self.fail(failure(error))
+        except RaftKVError:
+            if has_succeeded:
+                raise
+        finally:
+            if self._is_open and not self._lease.is_inherited:
+                # The program was interrupted, or nobody knows whether the report has arrived. In both cases the job must
+                # not stay with a worker that does not work on it.
+                self._close()
+                await self._withdraw()
+
+    @property
+    def _is_unreported(self) -> bool:
+        """Whether the worker has not said yet how its work has ended."""
+        return self._is_open and not self._is_reported
+
+    async def _withdraw(self) -> None:
+        """Give the job back, unless the claim has ended. If that fails, the worker's lease is revoked."""
+        await self._jobs._claimer.withdraw(self.id, self._attempt.claim.key)
+
+    async def _take_back(self) -> None:
+        """Give the job back while its worker still runs: for it, the claim is lost."""
+        self._is_reported = True
+        self._watch.lose()
+        with suppress(RaftKVError):  # the worker has ended it meanwhile, or its lease ends
+            await self.nack()
+
+
+class AsyncJobs(AsyncWorkQueue):
+    """A queue of jobs and their states; made by `kv.jobs(name)`.
+
+    All claims of one object share a lease. `close`, or the end of its `with` block, revokes it.
+    """
+
+    _choice: JobChoice
+
+    def __init__(
+        self,
+        kv: ClientOperations,
+        name: Bytes,
+        *,
+        ttl: float = TTL_S,
+        lease: Any = None,
+        worker: str = "",
+        resources: Mapping[str, object] | None = None,
+    ) -> None:
+        super().__init__(kv, name, ttl, lease)
+        worker_name = job_model.shortened(as_text(worker), job_model.NAME_BYTES_MAX)
+        self._table = JobTable(kv, self._prefix)
+        self._upkeep = Upkeep(self._table)
+        self._workers = WorkerTable(self._table, resources)
+        self._claimer = JobClaimer(self._table, self._workers, self._upkeep, self._shared_lease, worker_name)
+        self._choice = self._claimer.choice
+
+    @property
+    def _worker(self) -> str:
+        return self._claimer.worker
+
+    # Submitting and reading.
+
+    async def submit(
+        self,
+        payload: str,
+        *,
+        job_id: str = "",
+        priority: int = 0,
+        attempts: int = 3,
+        run_limit: float = 0.0,
+        workers: int = 1,
+        labels: Mapping[str, str] | None = None,
+        hold: bool = False,
+        after: float = 0.0,
+        every: float = 0.0,
+        needs: Sequence[str] = (),
+        follows: Sequence[str] = (),
+        pause: float = 0.0,
+        keep: float = 0.0,
+        keep_failed: float = 0.0,
+        retry_timed_out: bool = False,
+        progress_limit: float = 0.0,
+        resources: Mapping[str, object] | None = None,
+    ) -> Job:
+        """Submit a job. It is queued at once, unless it has to wait for something.
+
+        Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
+        options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an id
+        in `needs` or `follows`.
+        """
+        job = NewJob(
+            payload,
+            job_id=job_id,
+            priority=priority,
+            attempts=attempts,
+            run_limit=run_limit,
+            workers=workers,
+            labels=labels,
+            hold=hold,
+            after=after,
+            every=every,
+            needs=needs,
+            follows=follows,
+            pause=pause,
+            keep=keep,
+            keep_failed=keep_failed,
+            retry_timed_out=retry_timed_out,
+            progress_limit=progress_limit,
+            resources=resources,
+        )
+        return (await self.submit_all([job]))[0]
+
+    async def submit_all(self, jobs: Iterable[NewJob | str]) -> Sequence[Job]:
+        """Submit several jobs, in this order, so that later ones can need earlier ones. A text is a job without options.
+
+        Returns them. Raises what `submit` raises. When an option is wrong, nothing is submitted.
+        """
+        new = [NewJob(job) if isinstance(job, str) else job for job in jobs]
+        made = [job.made(job.job_id or nonce() + nonce()) for job in new]
+        return [await self._submit(job, options) for job, options in zip(made, new, strict=True)]
+
+    async def _submit(self, job: Job, options: NewJob) -> Job:
+        if options.job_id and (existing := await self._table.find(job.id)) is not None:
+            return same_job(existing, job)  # write nothing, not even the job counter
+        waits_for = await self._unfinished(job)
+        order = await self.kv.increment(self._prefix + b"n")
+        job = replace(job, waits_for=waits_for, order=order).submitted(self._worker)
+        if job.is_on_hold and not options.hold:
+            job = job.moved(QUEUED, self._worker)
+        while (written := await self._table.write(None, job)) is None:
+            if (existing := await self._table.find(job.id)) is not None:
+                return same_job(existing, job)
+        return await self._recheck_dependencies(written)
+
+    async def _unfinished(self, job: Job, done: Container[str] = ()) -> builtins.list[str]:
+        """The jobs for which this one has to wait. Raises JobNotFound when one does not exist and is not in `done`."""
+        states = await self._table.states(sorted({*job.needs, *job.follows}))
+        for needed, state in states.items():
+            if state is None and needed not in done:
+                raise JobNotFound(f"there is no job {needed!r}, for which this job waits")
+        return [
+            needed
+            for needed, state in states.items()
+            if state is not None and (state != SUCCEEDED if needed in job.needs else state not in job_model.ENDED)
+        ]
+
+    async def _recheck_dependencies(self, job: Job) -> Job:
+        """A dependency may have ended before this job was registered as its waiter. Returns the job as it is now."""
+        states = await self._table.states(job.waits_for)
+        ended = {needed: state for needed, state in states.items() if state is None or state in job_model.ENDED}
+        for needed, state in ended.items():
+            await self._table.tell(job.id, needed, state)
+        return await self._table.get(job.id) if ended else job
+
+    async def release(self, job_id: str) -> Job:
+        """Queue a job that is on hold, or that waits for a time or for other jobs.
+
+        Raises JobNotFound, or JobState when it does not wait.
+        """
+        return await self._table.change(job_id, lambda job: job.released(self._worker))
+
+    async def retry(self, job_id: str) -> Job:
+        """Queue a job again that has failed, has timed out or was cancelled. It has all its attempts again.
+
+        It waits for the jobs that it needs, unless they have succeeded. One with `every` makes new jobs again. Raises
+        JobNotFound, also when a job that it still needs was removed, or JobState in any other state.
+        """
+        while True:
+            job = await self._table.get(job_id)
+            job.retried(self._worker)  # raises JobState before JobNotFound
+            waits_for = await self._unfinished(job, done={*job.needs, *job.follows} - {*job.unmet})
+            written = await self._table.write(job, job.retried(self._worker, waits_for))
+            if written is not None:
+                return await self._recheck_dependencies(written)
+
+    async def cancel(self, job_id: str) -> Job:
+        """Cancel a job.
+
+        Its workers lose their claims: `lost` is set, and later reports are refused. Raises JobNotFound, or JobState
+        when it has already ended.
+        """
+        return await self._table.change(job_id, lambda job: job.cancelled(self._worker))
+
+    async def show(self, job_id: str) -> Job:
+        """The job. Raises JobNotFound."""
+        return await self._table.get(job_id)
+
+    async def explain(self, job_id: str) -> str:
+        """Why the job does not run, as a sentence; "" if it runs or has succeeded. Raises JobNotFound."""
+        return await reason(self.kv, self._prefix, await self.show(job_id))
+
+    async def list(
+        self, *, state: str | None = None, labels: Mapping[str, str] | None = None, limit: int = 0
+    ) -> builtins.list[Job]:
+        """The jobs in the order of submission, optionally only those in `state` and with all of `labels`.
+
+        With `limit`, only so many, the first ones. Raises InvalidRequest.
+        """
+        if limit < 0:
+            raise InvalidRequest(f"limit must be 0 (no limit) or more, not {limit}")
+        first: list[Job] = []
+        async for job in self.scan(state=state, labels=labels):
+            first.append(job)
+            if limit and len(first) >= 3 * limit:
+                first = nsmallest(limit, first, key=lambda job: job.order)
+        return sorted(first, key=lambda job: job.order)[: limit or None]
+
+    async def scan(self, *, state: str | None = None, labels: Mapping[str, str] | None = None) -> AsyncIterator[Job]:
+        """Yield the jobs that `list` returns, page by page and in any order, for queues that do not fit into memory.
+
+        Raises InvalidRequest.
+        """
+        if state is not None and state not in job_model.STATES:
+            raise InvalidRequest(f"the state must be one of {', '.join(job_model.STATES)}, not {state!r}")
+        async for jobs in self._pages(state):
+            for job in jobs:
+                if job is not None and not job_model.is_filtered(job, state, labels):
+                    yield job
+
+    async def _pages(self, state: str | None) -> AsyncIterator[Iterable[Job | None]]:
+        """All jobs, or only those in `state` if that has an index."""
+        if state not in (QUEUED, RUNNING):
+            async for documents in pages(self.kv, self._prefix + b"j/"):
+                yield map(self._table.job_of, documents)
+            return
+        prefix = self._prefix + (b"q/" if state == QUEUED else b"r/")
+        revision = (await self.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision
+        async for entries in pages(self.kv, prefix, keys_only=True, revision=revision):
+            names = [kv.key[len(prefix) :] for kv in entries]
+            if state == QUEUED:
+                ids = [job_model.id_of_queue_name(name) for name in names if job_model.is_queue_name(name)]
+            else:
+                ids = [name.decode(errors="replace") for name in names]
+            for first in range(0, len(ids), DOCUMENTS_READ):  # each may be large
+                yield await self._table.find_all(ids[first : first + DOCUMENTS_READ], revision)
+
+    async def remove(self, job_id: str) -> None:
+        """Delete a job that has ended. Raises JobNotFound, or JobState when it has not ended.
+
+        Jobs that still wait for its success have failed.
+        """
+        while True:
+            job = await self.show(job_id)
+            if not job.has_ended:
+                raise JobState(f"job {job_id!r} is {job.state}: cancel it first", details={"state": job.state})
+            delete = Delete(self._table.job_key(job_id))
+            if (await self.kv.txn().if_(self._table.unchanged(job)).then(delete).commit()).succeeded:
+                return await self._table.tell_waiting(job_id, SUCCEEDED if job.state == SUCCEEDED else None)
+
+    async def change_all(
+        self, action: Action, *, state: str | None = None, labels: Mapping[str, str] | None = None
+    ) -> Sequence[str]:
+        """Cancel, release, retry or remove all jobs in `state` and with all of `labels` for which that is possible.
+
+        Returns their ids, in the order of submission. Raises InvalidRequest, also without `state` and `labels`.
+        """
+        if action not in IS_POSSIBLE:
+            raise InvalidRequest(f"the action must be one of {', '.join(IS_POSSIBLE)}, not {action!r}")
+        if state is None and not labels:
+            raise InvalidRequest(f"{action} needs a state or labels, so that it does not change all jobs by mistake")
+        found = [(job.order, job.id) async for job in self.scan(state=state, labels=labels) if IS_POSSIBLE[action](job)]
+        changed = []
+        for _, job_id in sorted(found):
+            with suppress(JobNotFound, JobState):  # it has changed meanwhile
+                await getattr(self, action)(job_id)
+                changed.append(job_id)
+        return changed
+
+    async def prioritize(self, job_id: str, priority: int) -> Job:
+        """Give a job another priority. For a running one it holds from its next attempt on.
+
+        Raises JobNotFound, or JobState when it has ended.
+        """
+        priority = checked_priority(priority)
+        return await self._table.change(job_id, lambda job: job.prioritized(priority))
+
+    async def pause(self) -> None:
+        """Start no more jobs of this queue until `resume`. Running ones go on, and new ones can be submitted."""
+        await self.kv.txn().then(Put(self._table.paused_key, self._worker), wake_workers(self._prefix)).commit()
+
+    async def resume(self) -> None:
+        """End a `pause`."""
+        await self.kv.txn().then(Delete(self._table.paused_key), wake_workers(self._prefix)).commit()
+
+    async def workers(self) -> Sequence[Worker]:
+        """The workers of this queue: what they have, what they do, and which are set aside because job after job fails."""
+        return await self._workers.list()
+
+    async def reinstate(self, worker: str) -> None:
+        """Let the machine of a worker that was set aside claim jobs again, as after its repair."""
+        await self._workers.reinstate(as_text(worker))
+
+    async def is_paused(self) -> bool:
+        """Whether the queue is paused."""
+        return await self.kv.get_kv(self._table.paused_key) is not None
+
+    async def watch(self, job_id: str = "") -> AsyncIterator[Job]:
+        """Yield each job that changes from now on.
+
+        With `job_id`, yield that job now and after each change until it ends. Raises JobNotFound.
+        """
+        if not job_id:
+            async with self.kv.watch(prefix=self._prefix + b"j/", only="put") as watch:
+                async for event in watch:
+                    if (job := self._table.job_of(event.kv)) is not None:
+                        yield job
+            return
+        job = await self.show(job_id)
+        yield job
+        if job.has_ended:
+            return
+        async with self.kv.watch(self._table.job_key(job_id), start_revision=job.revision + 1) as watch:
+            async for event in watch:
+                if event.type == "delete":
+                    return
+                job = unpack_job(event.kv)
+                yield job
+                if job.has_ended:
+                    return
+
+    # Working.
+
+    @begins_block
+    async def claim(self, timeout: float | None = None) -> AsyncJobClaim:
+        """Claim the next job and wait until it starts, for `timeout` seconds at most (None: no limit; 0: do not wait).
+
+        A job for several workers starts when all of them have claimed it. This also does what `reap` does, now and
+        then and when there is nothing else to do. Raises NotAcquired when no job started in time.
+        """
+        return await self._claim(timeout, self._next, AsyncJobClaim._withdraw)
+
+    async def _next(self, idle: IdleWorker) -> AsyncJobClaim:
+        started = await self._claimer.claim(idle)
+        try:
+            return AsyncJobClaim(self, started)
+        except BaseException:  # out of a signal handler: the job must not stay claimed without an object for it
+            await self._claimer.withdraw(started.attempt.job.id, started.attempt.claim.key)
+            raise
+
+    async def claims(self, timeout: float | None = None) -> AsyncIterator[AsyncJobClaim]:
+        """Claim one job after the other: `async for claim in jobs.claims(): async with claim: ...`.
+
+        Ends when none has started for `timeout` seconds (None: never).
+        """
+        while True:
+            try:
+                claim = await self.claim(timeout)
+            except NotAcquired:
+                return
+            yield claim
+
+    async def work(
+        self,
+        handler: Callable[[AsyncJobClaim], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        timeout: float | None = None,
+        grace: float = 5.0,
+    ) -> None:
+        """Call `handler(claim)` for one job after the other, and for up to `concurrency` jobs at the same time.
+
+        What it returns is the result of the job, and an exception fails the attempt. SIGTERM or Ctrl-C ends this call:
+        it claims no more jobs, and gives back those that have not ended after `grace` seconds. It also ends when there
+        was no job for `timeout` seconds (None: never). Once it has had a job, it waits for the end of any outage.
+        """
+        await work_async(self, handler, concurrency, timeout, grace)
+
+    async def reap(self) -> Sequence[str]:
+        """Queue or fail the jobs whose workers have failed, and end those that exceeded their run limit.
+
+        Also queues the jobs whose time has come. Returns the ids of the former. `claim` does this too.
+        """
+        return await self._upkeep.look_at_all()
+
+    async def heartbeat(self, job_id: str, token: Revision, progress: object = "", *, link: str = "") -> Job:
+        """Renew the lease of a claim, by job and token, and report the progress as text, and a link to more of it.
+
+        Raises FencingTokenStale or JobNotFound.
+        """
+        progress, link = as_text(progress), as_text(link)
+        while True:
+            attempt = await self._table.read_attempt(job_id, token)
+            job = attempt.job
+            leases = [attempt.claim.lease]
+            if progress or link:
+                leases += [timer.lease for timer in attempt.timers if timer.key == self._table.progress_key(job_id)]
+            try:
+                for lease in leases:
+                    await self.kv.lease_keep_alive_once(lease)
+            except LeaseNotFound:
+                continue  # the claim is lost, which the next read reports
+            if not progress and not link:
+                return job
+            text_max = job_model.TEXT_BYTES_MAX
+            changed = replace(
+                job,
+                progress=job_model.shortened(progress, text_max) or job.progress,
+                link=job_model.shortened(link, text_max) or job.link,
+            )
+            written = await self._table.write(job, changed, is_claim(attempt.claim))
+            if written is not None:
+                return written
+
+    async def complete(self, job_id: str, token: Revision, result: object = "") -> Job:
+        """Report success for a claim, by job and token. Raises FencingTokenStale or JobNotFound.
+
+        Raises InvalidRequest when the result is too large: then the job has failed.
+        """
+        return await self._complete(job_id, token, result, None)
+
+    async def fail(self, job_id: str, token: Revision, error: object, *, retry: bool = True) -> Job:
+        """Report a failure for a claim, by job and token. Raises FencingTokenStale or JobNotFound."""
+        return await self._fail(job_id, token, error, retry, None)
+
+    async def nack(self, job_id: str, token: Revision, *, delay: float = 0.0) -> Job:
+        """Queue a claimed job again, by job and token, as `nack` of the claim does.
+
+        Raises FencingTokenStale or JobNotFound.
+        """
+        check_duration(delay, "delay")
+        return await self._give_back(job_id, token, delay, None)
+
+    # Reports of workers. `known` is the attempt as the worker saw it last: if it is unchanged, it need not be read.
+
+    async def _complete(self, job_id: str, token: Revision, result: object, known: Attempt | None) -> Job:
+        text = as_text(result)
+
+        def succeeded(job: Job, who: str, unfinished: int) -> Job:
+            if unfinished > 1:
+                return job.partly_completed(text)
+            return job.succeeded(who, text)
+
+        try:
+            job = await self._end_attempt(job_id, token, succeeded, known)
+        except InvalidRequest as error:  # also ValueTooLarge: the cluster can have a lower limit
+            await self._fail(job_id, token, error.message, False, None)
+            raise
+        if self._claimer.has_failures:
+            self._claimer.has_failures = False
+            await self._workers.reinstate(self._worker)
+        return job
+
+    async def _fail(self, job_id: str, token: Revision, error: object, retry: bool, known: Attempt | None) -> Job:
+        text = as_text(error) or "failed"
+
+        def failed(job: Job, who: str, _: int) -> Job:
+            return job.given_up(who, text) if retry else job.failed(who, text)
+
+        job = await self._end_attempt(job_id, token, failed, known)
+        if job.workers == 1:  # of several, nobody knows which one was the cause
+            self._choice.forget()
+            await self._workers.on_failure(job.history[-1]["who"] if job.history else self._worker)
+        return job
+
+    async def _give_back(self, job_id: str, token: Revision, delay: float, known: Attempt | None) -> Job:
+        def given_back(job: Job, who: str, _: int) -> Job:
+            return job.given_back(who, delay)
+
+        return await self._end_attempt(job_id, token, given_back, known)
+
+    async def _end_attempt(
+        self, job_id: str, token: Revision, change: Callable[[Job, str, int], Job], known: Attempt | None
+    ) -> Job:
+        reads_on = known is not None and len(known.job.payload) <= READ_AHEAD_BYTES_MAX
+        following = self._choice.take_ids() if reads_on else []
+        while True:
+            try:
+                job, claim, unfinished, timers = known or await self._table.read_attempt(job_id, token)
+            except (FencingTokenStale, JobNotFound):
+                self._shared_lease.tokens.discard(token)
+                raise
+            known = None
+            changed = change(job, claim.value.decode(errors="replace"), unfinished)
+            conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
+            also = []
+            if changed.state == RUNNING:
+                left = Put(self._table.running_key(job_id), job_model.pack_needs(unfinished - 1, job.run_limit))
+                also = [Delete(claim.key), left]
+            documents: dict[str, KeyValue | None] = dict.fromkeys(following)
+            claims = [claim] if job.workers == 1 else None
+            try:
+                written = await self._table.write(job, changed, *conditions, also=also, reads=documents, claims=claims)
+            except (ValueTooLarge, RequestTooLarge):  # the cluster can have a lower limit than this client knows
+                if changed.result != job.result:
+                    raise
+                brief = replace(
+                    changed, history=[], progress="", error=job_model.shortened(changed.error, BRIEF_BYTES_MAX)
+                )
+                written = await self._table.write(job, brief, *conditions, also=also, claims=claims)
+            if written is not None:
+                self._shared_lease.tokens.discard(token)
+                self._choice.on_documents(documents.values())
+                return written
+
+
+def same_job(existing: Job, job: Job) -> Job:
+    """The existing job, if it was submitted with the same arguments as `job`. Raises InvalidRequest."""
+    if not existing.is_same(job):
+        raise InvalidRequest(f"job {job.id!r} already exists with other arguments: submit this one with another id")
+    return existing

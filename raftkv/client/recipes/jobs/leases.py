@@ -1,0 +1,99 @@
+"""The leases that a job queue grants for itself: those of time limits and delays, and those that remove ended jobs.
+
+The upkeep revokes such leases and attaches keys to them, often with more rights than the user who has written the queue's keys.
+A key must therefore prove that its lease is the queue's. Neither a number in a value nor the attachment of the key is proof: any
+user can write any number, and can attach a key to the lease of another user while that lease is empty.
+
+So the id of such a lease is a hash of the key that is attached to it and of the key's random value. A user cannot choose a key
+and a value that lead to the id of somebody else's lease.
+
+| key | is |
+|---|---|
+| `k/SECONDS/raftkv.lease` | attached to the lease for the keys that are kept for so many seconds from now |
+| `k/SECONDS/raftkv.window` | that lease has at least SECONDS left. The key is on a short lease of its own |
+
+Clients up to version 0.3.0 write the id of their lease into `k/SECONDS`. This version neither uses nor changes that key.
+"""
+
+from contextlib import suppress
+from typing import Final, Iterable, NamedTuple
+
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.names import nonce
+from raftkv.client.recipes.base.paging import read
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Get, ModRevision, Put, missing
+from raftkv.errors import LeaseExists, RaftKVError
+
+KEEP_WINDOWS: Final = 10
+"""Jobs that end within a tenth of their `keep` share a lease, because a cluster has a limited number of leases."""
+
+
+class OwnLease(NamedTuple):
+    """A new lease of a queue."""
+
+    id: int
+    put: Put
+    """Writes the key that proves whose lease it is."""
+
+
+async def grant_for(kv: ClientOperations, key: bytes, seconds: float) -> OwnLease:
+    """Grant a lease for a key of a queue. Raises the RaftKVError of a failed grant."""
+    value = (nonce() + nonce()).encode()
+    lease_id = _lease_id(key, value)
+    with suppress(LeaseExists):  # etcd answers so when the answer to the first attempt was lost
+        await kv.lease_grant(seconds, lease_id=lease_id)
+    return OwnLease(lease_id, Put(key, value, lease=lease_id))
+
+
+def has_own_lease(entry: KeyValue) -> bool:
+    """Whether the key is attached to a lease that `grant_for` has granted for it."""
+    return entry.lease == _lease_id(entry.key, entry.value)
+
+
+def _lease_id(key: bytes, value: bytes) -> int:
+    from hashlib import blake2b
+
+    # Other leases have ids that are hashes of names, too. `person` keeps these apart from them.
+    digest = blake2b(b"%d %s%s" % (len(key), key, value), digest_size=8, person=b"raftkv queue").digest()
+    return (int.from_bytes(digest) >> 1) or 1
+
+
+async def revoke_all(kv: ClientOperations, leases: Iterable[int]) -> int:
+    """Returns how many of them had not ended."""
+    revoked = 0
+    for lease in leases:
+        with suppress(RaftKVError):  # it has ended, or ends by itself
+            await kv.lease_revoke(lease)
+            revoked += 1
+    return revoked
+
+
+class ExpiryLeases:
+    """The leases that the clients of one queue share for keys that are removed after a time."""
+
+    def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
+        self._kv = kv
+        self._prefix = prefix
+
+    def _keys(self, keep_s: float) -> tuple[bytes, bytes]:
+        start = self._prefix + b"k/%g/" % keep_s
+        return start + b"raftkv.lease", start + b"raftkv.window"
+
+    async def get(self, keep_s: float) -> int:
+        """The id of a lease that ends after `keep_s` seconds, or a little later."""
+        kv, (lease_key, window_key) = self._kv, self._keys(keep_s)
+        while True:
+            shared, windows = await read(kv, Get(lease_key), Get(window_key))
+            if windows.kvs and shared.kvs and has_own_lease(shared.kvs[0]):
+                return shared.kvs[0].lease
+            window = await kv.lease_grant(keep_s / KEEP_WINDOWS)
+            lease = await grant_for(kv, lease_key, keep_s + window.ttl)
+            same = ModRevision(window_key) == windows.kvs[0].mod_revision if windows.kvs else missing(window_key)
+            if (await kv.txn().if_(same).then(lease.put, Put(window_key, "", lease=window.id)).commit()).succeeded:
+                return lease.id
+            await revoke_all(kv, [window.id, lease.id])
+
+    async def retire(self, keep_s: float) -> None:
+        """The current lease is full or has ended: the next `get` grants another one."""
+        await self._kv.delete(self._keys(keep_s)[1])

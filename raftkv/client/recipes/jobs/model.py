@@ -1,0 +1,472 @@
+"""A job's document, its states, and the order of the queue: pure functions for the recipe in jobs.py.
+
+docs/recipes.md has the table of all state changes. The document is JSON, so that other programs can read it. Its times
+are wall-clock times of the clients that wrote them, for display only: no decision depends on them.
+
+Clients of version 0.1 refuse a document with fields that they do not know. So the fields in LATER_FIELDS are stored,
+where a job uses them, as JSON in labels, which those clients keep as they are. A client that knows a label drops the fields in
+it that it does not know, so each later release needs a label of its own for its new fields.
+"""
+
+import json
+import re
+from dataclasses import MISSING, dataclass, field, fields, replace
+from typing import Any, Final, Mapping, Sequence
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX
+from raftkv.client.recipes.base.reports import as_text
+from raftkv.client.recipes.jobs.resources import DEMAND, demand
+from raftkv.client.results import KeyValue
+from raftkv.common.limits import DEFAULT_LIMITS, KIB
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, JobState
+
+SUBMITTED, QUEUED, RUNNING = "submitted", "queued", "running"
+SUCCEEDED, FAILED, CANCELLED, TIMED_OUT = "succeeded", "failed", "cancelled", "timed_out"
+STATES: Final = (SUBMITTED, QUEUED, RUNNING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT)
+ENDED: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, TIMED_OUT})
+RETRIED: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
+NEEDS_MAX: Final = 1_000
+PAUSE_MAX_S: Final = 3600.0
+RETURNS_AT_ONCE: Final = 3
+"""A job that was given back more often in a row waits before it is queued again."""
+RETURN_PAUSE_MAX_S: Final = 60.0
+
+DOCUMENT_BYTES_MAX: Final = DEFAULT_LIMITS.value_bytes_max
+RESERVED_BYTES: Final = 16 * KIB
+"""Left free when a job is submitted, for its history and its result."""
+ERROR_BYTES_MAX: Final = 8 * KIB
+TEXT_BYTES_MAX: Final = 1 * KIB
+NOTE_BYTES_MAX: Final = 200
+NAME_BYTES_MAX: Final = 100
+HISTORY_MAX: Final = 100
+SHORT_HISTORY: Final = 4
+OWNERS_LISTED_MAX: Final = 100
+MACHINES_MAX: Final = 20
+
+TEXTS: Final = ("progress", "result", "error")
+ARGUMENTS: Final = (
+    *("payload", "attempts_max", "run_limit", "workers", "pause", "keep", "needs", "every"),
+    *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
+)
+"""What a job is submitted with, but for its priority, which can change, and its labels."""
+TRACE: Final = frozenset({"traceparent", "tracestate"})
+"""Labels with the trace of the submitter (W3C Trace Context). They differ when the same job is submitted again."""
+
+LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
+    "raftkv": ("pause", "keep", "needs", "waits_for", "starts", "every", "runs", "link"),
+    "raftkv+": (
+        *("returns", "unmet", "follows", "retry_timed_out", "progress_limit", "keep_failed", "priority_before"),
+        *("resources", "failed_on"),
+    ),
+}
+
+_QUEUE_NAME: Final = re.compile(rb"\d{10}/\d{20}/.", re.DOTALL)
+_DELAY_NAME: Final = re.compile(rb"\d{15}/.", re.DOTALL)
+_NEXT: Final[Mapping[str, frozenset[str]]] = {
+    SUBMITTED: frozenset({QUEUED, FAILED, CANCELLED}),
+    QUEUED: frozenset({RUNNING, CANCELLED}),
+    RUNNING: frozenset({SUBMITTED, QUEUED, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT}),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A job.
+
+    `workers`: how many must work on it at once. `revision`: that of its last change. `dead`: it failed in its last
+    attempt. `waits_for`: the jobs of `needs` that have not succeeded yet. `starts`: the time at which it will be
+    queued, about, in seconds since 1970; 0 if it waits for no time. `runs`: how many jobs were made of one with
+    `every`. `link`: where its worker says that more can be seen. `returns`: how often it was given back since its last
+    attempt that counts. `unmet`: the jobs that it still waited for when it ended. `priority_before`: that with which it
+    was submitted, if it was changed. `failed_on`: the machines of its failed attempts, by `machine_of`.
+    """
+
+    id: str
+    payload: str
+    state: str = SUBMITTED
+    priority: int = 0
+    attempt: int = 0
+    attempts_max: int = 3
+    run_limit: float = 0.0
+    workers: int = 1
+    labels: dict[str, str] = field(default_factory=dict)
+    progress: str = ""
+    result: str = ""
+    error: str = ""
+    dead: bool = False
+    owners: list[str] = field(default_factory=list)
+    history: list[dict[str, Any]] = field(default_factory=list)
+    order: int = 0
+    revision: Revision = 0
+    pause: float = 0.0
+    keep: float = 0.0
+    needs: list[str] = field(default_factory=list)
+    waits_for: list[str] = field(default_factory=list)
+    starts: float = 0.0
+    every: float = 0.0
+    runs: int = 0
+    link: str = ""
+    returns: int = 0
+    unmet: list[str] = field(default_factory=list)
+    follows: list[str] = field(default_factory=list)
+    retry_timed_out: bool = False
+    progress_limit: float = 0.0
+    keep_failed: float = 0.0
+    priority_before: int | None = None
+    resources: dict[str, Any] = field(default_factory=dict)
+    failed_on: list[str] = field(default_factory=list)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state in ENDED
+
+    @property
+    def kept_s(self) -> float:
+        """How long the job is kept in its state, in seconds. 0: no limit."""
+        if self.state in (SUCCEEDED, CANCELLED):
+            return self.keep
+        return self.keep_failed if self.has_ended else 0.0
+
+    @property
+    def is_on_hold(self) -> bool:
+        """It waits for `release`, not for a time or for other jobs."""
+        return self.state == SUBMITTED and not self.starts and not self.waits_for
+
+    @property
+    def index_workers(self) -> int:
+        """The number of workers as it is stored, with what they must have (job_resources.py)."""
+        is_new = self.retry_timed_out or self.progress_limit > 0
+        return self.workers + DEMAND * demand(self.resources, needs_new_worker=is_new)
+
+    def pack(self) -> bytes:
+        """The document. If it is too large to be stored, it has a shorter history and error."""
+        data = self._encode()
+        if len(data) <= DOCUMENT_BYTES_MAX:
+            return data
+        return replace(
+            self, history=self.history[-SHORT_HISTORY:], error=shortened(self.error, TEXT_BYTES_MAX)
+        )._encode()
+
+    def _encode(self) -> bytes:
+        document = {name: getattr(self, name) for name in _STORED}
+        labels = dict(self.labels)
+        for label, names in LATER_FIELDS.items():
+            if later := {name: value for name in names if (value := document.pop(name)) != _DEFAULTS[name]}:
+                labels[label] = json.dumps(later, sort_keys=True)
+        document.update(labels=labels, workers=self.index_workers)
+        # Bytes that are not UTF-8 are lone surrogates in Python's text; this makes them the \uXXXX of JSON.
+        return json.dumps(document, ensure_ascii=False, sort_keys=True).encode("utf-8", "backslashreplace")
+
+    def is_same(self, other: "Job") -> bool:
+        """Whether both were submitted with the same arguments."""
+        return self._arguments() == other._arguments()
+
+    def _arguments(self) -> Sequence[Any]:
+        priority = self.priority if self.priority_before is None else self.priority_before
+        labels = {label: text for label, text in self.labels.items() if label not in TRACE}
+        return [priority, labels, *(getattr(self, name) for name in ARGUMENTS)]
+
+    def moved(self, state: str, who: str, note: str = "", **changes: Any) -> "Job":
+        """The job in another state, with a new entry in its history.
+
+        Raises JobState when that transition is not allowed.
+        """
+        if state not in _NEXT.get(self.state, frozenset()):
+            raise JobState(f"job {self.id!r} is {self.state} and cannot become {state}", details={"state": self.state})
+        return self._noted(state, who, note, **changes)
+
+    def _noted(self, state: str, who: str, note: str, **changes: Any) -> "Job":
+        line = {"state": state, "who": who, "when": round(time(), 3), "attempt": changes.get("attempt", self.attempt)}
+        if note:
+            line["note"] = shortened(note, NOTE_BYTES_MAX)
+        return replace(self, state=state, history=[*self.history, line][-HISTORY_MAX:], **changes)
+
+    def submitted(self, who: str) -> "Job":
+        """The new job with the first entry of its history."""
+        return self._noted(self.state, who, "")
+
+    def released(self, who: str) -> "Job":
+        """The job, queued whatever it waited for.
+
+        Raises JobState in any other state: only its workers may queue a running job.
+        """
+        if self.state != SUBMITTED:
+            raise JobState(
+                f"job {self.id!r} cannot be released: it is {self.state}, not on hold", details={"state": self.state}
+            )
+        if self.every:
+            raise JobState(
+                f"job {self.id!r} cannot be released: it only creates other jobs", details={"state": self.state}
+            )
+        return self.moved(QUEUED, who, starts=0.0, waits_for=[])
+
+    def without_wait(self, who: str, note: str, **changes: Any) -> "Job":
+        """The job after one of the things that it waited for; queued if that was the last one."""
+        changed = replace(self, **changes)
+        return changed.moved(QUEUED, who, note) if changed.is_on_hold else changed
+
+    def cancelled(self, who: str) -> "Job":
+        """The job after `cancel`. Raises JobState when it has ended."""
+        return self.moved(CANCELLED, who, owners=[], starts=0.0, waits_for=[], unmet=self.waits_for)
+
+    def without_need(self, needed: str, who: str) -> "Job":
+        """The job after one that it needs was removed, so that it could never start."""
+        note = f"job {needed}, which it needs, was removed and had not succeeded"
+        return self.moved(FAILED, who, note, error=note, starts=0.0, waits_for=[], unmet=self.waits_for)
+
+    def retried(self, who: str, waits_for: Sequence[str] = ()) -> "Job":
+        """The job after its end, with all its attempts again, and waiting for these others.
+
+        Raises JobState unless it ended without success.
+        """
+        if self.state not in RETRIED:
+            raise JobState(
+                f"job {self.id!r} is {self.state}: only failed, timed_out and cancelled jobs can be retried",
+                details={"state": self.state},
+            )
+        starts = time_in(self.every) if self.every else 0.0
+        changes: dict[str, Any] = {
+            "attempt": 0,
+            "dead": False,
+            "error": "",
+            "returns": 0,
+            "unmet": [],
+            "failed_on": [],
+            "starts": starts,
+        }
+        state = SUBMITTED if starts or waits_for else QUEUED
+        return self._noted(state, who, "retried", waits_for=list(waits_for), **changes)
+
+    def prioritized(self, priority: int) -> "Job":
+        """The job with another priority, from its next attempt on. Raises JobState when it has ended."""
+        if self.has_ended:
+            raise JobState(f"job {self.id!r} has ended: it is {self.state}", details={"state": self.state})
+        before = self.priority if self.priority_before is None else self.priority_before
+        return replace(self, priority=priority, priority_before=None if before == priority else before)
+
+    def begun(self, owners: list[str], who: str) -> "Job":
+        """The job, running with these workers."""
+        owners = owners[:OWNERS_LISTED_MAX]
+        return self.moved(RUNNING, who, attempt=self.attempt + 1, owners=owners, progress="", error="", link="")
+
+    def given_back(self, who: str, delay: float = 0.0) -> "Job":
+        """The job after an attempt that does not count, queued again at once or after `delay` seconds.
+
+        One that is given back again and again waits by itself, so that it does not hold up the jobs behind it.
+        """
+        returns = self.returns + 1
+        if not delay and returns > RETURNS_AT_ONCE:
+            delay = min(2.0 ** min(returns - RETURNS_AT_ONCE, 30), RETURN_PAUSE_MAX_S)
+        changes: dict[str, Any] = {"error": "", "owners": [], "attempt": self.attempt - 1, "returns": returns}
+        if not delay:
+            return self.moved(QUEUED, who, "given back", **changes)
+        return self.moved(SUBMITTED, who, f"given back for {delay:g} s", starts=time_in(delay), **changes)
+
+    def given_up(self, who: str, note: str) -> "Job":
+        """The job after an attempt without success: queued again, or failed and `dead` if that was its last attempt."""
+        error = shortened(note, ERROR_BYTES_MAX)
+        changes: dict[str, Any] = {"owners": [], "returns": 0, "failed_on": self._failed_on()}
+        if self.attempt >= self.attempts_max:
+            text = f"{error} (attempt {self.attempt} of {self.attempts_max})"
+            return self.moved(FAILED, who, note, error=text, dead=True, **changes)
+        if not self.pause:
+            return self.moved(QUEUED, who, note, error=error, **changes)
+        pause = min(self.pause * 2.0 ** min(self.attempt - 1, 30), max(self.pause, PAUSE_MAX_S))
+        return self.moved(SUBMITTED, who, note, error=error, starts=time_in(pause), **changes)
+
+    def _failed_on(self) -> list[str]:
+        """Of several workers, nobody knows which one was the cause."""
+        if len(self.owners) != 1:
+            return self.failed_on
+        machine = machine_of(self.owners[0])
+        return [*(other for other in self.failed_on if other != machine), machine][-MACHINES_MAX:]
+
+    def timed_out(self, who: str) -> "Job":
+        """The job after an attempt that exceeded the run limit."""
+        note = f"ran for longer than {self.run_limit:g} s"
+        if self.retry_timed_out and self.attempt < self.attempts_max:
+            return self.given_up(who, note)
+        return self.moved(TIMED_OUT, who, note, owners=[])
+
+    def stalled(self, who: str) -> "Job":
+        """The job after an attempt that exceeded the progress limit."""
+        return self.given_up(who, f"reported no progress for {self.progress_limit:g} s")
+
+    def failed(self, who: str, note: str) -> "Job":
+        """The job after a failure that another attempt would not mend."""
+        return self.moved(FAILED, who, note, error=shortened(note, ERROR_BYTES_MAX), owners=[])
+
+    def succeeded(self, who: str, result: str) -> "Job":
+        """The job after its last worker has completed it. Raises InvalidRequest as `partly_completed` does."""
+        return self.moved(SUCCEEDED, who, owners=[]).partly_completed(result)
+
+    def partly_completed(self, result: str) -> "Job":
+        """The job after one of its workers has completed it. An empty `result` leaves that of an earlier one.
+
+        Raises InvalidRequest when the result is too large to be stored.
+        """
+        if not result:
+            return self
+        done = replace(self, result=result)
+        if len(done.pack()) > DOCUMENT_BYTES_MAX:
+            raise InvalidRequest(
+                f"the result of job {self.id!r} is too large: it has {len(result)} characters, and the job with its "
+                f"payload at most {DOCUMENT_BYTES_MAX} bytes; store the result under a key of its own"
+            )
+        return done
+
+
+_STORED: Final = tuple(each.name for each in fields(Job) if each.name != "revision")
+_DEFAULTS: Final[Mapping[str, Any]] = {
+    each.name: each.default if each.default_factory is MISSING else each.default_factory() for each in fields(Job)
+}
+
+
+def time_in(seconds: float) -> float:
+    """The time in so many seconds, as `starts` has it."""
+    return round(time() + seconds, 3)
+
+
+def machine_of(worker: str) -> str:
+    """The machine of a worker by its name, which is HOST:PID by default. A name without a number is that of a machine."""
+    host, colon, number = worker.rpartition(":")
+    return host if colon and number.isdigit() else worker
+
+
+def shortened(text: str, bytes_max: int) -> str:
+    """The text without control characters but line ends and tabs, and of at most so many bytes."""
+    data = "".join(map(_printable, text[:bytes_max])).encode()
+    if len(data) <= bytes_max and len(text) <= bytes_max:
+        return data.decode()
+    return data[: bytes_max - 3].decode(errors="ignore") + "..."
+
+
+def _printable(letter: str) -> str:
+    if letter.isprintable() or letter in "\n\t":
+        return letter
+    # A byte that is not UTF-8 is a lone surrogate in Python's text.
+    return f"\\x{ord(letter) - 0xDC00:02x}" if "\udc80" <= letter <= "\udcff" else repr(letter)[1:-1]
+
+
+def unpack_job(kv: KeyValue) -> Job:
+    document = json.loads(kv.value)
+    later: dict[str, Any] = {}
+    for label, names in LATER_FIELDS.items():
+        found = json.loads(document["labels"].pop(label, "{}"))
+        later.update((name, found[name]) for name in names if name in found)
+    for name in TEXTS:  # earlier versions stored what a program had passed, such as a number
+        document[name] = as_text(document[name])
+    document.update(labels=as_labels(document["labels"]), workers=document["workers"] % DEMAND)
+    if document["state"] != SUBMITTED:  # a client of version 0.1 has released it
+        later.update(starts=0.0, waits_for=[])
+    return Job(**document, **later, revision=kv.mod_revision)
+
+
+def find_job(kv: KeyValue) -> Job | None:
+    """The job in a document, or None if the key holds something else."""
+    try:
+        return unpack_job(kv)
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        return None
+
+
+def as_labels(labels: Mapping[str, object] | None) -> dict[str, str]:
+    """Labels with values such as numbers as text, as the command line compares them."""
+    return {as_text(name): as_text(value) for name, value in (labels or {}).items()}
+
+
+def check_id(job_id: str) -> None:
+    """Raises InvalidRequest."""
+    if not isinstance(job_id, str):
+        raise InvalidRequest(f"the id of a job must be text, not {job_id!r}")
+    if not job_id or "/" in job_id:
+        raise InvalidRequest("the id of a job must not be empty or contain /")
+    try:
+        job_id.encode()
+    except UnicodeEncodeError:
+        raise InvalidRequest("the id of a job must be UTF-8") from None
+
+
+def as_id(name: bytes) -> str:
+    """The id of a job that a part of a key stands for; "" if no job can have it."""
+    try:
+        return "" if b"/" in name else name.decode()
+    except UnicodeDecodeError:
+        return ""
+
+
+def run_id(job: Job) -> str:
+    """The id of the last job that was made of one with `every`."""
+    return f"{job.id}.{job.runs}"
+
+
+def run_of(job: Job, who: str) -> Job:
+    """The next job that is made of one with `every`."""
+    made = replace(
+        job, id=run_id(replace(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
+    )
+    return made.submitted(who).moved(QUEUED, who)
+
+
+def pack_needs(workers: int, run_limit: float) -> bytes:
+    """The value of a job's key in the index of running jobs: how many workers it still needs, and whether it has a run
+    limit.
+    """
+    return b"%d %d" % (workers, bool(run_limit))
+
+
+def unpack_needs(kv: KeyValue) -> tuple[int, bool]:
+    """Nothing is needed for a key that holds something else."""
+    workers, _, limited = kv.value.partition(b" ")
+    return int(workers) if workers.isdigit() else 0, limited == b"1"
+
+
+def queue_name(job: Job) -> bytes:
+    """Its name in the index of queued jobs, which sorts by priority, then by submission."""
+    return b"%010d/%020d/%s" % (PRIORITY_MAX - job.priority, job.order, job.id.encode())
+
+
+def queue_name_behind(name: bytes, jobs: int) -> bytes:
+    """A place in that index: so many submitted jobs behind another one of the same priority."""
+    priority, order, _ = name.split(b"/", 2)
+    return b"%s/%020d" % (priority, int(order) + jobs)
+
+
+def is_queue_name(name: bytes) -> bool:
+    """Whether it is one of that index. A semaphore of the same name has keys of the same prefix."""
+    return _QUEUE_NAME.match(name) is not None
+
+
+def id_of_queue_name(name: bytes) -> str:
+    return name.split(b"/", 2)[2].decode()
+
+
+def workers_of(entry: KeyValue) -> int:
+    """How many workers a queued job needs, by its entry in the index. 1 also for a job that a client of version 0.1 has
+    submitted for several.
+    """
+    return int(entry.value or 1) % DEMAND
+
+
+def demand_of(entry: KeyValue) -> int:
+    """The `demand` of a queued job, by its entry in the index."""
+    return int(entry.value or 1) // DEMAND
+
+
+def delay_name(job: Job) -> bytes:
+    """Its name in the index of jobs that wait for a time, which sorts by about that time."""
+    return b"%015d/%s" % (round(job.starts * 1000), job.id.encode())
+
+
+def id_of_delay_name(name: bytes) -> str:
+    """The id of the job that a name in that index stands for; "" if it is not such a name."""
+    return as_id(name.partition(b"/")[2]) if _DELAY_NAME.match(name) else ""
+
+
+def is_filtered(job: Job, state: str | None, labels: Mapping[str, str] | None) -> bool:
+    """Whether the filter excludes the job."""
+    if state is not None and job.state != state:
+        return True
+    return any(job.labels.get(name) != value for name, value in as_labels(labels).items())

@@ -1,0 +1,106 @@
+"""What a job is submitted with, and which of that is allowed."""
+
+from dataclasses import KW_ONLY, dataclass
+from typing import Mapping, Sequence
+
+from raftkv.client.recipes.base.entry_choice import checked_priority
+from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.jobs.resources import DEMAND, checked_resources
+from raftkv.client.sansio.requests import as_integer
+from raftkv.errors import InvalidRequest
+
+
+@dataclass(frozen=True)
+class NewJob:
+    """A job to submit. All times are in seconds, and 0 is none.
+
+    `job_id`: submitting the same job with the same id again returns the existing one. `priority`: jobs with a larger one are
+    claimed first. `attempts`: the most that it can have. `workers`: how many work on it at once. `labels`: to find it by.
+
+    When it starts. `hold`: it waits for `release`. `after`: it waits for so long. `needs`: it waits until the jobs with
+    these ids have succeeded. `follows`: it waits until these have ended, also without success. `every`: it does not run
+    itself, but so often a new job is made of it, unless the last one has not ended yet. `resources`: what its worker must
+    have, such as `{"gpu": "a100", "mem_gb": 40}`: the same text, or at least the number.
+
+    When it ends. `run_limit`: the longest time of an attempt. `retry_timed_out`: another attempt follows one that took
+    longer, if one is left. `progress_limit`: an attempt has failed when its worker reports no progress for so long.
+    `pause`: the time between a failed attempt and the next one, doubled each time. `keep`: it is removed so long after it
+    has succeeded or was cancelled, `keep_failed`: after it has failed or timed out.
+    """
+
+    payload: str
+    _: KW_ONLY
+    job_id: str = ""
+    priority: int = 0
+    attempts: int = 3
+    run_limit: float = 0.0
+    workers: int = 1
+    labels: Mapping[str, str] | None = None
+    hold: bool = False
+    after: float = 0.0
+    every: float = 0.0
+    needs: Sequence[str] = ()
+    follows: Sequence[str] = ()
+    pause: float = 0.0
+    keep: float = 0.0
+    keep_failed: float = 0.0
+    retry_timed_out: bool = False
+    progress_limit: float = 0.0
+    resources: Mapping[str, object] | None = None
+
+    def made(self, job_id: str) -> Job:
+        """The job with this id, which nobody has submitted yet. Raises InvalidRequest."""
+        job_model.check_id(job_id)
+        self._check()
+        starts_in = self.after or self.every
+        job = Job(
+            job_id,
+            self.payload,
+            priority=checked_priority(self.priority),
+            attempts_max=as_integer(self.attempts, "attempts"),
+            run_limit=float(self.run_limit),
+            workers=as_integer(self.workers, "workers"),
+            labels=job_model.as_labels(self.labels),
+            pause=float(self.pause),
+            keep=float(self.keep),
+            needs=sorted(set(self.needs)),
+            waits_for=sorted({*self.needs, *self.follows}),
+            starts=job_model.time_in(starts_in) if starts_in else 0.0,
+            every=float(self.every),
+            follows=sorted(set(self.follows)),
+            keep_failed=float(self.keep_failed),
+            retry_timed_out=bool(self.retry_timed_out),
+            progress_limit=float(self.progress_limit),
+            resources=checked_resources(self.resources),
+        )
+        if self.hold and not job.is_on_hold:
+            raise InvalidRequest("hold cannot be combined with after, every, needs or follows")
+        size, limit = len(job.pack()), job_model.DOCUMENT_BYTES_MAX - job_model.RESERVED_BYTES
+        if size > limit:
+            raise InvalidRequest(
+                f"the job has {size} bytes, and the limit is {limit}: store its data under a key of its own, and submit the "
+                f"name of the key"
+            )
+        return job
+
+    def _check(self) -> None:
+        if not isinstance(self.payload, str):
+            raise InvalidRequest("the payload of a job must be text")
+        attempts, workers = as_integer(self.attempts, "attempts"), as_integer(self.workers, "workers")
+        if workers >= DEMAND:
+            raise InvalidRequest(f"a job can have fewer than {DEMAND} workers, not {workers}")
+        if attempts < 1 or workers < 1:
+            raise InvalidRequest(f"a job needs at least 1 attempt and 1 worker, not {attempts} and {workers}")
+        for name in ("run_limit", "after", "every", "pause", "keep", "keep_failed", "progress_limit"):
+            check_duration(getattr(self, name), name)
+        for what, ids in (("needs", self.needs), ("follows", self.follows)):
+            if isinstance(ids, str) or len(ids) > job_model.NEEDS_MAX:
+                raise InvalidRequest(f"{what} must be a list of at most {job_model.NEEDS_MAX} ids of jobs")
+            if self.every and ids:
+                raise InvalidRequest(f"every and {what} cannot be combined")
+        if self.retry_timed_out and not self.run_limit:
+            raise InvalidRequest("retry_timed_out needs a run_limit")
+        if reserved := job_model.LATER_FIELDS.keys() & (self.labels or {}).keys():
+            raise InvalidRequest(f"the label {min(reserved)!r} is reserved")

@@ -1,0 +1,140 @@
+"""Why a job does not run, as a sentence: for `raftkv job show` and the console."""
+
+from typing import Final, NamedTuple, Sequence
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.idle_workers import worker_counts
+from raftkv.client.recipes.base.paging import page, read
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.workers import ELSEWHERE_S, WorkerTable
+from raftkv.client.sansio.txn import Range
+
+NEEDED_READ: Final = 50
+NAMES_LISTED: Final = 10
+RUNNING_READ: Final = 1_000
+"""With more running jobs, all claims count as work, although some may be of workers that wait for others."""
+
+
+class Workers(NamedTuple):
+    """The workers of a queue, as one of its waiting jobs sees them."""
+
+    total: int
+    busy: int
+    """They work on other jobs."""
+    joined: int
+    """They have claimed this job, and wait for others."""
+    elsewhere: int
+    """They have claimed other jobs, and wait there."""
+
+
+async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
+    """Why a job does not run; "" if it runs or has succeeded. `prefix`: that of its queue's keys."""
+    table = JobTable(kv, prefix)
+    if job.state == QUEUED:
+        if await kv.get_kv(table.paused_key) is not None:
+            return "The queue is paused."
+        others = WorkerTable(table, {})
+        if job.resources and not await others.count(job.resources):
+            return (
+                f"No worker has what it needs: {', '.join(f'{name}={value}' for name, value in job.resources.items())}."
+            )
+        before, workers = await _look(kv, prefix, job)
+        why = _why_queued(job, before, workers)
+        if job.failed_on and await others.has_other(job, job.failed_on[-1]):
+            why += f" It has failed on {', '.join(job.failed_on)}, and is left to other machines for {ELSEWHERE_S:g} s."
+        aside = sorted({worker.machine for worker in await others.list() if worker.is_set_aside})
+        return f"{why} Set aside, because job after job has failed there: {', '.join(aside)}." if aside else why
+    if job.state == SUBMITTED and job.waits_for:
+        return _why_needing(job, await table.find_all(job.waits_for[:NEEDED_READ]))
+    if job.state == SUBMITTED:
+        return _why_submitted(job)
+    return _why_ended(job)
+
+
+async def _look(kv: ClientOperations, prefix: bytes, job: Job) -> tuple[int, Workers]:
+    """How many jobs come before this one, and the workers, at one revision."""
+    queue = prefix + b"q/"
+    reads = [
+        Range(queue, queue + job_model.queue_name(job), count_only=True),
+        Range(prefix=prefix + b"c/" + job.id.encode() + b"/", count_only=True),
+        *worker_counts(prefix),
+        page(prefix + b"r/", limit=RUNNING_READ),
+    ]
+    before, joined, claimed, *idle, running = await read(kv, *reads)
+    others = claimed.count - joined.count
+    busy = others if running.more else min(others, sum(job_model.unpack_needs(entry)[0] for entry in running.kvs))
+    total = claimed.count + sum(found.count for found in idle)
+    return before.count, Workers(total, busy, joined.count, others - busy)
+
+
+def _why_queued(job: Job, before: int, workers: Workers) -> str:
+    place = f"{before} {'job comes' if before == 1 else 'jobs come'} before it" if before else "It is the next one"
+    if not workers.total:
+        return f"{place}, but this queue has no worker."
+    if workers.total < job.workers:
+        return f"{place}, but it needs {job.workers} workers at once, and there {_are(workers.total)}."
+    if workers.joined:
+        return f"{place}: {workers.joined} of its {job.workers} workers {_have(workers.joined)} come, and it waits for the others."
+    if workers.busy >= workers.total:
+        return (
+            f"{place}, and all {workers.total} workers are busy."
+            if workers.total > 1
+            else f"{place}, and the only worker is busy."
+        )
+    if workers.busy + workers.elsewhere >= workers.total:
+        return f"{place}, and all workers are busy or wait for others in a job for several."
+    return f"{place}."
+
+
+def _are(count: int) -> str:
+    return "is 1" if count == 1 else f"are {count}"
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = len(names) - NAMES_LISTED
+    return ", ".join(names) if more <= 1 else f"{', '.join(names[:NAMES_LISTED])} and {more} other jobs"
+
+
+def _have(count: int) -> str:
+    return "has" if count == 1 else "have"
+
+
+def _why_ended(job: Job) -> str:
+    if job.state == CANCELLED:
+        return "It was cancelled."
+    if job.state == TIMED_OUT:
+        return f"Its last attempt took longer than {job.run_limit:g} s."
+    if job.state == FAILED and job.dead:
+        return (
+            f"All {job.attempts_max} attempts have failed." if job.attempts_max > 1 else "Its only attempt has failed."
+        )
+    if job.state == FAILED and job.unmet:
+        return f"{job.error[:1].upper()}{job.error[1:]}."
+    return "It has failed, and is not tried again." if job.state == FAILED else ""
+
+
+def _why_needing(job: Job, needed: Sequence[Job | None]) -> str:
+    """`needed`: the first of the jobs that it waits for, or None for one that was removed."""
+    ends: dict[str, list[str]] = {"succeeded": [], "ended": []}
+    for name in job.waits_for:
+        ends["succeeded" if name in job.needs else "ended"].append(name)
+    what = [f"{_listed(names)} {_have(len(names))} {end}" for end, names in ends.items() if names]
+    why = f"It waits until {' and '.join(what)}."
+    for name, other in zip(job.waits_for, needed, strict=False):
+        if other is None:
+            return f"{why} But {name} was removed."
+        if other.has_ended and other.state != SUCCEEDED and name in job.needs:
+            return f"{why} But {name} is {other.state}."
+    return why
+
+
+def _why_submitted(job: Job) -> str:
+    if job.every:
+        return "It does not run itself: a new job is made of it each time its interval has passed."
+    if job.starts:
+        who = "Its last attempt failed, and the next one" if job.attempt else "It"
+        return f"{who} starts in {max(0, round(job.starts - time()))} s."
+    return "It is on hold until somebody releases it."

@@ -1,0 +1,411 @@
+"""The keys of a job queue, all below `NAME/`, and the transaction that changes the state of a job.
+
+| key | is |
+|---|---|
+| `j/ID` | the job's document. Of an ended job with `keep`: on a lease that ends then |
+| `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
+| `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
+| `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token |
+| `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
+| `p/ID`, `h/ID` | `h/ID`: it has a progress limit. `p/ID`: that has not passed. Its lease is renewed by reports of progress |
+| `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` is on a lease that is never renewed, and TIME is only for the order |
+| `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
+| `n`, `paused` | the last order number; no job starts |
+| `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, job_upkeep.py, job_leases.py and job_workers.py |
+
+Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs.
+"""
+
+import re
+from dataclasses import replace
+from itertools import groupby
+from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
+
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.paging import page, pages, ranges_of, read
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
+from raftkv.client.recipes.jobs.model import ENDED, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Range, missing
+from raftkv.common.units import Revision
+from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, LeaseNotFound, RaftKVError, TooManyKeys
+
+NO_WORKER: Final = "-"
+"""Stands in the history for changes that no client has asked for."""
+ANY_END: Final = b"end"
+INDEXED: Final = b"raftkv job index"
+"""The value of the entries in `s/` and `w/`, but for those with ANY_END. Clients up to version 0.3.0 leave it empty."""
+WAITS_AT_ONCE: Final = 50
+DOCUMENTS_READ: Final = 16
+
+_CLAIM_NAME: Final = re.compile(rb"[^/]+/(-?[0-9a-f]+)-[0-9a-f]{8}")
+
+
+class Attempt(NamedTuple):
+    """A running job as one of its workers sees it."""
+
+    job: Job
+    claim: KeyValue
+    unfinished: int
+    """How many workers have not completed it."""
+    timers: Sequence[KeyValue]
+    """Of its run limit and its progress limit."""
+
+
+class JobTable:
+    """The jobs of one queue."""
+
+    def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
+        self.kv = kv
+        self.prefix = prefix
+        self.paused_key = prefix + b"paused"
+        self.expiry_leases = ExpiryLeases(kv, prefix)
+
+    # Keys.
+
+    def job_key(self, job_id: str) -> bytes:
+        return self.prefix + b"j/" + job_id.encode()
+
+    def running_key(self, job_id: str) -> bytes:
+        return self.prefix + b"r/" + job_id.encode()
+
+    def timer_key(self, job_id: str) -> bytes:
+        return self.prefix + b"t/" + job_id.encode()
+
+    def progress_key(self, job_id: str) -> bytes:
+        return self.prefix + b"p/" + job_id.encode()
+
+    def delay_key(self, job_id: str) -> bytes:
+        return self.prefix + b"d/" + job_id.encode()
+
+    def claims_prefix(self, job_id: str) -> bytes:
+        return self.prefix + b"c/" + job_id.encode() + b"/"
+
+    def need_prefix(self, needed: str) -> bytes:
+        return self.prefix + b"w/" + needed.encode() + b"/"
+
+    # Decoding. Other programs and other queues can have keys in these tables, too. So a key that was found by reading a
+    # table is changed only if it is decoded as this queue's.
+
+    def job_of(self, document: KeyValue) -> Job | None:
+        """The job in a document. None if the key holds something else, such as a job of a queue below this one."""
+        job = job_model.find_job(document)
+        if job is None or not document.key.startswith(self.prefix + b"j/"):
+            return None
+        return job if job.id == job_model.as_id(document.key[len(self.prefix) + 2 :]) != "" else None
+
+    def job_in(self, documents: RangeResult) -> Job | None:
+        """As `job_of`, for the answer to a read of one key."""
+        return self.job_of(documents.kvs[0]) if documents.kvs else None
+
+    def _is_claim(self, entry: KeyValue) -> bool:
+        """A claim is named after the lease that it is attached to."""
+        name = _CLAIM_NAME.fullmatch(entry.key, len(self.prefix) + 2)
+        return name is not None and entry.lease != 0 and name[1] == b"%x" % entry.lease
+
+    def claims_among(self, entries: Iterable[KeyValue]) -> list[KeyValue]:
+        """The claims among keys of the table `c/`, oldest first."""
+        return sorted(filter(self._is_claim, entries), key=lambda kv: kv.create_revision)
+
+    def wait_of(self, entry: KeyValue) -> tuple[str, str] | None:
+        """The ids of the needed and of the waiting job, if a key of the table `w/` has the form of an entry."""
+        needed, _, waiting = entry.key[len(self.prefix) + 2 :].partition(b"/")
+        ids = job_model.as_id(needed), job_model.as_id(waiting)
+        return ids if all(ids) and not entry.lease else None
+
+    # Reading.
+
+    async def find(self, job_id: str) -> Job | None:
+        """The job. Raises InvalidRequest when its key holds something else."""
+        kv = await self.kv.get_kv(self.job_key(job_id))
+        if kv is None:
+            return None
+        job = self.job_of(kv)
+        if job is None:
+            raise InvalidRequest(f"the key {printable(kv.key)!r} holds no job: delete it, or use another name")
+        return job
+
+    async def find_all(self, job_ids: Sequence[str], revision: Revision = 0) -> list[Job | None]:
+        """These jobs at a revision (0: now); None for those that do not exist or cannot be decoded."""
+        found: list[Job | None] = []
+        for first in range(0, len(job_ids), DOCUMENTS_READ):
+            reads = [Range(self.job_key(each), revision=revision) for each in job_ids[first : first + DOCUMENTS_READ]]
+            found += map(self.job_in, await read(self.kv, *reads))
+        return found
+
+    async def states(self, job_ids: Sequence[str]) -> dict[str, str | None]:
+        """The states of these jobs; None for those that do not exist."""
+        jobs = zip(job_ids, await self.find_all(job_ids), strict=True)
+        return {job_id: None if job is None else job.state for job_id, job in jobs}
+
+    async def get(self, job_id: str) -> Job:
+        """The job. Raises JobNotFound."""
+        job = await self.find(job_id)
+        if job is None:
+            raise JobNotFound(f"there is no job {job_id!r}")
+        return job
+
+    async def claims(self, job_id: str, revision: Revision = 0) -> list[KeyValue]:
+        """The claims of a job, oldest first: the index in the list is the worker's rank."""
+        found = await self.kv.range(prefix=self.claims_prefix(job_id), revision=revision)
+        return self.claims_among(found.kvs)
+
+    async def all_claims(self, job_id: str, first: RangeResult, revision: Revision) -> list[KeyValue]:
+        """As `claims`, given the answer to `page(claims_prefix)`, which may have been cut."""
+        if first.more:
+            return await self.claims(job_id, revision)
+        return self.claims_among(first.kvs)
+
+    async def read_attempt(self, job_id: str, token: Revision) -> Attempt:
+        """The attempt that a claim belongs to. Raises JobNotFound, or FencingTokenStale when the claim is lost."""
+        keys = (self.job_key(job_id), self.running_key(job_id), self.timer_key(job_id), self.progress_key(job_id))
+        done = await self.kv.txn().then(page(self.claims_prefix(job_id)), *map(Get, keys)).commit()
+        claims, documents, running, limit, progress = ranges_of(done)
+        job = self.job_in(documents)
+        if job is None:
+            raise JobNotFound(f"there is no job {job_id!r}")
+        found = await self.all_claims(job_id, claims, done.revision)
+        claim = next((kv for kv in found if kv.create_revision == token), None)
+        if claim is None or job.state != RUNNING or not running.kvs:
+            raise self.stale(job, token)
+        if (job.run_limit and not limit.kvs) or (job.progress_limit and not progress.kvs):
+            who = claim.value.decode(errors="replace")
+            await (self.end_stalled(job, who) if limit.kvs or not job.run_limit else self.time_out(job, who))
+            raise self.stale(await self.get(job_id), token)
+        return Attempt(job, claim, job_model.unpack_needs(running.kvs[0])[0], [*limit.kvs, *progress.kvs])
+
+    def stale(self, job: Job, token: Revision) -> FencingTokenStale:
+        """The error for a worker whose claim is lost. It says what has happened to the job."""
+        note = job.history[-1].get("note", "") if job.history else ""
+        return FencingTokenStale(
+            f"job {job.id!r} is {job.state}{f' ({note})' if note else ''}, and not claimed with token {token}",
+            details={"key": self.job_key(job.id), "create_revision": token, "actual": 0},
+        )
+
+    # Writing.
+
+    def unchanged(self, job: Job) -> Compare:
+        return ModRevision(self.job_key(job.id)) == job.revision
+
+    async def change(self, job_id: str, change: Callable[[Job], Job]) -> Job:
+        """Apply a function to a job, again if it was changed meanwhile. Raises JobNotFound and what `change` raises."""
+        while True:
+            job = await self.get(job_id)
+            changed = change(job)
+            if changed is job:
+                return job
+            written = await self.write(job, changed)
+            if written is not None:
+                return written
+
+    async def write(
+        self,
+        old: Job | None,
+        new: Job,
+        *conditions: Compare,
+        also: Sequence[Operation] = (),
+        reads: dict[str, KeyValue | None] | None = None,
+        claims: Sequence[KeyValue] | None = None,
+    ) -> Job | None:
+        """One change of a job (old None: a new one): its document, its indexes, and the end of its claims.
+
+        None when it has changed meanwhile, or when one of `conditions` does not hold. `reads`: ids of other jobs, to
+        which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them.
+        """
+        before = missing(self.job_key(new.id)) if old is None else self.unchanged(old)
+        superfluous = await self._timers_of(old, new)
+        claims_unchanged, ends_of_claims = await self._end_claims(old, new, claims)
+        added, dropped = self._waits(old, new)
+        # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is harmless.
+        await self._commit_all(added[WAITS_AT_ONCE:])
+        while True:
+            timers = {key: await grant_for(self.kv, key, time_s) for key, time_s in self._new_timers(old, new).items()}
+            granted = [timer.id for timer in timers.values()]
+            expiry = await self.expiry_leases.get(new.kept_s) if new.kept_s else 0
+            operations = [
+                Put(self.job_key(new.id), new.pack(), lease=expiry),
+                *self.index(old, new, timers),
+                *ends_of_claims,
+                *added[:WAITS_AT_ONCE],
+                *dropped[:WAITS_AT_ONCE],
+                *also,
+            ]
+            if new.state == QUEUED or self.delay_key(new.id) in timers or (new.workers > 1 and new.state == RUNNING):
+                operations.append(wake_workers(self.prefix))
+            if new.has_ended:
+                operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
+            operations += [Get(self.job_key(job_id)) for job_id in reads or ()]
+            try:
+                done = await self.kv.txn().if_(before, *conditions, *claims_unchanged).then(*operations).commit()
+                break
+            except (LeaseNotFound, TooManyKeys):
+                if expiry:
+                    await self.expiry_leases.retire(new.kept_s)
+                elif await revoke_all(self.kv, granted) == len(timers):
+                    raise  # otherwise the time was over before the transaction arrived
+        await revoke_all(self.kv, superfluous if done.succeeded else granted)
+        if not done.succeeded:
+            return None
+        found = ranges_of(done)
+        for job_id, document in zip(reads or {}, found[len(found) - len(reads or ()) :], strict=True):
+            if reads is not None and document.kvs:
+                reads[job_id] = document.kvs[0]
+        try:
+            await self._commit_all(dropped[WAITS_AT_ONCE:])
+            if new.has_ended and found[0].kvs:
+                await self.tell_waiting(new.id, new.state)
+        except RaftKVError:
+            pass  # any worker does it later
+        return replace(new, revision=done.revision)
+
+    async def time_out(self, job: Job, who: str) -> Job | None:
+        """End the attempt of a running job whose run limit has passed."""
+        return await self.write(job, job.timed_out(who), missing(self.timer_key(job.id)))
+
+    async def end_stalled(self, job: Job, who: str) -> Job | None:
+        """End the attempt of a running job whose progress limit has passed."""
+        return await self.write(job, job.stalled(who), missing(self.progress_key(job.id)))
+
+    async def tell_waiting(self, needed: str, state: str | None) -> None:
+        """Tell the jobs that wait for `needed` how it has ended: its state, or None when it does not exist any more.
+
+        After another end than success, those that need the success go on waiting: it may succeed after a retry.
+        """
+        if state is not None and state not in ENDED:
+            return
+        values = (b"", INDEXED, ANY_END) if state in (SUCCEEDED, None) else (ANY_END,)
+        async for entries in pages(self.kv, self.need_prefix(needed)):
+            for entry in entries:
+                ids = self.wait_of(entry)
+                if ids is None or entry.value not in values or await self.tell(ids[1], needed, state):
+                    continue
+                (job,) = await self.find_all([ids[1]])
+                if is_own_entry(entry, is_named_by_job=job is not None and needed in (*job.needs, *job.follows)):
+                    await self.delete_unchanged(entry)
+
+    async def delete_unchanged(self, entry: KeyValue) -> None:
+        """Delete a key unless it was written since it was read."""
+        await self.kv.txn().if_(ModRevision(entry.key) == entry.mod_revision).then(Delete(entry.key)).commit()
+
+    async def tell(self, job_id: str, needed: str, state: str | None) -> bool:
+        """As `tell_waiting`, for one of the jobs. Returns whether it has waited."""
+        while (job := (await self.find_all([job_id]))[0]) is not None and needed in job.waits_for:
+            if state == SUCCEEDED or needed not in job.needs:
+                others = [other for other in job.waits_for if other != needed]
+                note = f"{needed} has succeeded" if state == SUCCEEDED else f"{needed} has ended: {state or 'removed'}"
+                changed = job.without_wait(NO_WORKER, note, waits_for=others)
+            elif state is None:
+                changed = job.without_need(needed, NO_WORKER)
+            else:
+                return True
+            if await self.write(job, changed) is not None:
+                return True
+        return False
+
+    def _waits(self, old: Job | None, new: Job) -> tuple[Sequence[Operation], Sequence[Operation]]:
+        """The entries of the index by needed job that a change adds and deletes."""
+        name, before = new.id.encode(), old.waits_for if old is not None else ()
+        return (
+            [
+                Put(self.need_prefix(needed) + name, INDEXED if needed in new.needs else ANY_END)
+                for needed in new.waits_for
+                if needed not in before
+            ],
+            [Delete(self.need_prefix(needed) + name) for needed in before if needed not in new.waits_for],
+        )
+
+    async def _commit_all(self, operations: Sequence[Operation]) -> None:
+        for first in range(0, len(operations), WAITS_AT_ONCE):
+            await self.kv.txn().then(*operations[first : first + WAITS_AT_ONCE]).commit()
+
+    def index(self, old: Job | None, new: Job, timers: Mapping[bytes, OwnLease]) -> Sequence[Operation]:
+        """What a change does to the other keys of the job, but for `_waits` and `_end_claims`. `timers`: the new ones, by key."""
+        operations: list[Operation] = [timer.put for timer in timers.values()]
+        was_running = old is not None and old.state == RUNNING
+        before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
+        after = job_model.queue_name(new) if new.state == QUEUED else b""
+        if before != after:
+            if before:
+                operations.append(Delete(self.prefix + b"q/" + before))
+            if after:
+                workers = b"%d" % new.index_workers if new.index_workers > 1 else b""
+                operations.append(Put(self.prefix + b"q/" + after, workers))
+        if new.state == RUNNING and not was_running:
+            operations.append(Put(self.running_key(new.id), job_model.pack_needs(new.workers, new.run_limit)))
+            if new.progress_limit:
+                operations.append(Put(self.prefix + b"h/" + new.id.encode(), ""))
+        if was_running and new.state != RUNNING:
+            operations.append(Delete(self.running_key(new.id)))
+            if new.run_limit:
+                operations.append(Delete(self.timer_key(new.id)))
+            if new.progress_limit:
+                operations += [Delete(self.prefix + b"h/" + new.id.encode()), Delete(self.progress_key(new.id))]
+        if old is not None and old.starts and old.starts != new.starts:
+            operations.append(Delete(self.prefix + b"s/" + job_model.delay_name(old)))
+            if not new.starts:
+                operations.append(Delete(self.delay_key(new.id)))
+        if self.delay_key(new.id) in timers:
+            operations.append(Put(self.prefix + b"s/" + job_model.delay_name(new), INDEXED))
+        return operations
+
+    async def _end_claims(
+        self, old: Job | None, new: Job, claims: Sequence[KeyValue] | None
+    ) -> tuple[Sequence[Compare], Sequence[Operation]]:
+        """The conditions and the operations by which a change deletes the claims of a job, and no other key."""
+        if (
+            old is None
+            or new.state == RUNNING
+            or not (old.state == RUNNING or (old.state == QUEUED and old.workers > 1))
+        ):
+            return [], []
+        if claims is not None and len(claims) <= 1:
+            return [], [Delete(claim.key) for claim in claims]
+        # Each new claim also writes the document, so the change fails if there are more claims than were read here.
+        prefix = self.claims_prefix(new.id)
+        found = await self.kv.range(prefix=prefix, keys_only=True)
+        runs = [list(run) for are_claims, run in groupby(found.kvs, self._is_claim) if are_claims]
+        if all(len(run) == 1 for run in runs):
+            return [], [Delete(run[0].key) for run in runs]
+        # A job can have more workers than a transaction has operations. No other key may get into these ranges meanwhile.
+        no_new_key = CreateRevision(prefix, prefix=True) < found.revision + 1
+        return [no_new_key], [Delete(run[0].key, run[-1].key + b"\0") for run in runs]
+
+    def _new_timers(self, old: Job | None, new: Job) -> dict[bytes, float]:
+        """The keys that measure how long an attempt may take, or how long a job waits, and their seconds."""
+        timers: dict[bytes, float] = {}
+        if new.state == RUNNING and (old is None or old.state != RUNNING):
+            limits = {self.timer_key(new.id): new.run_limit, self.progress_key(new.id): new.progress_limit}
+            timers = {key: seconds for key, seconds in limits.items() if seconds}
+        if new.starts and (old is None or old.starts != new.starts):
+            timers[self.delay_key(new.id)] = max(new.starts - time(), 0.001)
+        return timers
+
+    async def _timers_of(self, old: Job | None, new: Job) -> list[int]:
+        """The leases of the timers that a change makes superfluous.
+
+        Those of clients up to version 0.3.0 cannot be told from the leases of others, and are left to expire.
+        """
+        keys = []
+        if old is not None and old.state == RUNNING and new.state != RUNNING:
+            keys += [self.timer_key(old.id)] * bool(old.run_limit)
+            keys += [self.progress_key(old.id)] * bool(old.progress_limit)
+        if old is not None and old.starts and old.starts != new.starts:
+            keys.append(self.delay_key(old.id))
+        found = [await self.kv.get_kv(key) for key in keys]
+        return [kv.lease for kv in found if kv is not None and has_own_lease(kv)]
+
+
+def is_own_entry(entry: KeyValue, *, is_named_by_job: bool) -> bool:
+    """Whether a key with the name of an entry in `s/` or `w/` is one. `is_named_by_job`: a decoded job accounts for it.
+
+    Any program may write an empty value, so such a key proves nothing by itself.
+    """
+    return not entry.lease and (entry.value == INDEXED or (is_named_by_job and entry.value in (b"", ANY_END)))
+
+
+def is_claim(claim: KeyValue) -> Compare:
+    return CreateRevision(claim.key) == claim.create_revision

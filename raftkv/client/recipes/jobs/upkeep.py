@@ -1,0 +1,308 @@
+"""What has to be done in a job queue although no client asks for it: the attempts of lost workers end, and jobs whose time
+has come are queued.
+
+The leader does it (server/upkeep.py): the end of a lease tells it which job to `settle`. Workers do it beside their work, too,
+one of them every few seconds, because the cluster may be one of etcd, or have a leader of version 0.1. `NAME/tended`
+has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only causes an additional upkeep.
+What has to be done is decided by keys alone.
+
+Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys that
+belong to them (job_table.py).
+"""
+
+import json
+import os
+from collections import Counter
+from dataclasses import replace
+from typing import Final, NamedTuple, Sequence
+
+from raftkv.client.process.clock import monotonic, time
+from raftkv.client.recipes.base.idle_workers import UPKEEP_S, wake_workers
+from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.model import RUNNING, SUBMITTED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.table import NO_WORKER, JobTable, is_own_entry
+from raftkv.client.recipes.jobs.workers import WorkerTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Get, ModRevision, Put, Range, exists, missing
+from raftkv.common.units import Revision
+
+LAST_UPKEEP_KEY: Final = b"tended"
+DUE_MAX: Final = 64
+NEEDED_MAX: Final = 8
+"""Each upkeep checks so many dependencies, in turn. Usually the worker that completes a job tells its waiters."""
+WAITS_READ: Final = 16
+
+
+class LastUpkeep(NamedTuple):
+    """The value of `NAME/tended`."""
+
+    time_s: float
+    cursor: str
+    """The id of the dependency that was checked last."""
+
+
+def unpack_last_upkeep(entry: KeyValue) -> LastUpkeep | None:
+    """None if the key holds something else."""
+    try:
+        match json.loads(entry.value):
+            case [float(time_s), str(cursor)] if cursor == job_model.as_id(cursor.encode()):
+                return LastUpkeep(time_s, cursor)
+    except (ValueError, RecursionError):
+        pass
+    return None
+
+
+class Upkeep:
+    """The upkeep of one queue by one client."""
+
+    def __init__(self, table: JobTable) -> None:
+        self._table = table
+        self._last = float("-inf")
+        self._seen: Revision = 0
+        """The revision of the last upkeep that this client has seen. `_seen_at` is when it first saw that revision."""
+        self._seen_at = 0.0
+        self._is_new = True
+        self._cursor = ""
+        self.is_needed = True
+        """Whether this client's last upkeep found running, delayed or waiting jobs."""
+
+    def is_due(self, last_upkeep: KeyValue | None, upkeep_s: float, is_busy: bool) -> bool:
+        """Whether no worker has done it for a while.
+
+        `last_upkeep` is the key `NAME/tended`, and `upkeep_s` is that of JobChoice. `is_busy` says that there are jobs
+        to claim. A new worker claims one first, because a thousand workers may start together.
+        """
+        is_new, self._is_new = self._is_new, False
+        now = monotonic()
+        if now - self._last < UPKEEP_S or (is_busy and is_new):
+            return False
+        # Not all workers should see at the same moment that it is time.
+        chance = os.urandom(1)[0] / 256
+        if last_upkeep is None or (last := unpack_last_upkeep(last_upkeep)) is None:
+            return chance < UPKEEP_S / upkeep_s
+        patience = UPKEEP_S + upkeep_s * chance
+        if last_upkeep.mod_revision != self._seen:
+            self._seen, self._seen_at = last_upkeep.mod_revision, now
+            return abs(time() - last.time_s) > patience
+        return now - self._seen_at > patience
+
+    async def run(self, last_upkeep: KeyValue | None) -> bool:
+        """Do it, unless another client begins now. Returns whether a job has changed."""
+        self._last = monotonic()
+        table = self._table
+        firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/")]
+        running, delayed, waiting = (bool(found.kvs) for found in await read(table.kv, *firsts))
+        self.is_needed = running or delayed or waiting
+        if not self.is_needed:
+            return False
+        last = LastUpkeep(0.0, "") if last_upkeep is None else unpack_last_upkeep(last_upkeep)
+        noted: Revision = 0
+        # If another program has a key of this name, the workers cannot take turns, and each has a cursor of its own.
+        if last is not None:
+            self._cursor = last.cursor
+            noted = await self._note(0 if last_upkeep is None else last_upkeep.mod_revision)
+            if not noted:
+                return False
+        ended = await self.end_lost() if running else []
+        begun = await self.queue_due() if delayed else 0
+        if waiting:
+            self._cursor = await self._tell_some(self._cursor)
+            if noted:
+                await self._note(noted)
+        return bool(ended or begun)
+
+    async def _note(self, revision: Revision) -> Revision:
+        """Record an upkeep if its key still has this revision (0: missing). Returns the new revision, or else 0."""
+        key = self._table.prefix + LAST_UPKEEP_KEY
+        put = Put(key, json.dumps([round(float(time()), 3), self._cursor]))
+        done = await self._table.kv.txn().if_(ModRevision(key) == revision).then(put).commit()
+        return done.revision if done.succeeded else 0
+
+    async def look_at_all(self) -> Sequence[str]:
+        """Do everything that is due in this queue, whatever its size. Returns the ids of the jobs whose attempts ended."""
+        await self.queue_due()
+        ended = await self.end_lost()
+        cursor = await self._tell_some("")
+        while cursor:
+            cursor = await self._tell_some(cursor)
+        return ended
+
+    async def announce(self, item: bytes) -> None:
+        """Tell the idle workers of a queue of items that the item with this key is free, unless it was removed."""
+        await self._table.kv.txn().if_(exists(item)).then(wake_workers(self._table.prefix)).commit()
+
+    async def settle(self, job_id: str) -> Job | None:
+        """Change a job whose worker is lost, or whose time limit or delay has passed. None: nothing has to be done.
+
+        If it does not exist any more, those that wait for it learn that.
+
+        Everything is read at one revision, and the job is changed only if it is still as it was then. So the member
+        that answers may be behind.
+        """
+        table = self._table
+        keys = [
+            key_of(job_id)
+            for key_of in (table.job_key, table.running_key, table.timer_key, table.progress_key, table.delay_key)
+        ]
+        claims_of_job = page(table.claims_prefix(job_id), limit=0)
+        while True:
+            done = await table.kv.txn().then(*map(Get, keys), claims_of_job).commit()
+            documents, running, timers, progress, delays, claims = ranges_of(done)
+            if not documents.kvs:
+                await table.tell_waiting(job_id, None)
+                return None
+            job = table.job_in(documents)
+            if job is None:
+                return None
+            if job.state == RUNNING and running.kvs:
+                workers, is_limited = job_model.unpack_needs(running.kvs[0])
+                alive = await table.all_claims(job_id, claims, done.revision)
+                if is_limited and not timers.kvs:
+                    changed = await table.time_out(job, NO_WORKER)
+                elif job.progress_limit and not progress.kvs:
+                    changed = await table.end_stalled(job, NO_WORKER)
+                elif len(alive) < workers:
+                    error = lost_workers(workers - len(alive), job)
+                    changed = await table.write(job, job.given_up(NO_WORKER, error), claims=alive)
+                else:
+                    return None
+            elif job.state == SUBMITTED and job.starts and not delays.kvs:
+                changed = await self._start(job)
+            else:
+                return None
+            if changed is not None:
+                if changed.failed_on and job.state == RUNNING and changed.state != TIMED_OUT and job.workers == 1:
+                    await WorkerTable(table, None).on_failure(changed.failed_on[-1])
+                return changed
+
+    async def end_lost(self) -> Sequence[str]:
+        """End the attempts that lack a worker or exceeded their run limit. Returns the ids of those jobs."""
+        table, kv = self._table, self._table.kv
+        # Complete ranges at one revision: a claim that was left out would look like a lost worker.
+        running = await kv.range(prefix=table.prefix + b"r/")
+        if not running.kvs:
+            return []
+        prefix, revision = table.prefix + b"c/", running.revision
+        claims = await kv.range(prefix=prefix, revision=revision, keys_only=True)
+        alive = Counter(claim.key[len(prefix) :].split(b"/")[0] for claim in table.claims_among(claims.kvs))
+        timers = await kv.range(prefix=table.prefix + b"t/", revision=revision, keys_only=True)
+        in_time = {timer.key[len(prefix) :] for timer in timers.kvs}
+        reporting = await kv.range(prefix=table.prefix + b"h/", revision=revision, keys_only=True)
+        progress = await kv.range(prefix=table.prefix + b"p/", revision=revision, keys_only=True)
+        stalled = {key.key[len(prefix) :] for key in reporting.kvs} - {key.key[len(prefix) :] for key in progress.kvs}
+        ended = []
+        for entry in running.kvs:
+            name = entry.key[len(prefix) :]
+            workers, is_limited = job_model.unpack_needs(entry)
+            if alive[name] >= workers and (name in in_time or not is_limited) and name not in stalled:
+                continue
+            changed = await self.settle(job_id) if (job_id := job_model.as_id(name)) else None
+            if changed is not None:
+                ended.append(changed.id)
+        return ended
+
+    async def queue_due(self) -> int:
+        """Queue the jobs whose time has come. Returns how many there were."""
+        table, begun = self._table, 0
+        prefix = table.prefix + b"s/"
+        counts = [Range(prefix=table.prefix + part, count_only=True) for part in (b"s/", b"d/")]
+        delayed, waiting = (found.count for found in await read(table.kv, *counts))
+        due_left = delayed - waiting
+        if due_left <= 0:
+            return 0
+        # In most cases they come first. Those of a client whose clock is wrong can be anywhere.
+        async for entries in pages(table.kv, prefix, limit=DUE_MAX, keys_only=True):
+            ids = {kv.key: job_id for kv in entries if (job_id := job_model.id_of_delay_name(kv.key[len(prefix) :]))}
+            timers = [Get(table.delay_key(job_id)) for job_id in ids.values()]
+            found = await read(table.kv, *timers) if timers else []
+            for (key, job_id), timer in zip(ids.items(), found, strict=True):
+                if not timer.kvs:
+                    begun += await self._queue(key, job_id)
+                    due_left -= 1
+            if due_left <= 0:
+                break
+        return begun
+
+    async def _queue(self, key: bytes, job_id: str) -> bool:
+        """Queue a job by its key in the index."""
+        table = self._table
+        if await self.settle(job_id) is not None:
+            return True
+        entries, documents = await read(table.kv, Get(key), Get(table.job_key(job_id)))
+        job = table.job_in(documents)
+        is_current = job is not None and job.starts and key == table.prefix + b"s/" + job_model.delay_name(job)
+        if entries.kvs and not is_current and is_own_entry(entries.kvs[0], is_named_by_job=job is not None):
+            await table.delete_unchanged(entries.kvs[0])  # a client of version 0.1 has released the job
+        return False
+
+    async def _start(self, job: Job) -> Job | None:
+        """Queue a job whose time has come. None if it has changed meanwhile."""
+        if job.every:
+            return await self._repeat(job)
+        return await self._table.write(job, job.without_wait(NO_WORKER, "start time reached", starts=0.0))
+
+    async def _repeat(self, job: Job) -> Job | None:
+        """Make the next job of one with `every`, unless the last one has not ended yet. None if it has changed meanwhile."""
+        table = self._table
+        last = (await table.find_all([job_model.run_id(job)]))[0] if job.runs else None
+        if last is not None and not last.has_ended:
+            return await table.write(job, replace(job, starts=next_start(job)))
+        runs = job.runs
+        if await table.kv.get_kv(table.job_key(job_model.run_id(replace(job, runs=runs + 1)))) is not None:
+            runs = await self._last_run(job)  # an earlier job of the same id has made it
+        order = await table.kv.increment(table.prefix + b"n")
+        made = replace(job_model.run_of(replace(job, runs=runs), NO_WORKER), order=order)
+        key = table.job_key(made.id)
+        also = [Put(key, made.pack()), *table.index(None, made, {})]
+        return await table.write(job, replace(job, starts=next_start(job), runs=runs + 1), missing(key), also=also)
+
+    async def _last_run(self, job: Job) -> int:
+        """The highest number of a job that was made of one with this id."""
+        prefix = self._table.job_key(job.id + ".")
+        numbers = [0]
+        async for found in pages(self._table.kv, prefix, keys_only=True):
+            numbers += [int(kv.key[len(prefix) :]) for kv in found if kv.key[len(prefix) :].isdigit()]
+        return max(numbers)
+
+    async def _tell_some(self, cursor: str) -> str:
+        """Check some dependencies: a job can end or be removed without its waiters being told.
+
+        Begins behind `cursor`, and returns the next one, or "" at the end.
+        """
+        table = self._table
+        for _ in range(NEEDED_MAX):
+            cursor = await self._needed_behind(cursor)
+            if not cursor:
+                break
+            await table.tell_waiting(cursor, (await table.states([cursor]))[cursor])
+        return cursor
+
+    async def _needed_behind(self, cursor: str) -> str:
+        """The id of the next job in the index of needed jobs; "" at its end."""
+        table = self._table
+        start = table.need_prefix(cursor)[:-1] + b"0" if cursor else b""  # behind all keys of `cursor`
+        while True:
+            (found,) = await read(table.kv, page(table.prefix + b"w/", start=start, limit=WAITS_READ, keys_only=True))
+            for entry in found.kvs:
+                if (ids := table.wait_of(entry)) is not None:
+                    return ids[0]
+            if not found.more:
+                return ""
+            start = after(found.kvs[-1])
+
+
+def lost_workers(count: int, job: Job) -> str:
+    """The error of an attempt that has lost so many workers."""
+    return "its worker was lost" if job.workers == 1 else f"{count} of its {job.workers} workers were lost"
+
+
+def next_start(job: Job) -> float:
+    """When a job with `every` is due again: a multiple of that after its first time, so that delays do not add up.
+
+    Clocks may differ from the one that has set the last time. So it is never more than one interval from now.
+    """
+    now = time()
+    intervals = max(1.0, (now - job.starts) // job.every + 1)
+    starts = round(min(job.starts + intervals * job.every, now + job.every), 3)
+    return starts if starts != job.starts else starts + 0.001

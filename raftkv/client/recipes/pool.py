@@ -1,0 +1,484 @@
+"""Pools: counted resources whose use the cluster schedules by weight, across several pools at once.
+
+A request is one command. The replicated state machine decides who is granted, in the same log entry in which capacity
+becomes free (raftkv/server/store/pools/schedule.py), so there is no scheduler process that could fail. Requests and grants
+belong to their owner's lease.
+
+A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. When the cluster ends a grant that
+ran too long, it deletes that key, and then refuses the holder's writes under `guard`. The holder learns of the notice
+and of the end by waiting on that key.
+
+`blocking/pool.py` forwards to this file.
+"""
+
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence
+
+from raftkv.client.process.clock import lease_clock
+from raftkv.client.process.pickling import Remade
+from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, new_event
+from raftkv.client.recipes.base.block import begins_block
+from raftkv.client.recipes.base.claims import AsyncHold
+from raftkv.client.recipes.base.holding import TTL_S, enter_lease, fail_acquisition
+from raftkv.client.recipes.base.waiting import Deadline, check_duration, check_seconds, wait_keys
+from raftkv.client.sansio import pool_requests
+from raftkv.client.sansio.pool_requests import Demands
+from raftkv.client.sansio.requests import LiveLease, renamed_argument
+from raftkv.common.units import Revision
+from raftkv.errors import (
+    FencingTokenStale,
+    InvalidRequest,
+    LockLost,
+    NotAcquired,
+    NotHeld,
+    PermissionDenied,
+    PoolNotFound,
+    PoolRequestNotFound,
+    RaftKVError,
+    Unsupported,
+)
+from raftkv.wire.commands import Answer, Command
+from raftkv.wire.pools import check_pool_name, grant_key, request_key
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+WITHDRAW_S = 1.0
+Amounts = Mapping[str, int]
+Granted = tuple[Revision, Mapping[str, str]]
+"""The token of a grant, or 0 while the request waits, and its machines."""
+_MILLISECONDS = ("max_wait", "max_run", "grace")
+
+
+class PoolInfo(NamedTuple):
+    """A pool: its capacity, what is used of it, and how many requests are granted and waiting."""
+
+    name: str
+    capacity: dict[str, int]
+    used: dict[str, int]
+    granted: int
+    waiting: int
+    settings: dict[str, Any]
+    """The settings as `create` and `set` take them; times in seconds."""
+
+
+class PoolMachine(NamedTuple):
+    """A machine of a pool: its capacity, what is used of it, and the ids of the requests that have it.
+
+    One that was removed has no capacity, and is listed until its last grant has ended.
+    """
+
+    name: str
+    capacity: dict[str, int]
+    used: dict[str, int]
+    requests: list[str]
+
+
+class PoolRequest(NamedTuple):
+    """A request of a pool, granted or waiting."""
+
+    id: str
+    state: str
+    """"waiting", "granted", or "ending": granted, and the cluster has announced that it will end it."""
+    token: Revision
+    """The fencing token of the grant; 0 while it waits."""
+    tenant: str
+    demand: dict[str, dict[str, int]]
+    waited: float
+    """Seconds that it has waited, or waited until it was granted."""
+    weight: float | None
+    """Its current weight; None once it is granted."""
+    ahead: int | None
+    """How many waiting requests for one of its pools come before it; None once it is granted."""
+    reason: str | None
+    """Why it waits; None once it is granted."""
+    details: dict[str, Any]
+    """The figures behind `reason`: what is missing of which resource, or which request is first.
+
+    Once it is granted, `machines` has the machine that it got, by pool, if one of its pools has machines.
+    """
+
+    @property
+    def machines(self) -> dict[str, str]:
+        """The machine that it got, by pool; empty for pools without machines."""
+        return dict(self.details.get("machines", {})) if self.token else {}
+
+
+def settings_in_ms(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings of a pool as the cluster stores them, with times in milliseconds. Raises InvalidRequest."""
+    found: dict[str, Any] = {}
+    for name, value in settings.items():
+        if value is None:
+            continue
+        if name in _MILLISECONDS:
+            found[f"{name}_ms"] = milliseconds(value, name)
+        elif name in ("quotas", "machines"):
+            found[name] = {each: None if amounts is None else dict(amounts) for each, amounts in value.items()}
+        else:
+            found[name] = dict(value) if isinstance(value, Mapping) else value
+    return found
+
+
+def milliseconds(seconds: float, what: str) -> int:
+    """Raises InvalidRequest for a negative or infinite duration; `what` names it in the message."""
+    check_duration(seconds, what)
+    return round(seconds * 1000)
+
+
+def settings_command(name: str, settings: Mapping[str, Any], *, create: bool) -> Command:
+    """The command that creates or changes a pool. Raises InvalidRequest."""
+    found = settings_in_ms(settings)
+    machines = found.pop("machines", None)
+    if machines is not None and "capacity" in found:
+        raise InvalidRequest("a pool has a capacity or machines: with machines, its capacity is the sum of theirs")
+    return pool_requests.set_pool(name, found, machines, create=create)
+
+
+_USE = ("name", "used", "granted", "waiting", "machines_used")
+
+
+def pool_info(row: Mapping[str, Any]) -> PoolInfo:
+    rest = {name: value for name, value in row.items() if name not in _USE}
+    settings = {
+        name.removesuffix("_ms"): value / 1000 if name.endswith("_ms") else value for name, value in rest.items()
+    }
+    return PoolInfo(row["name"], row["capacity"], row["used"], row["granted"], row["waiting"], settings)
+
+
+def pool_request(row: Mapping[str, Any]) -> PoolRequest:
+    weight = row.get("weight_milli")
+    machines = {"machines": row["machines"]} if row.get("machines") else {}
+    return PoolRequest(
+        row["id"],
+        row["state"],
+        row["token"],
+        row["tenant"],
+        row["demand"],
+        row["waited_ms"] / 1000,
+        None if weight is None else weight / 1000,
+        row.get("ahead"),
+        row.get("reason"),
+        row.get("details", machines),
+    )
+
+
+class AsyncGrant(AsyncHold):
+    """A granted request.
+
+    It lasts until `release`, the end of its `with` block, the end of its lease, or until the cluster ends it.
+    """
+
+    def __init__(
+        self, request_id: str, token: Revision, lease: LeaseHandle, machines: Mapping[str, str], pool: str
+    ) -> None:
+        super().__init__(lease, {grant_key(request_id): token})
+        self.id: str = request_id
+        """The id of the request."""
+        self.machines: dict[str, str] = dict(machines)
+        """The machine of each pool that has machines, by pool."""
+        self.machine: str = self.machines.get(pool, "")
+        """The machine of the pool that was asked; empty if it has none."""
+        self.preempted: asyncio.Event = new_event(lease.kv)
+        """An event, set when the grant has reached its `max_run`: the cluster ends it after the pool's `grace`.
+
+        Also set when it is lost.
+        """
+        self.ending: asyncio.Event = self.preempted
+        """The older name of `preempted`."""
+        self._ends_at: float | None = None
+        self._watch.follow(self._follow())
+
+    @property
+    def ends_in(self) -> float | None:
+        """Seconds until the cluster ends the grant; None until `preempted` is set."""
+        if self.lost.is_set():
+            return 0.0
+        return None if self._ends_at is None else max(0.0, self._ends_at - lease_clock())
+
+    @property
+    def key(self) -> bytes:
+        """The key that represents the grant: the grant is lost when it is deleted."""
+        return grant_key(self.id)
+
+    async def release(self) -> None:
+        """Release the grant. Raises NotHeld the second time, and LockLost when it was lost before."""
+        if not self._is_open:
+            raise NotHeld(f"grant {self.id!r} was already released")
+        self._lease.check_owner()
+        self._is_open = False
+        try:
+            await self._lease.kv._write(pool_requests.release(self.id, self.token), None)
+        except (PoolRequestNotFound, FencingTokenStale) as error:
+            raise LockLost(f"grant {self.id!r} was lost before it was released: {error.message}") from None
+        finally:
+            self._close()
+            await self._lease.end()
+
+    async def __aenter__(self) -> "AsyncGrant":
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        if not self._is_open:
+            return
+        try:
+            await self.release()
+        except (LockLost, NotHeld):  # NotHeld: in a forked child
+            if error is None:
+                raise
+
+    async def _follow(self) -> None:
+        """Wait on the grant's key and set `preempted` and `lost`, until the grant ends."""
+        lease, seen, forever = self._lease, self.token, Deadline(None)
+        while True:
+            try:
+                found = await wait_keys(
+                    lease.kv, [self.key], until="differs", after=seen, deadline=forever, lease=lease
+                )
+            except RaftKVError:
+                break  # the lease is lost, or the client is closed
+            kv = found.kvs[0] if found is not None else None
+            if kv is None or kv.create_revision != self.token:
+                break
+            seen = kv.mod_revision
+            record = json.loads(kv.value)
+            if record["state"] == "ending":
+                self._ends_at = lease_clock() + record["ends_in_ms"] / 1000
+                self.preempted.set()
+        self._watch.lose()  # first: `preempted` alone says that there is time left
+        self.preempted.set()
+
+
+def _granted(answer: Answer) -> Granted:
+    return answer[2], answer[3] if len(answer) > 3 else {}
+
+
+class AsyncPool(Remade):
+    """A pool of counted resources, such as machines, memory or licences; made by `kv.pool(name)`."""
+
+    def __init__(self, kv: ClientOperations, name: str) -> None:
+        check_pool_name(name)
+        self._kv = kv
+        self._name = name
+
+    async def create(
+        self,
+        capacity: Amounts | None = None,
+        *,
+        machines: Mapping[str, Amounts] | None = None,
+        threshold: int | None = None,
+        age_weight: int | None = None,
+        staleness_weight: int | None = None,
+        classes: Mapping[str, int] | None = None,
+        quotas: Mapping[str, Amounts] | None = None,
+        backfill: bool | None = None,
+        max_wait: float | None = None,
+        max_run: float | None = None,
+        grace: float | None = None,
+    ) -> None:
+        """Create the pool with so much `capacity` of each resource, or with `machines` that have their own capacity.
+
+        A request gets one of the machines. docs/recipes.md explains the settings.
+        Weights are points; `age_weight` and `staleness_weight` are points per hour. `max_wait`, `max_run` and `grace`
+        are seconds, and a limit of 0 is none. Raises PoolExists or InvalidRequest.
+        """
+        settings: dict[str, Any] = {"capacity": capacity, "machines": machines, "threshold": threshold}
+        settings |= {"age_weight": age_weight, "staleness_weight": staleness_weight, "classes": classes}
+        settings |= {"quotas": quotas, "backfill": backfill, "max_wait": max_wait, "max_run": max_run, "grace": grace}
+        await self._kv._write(settings_command(self._name, settings, create=True), None)
+
+    async def set(self, **settings: Any) -> None:
+        """Change settings of `create`, also while the pool is used.
+
+        `machines` are added or changed, and removed if they are None; the others stay. No grant ends because its
+        machine was removed, or because of a smaller capacity. Raises PoolNotFound, InvalidRequest, or PoolBusy when a
+        pool with grants is to get its first machines.
+        """
+        await self._kv._write(settings_command(self._name, settings, create=False), None)
+
+    async def delete(self) -> None:
+        """Delete the pool. Raises PoolNotFound, or PoolBusy while it has grants or waiting requests."""
+        await self._kv._write(pool_requests.delete_pool(self._name), None)
+
+    async def info(self) -> PoolInfo:
+        """The capacity, the current use and the settings. Raises PoolNotFound."""
+        return pool_info(await self._row())
+
+    async def machines(self) -> list[PoolMachine]:
+        """The machines with their use, by name. Empty for a pool without machines. Raises PoolNotFound."""
+        row = await self._row()
+        if not row.get("machines"):
+            return []
+        requests = [request for request in await self.queue() if request.token]
+        return [
+            PoolMachine(
+                name,
+                row["machines"].get(name, {}),
+                used,
+                [request.id for request in requests if request.machines.get(self._name) == name],
+            )
+            for name, used in sorted(row["machines_used"].items())
+        ]
+
+    async def _row(self) -> dict[str, Any]:
+        for row in await pool_rows(self._kv):
+            if row["name"] == self._name:
+                return row
+        raise PoolNotFound(f"there is no pool {self._name!r}")
+
+    async def queue(self) -> list[PoolRequest]:
+        """The granted requests, then the waiting ones in order. Raises PoolNotFound."""
+        answer = await self._kv._read(pool_requests.queue(self._name), False, None)
+        return [pool_request(row) for row in answer[2]]
+
+    async def explain(self, request_id: str) -> PoolRequest:
+        """The state of a request, and why it waits. Raises PoolRequestNotFound."""
+        return pool_request((await self._kv._read(pool_requests.why(request_id), False, None))[2])
+
+    why = explain
+    """The older name of `explain`."""
+
+    @begins_block
+    async def acquire(
+        self,
+        demand: Amounts,
+        *,
+        also: Mapping[str, Amounts] | None = None,
+        avoid: Sequence[str] = (),
+        tenant: str = "",
+        priority_class: str = "",
+        weight: int = 0,
+        staleness: float = 0.0,
+        max_wait: float = 0.0,
+        max_run: float = 0.0,
+        timeout: float | None = None,
+        ttl: float = TTL_S,
+        lease: LiveLease | None = None,
+        request_id: str = "",
+        klass: str = "",
+    ) -> AsyncGrant:
+        """Wait for `demand` of this pool, and of other pools (`also`), all granted at once.
+
+        It waits for `timeout` seconds at most (None: no limit; 0: only if it is free now). The request's weight is
+        the sum of `weight`, the points of its `priority_class`, and the points for its age and its `staleness`
+        (seconds since the data was last processed). `max_wait` and `max_run` (seconds) can only shorten the pool's
+        limits. `avoid`: machines that it gets only if no other one is large enough. `ttl`: seconds until the grant ends
+        when this process fails. `klass` is the older name of `priority_class`.
+
+        A repeated call with the same `lease` and `request_id` is the same request, from now on with the new weight,
+        limits and `avoid`; so another process can take over a grant. The default id is random. All pools share the ids.
+
+        Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists or
+        InvalidRequest.
+        """
+        check_seconds(ttl, "ttl")
+        options = {
+            "tenant": tenant,
+            "class": renamed_argument("priority_class", priority_class, "klass", klass),
+            "weight": weight,
+            "staleness_ms": milliseconds(staleness, "staleness"),
+        }
+        options |= {"max_wait_ms": milliseconds(max_wait, "max_wait"), "max_run_ms": milliseconds(max_run, "max_run")}
+        if avoid:
+            options["avoid"] = list(avoid)
+        demands: dict[str, dict[str, int]] = {self._name: dict(demand)}
+        demands |= {name: dict(amounts) for name, amounts in (also or {}).items()}
+        deadline = Deadline(timeout)
+        held = await enter_lease(self._kv, ttl, lease, f"a grant of pool {self._name!r}", timeout)
+        return await self._acquire(request_id, held, demands, options, deadline)
+
+    async def _acquire(
+        self, request_id: str, lease: LeaseHandle, demands: Demands, options: dict[str, Any], deadline: Deadline
+    ) -> AsyncGrant:
+        name, is_refused = request_id or lease.new_name(), False
+        try:
+            try:
+                is_repeatable = bool(request_id) and not lease.is_own
+                token, machines = await self._ask(name, lease, demands, options, is_repeatable=is_repeatable)
+            except RaftKVError as error:
+                is_refused = not error.may_have_happened
+                raise
+            if not token:
+                token, machines = await self._wait(name, lease, deadline)
+            lease.check()  # it may have expired before the answer arrived
+        except BaseException as error:
+            if not is_refused:  # otherwise an earlier request with this id and the caller's lease goes on
+                await self._withdraw(name, lease)
+            await lease.end()
+            if isinstance(error, RaftKVError):
+                fail_acquisition(error, lease.what)
+            raise
+        return AsyncGrant(name, token, lease, machines, self._name)
+
+    async def _ask(
+        self, name: str, lease: LeaseHandle, demands: Demands, options: dict[str, Any], *, is_repeatable: bool
+    ) -> Granted:
+        """Request the grant. `is_repeatable`: a request with this id and lease can exist, and gets the new options."""
+        request = pool_requests.request(name, lease.id, demands, options)
+        if not is_repeatable and "avoid" not in options:
+            return _granted(await self._kv._write(request, None))
+        try:
+            return _granted(await self._kv._write(pool_requests.ask(name, lease.id, demands, options), None))
+        except Unsupported:  # members of version 0.1 cannot change a request
+            if "avoid" in options:
+                raise
+            answer = await self._kv._write(request, None)
+            waiting = await self._kv.get_kv(request_key(name))
+            if waiting is not None and json.loads(waiting.value)["weight"] != options["weight"]:
+                raise
+            return _granted(answer)
+
+    async def release(self, request_id: str, token: Revision = 0) -> None:
+        """Release the grant of any client by its id and token, or withdraw a waiting request (token 0).
+
+        Raises PoolRequestNotFound, or FencingTokenStale when the grant has another token.
+        """
+        await self._kv._write(pool_requests.release(request_id, token), None)
+
+    async def _wait(self, name: str, lease: LeaseHandle, deadline: Deadline) -> Granted:
+        """Wait for the grant. Raises NotAcquired and LockLost."""
+        if await wait_keys(self._kv, [request_key(name)], until="deleted", deadline=deadline, lease=lease) is None:
+            raise NotAcquired(f"request {name!r} was not granted within the timeout", details={"id": name})
+        kv = await self._kv.get_kv(grant_key(name))
+        if kv is None or kv.lease != lease.id:
+            lease.check()
+            raise NotAcquired(f"request {name!r} exceeded its max_wait, or was withdrawn", details={"id": name})
+        return kv.create_revision, json.loads(kv.value).get("machines", {})
+
+    async def _withdraw(self, name: str, lease: LeaseHandle) -> None:
+        """End what this call has requested. All pools share the ids, so another request can have the same one."""
+        if lease.is_own:
+            try:
+                await self._kv.lease_revoke(lease.id, timeout=WITHDRAW_S)  # ends its request, and no other one
+                return
+            except PermissionDenied:
+                pass  # a release takes fewer permissions
+            except RaftKVError:
+                return  # it ends when the lease expires
+        # The request with this lease may wait, or was granted.
+        with suppress(RaftKVError):  # then it ends when the lease expires
+            waiting = await self._kv.get_kv(request_key(name))
+            if waiting is not None and waiting.lease == lease.id:
+                with suppress(FencingTokenStale):  # it was granted since the read
+                    await self._kv._write(pool_requests.release(name), WITHDRAW_S)
+                    return
+            granted = await self._kv.get_kv(grant_key(name))
+            if granted is not None and granted.lease == lease.id:
+                await self._kv._write(pool_requests.release(name, granted.create_revision), WITHDRAW_S)
+
+
+async def pool_rows(kv: ClientOperations) -> list[dict[str, Any]]:
+    """All pools by name, as the cluster tells them."""
+    rows: list[dict[str, Any]] = (await kv._read(pool_requests.pools(), False, None))[2]
+    return rows
+
+
+async def list_pools(kv: ClientOperations) -> list[PoolInfo]:
+    """All pools, by name."""
+    return [pool_info(row) for row in await pool_rows(kv)]
+
+
+async def list_requests(kv: ClientOperations) -> list[PoolRequest]:
+    """The requests of all pools: the granted ones, then the waiting ones in order."""
+    return [pool_request(row) for row in (await kv._read(pool_requests.queue(), False, None))[2]]

@@ -1,0 +1,61 @@
+"""Whether a prefix is that of a queue of jobs or items. The leader asks this before its upkeep changes anything there.
+
+Clients register a queue by the value MARK in its wake-up key (idle_workers.py). They write that key anyway whenever
+they queue work, so the mark needs neither a request nor a key of its own, and it is deleted with the queue.
+
+Clients up to version 0.3.0 leave that key empty, and so erase the mark. Such a queue counts if its content proves it:
+its counter `NAME/n` has counted a job or an item that can be decoded.
+"""
+
+from typing import Final
+
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.idle_workers import MARK, WAKE_UP_KEY
+from raftkv.client.recipes.base.paging import after, page, read
+from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.queue import item_number
+from raftkv.client.sansio.txn import Get
+
+KEYS_TRIED: Final = 16
+"""So many keys of a table are tried as a proof: the first ones may be damaged, or belong to another program."""
+
+
+async def is_queue(kv: ClientOperations, prefix: bytes, job_id: bytes) -> bool:
+    """Whether the prefix has the mark of a queue, or is proven to be the queue of an older client.
+
+    `job_id`: that of a job that may be there. It is tried as a proof first, so that other keys cannot hide it.
+    """
+    wake_ups, counters = await read(kv, Get(prefix + WAKE_UP_KEY), Get(prefix + b"n"))
+    if wake_ups.kvs and wake_ups.kvs[0].value:
+        return wake_ups.kvs[0].value == MARK
+    counter = counters.kvs[0].value if counters.kvs else b""
+    if not counter.isdigit() or len(counter) > 19:
+        return False
+    # Each item was written with the wake-up key, whereas jobs that are on hold or wait for others were not.
+    has_item = bool(wake_ups.kvs) and await _has_item(kv, prefix, int(counter))
+    return has_item or await _has_job(JobTable(kv, prefix), int(counter), job_id)
+
+
+async def _has_item(kv: ClientOperations, prefix: bytes, counted: int) -> bool:
+    (items,) = await read(kv, page(prefix + b"i/", limit=KEYS_TRIED, keys_only=True))
+    return any(0 < item_number(item.key[len(prefix) + 2 :]) <= counted for item in items.kvs)
+
+
+async def _has_job(table: JobTable, counted: int, job_id: bytes) -> bool:
+    (documents,) = await read(table.kv, Get(table.prefix + b"j/" + job_id))
+    if _is_counted(table.job_in(documents), counted):
+        return True
+    start = b""
+    for _ in range(KEYS_TRIED):  # one at a time, because each may be large and the first one nearly always decides
+        (documents,) = await read(table.kv, page(table.prefix + b"j/", limit=1, start=start))
+        if _is_counted(table.job_in(documents), counted):
+            return True
+        if not documents.more:
+            break
+        start = after(documents.kvs[0])
+    return False
+
+
+def _is_counted(job: Job | None, counted: int) -> bool:
+    return job is not None and job.order in range(1, counted + 1)

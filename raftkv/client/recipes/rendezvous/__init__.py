@@ -1,0 +1,1 @@
+"""Rendezvous of training runs: the store, rounds, the list of runs, and torchft's quorum."""

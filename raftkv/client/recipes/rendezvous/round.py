@@ -1,0 +1,192 @@
+"""The round of a rendezvous and its incarnations, which fence the writes of participants.
+
+All participants keep one lease alive together. Its id follows from the round's name, and no participant owns it. When
+it has ended, the round may start again under the same name with a lease of the same id. A participant that was cut
+off meanwhile could not tell the two incarnations apart by their lease. So the first participant of an incarnation
+creates the key `life` on the lease, and every write is guarded by that key's create revision: a participant of an
+earlier incarnation gets an error, and changes nothing in the later one.
+
+`close_round` ends an incarnation from outside. Its participants find the reason in `rdzv-closed/RUN/ROUND`.
+"""
+
+import os
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from raftkv.client.process.pickling import Remade
+from raftkv.client.recipes.base.adapter import ClientOperations, GuardedOperations, LeaseHandle
+from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.base.waiting import check_seconds
+from raftkv.client.sansio.txn import Get, Put, missing
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
+
+PREFIX: Final = b"rdzv/"
+CLOSED_PREFIX: Final = b"rdzv-closed/"
+RANKS: Final = b"ranks"  # the key below a round's prefix that names the participants, if they have ranks
+RANKS_BYTES_MAX: Final = 512 * 1024
+CLOSED_TTL_S: Final = 600.0  # participants notice the end of a round within its own ttl
+REASON_TIMEOUT_S: Final = 2.0
+REASON: Final = "reason"  # in the details of LockLost, if somebody has closed the round
+
+
+class RoundIncarnation(NamedTuple):
+    """The incarnation of a round that this client takes part in."""
+
+    lease: LeaseHandle
+    token: Revision
+    """The revision at which it started: the fencing token of all writes in it."""
+    kv: GuardedOperations
+    """The guarded writes."""
+
+
+class Round(Remade):
+    """One (run id, round) of one client: its key prefix and its incarnation, which the first write enters."""
+
+    def __init__(self, kv: ClientOperations, run_id: str, round_: int, ttl: float) -> None:
+        check_seconds(ttl, "ttl")
+        if not run_id or "/" in run_id:
+            raise InvalidRequest("a run id must be text without /")
+        if round_ < 0:
+            raise InvalidRequest(f"a round must be a number of 0 or more, not {round_}")
+        self.kv = kv
+        self.prefix = round_prefix(run_id, round_)
+        self.lease_id = shared_lease_id(self.prefix)
+        self._ttl = ttl
+        self._incarnation: dict[int, RoundIncarnation] = {}  # by process id: a forked child takes part by itself
+        self._resumed: dict[LeaseHandle, RoundIncarnation] = {}  # by the lease that was lost
+
+    @property
+    def entered(self) -> RoundIncarnation | None:
+        """The incarnation that this client is in; None before the first write."""
+        return self._incarnation.get(os.getpid())
+
+    async def incarnation(self) -> RoundIncarnation:
+        """Enter the current incarnation, or return the one entered before, and keep its lease alive.
+
+        Raises LockLost when it has ended.
+        """
+        incarnation = self.entered
+        if incarnation is not None and incarnation.lease.lost.is_set():
+            incarnation = await self._resume(incarnation)
+        if incarnation is None:
+            lease = await self._renew()
+            try:
+                token = await self._begin()
+            except BaseException:
+                await lease.end()
+                raise
+            mine = RoundIncarnation(lease, token, self.kv.guarded(self._name, token))
+            # Tasks and threads share this object. If two enter at once, both use the first lease, which `leave` revokes.
+            incarnation = self._incarnation.setdefault(os.getpid(), mine)
+            if incarnation is not mine:
+                await lease.end()
+        if incarnation.lease.lost.is_set():
+            raise await self.ended()
+        return incarnation
+
+    async def ended(self, *, may_have_happened: bool = False) -> LockLost:
+        """The error for a participant whose incarnation has ended. It contains the reason if somebody has closed it."""
+        current, why = self.entered, ""
+        try:
+            closed = await self.kv.get_kv(closed_key(self.prefix), timeout=REASON_TIMEOUT_S)
+        except RaftKVError:
+            closed = None  # without the cluster, the lease has expired
+        if closed is not None and current is not None:
+            token, _, reason = closed.value.partition(b" ")
+            why = reason.decode() if int(token) == current.token else ""
+        return round_ended(why, may_have_happened=may_have_happened)
+
+    async def leave(self) -> None:
+        """Stop keeping the lease alive."""
+        if self.entered is not None:
+            self.entered.lease.check_owner()  # before it is forgotten
+        incarnation = self._incarnation.pop(os.getpid(), None)
+        if incarnation is not None:
+            await incarnation.lease.end()
+
+    async def _renew(self) -> LeaseHandle:
+        """Keep the lease of the round alive, which is granted if it does not exist."""
+        lease = self.kv.lease(self._ttl, shared_id=self.lease_id)
+        return await LeaseHandle.enter(self.kv, lease, "this rendezvous")
+
+    async def _resume(self, lost: RoundIncarnation) -> RoundIncarnation:
+        """The incarnation whose lease this client could not renew in time: on a new lease, unless it has ended.
+
+        It can outlive an outage that was longer than the ttl. Other participants may have renewed the lease, and nothing
+        expires while the cluster has no leader.
+        """
+        if not await self._goes_on(lost):
+            return lost
+        lease = await self._renew()
+        if not await self._goes_on(lost):  # it ended meanwhile, and the lease belongs to the next one
+            await lease.end()
+            return lost
+        # As in `incarnation`: if several resume at once, all use the first lease.
+        resumed = self._resumed.setdefault(lost.lease, lost._replace(lease=lease))
+        if resumed.lease is not lease:
+            await lease.end()
+        self._incarnation[os.getpid()] = resumed
+        return resumed
+
+    async def _goes_on(self, incarnation: RoundIncarnation) -> bool:
+        life = await self.kv.get_kv(self._name)
+        return life is not None and life.create_revision == incarnation.token
+
+    @property
+    def _name(self) -> bytes:
+        return self.prefix + b"life"
+
+    async def _begin(self) -> Revision:
+        """The revision at which this incarnation started. If there is none, start it."""
+        found = await self.kv.get_kv(self._name)
+        if found is not None:
+            return found.create_revision
+        put = Put(self._name, "", lease=self.lease_id)
+        try:
+            done = await self.kv.txn().if_(missing(self._name)).then(put).else_(Get(self._name)).commit()
+        except LeaseNotFound as error:
+            raise round_ended() from error
+        return done.revision if done.succeeded else ranges_of(done)[0].kvs[0].create_revision
+
+
+async def close_round(kv: ClientOperations, prefix: bytes, reason: str) -> bool:
+    """End a round with all of its keys. Returns whether it existed.
+
+    Its participants get LockLost with the reason: from a write at once, from a wait when it notices, within the
+    round's ttl.
+    """
+    life = await kv.get_kv(prefix + b"life")
+    # A key of this name on another lease belongs to another program, whose lease must not be revoked.
+    if life is None or life.lease != shared_lease_id(prefix):
+        return False
+    granted = await kv.lease_grant(CLOSED_TTL_S)
+    await kv.put(closed_key(prefix), b"%d %s" % (life.create_revision, reason.encode()), lease=granted.id)
+    try:
+        await kv.lease_revoke(life.lease)
+    except LeaseNotFound:
+        pass  # it has expired meanwhile
+    return True
+
+
+def shared_lease_id(name: bytes) -> int:
+    """The id of the lease that all who know this name keep alive together."""
+    return (int.from_bytes(blake2b(name, digest_size=8).digest()) >> 1) or 1
+
+
+def round_prefix(run_id: str, round_: int) -> bytes:
+    """What the keys of a round start with."""
+    return PREFIX + f"{run_id}/{round_}/".encode()
+
+
+def closed_key(prefix: bytes) -> bytes:
+    """The key that says who has closed the round with this prefix, and why."""
+    return CLOSED_PREFIX + prefix.removeprefix(PREFIX)[:-1]
+
+
+def round_ended(reason: str = "", *, may_have_happened: bool = False) -> LockLost:
+    return LockLost(
+        f"the round has ended: {reason or 'its lease has expired'}",
+        details={REASON: reason} if reason else None,
+        may_have_happened=may_have_happened,
+    )

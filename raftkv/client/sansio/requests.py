@@ -1,0 +1,425 @@
+"""The client's verbs as commands: pure functions from arguments to the flat lists of wire/commands.py.
+
+The sequence of a write is 0 here; the session sets it when the write is opened. Pager turns the answer for one page of a range into the request for
+the next one.
+"""
+
+from operator import index
+from os import urandom
+from typing import Any, Final, Literal, Protocol, Sequence, TypeAlias, TypeVar
+
+from raftkv.client.results import KeyValue, RangeResult, range_result
+from raftkv.common.units import Revision
+from raftkv.errors import DeadlineExceeded, InvalidRequest, LeaseTtlTooLarge
+from raftkv.wire.commands import (
+    APPEND,
+    COMPACT,
+    COMPARE_VALUE,
+    COMPARE_VERSION,
+    COUNT_ONLY,
+    DELETE_RANGE,
+    EQUAL,
+    GET,
+    GUARDED,
+    IGNORE_LEASE,
+    IGNORE_VALUE,
+    INCREMENT,
+    KEYS_ONLY,
+    LEASE_GRANT,
+    LEASE_REVOKE,
+    LEASE_TTL,
+    LEASES,
+    PREV_KV,
+    PUT,
+    RANGE,
+    SERIALIZABLE,
+    SORT_ASCEND,
+    SORT_CREATE,
+    SORT_DESCEND,
+    SORT_KEY,
+    SORT_MOD,
+    SORT_NONE,
+    SORT_VALUE,
+    SORT_VERSION,
+    TAKE,
+    TAKE_KEYS_MAX,
+    TXN,
+    UNCOUNTED,
+    WITH_KEYS,
+    Answer,
+    Command,
+    prefix_range_end,
+)
+from raftkv.wire.protocol import CHANGE_MEMBERS, KEEP_ALIVE, WAIT, WAIT_VALUES
+from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DELETED, UNTIL_DIFFERS, UNTIL_EXISTS
+
+T = TypeVar("T")
+
+Bytes: TypeAlias = str | bytes
+"""A key or a value. Text is sent as UTF-8."""
+
+
+class HasLeaseId(Protocol):
+    """A lease, as `lease` and `lease_grant` return it."""
+
+    @property
+    def id(self) -> int: ...
+
+
+class LiveLease(HasLeaseId, Protocol):
+    """A lease that somebody keeps alive, as `lease` returns it: what recipes take."""
+
+    @property
+    def valid_for(self) -> float: ...
+
+    @property
+    def lost(self) -> object: ...
+
+
+LeaseId: TypeAlias = int | HasLeaseId
+"""The id of a lease, or the lease itself."""
+
+SortBy: TypeAlias = Literal["key", "version", "create", "mod", "value"]
+
+Until: TypeAlias = Literal["exists", "deleted", "changed", "differs"]
+"""What `wait` waits for."""
+
+_SORT_TARGETS: Final[dict[str, int]] = {
+    "key": SORT_KEY,
+    "version": SORT_VERSION,
+    "create": SORT_CREATE,
+    "mod": SORT_MOD,
+    "value": SORT_VALUE,
+}
+
+_WAIT_CONDITIONS: Final[dict[str, int]] = {
+    "exists": UNTIL_EXISTS,
+    "deleted": UNTIL_DELETED,
+    "changed": UNTIL_CHANGED,
+    "differs": UNTIL_DIFFERS,
+}
+
+PAGE_KEYS: Final = 1000
+DEFRAGMENT_TIMEOUT_S: Final = (
+    3600.0  # gigabytes are copied; a member that does not answer pings is given up much earlier
+)
+LEASE_TTL_S_MAX: Final = 9_000_000_000  # etcd's bound
+
+
+def as_bytes(value: Bytes) -> bytes:
+    """A key or value as it is sent. Raises TypeError for anything that is neither text nor bytes."""
+    if type(value) is bytes:
+        return value
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    raise TypeError(f"keys and values must be str or bytes, not {type(value).__name__}")
+
+
+def check_number(seconds: float | None, name: str = "timeout") -> None:
+    """Raise TypeError unless this argument is a number or None, and InvalidRequest for NaN."""
+    if seconds is None:
+        return
+    try:
+        0.0 + seconds  # also numbers of numpy
+    except TypeError:
+        raise TypeError(f"{name} must be a number of seconds, not {seconds!r}") from None
+    if seconds != seconds:
+        raise InvalidRequest(f"{name} must be a number of seconds, not {seconds!r}")
+
+
+def as_integer(number: Any, name: str) -> int:
+    """This argument as an int, also if it is one of numpy, or 4.0. Raises TypeError for no number, and InvalidRequest for 4.5."""
+    try:
+        return index(number)
+    except TypeError:
+        pass
+    if not isinstance(number, float):
+        raise TypeError(f"{name} must be an integer, not {number!r}")
+    if not number.is_integer():
+        raise InvalidRequest(f"{name} must be an integer, not {number!r}")
+    return int(number)
+
+
+def renamed_argument(name: str, value: T, old_name: str, old_value: T) -> T:
+    """An argument that programs may also give under its older name. Raises InvalidRequest when both are given."""
+    if old_value in (None, ""):
+        return value
+    if value not in (None, ""):
+        raise InvalidRequest(f"{old_name} is the older name of {name}: give only one of them")
+    return old_value
+
+
+def put(key: Bytes, value: Bytes, lease: LeaseId = 0, prev_kv: bool = False) -> Command:
+    return [PUT, 0, as_bytes(key), as_bytes(value), as_lease_id(lease) if lease else 0, PREV_KV if prev_kv else 0]
+
+
+def put_keeping_lease(key: Bytes, value: Bytes) -> Command:
+    """A put that leaves the key on its lease. The key must exist."""
+    return [PUT, 0, as_bytes(key), as_bytes(value), 0, IGNORE_LEASE]
+
+
+def put_keeping_value(key: Bytes) -> Command:
+    """A put that raises the key's version without sending its value. The key must exist, and gets no lease."""
+    return [PUT, 0, as_bytes(key), b"", 0, IGNORE_VALUE]
+
+
+def get(key: Bytes, stale: bool = False) -> Command:
+    return [GET, SERIALIZABLE if stale else 0, as_bytes(key)]
+
+
+def delete(key: Bytes, range_end: Bytes = b"", prev_kv: bool = False) -> Command:
+    return [DELETE_RANGE, 0, as_bytes(key), as_bytes(range_end), PREV_KV if prev_kv else 0]
+
+
+def check_prefix(prefix: Bytes) -> None:
+    """Raise InvalidRequest if all keys would be deleted: a variable may be empty by mistake."""
+    if not as_bytes(prefix):
+        raise InvalidRequest('the prefix is empty: to delete all keys, use delete_range(b"\\0", b"\\0")')
+
+
+def increment(key: Bytes, delta: int = 1, lease: LeaseId = 0) -> Command:
+    """`lease` is attached to the key if it is created."""
+    return [INCREMENT, 0, as_bytes(key), delta, *([as_lease_id(lease)] if lease else [])]
+
+
+def append(key: Bytes, value: Bytes, lease: LeaseId = 0) -> Command:
+    """`lease` is attached to the key if it is created."""
+    return [APPEND, 0, as_bytes(key), as_bytes(value), *([as_lease_id(lease)] if lease else [])]
+
+
+def lease_grant(ttl: float, lease_id: int = 0) -> Command:
+    """`ttl` in seconds. Raises InvalidRequest or LeaseTtlTooLarge."""
+    check_number(ttl, "ttl")
+    if ttl <= 0:
+        raise InvalidRequest(f"the TTL of a lease must be a number of seconds above 0, not {ttl!r}")
+    if ttl >= LEASE_TTL_S_MAX + 1:
+        raise LeaseTtlTooLarge(f"the TTL of a lease must be at most {LEASE_TTL_S_MAX} seconds")
+    return [LEASE_GRANT, 0, as_lease_id(lease_id), -int(-ttl * 1000 // 1)]
+
+
+def lease_revoke(lease_id: LeaseId) -> Command:
+    return [LEASE_REVOKE, 0, as_lease_id(lease_id)]
+
+
+def keep_alive(lease_ids: "list[LeaseId]") -> Command:
+    return [KEEP_ALIVE, [as_lease_id(lease_id) for lease_id in lease_ids]]
+
+
+def lease_ttl(lease_id: LeaseId, keys: bool = False) -> Command:
+    return [LEASE_TTL, WITH_KEYS if keys else 0, as_lease_id(lease_id)]
+
+
+def leases() -> Command:
+    return [LEASES, 0]
+
+
+def as_lease_id(lease: LeaseId) -> int:
+    """Raises InvalidRequest unless it is a lease or a 64-bit integer."""
+    lease_id = lease if type(lease) is int else getattr(lease, "id", lease)
+    if type(lease_id) is not int or not -(2**63) <= lease_id < 2**63:
+        raise InvalidRequest(f"the id of a lease must be a 64-bit integer, not {lease_id!r}")
+    return lease_id
+
+
+def draw_lease_id() -> int:
+    """A random id of 62 bits. Those of sessions on etcd (client/etcd/idempotency.py) are larger."""
+    return 1 + (int.from_bytes(urandom(8), "little") >> 2)
+
+
+def draw() -> float:
+    """A random number in [0, 1). From the system, because importing `random` takes 3 ms."""
+    return int.from_bytes(urandom(4), "little") / 2**32
+
+
+def guarded(guards: Sequence[tuple[bytes, Revision]], command: Command) -> Command:
+    """The write is done only if each of these keys exists with this create_revision."""
+    return [GUARDED, 0, [list(guard) for guard in guards], command]
+
+
+def take(guards: Sequence[tuple[bytes, Revision]], prefix: Bytes, limit: int, move_to: Bytes | None) -> Command:
+    """Raises InvalidRequest."""
+    start, limit, new_prefix = (
+        as_bytes(prefix),
+        as_integer(limit, "limit"),
+        b"" if move_to is None else as_bytes(move_to),
+    )
+    if not start:
+        raise InvalidRequest("the prefix is empty: take needs the beginning that its keys share")
+    if not 0 < limit <= TAKE_KEYS_MAX:
+        raise InvalidRequest(f"limit must be 1 to {TAKE_KEYS_MAX} keys, not {limit}")
+    if move_to is not None and (start.startswith(new_prefix) or new_prefix.startswith(start)):
+        raise InvalidRequest(f"neither of prefix and move_to may begin with the other: {prefix!r} and {move_to!r}")
+    return [TAKE, 0, [list(guard) for guard in guards], start, limit, new_prefix]
+
+
+def compact(revision: Revision) -> Command:
+    return [COMPACT, 0, revision]
+
+
+def compare_and_set(key: Bytes, expected: Bytes | None, value: Bytes) -> Command:
+    """`expected` None: only if the key does not exist."""
+    name = as_bytes(key)
+    if expected is None:
+        compare = [EQUAL, COMPARE_VERSION, name, 0, b""]
+    else:
+        compare = [EQUAL, COMPARE_VALUE, name, as_bytes(expected), b""]
+    return [TXN, 0, [compare], [put(name, value)], []]
+
+
+def range_(
+    key: Bytes | None = None,
+    range_end: Bytes | None = None,
+    *,
+    prefix: Bytes | None = None,
+    limit: int = 0,
+    revision: Revision = 0,
+    sort_by: SortBy | None = None,
+    descending: bool = False,
+    keys_only: bool = False,
+    count_only: bool = False,
+    stale: bool = False,
+    counted: bool = True,
+    min_create: Revision = 0,
+    max_create: Revision = 0,
+) -> Command:
+    """A range, given as a key, as [key, range_end) or as a prefix. Raises InvalidRequest for a combination of them.
+
+    `min_create` and `max_create` limit the create revisions of its keys, inclusively; 0 is no limit.
+    """
+    start, end = bounds(key, range_end, prefix)
+    if limit < 0 or revision < 0:
+        raise InvalidRequest("limit and revision of a range must not be negative")
+    order, target = SORT_NONE, SORT_KEY
+    if sort_by is not None or descending:
+        if sort_by is not None and sort_by not in _SORT_TARGETS:
+            raise InvalidRequest(f"sort_by of a range must be one of {', '.join(_SORT_TARGETS)}, not {sort_by!r}")
+        order, target = SORT_DESCEND if descending else SORT_ASCEND, _SORT_TARGETS[sort_by or "key"]
+    flags = (SERIALIZABLE if stale else 0) | (KEYS_ONLY if keys_only else 0) | (COUNT_ONLY if count_only else 0)
+    flags |= 0 if counted else UNCOUNTED
+    return [RANGE, flags, start, end, limit, revision, order, target, 0, 0, min_create, max_create]
+
+
+def first_written(prefix: Bytes, after: Revision) -> Command:
+    """The first key with a prefix that was written after a revision. Raises InvalidRequest."""
+    if as_integer(after, "after") < 0:
+        raise InvalidRequest("after must not be negative")
+    command = range_(prefix=prefix, limit=1, counted=False)
+    command[8] = after and int(after) + 1  # min_mod
+    return command
+
+
+def bounds(key: Bytes | None, range_end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes]:
+    """The start and end of a range as they are sent. Raises InvalidRequest."""
+    if prefix is not None:
+        if key is not None or range_end is not None:
+            raise InvalidRequest("a range needs either key and range_end, or prefix, not both")
+        start = as_bytes(prefix)
+        return start or b"\0", prefix_range_end(start)
+    if key is None:
+        raise InvalidRequest("a range needs a key or a prefix")
+    return as_bytes(key), b"" if range_end is None else as_bytes(range_end)
+
+
+def watch(
+    key: Bytes | None,
+    range_end: Bytes | None,
+    prefix: Bytes | None,
+    start_revision: Revision,
+    prev_kv: bool,
+    only: Literal["put", "delete"] | None,
+) -> Command:
+    """Raises InvalidRequest."""
+    from raftkv.client.sansio.watch_state import watch_command
+
+    start, end = bounds(key, range_end, prefix)
+    return watch_command(start, end, start_revision=start_revision, prev_kv=prev_kv, only=only)
+
+
+def wait(keys: Sequence[Bytes], until: Until, any_of_them: bool, after: Revision) -> Command:
+    """Raises InvalidRequest."""
+    condition = _WAIT_CONDITIONS.get(until)
+    if condition is None:
+        raise InvalidRequest(f"until must be one of {', '.join(_WAIT_CONDITIONS)}, not {until!r}")
+    if isinstance(keys, (str, bytes)) or not keys:
+        raise InvalidRequest("wait_for needs a list of at least one key")
+    return [WAIT, condition, not any_of_them, [key if type(key) is bytes else as_bytes(key) for key in keys], after]
+
+
+def wait_values(prefix: bytes, joined_names: bytes) -> Command:
+    """Waits until a key exists for each name below `prefix`. The names have a zero byte between them."""
+    return [WAIT_VALUES, prefix, joined_names]
+
+
+def wait_timeout_error(error: DeadlineExceeded, keys: Sequence[Bytes], until: Until) -> DeadlineExceeded:
+    """The error of a wait whose condition did not hold in time, with the condition in its text."""
+    what = repr(as_bytes(keys[0])) if len(keys) == 1 else f"{len(keys)} keys"
+    return DeadlineExceeded(f"timed out waiting for {what} ({until}): {error.message}", details=error.details)
+
+
+def change_members(
+    add: Sequence[tuple[str, str, bool]] = (),
+    promote: Sequence[str] = (),
+    demote: Sequence[str] = (),
+    remove: Sequence[str] = (),
+    force: bool = False,
+) -> Command:
+    """`add` holds (name, peer address, learner)."""
+    for names in (promote, demote, remove):
+        if isinstance(names, str):
+            raise TypeError("members must be a sequence of names")
+    new_members = [[name, peer_address, learner, None] for name, peer_address, learner in add]
+    lists = {"promote": list(promote), "demote": list(demote), "remove": list(remove)}
+    return [CHANGE_MEMBERS, {"add": new_members, **lists, "force": force}]
+
+
+class Pager:
+    """Reads one range page by page at one fixed revision: `command` is the next request until it is None.
+
+    Members limit the size of an answer (limits.range_reply_bytes_max) and set `more`. Only ranges in key order can be continued by key. Others are returned as they
+    arrived, with the member's `more`.
+    """
+
+    __slots__ = ("_count", "_limit", "_more", "_revision", "_taken", "command")
+
+    def __init__(self, command: Command, page_keys: int = 0) -> None:
+        assert command[0] == RANGE, "only ranges have pages"
+        self._limit: int = command[4]
+        self._revision: Revision = command[5]
+        self._taken = 0
+        self._count = -1
+        self._more = False
+        if page_keys and not 0 < self._limit <= page_keys:
+            command = [*command[:4], page_keys, *command[5:]]
+        self.command: Command | None = command
+
+    def feed(self, answer: Answer) -> list[KeyValue]:
+        """Read the answer to `command`, return its key-values, and set `command` to the request for the next page, or None."""
+        command, page = self.command, range_result(answer)
+        assert command is not None, "a page was requested"
+        if self._count < 0:
+            self._count = page.count
+            self._revision = self._revision or page.revision
+        self._taken += len(page.kvs)
+        self._more = page.more
+        self.command = self._next(command, page)
+        return page.kvs
+
+    def result(self, kvs: list[KeyValue]) -> RangeResult:
+        """All pages as one result. `kvs` holds everything that `feed` returned."""
+        assert self.command is None, "the last page was read"
+        assert len(kvs) == self._taken, "`kvs` holds all pages"
+        return RangeResult(kvs, self._more, self._count, self._revision)
+
+    def _next(self, command: Command, page: RangeResult) -> Command | None:
+        wanted = self._limit - self._taken
+        in_key_order = command[6] == SORT_NONE or (command[6] == SORT_ASCEND and command[7] == SORT_KEY)
+        if not page.more or not page.kvs or not in_key_order or (self._limit and wanted <= 0):
+            return None
+        following = list(command)
+        following[1] |= UNCOUNTED  # the first page has the count, and counting reads the whole range
+        following[2] = page.kvs[-1].key + b"\0"
+        following[4] = min(command[4], wanted) if self._limit else command[4]
+        following[5] = self._revision
+        return following

@@ -1,0 +1,675 @@
+"""Decides where the attempts of one call go, how long they may take, and with which error the call ends. SANS-IO.
+
+A dispatcher reports what becomes of an attempt to `on_*` methods, with the time. Each returns the next Decision: Send, ExtendAttempt, Wait
+or Stop. Both clients and the simulator run this code. The rules:
+- A leader hint or `no_quorum` is followed in the next round trip. During an election the call waits 10 to 50 ms.
+- A member that does not answer is left after one attempt's time.
+- An uncertain write, one that was sent and not answered, is repeated only under a session (dissertation 6.3). Otherwise it ends as OutcomeUnknown.
+- A call without a timeout of its own may take longer while the cluster is just starting (`awaits_start`).
+- PinnedRetry is for calls to one particular member: `status`, `defragment`, `backup`.
+"""
+
+import os
+from typing import Callable, Final, Mapping, NamedTuple, TypeAlias
+
+from raftkv.client.sansio.debug_log import debug
+from raftkv.client.sansio.endpoints import ClusterView, hint_of
+from raftkv.client.sansio.session import ClientSession
+from raftkv.client.sansio.tracing import RetryListener
+from raftkv.common.units import NO_NODE, NodeId
+from raftkv.errors import (
+    ClusterMismatch,
+    Compacted,
+    DeadlineExceeded,
+    FutureRevision,
+    InvalidRequest,
+    KeyNotFound,
+    LeaseNotFound,
+    MembershipBusy,
+    NoQuorum,
+    NotANumber,
+    OutcomeUnknown,
+    RaftKVError,
+    Unreachable,
+)
+
+# Kinds of calls.
+READ: Final = 0
+"""A linearizable read: any member answers it."""
+STALE_READ: Final = 1
+"""A read that any member answers from its own state."""
+LONG_READ: Final = 2
+"""A read that may take all the time of its call: a member that answers pings is not left."""
+WRITE: Final = 3
+"""A write under a session: repeated until its outcome is known."""
+LEADER_READ: Final = 4
+"""A request that only the leader can answer, directly or through another member. It is safe to repeat."""
+WRITE_WITHOUT_SESSION: Final = 5
+"""A write without a session: repeated only after a refusal."""
+CONTROL: Final = 6
+"""A request to the leader that is neither written to the log nor forwarded."""
+
+
+STALE_LOGINS: Final = frozenset({"auth_old_revision", "user_empty"})
+"""The login of the connection is no longer valid: a client with a user logs in again."""
+REFUSED_LOGINS: Final = frozenset({"auth_failed", "no_password_user"})
+"""The login is refused, and other members would refuse it as well."""
+
+
+class Send(NamedTuple):
+    """Send the command to this address; an answer is due until `attempt_deadline`, a connection until `connect_deadline`."""
+
+    address: str
+    forward: bool
+    """Ask this member to forward the command to the leader, which cannot be reached from here."""
+    connect_deadline: float
+    attempt_deadline: float
+
+
+class Wait(NamedTuple):
+    """Send nothing until `until`, then call `on_wait_over`."""
+
+    until: float
+
+
+class ExtendAttempt(NamedTuple):
+    """The attempt in progress gets a later deadline."""
+
+    attempt_deadline: float
+
+
+class Stop(NamedTuple):
+    """The call ends with this error."""
+
+    error: RaftKVError
+
+
+Decision: TypeAlias = Send | Wait | ExtendAttempt | Stop
+
+
+# Refusals that hold for all attempts of a write. They follow from the request itself, or from applying it, and a repeated write gets the same
+# answer as the first attempt.
+_CERTAIN: Final = (InvalidRequest, KeyNotFound, LeaseNotFound, NotANumber, Compacted, FutureRevision)
+
+
+def connection_lost_error(reason: BaseException | str | None) -> RaftKVError:
+    """A connection broke while a request was in flight."""
+    return Unreachable(f"connection lost: {_reason(reason)}" if reason else "connection closed by the member")
+
+
+def no_greeting_error(reason: BaseException | None, is_encrypted: bool) -> RaftKVError:
+    """A connection broke before the member's greeting. A port that requires TLS or a client certificate closes it without an answer."""
+    if reason is not None and not (is_encrypted and isinstance(reason, ConnectionError)):
+        return connection_lost_error(reason)  # with TLS, writing to the closed connection can fail first
+    hint = "does it require a client certificate?" if is_encrypted else "does it require TLS? then use https://"
+    return Unreachable(f"connection closed by the member before its greeting ({hint})")
+
+
+def connect_error(reason: BaseException | str) -> RaftKVError:
+    """A connection could not be opened."""
+    return Unreachable(_reason(reason))
+
+
+def no_answer_error(is_alive: bool) -> RaftKVError:
+    """An attempt's deadline passed. `is_alive`: the member has sent something else meanwhile."""
+    return Unreachable("connected, but no answer in time" if is_alive else "no answer in time")
+
+
+def mismatch_error(address: str, error: ClusterMismatch) -> ClusterMismatch:
+    """The same error with the address in its message, which names both clusters."""
+    text = error.message if error.message.startswith(address) else f"{address}: {error.message}"
+    return ClusterMismatch(text, details=error.details)
+
+
+def outcome_unknown_error(address: str, error: RaftKVError) -> OutcomeUnknown:
+    """The error of a write without a session that was sent and not answered."""
+    return OutcomeUnknown(
+        f"the write may have happened: {address}: {error.message} (without a session it cannot be repeated safely)",
+        details={**error.details, "endpoint": address},
+    )
+
+
+def window_full_error(timeout_s: float, window: int) -> DeadlineExceeded:
+    """A write was never sent, because the cluster keeps the answers of one window of writes per session."""
+    return DeadlineExceeded(
+        f"not sent within {timeout_s:.3g} s: {window} earlier writes of this client are outstanding",
+        may_have_happened=False,
+    )
+
+
+def with_outcome(error: RaftKVError, *, is_write: bool, uncertain: bool) -> RaftKVError:
+    """A member's refusal, with `may_have_happened` set for the whole call instead of for its last attempt."""
+    if not is_write:
+        error.may_have_happened = False
+    elif uncertain and not isinstance(error, _CERTAIN):
+        error.may_have_happened = True
+    elif error.code == "session_expired":
+        error.may_have_happened = False  # the only attempt ever sent was refused
+    return error
+
+
+def timeout_error(
+    tried: Mapping[str, RaftKVError],
+    *,
+    timeout_s: float,
+    is_write: bool,
+    uncertain: bool,
+    reached: bool,
+    mismatches: Mapping[str, ClusterMismatch],
+) -> RaftKVError:
+    """The error of a call whose deadline passed: short, with every member that was asked and its last answer."""
+    seen = ", ".join(f"{address} ({_short(error)})" for address, error in tried.items())
+    said = f": {seen}" if seen else ""  # empty when the only member asked has not answered yet
+    details = {"endpoints": {address: error.message for address, error in tried.items()}}
+    within = f"within {timeout_s:.3g} s"
+    if uncertain:
+        text = f"no answer {within}, the write may have happened{said}"
+        return DeadlineExceeded(text, details=details, may_have_happened=True)
+    if not reached and mismatches:
+        return ClusterMismatch(f"no member of the cluster answered {within}{said}", details=details)
+    if not reached:
+        return Unreachable(f"no member could be reached {within}: {seen or 'none was tried'}", details=details)
+    codes = {error.code for error in tried.values()}
+    if "no_quorum" in codes and codes <= {"no_quorum", "unreachable"}:
+        return NoQuorum(f"no member had a quorum {within}{said}", details=details, may_have_happened=False)
+    if "membership_busy" in codes and codes <= {"membership_busy", "not_leader"}:
+        return MembershipBusy(
+            f"another membership change was still in progress after {timeout_s:.3g} s{said}", details=details
+        )
+    outcome = ", nothing was changed" if is_write else ""
+    return DeadlineExceeded(f"no answer {within}{outcome}{said}", details=details, may_have_happened=False)
+
+
+def _short(error: RaftKVError) -> str:
+    return _WORDS.get(error.code) or error.message
+
+
+_WORDS: Final = {
+    "no_quorum": "no quorum",
+    "not_leader": "not the leader",
+    "overloaded": "overloaded",
+    "shutting_down": "shutting down",
+    "leadership_lost": "lost its leadership",
+}
+
+
+def _reason(reason: BaseException | str) -> str:
+    """The text of the operating system without error numbers: "connection refused", "timed out"."""
+    if isinstance(reason, str):
+        return reason
+    if isinstance(reason, RaftKVError):
+        return reason.message
+    if isinstance(reason, TimeoutError):
+        return "timed out"
+    text = str(reason) or type(reason).__name__
+    if "alert certificate required" in text:
+        return "the member requires a client certificate"
+    if (said := getattr(reason, "verify_message", "")) or type(reason).__module__ == "ssl":
+        return f"no TLS: {(said or _without_numbers(text)).lower()}"
+    if isinstance(reason, OSError):
+        # asyncio adds a prefix, and joins the errors of all addresses of a name ("Multiple exceptions: [Errno 111] ...").
+        number = text.partition("[Errno ")[2].partition("]")[0]
+        return os.strerror(int(number)).lower() if number.isdecimal() else (reason.strerror or text).lower()
+    return text
+
+
+def _without_numbers(text: str) -> str:
+    """The readable part of OpenSSL's text: "[SSL: WRONG_VERSION_NUMBER] wrong version number (_ssl.c:1006)" is "wrong version number"."""
+    words = text.rpartition("] ")[2].partition(" (_ssl.c")[0]
+    return "connection closed during the handshake" if words.lower().startswith("eof occurred") else words
+
+
+ATTEMPT_TIMEOUT_S_MAX: Final = 1.0
+BACKOFF_S_MIN: Final = 0.010
+BACKOFF_S_MAX: Final = 0.050
+ROUND_BACKOFF_S_MAX: Final = 0.500
+LOGINS_MAX: Final = 3
+START_S_MAX: Final = 30.0
+"""How long a call may take while the cluster is just starting."""
+
+
+def default_attempt_timeout_s(timeout_s: float) -> float:
+    """A third of the call's time, so that three members can be asked, and at most 1 s, which is long on a LAN."""
+    return min(ATTEMPT_TIMEOUT_S_MAX, timeout_s / 3)
+
+
+def limit_attempt_s(attempt_timeout_s: float, kind: int, timeout_s: float) -> float:
+    """The time for one attempt of a call with this timeout, so that three members can be asked. A LONG_READ may use all of it."""
+    return min(attempt_timeout_s, timeout_s if kind == LONG_READ else timeout_s / 3)
+
+
+def is_starting_here(address: str, error: RaftKVError) -> bool:
+    """Whether a port of this machine is open, but not served yet: `raftkv dev` opens the ports first."""
+    return address.startswith(("127.", "localhost:", "[::1]:")) and error.message == _reason(TimeoutError())
+
+
+def had_no_leader(error: RaftKVError) -> bool:
+    """Whether the member belongs to a cluster without a first leader, who records the members."""
+    return error.code in ("no_quorum", "not_leader") and error.details.get("members") == []
+
+
+class Retry:
+    """The state of one call. `draw` gives the jitter: a number in [0, 1).
+
+    `awaits_start`: the deadline moves while the cluster is just starting. From its start the call has the given time.
+    `listener` is told of each attempt after the first.
+    """
+
+    __slots__ = (
+        "_attempt_timeout_s",
+        "_awaits_start",
+        "_cluster_view",
+        "_draw",
+        "_errors",
+        "_hops",
+        "_kind",
+        "_listener",
+        "_logins",
+        "_mismatches",
+        "_rounds",
+        "_session",
+        "_started_at",
+        "_timeout_s",
+        "_visited",
+        "current",
+        "deadline",
+        "reached",
+        "uncertain",
+    )
+
+    def __init__(
+        self,
+        cluster_view: ClusterView,
+        kind: int,
+        now: float,
+        deadline: float,
+        attempt_timeout_s: float,
+        draw: Callable[[], float],
+        session: ClientSession | None = None,
+        *,
+        awaits_start: bool = False,
+        listener: RetryListener | None = None,
+    ) -> None:
+        assert (kind == WRITE) == (session is not None), "a WRITE is a write under a session"
+        self.deadline = deadline
+        self.current: Send | None = None
+        """The attempt in progress."""
+        self.uncertain = False
+        """An attempt of a write was sent, and its outcome is not known."""
+        self.reached = False
+        """At least one member was reached."""
+        self._cluster_view = cluster_view
+        self._kind = kind
+        self._started_at = now
+        self._timeout_s = deadline - now
+        self._awaits_start = awaits_start
+        self._attempt_timeout_s = attempt_timeout_s
+        self._draw = draw
+        self._listener = listener
+        self._session = session
+        self._errors: dict[str, RaftKVError] = {}
+        self._visited: set[str] = set()
+        self._mismatches: dict[str, ClusterMismatch] = {}
+        self._rounds = self._hops = self._logins = 0
+
+    # Events.
+
+    def start(self, now: float) -> Decision:
+        """The first decision of a call."""
+        return self._next_attempt(now)
+
+    def adopt_attempt(self, address: str, attempt_deadline: float) -> None:
+        """Record a first attempt that the dispatcher made without a Retry, on the leader's connection."""
+        self.reached = True
+        self._visited.add(address)
+        self.current = Send(address, False, attempt_deadline, attempt_deadline)
+
+    def move_to_session(self, session: ClientSession) -> None:
+        """Continue a write under another session. It must not be uncertain."""
+        assert not self.uncertain, "an uncertain write stays in its session"
+        self._session = session
+
+    def on_connected(self, now: float) -> Decision:
+        """The connection is open and greeted. A write goes on to the leader if the greeting named another member."""
+        current = self._current_attempt()
+        self.reached = True
+        if now >= self.deadline:
+            return self._expired(now)  # the greeting and the deadline came together
+        leader_id = self._cluster_view.leader_id
+        if leader_id != NO_NODE:
+            self._note_start(now)
+        misplaced = (
+            self._kind in (WRITE, LEADER_READ, WRITE_WITHOUT_SESSION, CONTROL)
+            and leader_id != NO_NODE
+            and not current.forward
+        )
+        if misplaced and self._cluster_view.member_at(current.address) != leader_id:
+            return self._next_attempt(now)
+        return self._send(now, current.address, current.forward)
+
+    def on_unreachable(self, now: float, error: RaftKVError) -> Decision:
+        """There was no connection or no greeting; the command was not sent."""
+        address = self._current_attempt().address
+        if isinstance(error, ClusterMismatch):
+            return self._on_mismatch(now, address, error)
+        self._record_error(address, error)
+        if error.code in REFUSED_LOGINS:
+            return Stop(with_outcome(error, is_write=self._is_write, uncertain=self.uncertain))
+        if self._awaits_start and not self._cluster_view.members:
+            is_starting = is_starting_here(address, error)
+            self.deadline = self._started_at + START_S_MAX if is_starting else min(self.deadline, now + self._timeout_s)
+        self._cluster_view.on_unreachable(address, now)
+        return self._next_attempt(now)
+
+    def on_lost(self, now: float, error: RaftKVError) -> Decision:
+        """The connection broke after the request was sent."""
+        address = self._current_attempt().address
+        self.reached = True
+        self._record_error(address, error)
+        self._cluster_view.on_unreachable(address, now)
+        return self._after_uncertain(now, error)
+
+    def on_silence(self, now: float, *, is_alive: bool) -> Decision:
+        """The attempt's deadline passed. `is_alive`: the member sent something else recently, so it works and the request is slow."""
+        current = self._current_attempt()
+        self.reached = True
+        if is_alive and (self._kind == LONG_READ or now < (self._started_at + self.deadline) / 2):
+            # A large range may take longer than one attempt. Half of the call's time is kept for another member.
+            return ExtendAttempt(min(self.deadline, now + self._attempt_timeout_s))
+        error = no_answer_error(is_alive)
+        self._record_error(current.address, error)
+        if not is_alive:
+            self._cluster_view.on_unreachable(current.address, now)
+        return self._after_uncertain(now, error)
+
+    def on_refused(self, now: float, error: RaftKVError) -> Decision:
+        """The member answered with an error."""
+        self.reached = True
+        self._record_error(self._current_attempt().address, error)
+        if self._awaits_start and had_no_leader(error):
+            self.deadline = self._started_at + START_S_MAX
+        else:
+            self._note_start(now)
+        reaction = _REACTIONS.get(error.code)
+        if reaction is None:
+            return Stop(with_outcome(error, is_write=self._is_write, uncertain=self.uncertain))
+        return reaction(self, now, error)
+
+    def on_stale_login(self, now: float, error: RaftKVError) -> Decision:
+        """The connection's login is no longer valid, and nothing was done. Repeat the attempt on a connection with a new login."""
+        current = self._current_attempt()
+        self._record_error(current.address, error)
+        self._logins += 1
+        if self._logins > LOGINS_MAX:
+            return Stop(with_outcome(error, is_write=self._is_write, uncertain=self.uncertain))
+        if now >= self.deadline:
+            return self._expired(now)
+        self._log_retry(now, current.address)
+        return self._send(now, current.address, current.forward)
+
+    def on_wait_over(self, now: float) -> Decision:
+        """The time of a Wait has come."""
+        self._hops = 0
+        return self._next_attempt(now)
+
+    def on_expired(self, now: float) -> Stop:
+        """The call's deadline passed. For an attempt that was sent, call `on_abandoned` first."""
+        return self._expired(now)
+
+    def on_abandoned(self) -> None:
+        """The attempt in progress was sent, and the call ends without its answer."""
+        self.reached = True
+        self.uncertain = self.uncertain or self._is_write
+
+    # Reactions to refusals.
+
+    def _on_not_leader(self, now: float, error: RaftKVError) -> Decision:
+        leader, members = hint_of(error)
+        self._cluster_view.on_hint(leader, members)
+        if leader is None:
+            return self._after_uncertain(now, error) if error.may_have_happened else self._back_off(now)
+        # The newest hint counts, also when that member was asked before.
+        self._visited.difference_update(self._cluster_view.addresses_of(leader.id))
+        self._visited.add(self._current_attempt().address)
+        return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
+
+    def _on_unable(self, now: float, error: RaftKVError) -> Decision:
+        """no_quorum, shutting_down: ask another member at once."""
+        address = self._current_attempt().address
+        leader, members = hint_of(error)
+        self._cluster_view.on_members(members)
+        self._cluster_view.on_refusal(address, now)
+        if leader is not None and leader.id != self._cluster_view.member_at(address):
+            self._cluster_view.on_hint(leader, members)
+        return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
+
+    def _on_busy(self, now: float, error: RaftKVError) -> Decision:
+        """overloaded, membership_busy: nothing was done; wait and try again."""
+        self._visited.discard(self._current_attempt().address)
+        return self._back_off(now)
+
+    def _on_leadership_lost(self, now: float, error: RaftKVError) -> Decision:
+        """The leader lost leadership, or contact with the cluster, during the request: an election runs."""
+        leader, members = hint_of(error)
+        self._cluster_view.on_hint(leader, members)
+        if error.may_have_happened and self._is_write:
+            refused = self._uncertain_refusal(now, error)
+            if refused is not None:
+                return refused
+        return self._next_attempt(now) if leader is not None else self._back_off(now)
+
+    def _on_member_timeout(self, now: float, error: RaftKVError) -> Decision:
+        """The member's own timeout passed first."""
+        return self._after_uncertain(now, error) if error.may_have_happened else self._next_attempt(now)
+
+    def _on_mismatch(self, now: float, address: str, error: ClusterMismatch) -> Decision:
+        mismatch = mismatch_error(address, error)
+        self._record_error(address, mismatch)
+        self._mismatches[address] = mismatch
+        self._cluster_view.on_mismatch(address, now)
+        if all(endpoint in self._mismatches for endpoint in self._cluster_view.endpoints):
+            mismatch.may_have_happened = self.uncertain
+            return Stop(mismatch)
+        return self._next_attempt(now)
+
+    # Decisions.
+
+    def _note_start(self, now: float) -> None:
+        """The cluster has had a leader."""
+        if self._awaits_start:
+            self._awaits_start = False
+            self.deadline = min(self.deadline, now + self._timeout_s)
+
+    def _after_uncertain(self, now: float, error: RaftKVError) -> Decision:
+        """Continue after an attempt that may have done the write, if repeating it is safe."""
+        refused = self._uncertain_refusal(now, error)
+        return refused if refused is not None else self._next_attempt(now)
+
+    def _uncertain_refusal(self, now: float, error: RaftKVError) -> Stop | None:
+        if not self._is_write:
+            return None
+        self.uncertain = True
+        if self._kind != WRITE:
+            if now >= self.deadline:
+                return self._expired(now)
+            return Stop(outcome_unknown_error(self._current_attempt().address, error))
+        assert self._session is not None, "a WRITE has one"
+        gone = self._session.retry_refusal(now)
+        return None if gone is None else Stop(gone)
+
+    def _next_attempt(self, now: float) -> Decision:
+        if now >= self.deadline:
+            return self._expired(now)
+        cluster_view = self._cluster_view
+        hops_max = 2 * (len(cluster_view.endpoints) + len(cluster_view.members)) + 2
+        self._hops += 1
+        if self._hops > hops_max:
+            return self._back_off(now)  # two members name each other as the leader
+        target = self._leader_target(now) or self._any_target(now)
+        if target is None:
+            self._visited.clear()
+            self._rounds += 1
+            return self._back_off(now)
+        if self.current is not None:
+            self._log_retry(now, target[0])
+        return self._send(now, *target)
+
+    def _leader_target(self, now: float) -> tuple[str, bool] | None:
+        """The leader, or a member that may reach it. None when no leader is known, or when this round has tried all of them."""
+        cluster_view = self._cluster_view
+        leader_id = cluster_view.leader_id
+        if leader_id == NO_NODE or self._kind == STALE_READ:
+            return None
+        for address in cluster_view.addresses_of(leader_id):
+            if address not in self._visited and not cluster_view.is_unreachable(address, now):
+                return address, False
+        if self._kind not in (WRITE, LEADER_READ, WRITE_WITHOUT_SESSION):
+            return None
+        for address in cluster_view.unknown_endpoints(now):
+            if address not in self._visited:
+                return address, False
+        return self._relay(now, leader_id)
+
+    def _relay(self, now: float, leader_id: NodeId) -> tuple[str, bool] | None:
+        """A reachable member that can forward the command to an unreachable leader."""
+        cluster_view = self._cluster_view
+        if any(not cluster_view.is_unreachable(address, now) for address in cluster_view.addresses_of(leader_id)):
+            return None
+        for address in cluster_view.candidates(now):
+            known = cluster_view.member_at(address)
+            relayed = (address + " forward") in self._visited
+            if known not in (NO_NODE, leader_id) and not relayed and not cluster_view.is_unreachable(address, now):
+                return address, True
+        return None
+
+    def _any_target(self, now: float) -> tuple[str, bool] | None:
+        for address in self._cluster_view.candidates(now):
+            if address not in self._visited:
+                return address, False
+        return None
+
+    def _send(self, now: float, address: str, forward: bool) -> Send:
+        assert now < self.deadline, "nothing is sent after the deadline"
+        self._visited.add(address + " forward" if forward else address)
+        attempt_deadline = min(self.deadline, now + self._attempt_timeout_s)
+        if self._kind in (WRITE_WITHOUT_SESSION, CONTROL):
+            # It cannot be sent to another member when this one does not answer.
+            attempt_deadline = self.deadline
+        connect_deadline = min(self.deadline, now + self._attempt_timeout_s / 2)
+        self.current = Send(address, forward, connect_deadline, attempt_deadline)
+        return self.current
+
+    def _back_off(self, now: float) -> Decision:
+        """Wait 10 to 50 ms, longer after every round in which all members were asked. Wait until the deadline when too little time is left for an attempt."""
+        if now >= self.deadline:
+            return self._expired(now)
+        ceiling_s = min(ROUND_BACKOFF_S_MAX, BACKOFF_S_MAX * 2 ** min(max(self._rounds - 1, 0), 8))
+        pause_s = BACKOFF_S_MIN + (ceiling_s - BACKOFF_S_MIN) * self._draw()
+        return Wait(now + pause_s if now + pause_s < self.deadline - BACKOFF_S_MIN else self.deadline)
+
+    def _expired(self, now: float) -> Stop:
+        return Stop(
+            timeout_error(
+                self._errors,
+                timeout_s=self.deadline - self._started_at,
+                is_write=self._is_write,
+                uncertain=self.uncertain,
+                reached=self.reached,
+                mismatches=self._mismatches,
+            )
+        )
+
+    @property
+    def _is_write(self) -> bool:
+        return self._kind in (WRITE, WRITE_WITHOUT_SESSION, CONTROL)
+
+    def _current_attempt(self) -> Send:
+        assert self.current is not None, "an event follows a Send"
+        return self.current
+
+    def _record_error(self, address: str, error: RaftKVError) -> None:
+        self._errors[address] = error
+
+    def _log_retry(self, now: float, address: str) -> None:
+        """Before the next attempt, at `address`."""
+        last = self._current_attempt().address
+        error = self._errors.get(last)
+        if self._listener is not None:
+            self._listener(last, address, error)
+        debug(
+            "%s: %s; %s after %.3f s of %.3g s",
+            last,
+            "not the leader" if error is None else error,
+            "retrying" if address == last else f"switching to {address}",
+            now - self._started_at,
+            self.deadline - self._started_at,
+        )
+
+
+_REACTIONS: Final[dict[str, Callable[[Retry, float, RaftKVError], Decision]]] = {
+    "not_leader": Retry._on_not_leader,
+    "no_quorum": Retry._on_unable,
+    "shutting_down": Retry._on_unable,
+    "unreachable": Retry._on_unable,
+    "overloaded": Retry._on_busy,
+    "membership_busy": Retry._on_busy,
+    "leadership_lost": Retry._on_leadership_lost,
+    "outcome_unknown": Retry._on_leadership_lost,
+    "deadline_exceeded": Retry._on_member_timeout,
+}
+
+
+SILENT_ATTEMPTS_MAX: Final = 5
+"""For a LONG_READ: a member may be stalled for some seconds without having failed."""
+
+
+class PinnedRetry(Retry):
+    """A call to one particular member. No other member can answer it, so it may use all its time to connect, and reconnects once."""
+
+    __slots__ = ("_address", "_repeated", "_silences")
+
+    def __init__(
+        self,
+        cluster_view: ClusterView,
+        address: str,
+        now: float,
+        deadline: float,
+        attempt_s: float,
+        kind: int = STALE_READ,
+    ) -> None:
+        super().__init__(cluster_view, kind, now, deadline, attempt_s, lambda: 0.0)
+        self._address = address
+        self._repeated = False
+        self._silences = 0  # consecutive attempts in which the member sent nothing
+
+    def _send(self, now: float, address: str, forward: bool) -> Send:
+        """There is no other member to try, so connecting may take as long as the whole attempt."""
+        send = super()._send(now, address, forward)
+        self.current = send._replace(connect_deadline=send.attempt_deadline)
+        return self.current
+
+    def on_silence(self, now: float, *, is_alive: bool) -> Decision:
+        """A member may be silent during a long operation. Asking again would start the operation from the beginning."""
+        self._silences = 0 if is_alive else self._silences + 1
+        return super().on_silence(
+            now, is_alive=is_alive or (self._kind == LONG_READ and self._silences < SILENT_ATTEMPTS_MAX)
+        )
+
+    def on_lost(self, now: float, error: RaftKVError) -> Decision:
+        """An old connection may have been dead for some time, so the member is asked once more on a new one."""
+        decision = super().on_lost(now, error)
+        if self._repeated or now >= self.deadline:
+            return decision
+        self._repeated = True
+        self._log_retry(now, self._address)
+        return self._send(now, self._address, False)
+
+    def _next_attempt(self, now: float) -> Decision:
+        if now >= self.deadline:
+            return self._expired(now)
+        if self.current is None:
+            return self._send(now, self._address, False)
+        return Stop(self._errors[self._address])
+
+    def _back_off(self, now: float) -> Decision:
+        return self._next_attempt(now)

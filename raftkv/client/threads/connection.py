@@ -1,0 +1,443 @@
+"""Connections on blocking sockets, and the pool that lends them to calls.
+
+A pool has a few connections per address. One is borrowed for each attempt, checked before it is used again, and replaced after a lifetime. Lifetimes
+are randomised, so that clients that started together do not reconnect together. Every wait has a deadline, as a reading of time.monotonic().
+
+An exception can come out of a signal handler between any two steps, so nothing is counted up and down. Each place for a connection refers to the call that
+uses it, and is free as soon as that call is over, whether the call has given it back or not. A connection knows by itself if an answer is still due
+on it; then it is replaced.
+"""
+
+import socket
+import sys
+import threading
+from _thread import get_ident
+from _weakref import ref  # `weakref` would be one more import for the command line
+from time import monotonic
+from typing import Callable, Final
+
+from raftkv.client.options import CONNECTIONS_MAX, Options
+from raftkv.client.process.name_lookup import note_accepting, resolve
+from raftkv.client.process.signal_safe_lock import SignalSafeLock
+from raftkv.client.sansio.endpoints import split_address
+from raftkv.client.sansio.protocol import LOGIN_TIMEOUT_S, READ_BYTES, ClientProtocol
+from raftkv.client.sansio.requests import draw
+from raftkv.client.sansio.retry import connect_error, connection_lost_error, no_greeting_error
+from raftkv.client.sansio.session import ClientSession
+from raftkv.client.tls import TlsConnector
+from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
+from raftkv.wire.commands import Answer, Command
+
+
+def open_socket(address: str, deadline: float, tls: TlsConnector | None = None) -> socket.socket:
+    """A connected socket, encrypted if `tls` is given. Names are resolved at every call. Raises OSError.
+
+    The addresses of a name share the time, so that one that swallows packets leaves some for the next.
+    """
+    host, port = split_address(address)
+    failure: OSError = OSError(f"{host} has no address")
+    found = resolve(host, port, remaining_s(deadline))
+    for index, (family, kind, protocol, _, target) in enumerate(found):
+        now = monotonic()
+        ends_at = now + (deadline - now) / (len(found) - index)
+        sock = socket.socket(family, kind, protocol)
+        try:
+            sock.settimeout(remaining_s(ends_at))
+            sock.connect(target)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if tls is not None:
+                sock.settimeout(remaining_s(ends_at))
+                sock = tls.wrap(sock, host)
+        except OSError as error:
+            sock.close()
+            failure = error
+            continue
+        except BaseException:
+            sock.close()
+            raise
+        if len(found) > 1:
+            note_accepting(host, port, target)
+        return sock
+    raise failure
+
+
+def remaining_s(deadline: float) -> float | None:
+    """For settimeout, where 0 means non-blocking and None means no limit. Raises TimeoutError."""
+    left_s = deadline - monotonic()
+    if left_s <= 0:
+        raise TimeoutError
+    return left_s if left_s < 1e6 else None
+
+
+class ConnectionLost(Exception):
+    """The connection closed while a request was in flight. Applications never see this error."""
+
+    def __init__(self, reason: RaftKVError) -> None:
+        super().__init__(reason.message)
+        self.reason = reason
+
+
+class BlockingConnection:
+    """A greeted connection to one member."""
+
+    __slots__ = ("_is_encrypted", "_socket", "address", "is_idle", "received_at", "retire_at", "wire")
+
+    def __init__(self, address: str, sock: socket.socket, wire: ClientProtocol) -> None:
+        self.address = address
+        self.wire = wire
+        self.received_at = monotonic()
+        self.retire_at = float("inf")
+        self.is_idle = False
+        """It is open, and no answer is due on it: it can be used for the next request."""
+        self._socket = sock
+        self._is_encrypted = hasattr(sock, "getpeercert")  # an SSLSocket, recognised without importing ssl
+
+    @classmethod
+    def open(
+        cls,
+        address: str,
+        wire: ClientProtocol,
+        deadline: float,
+        login_deadline: float = float("inf"),
+        *,
+        tls: TlsConnector | None = None,
+    ) -> "BlockingConnection":
+        """Connect, exchange greetings, and log in, for which `login_deadline` holds. Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login."""
+        try:
+            connection = cls(address, open_socket(address, deadline, tls), wire)
+        except (OSError, UnicodeError) as error:
+            raise connect_error(error) from None
+        try:
+            connection._send(wire.greeting(deadline - monotonic()), deadline)
+            while wire.handshake is None:
+                connection.receive_all(deadline)
+                reply = wire.take_reply()
+                if reply:
+                    deadline = max(deadline, min(login_deadline, monotonic() + LOGIN_TIMEOUT_S))
+                    connection._send(reply, deadline)
+                if wire.broken is not None:
+                    raise wire.broken
+            connection.is_idle = True
+            return connection
+        except ConnectionLost as error:
+            connection.close()
+            raise error.reason from None
+        except OSError as error:
+            connection.close()
+            if connection._is_encrypted and isinstance(error, ConnectionError):
+                raise no_greeting_error(error, True) from None
+            raise connect_error(error) from None
+        except BaseException:
+            connection.close()
+            raise
+
+    def send(self, command: Command, timeout_s: float, deadline: float) -> int:
+        """Send a request and return its id. Raises OSError when the socket is broken, TimeoutError when the member does not read it."""
+        request_id, frame = self.wire.request(command, timeout_s)
+        self.is_idle = False
+        data = self.wire.notice() + frame
+        if self._is_encrypted or deadline <= monotonic():
+            self._send(data, deadline)
+            return request_id
+        # The socket nearly always has room. Waiting for that first would take two more system calls.
+        if self._socket.gettimeout() != 0.0:  # `is_open` leaves it so
+            self._socket.settimeout(0.0)
+        try:
+            sent = self._socket.send(data)
+        except BlockingIOError:
+            sent = 0
+        if sent < len(data):
+            self._send(data[sent:], deadline)
+        return request_id
+
+    def receive(self, request_id: int, deadline: float) -> Answer | None:
+        """The answer to a request, or None when it did not arrive in time. Raises OSError or ConnectionLost when the connection broke."""
+        while True:
+            try:
+                answers = self.receive_all(deadline)
+            except TimeoutError:
+                return None
+            for answered_id, answer in answers:
+                if answered_id == request_id:
+                    self.is_idle = self.wire.broken is None
+                    return answer
+            if self.wire.broken is not None:
+                raise ConnectionLost(self.wire.broken)
+
+    def receive_all(self, deadline: float) -> list[tuple[int, Answer]]:
+        """The next answers, to any requests. Raises TimeoutError when nothing arrives in time, another OSError or ConnectionLost when the connection broke."""
+        self._socket.settimeout(remaining_s(deadline))
+        data = self._socket.recv(READ_BYTES)
+        if not data:
+            if self.wire.handshake is None:
+                raise ConnectionLost(no_greeting_error(None, self._is_encrypted))
+            raise ConnectionLost(connection_lost_error(None))
+        self.received_at = monotonic()
+        return self.wire.receive(data)
+
+    def ping(self, deadline: float) -> None:
+        """Any answer updates `received_at`. Raises OSError."""
+        self._send(self.wire.ping(max(0.0, deadline - monotonic())), deadline)
+
+    def is_open(self) -> bool:
+        """Whether the member has not closed it, as far as the socket knows. Takes two system calls and does not wait."""
+        try:
+            self._socket.settimeout(0.0)
+            # On the plain socket, because TLS has no MSG_PEEK. With TLS, a close is announced by data, so unexpected data means closed.
+            seen = socket.socket.recv(self._socket, 1, socket.MSG_PEEK)
+            return bool(seen) and not self._is_encrypted
+        except BlockingIOError:
+            return True
+        except OSError:
+            return False
+
+    def is_alive(self, deadline: float) -> bool:
+        """Whether it answers a ping in time. After a long idle time a connection may be half open."""
+        self.is_idle = False
+        try:
+            self.ping(deadline)
+            self.receive_all(deadline)
+        except (OSError, ConnectionLost):
+            return False
+        self.is_idle = self.wire.broken is None
+        return self.is_idle
+
+    def interrupt(self) -> None:
+        """End the connection and wake a thread that waits on it."""
+        try:
+            # On the plain socket: SSLSocket.shutdown would remove the TLS state that the waiting thread uses.
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+        except OSError:
+            pass  # the member closed it first
+
+    def close(self) -> None:
+        self.is_idle = False
+        self._socket.close()
+
+    def _send(self, data: bytes, deadline: float) -> None:
+        self._socket.settimeout(remaining_s(deadline))
+        self._socket.sendall(data)
+
+
+STACK_FRAMES_MAX: Final = 12
+RECHECK_S: Final = 0.5
+"""A waiting thread looks again after this time: a call that was interrupted may not have woken it."""
+
+
+class Borrower:
+    """A call, as the owner of what it uses. Everything is free again when it sets `is_over`, or when nothing refers to it any more."""
+
+    __slots__ = ("__weakref__", "is_over")
+
+    def __init__(self) -> None:
+        self.is_over = False
+
+
+class Place:
+    """Room for one connection to an address."""
+
+    __slots__ = ("borrower", "connection", "is_new", "since", "thread_id")
+
+    def __init__(self) -> None:
+        self.connection: BlockingConnection | None = None
+        self.is_new = False
+        """The connection was opened for this attempt."""
+        self.borrower: ref[Borrower] | None = None
+        self.since = 0.0
+        self.thread_id = 0
+
+    @property
+    def is_free(self) -> bool:
+        borrower = None if self.borrower is None else self.borrower()
+        return borrower is None or borrower.is_over
+
+    @property
+    def is_ready(self) -> bool:
+        """It has a connection that can be used again."""
+        return self.connection is not None and self.connection.is_idle
+
+
+class Pool:
+    """Thread-safe. `new_wire` creates the protocol state of a new connection for a session."""
+
+    def __init__(
+        self,
+        options: Options,
+        new_wire: Callable[[ClientSession | None], ClientProtocol],
+        *,
+        connections_max: int = CONNECTIONS_MAX,
+        clock: Callable[[], float] = monotonic,
+    ) -> None:
+        assert connections_max > 0, "a pool holds at least one connection"
+        self._options = options
+        self._new_wire = new_wire
+        self._connections_max = connections_max
+        self._clock = clock
+        # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it.
+        self._lock = SignalSafeLock()
+        self._changed = threading.Condition(self._lock)
+        self._places: dict[str, list[Place]] = {}
+        self._is_waited_for = False
+        """A call has had to wait for a place, so from now on it is woken when one is free."""
+        self._closed = False
+
+    def take_ready(self, borrower: Borrower, address: str, session: ClientSession | None) -> Place | None:
+        """As `borrow`, but only with a connection that was used a moment ago. None: there is none that works."""
+        now = self._clock()
+        with self._lock:
+            for place in self._places.get(address, ()):
+                connection = place.connection
+                if (
+                    connection is not None
+                    and connection.is_idle
+                    and connection.wire.session is session
+                    and now < connection.retire_at
+                    and now <= connection.received_at + self._options.idle_s
+                    and place.borrower is None  # `borrow` also finds those that were not given back
+                ):
+                    place.since, place.thread_id = now, get_ident()
+                    place.borrower = ref(borrower)  # from here on it is taken
+                    break
+            else:
+                return None
+        if connection.is_open() and not self._closed:
+            return place
+        connection.close()
+        self.give_back(place)
+        return None
+
+    def borrow(
+        self,
+        borrower: Borrower,
+        address: str,
+        session: ClientSession | None,
+        *,
+        connect_timeout_s: float,
+        deadline: float,
+    ) -> Place:
+        """A place with a connection that works as far as the client can tell, until `give_back` or the end of the borrower.
+
+        Raises Unreachable, ClusterMismatch or ProtocolError when none can be opened, DeadlineExceeded when all stayed borrowed
+        until the deadline, ClientClosed.
+        """
+        place = self._take(borrower, address, deadline)
+        try:
+            connection = place.connection
+            place.is_new = connection is None or not self._is_fit(connection, session, connect_timeout_s)
+            if place.is_new:
+                if connection is not None:
+                    connection.close()
+                place.connection = self._open(address, session, connect_timeout_s, deadline)
+                if self._closed:  # meanwhile
+                    raise ClientClosed()
+        except BaseException:
+            if place.connection is not None:
+                place.connection.close()
+            self.give_back(place)
+            raise
+        return place
+
+    def give_back(self, place: Place) -> None:
+        """The borrower does not need it any more. The connection is closed if it cannot be used again."""
+        with self._lock:
+            connection = place.connection
+            if connection is not None and (self._closed or not connection.is_idle):
+                connection.close()
+                place.connection = None
+            place.borrower = None
+            if self._is_waited_for:
+                self._changed.notify()
+
+    def drop_idle(self) -> None:
+        """Close idle connections. The next call opens a new one."""
+        with self._lock:
+            for place in self._all_places():
+                if place.connection is not None and place.is_free:
+                    place.connection.close()
+
+    def close(self) -> None:
+        """Close idle connections, and end the calls that use the others or wait for one."""
+        with self._lock:
+            self._closed = True
+            self._changed.notify_all()
+            for place in self._all_places():
+                if place.connection is not None and place.is_free:
+                    place.connection.close()
+                elif place.connection is not None:
+                    place.connection.interrupt()
+
+    def abandon(self) -> None:
+        """In a forked child: close the copies of the parent's sockets. Takes no lock, because a thread of the parent may have held it."""
+        for place in self._all_places():
+            if place.connection is not None:
+                place.connection.close()
+
+    def _all_places(self) -> list[Place]:
+        return [place for places in self._places.values() for place in places]
+
+    def _take(self, borrower: Borrower, address: str, deadline: float) -> Place:
+        """Take one of the address's places, if possible with a connection."""
+        with self._lock:
+            places = self._places.setdefault(address, [])
+            while True:
+                if self._closed:
+                    raise ClientClosed()
+                free = [place for place in places if place.is_free]
+                if not free and len(places) < self._connections_max:
+                    places.append(Place())
+                    continue
+                if free:
+                    place = ([place for place in free if place.is_ready] or free)[0]
+                    place.since, place.thread_id = self._clock(), get_ident()
+                    place.borrower = ref(borrower)  # from here on it is taken
+                    return place
+                remaining_s = deadline - self._clock()
+                if remaining_s <= 0:
+                    raise self._exhausted(address, places)
+                self._is_waited_for = True
+                self._changed.wait(min(remaining_s, RECHECK_S))
+
+    def _open(
+        self, address: str, session: ClientSession | None, connect_timeout_s: float, deadline: float
+    ) -> BlockingConnection:
+        now = self._clock()
+        connection = BlockingConnection.open(
+            address,
+            self._new_wire(session),
+            monotonic() + min(connect_timeout_s, max(0.0, deadline - now)),
+            monotonic() + max(0.0, deadline - now),
+            tls=self._options.tls,
+        )
+        connection.retire_at = now + self._options.draw_lifetime_s(draw())
+        return connection
+
+    def _is_fit(self, connection: BlockingConnection, session: ClientSession | None, connect_timeout_s: float) -> bool:
+        now = self._clock()
+        if (
+            not connection.is_idle
+            or now >= connection.retire_at
+            or connection.wire.session is not session
+            or not connection.is_open()
+        ):
+            return False
+        if now - connection.received_at <= self._options.idle_s:
+            return True
+        return connection.is_alive(monotonic() + connect_timeout_s)
+
+    def _exhausted(self, address: str, places: list[Place]) -> DeadlineExceeded:
+        longest = min(places, key=lambda place: place.since)
+        return DeadlineExceeded(
+            f"all {self._connections_max} connections to {address} stayed borrowed until the deadline; the longest for "
+            f"{self._clock() - longest.since:.1f} s, by a thread that is at:\n{_stack(longest.thread_id)}"
+        )
+
+
+def _stack(thread_id: int) -> str:
+    """Where a thread is, innermost call first. Importing the traceback module would take 1 ms."""
+    frame = sys._current_frames().get(thread_id)
+    lines: list[str] = []
+    while frame is not None and len(lines) < STACK_FRAMES_MAX:
+        code = frame.f_code
+        lines.append(f"  {code.co_filename}:{frame.f_lineno} in {code.co_name}")
+        frame = frame.f_back
+    return "\n".join(lines)
