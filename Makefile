@@ -174,7 +174,7 @@ test-lowest: $(STAMP) ## unit tests with the lowest versions that pyproject.toml
 	$(PYTHON) -m venv $(VENV)/lowest
 	$(BIN)/python tools/lowest_versions.py > $(VENV)/lowest/requirements.txt
 	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt pytest pytest-asyncio hypothesis trustme h2
-	$(VENV)/lowest/bin/python -m pytest -q $(addprefix tests/unit/,daemon etcd http2 transport wal store wire client)
+	$(VENV)/lowest/bin/python -m pytest -q $(addprefix tests/unit/,server wire client)
 
 test-compose: $(STAMP) network-tools ## the compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root
 	$(LONG_PYTEST) tests/e2e
@@ -188,16 +188,17 @@ test-runbooks: $(STAMP) network-tools ## the runbooks for systemd, compose and K
 # Side by side, and each group of tests in one process: workers of xdist need as much time to collect and report quick
 # tests as these take. Tests of clients have short deadlines, so the others leave the processor to them (`nice`).
 QUICK := $(PYTEST) -m "not integration and not long"
-MEMBERS := tests/unit/daemon tests/unit/store tests/unit/replica
+UNITS := $(wildcard tests/unit/[a-z]*/ tests/unit/test_*.py)
+IN_MEMORY := tests/unit/client/recipes tests/unit/client/etcd
 check-types:
 	nice $(BIN)/mypy
 check-clients:
-	$(QUICK) $(CLIENTS) tests/unit/client
+	$(QUICK) $(CLIENTS) $(addprefix --ignore=,$(IN_MEMORY)) tests/unit/client
 check-members:
-	nice $(QUICK) $(MEMBERS)
+	nice $(QUICK) tests/unit/server
 check-others:
-	nice $(QUICK) $(addprefix --ignore=,tests/unit/client $(MEMBERS)) \
-		$(addprefix tests/,unit paper scenarios tidy compatibility)
+	nice $(QUICK) $(filter-out tests/unit/client/ tests/unit/server/,$(UNITS)) $(IN_MEMORY) \
+		$(addprefix tests/,paper scenarios tidy compatibility)
 
 newest: $(STAMP)
 	@tools/other_python.sh $(NEWEST)
@@ -206,7 +207,7 @@ test-other:
 	@echo "the client's tests and the main job on $$($(OTHER)/bin/python -VV)"
 	$(OTHER)/bin/pytest -q $(CLIENTS) -m "not integration and not long" -W "ignore:It looks like" \
 		$(addprefix --ignore=tests/unit/client/test_,constructor_types.py opentelemetry.py) \
-		tests/unit/test_shielded.py $(addprefix tests/unit/,client etcdclient recipes replica wire)
+		--ignore=tests/unit/wire/http2 $(addprefix tests/unit/,client common/test_shielded.py server/replica wire)
 	$(OTHER)/bin/python examples/main_job.py
 
 compiled: $(COMPILED)/.installed
@@ -214,7 +215,7 @@ compiled: $(COMPILED)/.installed
 check-compiled: compiled
 	@cd / && $(CURDIR)/$(BIN)/python -c "from raftkv.server.member.build import BUILD; print('tests of the build:', BUILD)"
 	$(ON_COMPILED) -n 2 -m "not integration and not long" -k "not failed_once and not hashes" \
-		tests/sim/test_fixed_seeds.py tests/unit/replica/test_digests.py tests/properties/test_plain_puts.py \
+		tests/sim/test_fixed_seeds.py tests/unit/server/replica/test_digests.py tests/properties/test_plain_puts.py \
 		tests/compatibility
 	$(BIN)/python examples/main_job.py
 

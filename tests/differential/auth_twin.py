@@ -20,7 +20,7 @@ from raftkv.wire.etcd.statuses import Status, status_of
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.validate import validate
 from tests.differential.protocols.clients import Client
-from tests.unit.store.stores import Driver
+from tests.unit.server.store.stores import Driver
 
 METHODS: dict[str, Method] = {**BY_PATH, **{method.path: method for method in AUTH_METHODS}}
 ORIGIN = HeaderIds(1, 2, 3)

@@ -13,9 +13,9 @@ grpc = pytest.importorskip("grpc", reason="grpcio is not installed: pip install 
 
 from raftkv.server.store import apply  # noqa: E402
 from raftkv.server.store.leases import leases  # noqa: E402
-from raftkv.server.store.mvcc import (
-    ranges,  # noqa: E402
-    transactions,  # noqa: E402
+from raftkv.server.store.mvcc import (  # noqa: E402
+    ranges,
+    transactions,
 )
 from raftkv.server.store.watch import delivery as watches  # noqa: E402
 from raftkv.server.store.watch import watcher  # noqa: E402

@@ -28,9 +28,9 @@ from raftkv.wire.etcd.statuses import status_of
 from raftkv.wire.protocol import KEEP_ALIVE
 from raftkv.wire.validate import validate
 from raftkv.wire.watching import check_watch
-from tests.unit.store.stores import LIMITS as STORE_LIMITS
-from tests.unit.store.stores import Driver
-from tests.unit.store.watching import RecordingSink
+from tests.unit.server.store.stores import LIMITS as STORE_LIMITS
+from tests.unit.server.store.stores import Driver
+from tests.unit.server.store.watching import RecordingSink
 
 LIMITS = STORE_LIMITS.with_etcd_values()
 ORIGIN = HeaderIds(cluster_id=1, member_id=2, raft_term=3)

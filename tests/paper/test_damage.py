@@ -13,8 +13,8 @@ from raftkv.server.raft.messages import (
     TimeoutNow,
 )
 from raftkv.server.raft.node import Raft
-from tests.unit.raft.cluster import TIMEOUT, Cluster, config_of
-from tests.unit.raft.solo import Solo, entries_of, of_kind
+from tests.unit.server.raft.cluster import TIMEOUT, Cluster, config_of
+from tests.unit.server.raft.solo import Solo, entries_of, of_kind
 
 
 def damaged(terms: list[int], lacks_before: int) -> Solo:

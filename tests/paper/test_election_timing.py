@@ -8,8 +8,8 @@ from statistics import mean
 import pytest
 
 from raftkv.server.raft.messages import RequestVote
-from tests.unit.raft.cluster import Cluster
-from tests.unit.raft.solo import cluster_of
+from tests.unit.server.raft.cluster import Cluster
+from tests.unit.server.raft.solo import cluster_of
 
 TIMEOUT = 40  # as in production: 40 ticks of 25 ms, drawn from [40, 79]
 SEEDS = 120

@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv.server.raft.messages import RequestVote, RequestVoteResponse
-from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
-from tests.unit.raft.solo import Solo, of_kind
+from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
+from tests.unit.server.raft.solo import Solo, of_kind
 
 
 def first_tick(solo: Solo) -> int:

@@ -4,8 +4,8 @@ import pytest
 
 from raftkv.errors import Corruption
 from raftkv.server.raft.messages import AppendEntries, AppendEntriesResponse, Entry, Heartbeat
-from tests.unit.raft.cluster import HEARTBEAT, Cluster
-from tests.unit.raft.solo import Solo, cluster_of, entries_of, of_kind, to
+from tests.unit.server.raft.cluster import HEARTBEAT, Cluster
+from tests.unit.server.raft.solo import Solo, cluster_of, entries_of, of_kind, to
 
 FIGURE_3_6 = {
     "leader": [1, 1, 1, 4, 4, 5, 5, 6, 6, 6],

@@ -5,8 +5,8 @@ import pytest
 from raftkv.errors import Corruption, InvalidRequest
 from raftkv.server.raft.configurations import decode_configuration, encode_configuration
 from raftkv.server.raft.messages import ENTRY_CONFIGURATION, AppendEntries, Configuration, Entry, RequestVote
-from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
-from tests.unit.raft.solo import Solo, of_kind
+from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
+from tests.unit.server.raft.solo import Solo, of_kind
 
 
 def voters(*ids: int) -> frozenset[int]:

@@ -16,8 +16,8 @@ from raftkv.server.raft.messages import (
     RequestVoteResponse,
 )
 from raftkv.server.raft.quorum import has_quorum
-from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, Disk, Node, config_of
-from tests.unit.raft.solo import Solo, cluster_of, of_kind
+from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, Disk, Node, config_of
+from tests.unit.server.raft.solo import Solo, cluster_of, of_kind
 
 
 def voters(*ids: int) -> frozenset[int]:

@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv.server.raft.messages import AppendEntriesResponse, RequestVote, RequestVoteResponse
-from tests.unit.raft.cluster import TIMEOUT, Cluster
-from tests.unit.raft.solo import Solo, of_kind
+from tests.unit.server.raft.cluster import TIMEOUT, Cluster
+from tests.unit.server.raft.solo import Solo, of_kind
 
 
 def test_pre_vote_changes_no_term_and_no_vote() -> None:

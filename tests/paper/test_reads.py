@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv.server.raft.messages import AppendEntries, Heartbeat, HeartbeatResponse, ReadIndex, ReadIndexResponse
-from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, config_of
-from tests.unit.raft.solo import Solo, of_kind
+from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, config_of
+from tests.unit.server.raft.solo import Solo, of_kind
 
 
 def reads(solo: Solo) -> list[tuple[int, int]]:

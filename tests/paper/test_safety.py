@@ -14,8 +14,8 @@ from raftkv.server.raft.messages import (
     RequestVoteResponse,
 )
 from raftkv.server.raft.node import Raft
-from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, config_of
-from tests.unit.raft.solo import Solo, cluster_of, of_kind
+from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT, Cluster, config_of
+from tests.unit.server.raft.solo import Solo, cluster_of, of_kind
 
 
 def test_figure_3_2_through_a_troubled_history() -> None:

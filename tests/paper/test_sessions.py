@@ -3,7 +3,7 @@
 from raftkv.common.limits import MIB, Limits
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.wire.commands import EXPIRE_SESSIONS
-from tests.unit.store.stores import SESSION, Driver, get, increment
+from tests.unit.server.store.stores import SESSION, Driver, get, increment
 
 LIMITS = Limits(map_bytes=64 * MIB, session_window=4, session_ttl_ms=100)
 

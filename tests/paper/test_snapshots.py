@@ -17,8 +17,8 @@ from raftkv.server.raft.messages import (
     InstallSnapshotResponse,
     SnapshotMeta,
 )
-from tests.unit.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
-from tests.unit.raft.solo import Solo, of_kind
+from tests.unit.server.raft.cluster import HEARTBEAT, TIMEOUT, Cluster
+from tests.unit.server.raft.solo import Solo, of_kind
 
 VOTERS = Configuration(frozenset({1, 2, 3}))
 CHUNKY = Limits(snapshot_chunk_bytes=10, snapshot_chunks_in_flight_max=3)

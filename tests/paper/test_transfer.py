@@ -12,8 +12,8 @@ from raftkv.server.raft.messages import (
     RequestVote,
     TimeoutNow,
 )
-from tests.unit.raft.cluster import TIMEOUT, Cluster
-from tests.unit.raft.solo import Solo, of_kind
+from tests.unit.server.raft.cluster import TIMEOUT, Cluster
+from tests.unit.server.raft.solo import Solo, of_kind
 
 
 def test_the_prior_leader_stops_taking_requests() -> None:

@@ -13,8 +13,8 @@ from raftkv.client.recipes.jobs.model import Job
 from raftkv.client.recipes.rendezvous.runs import close_run
 from raftkv.errors import NotAcquired
 from raftkv.server import upkeep
-from tests.unit.daemon.test_upkeep import leader, quiet, write_as_last_release
-from tests.unit.recipes.conftest import new_cluster
+from tests.unit.client.recipes.conftest import new_cluster
+from tests.unit.server.test_upkeep import leader, quiet, write_as_last_release
 
 SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 100))]
 ROUNDS = 5

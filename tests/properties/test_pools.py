@@ -32,7 +32,7 @@ from raftkv.wire.pools import (
     grant_key,
     request_key,
 )
-from tests.unit.store.stores import LIMITS, delete, put, ranged
+from tests.unit.server.store.stores import LIMITS, delete, put, ranged
 
 POOL_NAMES, RESOURCES, TENANTS = ("a", "b", "m"), ("x", "y"), ("", "ann")
 MACHINES = ("m1", "m2", "m3")

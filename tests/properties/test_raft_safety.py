@@ -13,7 +13,7 @@ from raftkv.common.limits import Limits
 from raftkv.errors import InvalidRequest, NotLeader, TransferRefused
 from raftkv.server.raft.configurations import encode_configuration
 from raftkv.server.raft.messages import ENTRY_COMMANDS, ENTRY_CONFIGURATION, Configuration
-from tests.unit.raft.cluster import TIMEOUT, Cluster, Node
+from tests.unit.server.raft.cluster import TIMEOUT, Cluster, Node
 
 TINY = Limits(
     append_messages_in_flight_max=3,

@@ -51,8 +51,8 @@ from raftkv.wire.commands import (
     encode_batch,
 )
 from tests.memory_snapshots import SnapshotBytesReader, SnapshotBytesReceiver, dump_memory
-from tests.unit.store.model import Model, Refused, check_shape
-from tests.unit.store.stores import append, delete, get, increment, meta_of, put, ranged, txn
+from tests.unit.server.store.model import Model, Refused, check_shape
+from tests.unit.server.store.stores import append, delete, get, increment, meta_of, put, ranged, txn
 
 LIMITS = Limits(
     map_bytes=16 * MIB,

@@ -16,7 +16,7 @@ from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import CLIENT_WRITES, READS, SYSTEM_WRITES, encode_batch
 from raftkv.wire.validate import validate
-from tests.unit.store.stores import LIMITS, SESSION, Driver, get, increment
+from tests.unit.server.store.stores import LIMITS, SESSION, Driver, get, increment
 
 atoms = st.one_of(
     st.none() | st.booleans() | st.sampled_from([0, 0, 1, 2, 4, -1, 2**63, 2**64 - 1, -(2**63)]),

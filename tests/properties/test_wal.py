@@ -18,7 +18,7 @@ from raftkv.server.wal import wal
 from raftkv.server.wal.wal import Wal
 from tests.fakedisk import FakeDisk
 from tests.properties.wal_model import SMALL, CheckedWal, run_example
-from tests.unit.wal.logs import DIRECTORY, entries, entry
+from tests.unit.server.wal.logs import DIRECTORY, entries, entry
 
 
 @pytest.fixture(autouse=True, scope="module")

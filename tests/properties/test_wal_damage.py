@@ -13,7 +13,7 @@ from raftkv.server.raft.messages import HardState
 from raftkv.server.wal import frame
 from tests.fakedisk import FakeDisk
 from tests.properties.wal_model import SMALL, CheckedWal, Model, finished_example, model_of, run_example
-from tests.unit.wal.logs import DIRECTORY, entries, entry, reopen, segment_paths
+from tests.unit.server.wal.logs import DIRECTORY, entries, entry, reopen, segment_paths
 
 
 def frames_of(data: bytes) -> list[int]:

@@ -24,8 +24,8 @@ from raftkv.server.store.watch.watcher import Watcher
 from raftkv.wire.commands import COMPACT, DELETE_RANGE, PUT, TXN
 from raftkv.wire.protocol import WATCH_CREATE
 from raftkv.wire.watching import NO_DELETE, NO_PUT, WATCH_PREV_KV
-from tests.unit.store.stores import Driver, delete, put, txn
-from tests.unit.store.watching import RecordingSink
+from tests.unit.server.store.stores import Driver, delete, put, txn
+from tests.unit.server.store.watching import RecordingSink
 
 LIMITS = Limits(map_bytes=16 * MIB, watch_queue_events_max=3, watch_queue_bytes_max=400, watch_fragment_bytes=150)
 KEYS = [b"\0", b"a", b"a/1", b"a/2", b"a0", b"b", b"\xff", b"p" * 500]

@@ -12,7 +12,7 @@ from raftkv.server.raft.configurations import encode_configuration, leave_joint
 from raftkv.server.raft.effects import Effects
 from raftkv.server.raft.messages import ENTRY_CONFIGURATION, Configuration, Entry, Message
 from tests.scenarios.trace import format_effects, format_progress, format_status, show_configuration
-from tests.unit.raft.cluster import Cluster, Disk, Node, config_of
+from tests.unit.server.raft.cluster import Cluster, Disk, Node, config_of
 
 NO_MEMBERS = Configuration(frozenset())
 """What a member knows that has only just been made: it waits to be told."""

@@ -24,7 +24,7 @@ from raftkv.server.raft.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from tests.unit.raft.cluster import Node
+from tests.unit.server.raft.cluster import Node
 
 
 def show_members(members: Iterable[int]) -> str:

@@ -1,0 +1,237 @@
+"""Workers differ: some have what a job needs, some fail job after job."""
+
+import asyncio
+
+import pytest
+
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.resources import DEMAND, has_all
+from raftkv.errors import InvalidRequest, NotAcquired
+from tests.unit.client.recipes.conftest import lose_lease
+
+
+@pytest.fixture
+def worker(cluster):
+    """Makes workers by name."""
+
+    def make(name="", **resources):
+        return AsyncJobs(cluster.connect(), "jobs", worker=name, resources=resources)
+
+    return make
+
+
+async def enter(*workers):
+    """Let them look for work once, so that the others know them."""
+    for jobs in workers:
+        with pytest.raises(NotAcquired):
+            await jobs.claim(0)
+
+
+async def test_the_next_attempt_is_made_on_another_machine(worker):
+    broken, good = worker("broken:1"), worker("good")
+    await enter(broken, good)
+    for number in range(5):
+        await good.submit("x", job_id=f"j{number}", attempts=2)
+    await (await broken.claim(0)).fail("no GPU")
+    assert (await broken.claim(0)).id == "j1", "the next job, not the same one"
+    claim = await good.claim(0)
+    assert (claim.id, claim.job.failed_on) == ("j0", ["broken"])
+
+
+async def test_one_broken_machine_of_three_fails_no_job(worker):
+    """It is faster than the others, because it fails at once."""
+    broken, others = worker("broken"), [worker("a"), worker("b")]
+    await enter(broken, *others)
+    for number in range(20):
+        await broken.submit("x", job_id=f"j{number}")
+    done, attempts = 0, 0
+    while done < 20:
+        for _ in range(10):
+            try:
+                claim = await broken.claim(0)
+            except NotAcquired:
+                break
+            attempts += 1
+            await claim.fail("no GPU")
+        for jobs in others:
+            try:
+                await (await jobs.claim(0)).complete()
+                done += 1
+            except NotAcquired:
+                pass
+    assert {job.state for job in await broken.list()} == {"succeeded"}
+    assert attempts < 6
+    (seen,) = [each for each in await others[0].workers() if each.is_set_aside]
+    assert (seen.name, seen.machine, seen.failures) == ("broken", "broken", attempts)
+
+
+async def test_a_machine_that_was_set_aside_says_so_and_comes_back(worker, cluster):
+    broken, good = worker("broken"), worker("good")
+    await enter(broken, good)
+    for _ in range(10):
+        await good.submit("x", attempts=1)
+    for _ in range(3):
+        await (await broken.claim(0)).fail("boom")
+    with pytest.raises(NotAcquired, match="broken is set aside"):
+        await broken.claim(0)
+    waiting = asyncio.create_task(broken.claim(1000))
+    for _ in range(100):
+        await asyncio.sleep(0)
+    await good.reinstate("broken")
+    await (await waiting).fail("boom")
+    await (await broken.claim(0)).complete()
+    assert [each.failures for each in await good.workers()] == [0, 0], "a success ends the row"
+    for _ in range(3):
+        await (await broken.claim(0)).fail("boom")
+    with pytest.raises(NotAcquired):
+        await broken.claim(0)
+    cluster.advance(70)
+    await (await broken.claim(0)).fail("boom")
+    cluster.advance(70)
+    with pytest.raises(NotAcquired):  # twice as long after the next failure
+        await broken.claim(0)
+
+
+@pytest.mark.parametrize("ends", ["its worker is lost", "it makes no progress"])
+async def test_a_machine_whose_workers_are_lost_or_hang_is_set_aside(worker, cluster, ends):
+    good = worker("good")
+    await enter(good)
+    for number in range(3):
+        await good.submit("x", job_id=f"j{number}", progress_limit=5 if ends == "it makes no progress" else 0)
+        broken = worker(f"broken:{number}")
+        await broken.claim(0)
+        if ends == "its worker is lost":
+            lose_lease(broken.kv)
+        cluster.advance(5)
+        assert await good.reap() == [f"j{number}"]
+        await (await good.claim(0)).complete()
+    again = worker("broken:9")
+    await good.submit("x")
+    with pytest.raises(NotAcquired, match="broken is set aside"):
+        await again.claim(0)
+
+
+async def test_the_only_machine_goes_on(worker):
+    first, second = worker("host:1"), worker("host:2")
+    await enter(first, second)
+    await first.submit("x", attempts=8)
+    for _ in range(4):
+        for jobs in (first, second):
+            await (await jobs.claim(0)).fail("boom")
+    assert not any(each.is_set_aside for each in await first.workers())
+
+
+async def test_if_jobs_fail_on_all_machines_none_is_set_aside(worker):
+    workers = [worker("a"), worker("b")]
+    await enter(*workers)
+    for _ in range(20):
+        await workers[0].submit("wrong", attempts=1)
+    for _ in range(10):
+        for jobs in workers:
+            try:
+                await (await jobs.claim(0)).fail("no such file")
+            except NotAcquired:
+                assert jobs is workers[0]
+    assert not any(each.is_set_aside for each in await workers[0].workers())
+
+
+async def test_a_job_is_left_to_busy_machines_for_a_minute_only(worker, cluster):
+    first, busy = worker("first"), worker("busy")
+    await busy.submit("x", job_id="long")
+    await busy.claim(0)
+    await first.submit("x", job_id="a")
+    await (await first.claim(0)).fail("boom")
+    with pytest.raises(NotAcquired):
+        await first.claim(30)
+    assert (await first.claim(60)).id == "a"
+
+
+# What workers have.
+
+
+def test_what_a_worker_must_have():
+    worker = {"gpu": "a100", "mem_gb": 80, "cuda": 12.4}
+    for wanted in ({}, {"gpu": "a100"}, {"mem_gb": 80}, {"mem_gb": 40.5, "cuda": 12}, {"licences": 0}):
+        assert has_all(worker, wanted), wanted
+    for wanted in ({"gpu": "h100"}, {"mem_gb": 81}, {"disk": 1}, {"gpu": 1}, {"mem_gb": "80"}, {"disk": "ssd"}):
+        assert not has_all(worker, wanted), wanted
+
+
+@pytest.mark.parametrize("bad", [{"gpu": None}, {"gpu": -1}, {"gpu": float("nan")}, {"": 1}, {"gpu": True}, {1: 1}])
+async def test_resources_that_nobody_can_compare(worker, bad):
+    with pytest.raises(InvalidRequest, match="resources"):
+        await worker().submit("x", resources=bad)
+    with pytest.raises(InvalidRequest, match="resources"):
+        AsyncJobs(worker().kv, "jobs", resources=bad)
+
+
+async def test_each_worker_gets_the_jobs_that_it_can_do(worker):
+    plain, small, large = worker("plain"), worker("small", mem_gb=40), worker("large", mem_gb=80, gpu="a100")
+    wanted = {"large": {"gpu": "a100", "mem_gb": 80}, "small": {"mem_gb": 40}, "plain": {}}
+    for number in range(40):
+        for name, resources in wanted.items():
+            await plain.submit("x", job_id=f"{name}{number:02}", resources=resources)
+    for jobs, names, count in ((plain, ["plain"], 20), (small, ["small", "plain"], 30), (large, ["large"], 20)):
+        done = [(await jobs.claim(0)).id for _ in range(count)]
+        assert {name[:5] for name in done} == set(names), "in the order of submission"
+    await plain.cancel("large39")
+    assert (await plain.retry("large39")).resources == wanted["large"]
+    assert len(await plain.list(state="queued")) == 50
+
+
+async def test_a_job_wakes_a_worker_that_can_do_it(worker):
+    """Among many that wait."""
+    plain = [worker(f"p{number}") for number in range(12)]
+    able = worker("able", gpu=1)
+    waiting = [asyncio.create_task(jobs.claim(100)) for jobs in [*plain[:6], able, *plain[6:]]]
+    for _ in range(300):
+        await asyncio.sleep(0)
+    cluster = able.kv._engine_factory.cluster
+    before = cluster.now_s
+    await plain[0].submit("x", job_id="a", resources={"gpu": 1})
+    claim = await waiting[6]
+    assert (claim.id, cluster.now_s - before < 2) == ("a", True)
+    for task in waiting:
+        task.cancel()
+    await asyncio.gather(*waiting, return_exceptions=True)
+
+
+async def test_a_job_for_several_counts_only_those_that_can_do_it(worker):
+    """Otherwise the worker with a GPU would wait for others for ever."""
+    able, plain = worker("able", gpu=1), [worker("a"), worker("b")]
+    await able.submit("x", job_id="pair", workers=2, resources={"gpu": 1})
+    await able.submit("x", job_id="single", resources={"gpu": 1})
+    waiting = [asyncio.create_task(jobs.claim(200)) for jobs in plain]
+    for _ in range(100):
+        await asyncio.sleep(0)
+    assert (await able.claim(60)).id == "single"
+    other = worker("other", gpu=2)
+    claims = await asyncio.gather(able.claim(60), other.claim(60))
+    assert [claim.id for claim in claims] == ["pair", "pair"]
+    for task in waiting:
+        task.cancel()
+    await asyncio.gather(*waiting, return_exceptions=True)
+
+
+async def test_workers_of_earlier_versions_leave_such_jobs_alone(worker):
+    """They read the number of workers, and never find so many."""
+    jobs = worker()
+    await jobs.submit("x", job_id="a", resources={"gpu": 1})
+    await jobs.submit("x", job_id="b", progress_limit=10)
+    await jobs.submit("x", job_id="c")
+    entries = {kv.key.split(b"/")[-1]: int(kv.value or 1) for kv in await jobs.kv.get_prefix("jobs/q/")}
+    assert entries[b"a"] > DEMAND
+    assert entries[b"b"] > DEMAND
+    assert entries[b"c"] == 1
+    assert [job.workers for job in await jobs.list()] == [1, 1, 1]
+
+
+async def test_workers_are_listed_with_what_they_do(worker):
+    first, second = worker("first:7", gpu=1), worker("second")
+    await first.submit("x", job_id="a")
+    await first.claim(0)
+    await enter(second)
+    seen = [(each.name, each.machine, each.resources, each.jobs) for each in await second.workers()]
+    assert seen == [("first:7", "first", {"gpu": 1}, ["a"]), ("second", "second", {}, [])]
+    await second.close()
+    assert [each.name for each in await first.workers()] == ["first:7"]

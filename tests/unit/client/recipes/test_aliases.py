@@ -1,0 +1,64 @@
+"""Older names of methods, attributes and arguments do the same as the current ones."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+import raftkv
+from raftkv.client.recipes import group, lock, pool, queue, semaphore
+from raftkv.client.recipes.jobs import jobs
+from raftkv.errors import InvalidRequest
+from tests.unit.client.recipes.conftest import queued
+
+ALIASES = [
+    ("at_risk", "doubt", [lock.AsyncLock, raftkv.Lock]),
+    (
+        "nack",
+        "give_back",
+        [queue.AsyncClaim, raftkv.Claim, jobs.AsyncJobClaim, raftkv.JobClaim],
+    ),
+    ("status", "standing", [semaphore.AsyncSemaphore, raftkv.Semaphore]),
+    ("update", "say", [group.AsyncGroup, raftkv.Group]),
+    ("explain", "why", [pool.AsyncPool, raftkv.Pool]),
+]
+
+
+@pytest.mark.parametrize(("name", "older", "classes"), ALIASES, ids=[name for name, *_ in ALIASES])
+def test_the_older_name_is_an_alias(name, older, classes):
+    for cls in classes:
+        assert vars(cls)[name] is vars(cls)[older]
+
+
+async def test_a_lease_class_of_a_program_may_have_the_older_name_only(kv):
+    event = threading.Event()
+    lease = SimpleNamespace(id=(await kv.lease_grant(10)).id, lost=threading.Event(), valid_for=10, doubt=event)
+    async with kv.lock("x", lease=lease) as held:
+        assert held.at_risk is event
+
+
+@pytest.fixture
+async def gpus(kv):
+    gpus = pool.AsyncPool(kv, "gpus")
+    await gpus.create({"gpu": 1}, classes={"urgent": 100})
+    return gpus
+
+
+async def test_a_grant_has_both_names(gpus):
+    async with gpus.acquire({"gpu": 1}) as grant:
+        blocking = raftkv.Grant(grant, None)
+        assert grant.ending is grant.preempted is blocking.ending is blocking.preempted
+
+
+@pytest.mark.parametrize("name", ["priority_class", "klass"])
+async def test_the_class_of_a_request_has_both_names(gpus, name):
+    async with gpus.acquire({"gpu": 1}):
+        waiting = await queued(gpus, gpus.acquire({"gpu": 1}, **{name: "urgent"}))
+        assert (await gpus.queue())[1].weight == 100
+    await waiting
+
+
+async def test_both_names_at_once_are_refused(gpus):
+    with pytest.raises(InvalidRequest, match="klass is the older name of priority_class: give only one"):
+        await gpus.acquire({"gpu": 1}, priority_class="urgent", klass="urgent")
+    assert await gpus.queue() == []

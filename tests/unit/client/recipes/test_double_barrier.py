@@ -1,0 +1,76 @@
+"""A participant that was cut off enters again, and is counted once."""
+
+import asyncio
+
+import pytest
+
+from raftkv.client.recipes.barrier import AsyncDoubleBarrier
+from raftkv.errors import NotAcquired, Unreachable
+from tests.unit.client.recipes.conftest import lose_lease
+
+
+@pytest.fixture
+def new(cluster):
+    """Makes a participant with a client of its own. Three meet."""
+    return lambda: AsyncDoubleBarrier(cluster.connect(), "b", 3)
+
+
+async def present(cluster, number):
+    """Wait until so many keys are there."""
+    while await cluster.connect().count("b/m/") != number:
+        await asyncio.sleep(0)
+
+
+def cut_off(participant):
+    """Its client finds its lease lost, which the cluster still has: so its key remains."""
+    lose_lease(participant._kv, has_ended=False)
+
+
+async def test_it_is_counted_once(cluster, new):
+    first, second, third = new(), new(), new()
+    entering = [asyncio.create_task(first.enter(50)), asyncio.create_task(second.enter(50))]
+    await present(cluster, 2)
+    for _ in range(3):
+        lost = first._kv._engine._dispatcher.newest_lease
+        cut_off(first)
+        while first._kv._engine._dispatcher.newest_lease is lost:
+            await asyncio.sleep(0)
+        for _ in range(50):
+            await asyncio.sleep(0)
+        assert await cluster.connect().count("b/m/") == 2
+        assert not any(task.done() for task in entering)
+    await asyncio.gather(third.enter(50), *entering)
+    await asyncio.gather(first.leave(50), second.leave(50), third.leave(50))
+    assert not await cluster.connect().count("b/")
+
+
+async def test_it_belongs_to_the_round_that_has_counted_it(cluster, new, monkeypatch):
+    cut, others = new(), [new(), new()]
+    entering = asyncio.create_task(cut.enter(50))
+    await present(cluster, 1)
+
+    async def fail(*_, **options):
+        raise Unreachable("no member")
+
+    with monkeypatch.context() as outage:
+        outage.setattr(cut._kv, "wait_for", fail)
+        outage.setattr(cut._kv, "lease", lambda *_, **options: Failing())
+        cut_off(cut)
+        with pytest.raises(Unreachable):
+            await entering
+    await asyncio.gather(*(other.enter(50) for other in others))
+    await cut.enter(50)
+    assert await cluster.connect().count("b/m/") == 3
+
+
+async def test_it_does_not_wait_for_another_round_when_the_others_went_on(cluster, new):
+    cut, others = new(), [new(), new(), new()]
+    cut._former_keys = [b"b/m/7-gone"]
+    await asyncio.gather(*(other.enter(50) for other in others))
+    with pytest.raises(NotAcquired, match="the others entered barrier 'b' while this participant was cut off"):
+        await cut.enter(50)
+
+
+class Failing:
+    async def __aenter__(self):
+        raise Unreachable("no member")

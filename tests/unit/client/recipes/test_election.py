@@ -1,0 +1,36 @@
+"""Leading in a block."""
+
+import pytest
+
+from raftkv.client.recipes.election import AsyncElection
+from raftkv.errors import LockLost
+from tests.unit.client.recipes.conftest import lose_lease
+
+
+async def test_a_block_campaigns_and_resigns(kv):
+    election = AsyncElection(kv, "x")
+    async with election.lead("host-a") as leader:
+        assert leader is election
+        assert (await AsyncElection(kv, "x").leader()).value == b"host-a"
+        await leader.guard().put("plan", "v1")
+    assert not election.held
+    assert await election.leader() is None
+
+
+async def test_an_error_in_the_block_resigns(kv):
+    async def work():
+        async with AsyncElection(kv, "x").lead():
+            raise ValueError("the work")
+
+    with pytest.raises(ValueError, match="the work"):
+        await work()
+    assert await AsyncElection(kv, "x").leader() is None
+
+
+async def test_lost_leadership_is_told_at_the_end(kv):
+    async def work():
+        async with AsyncElection(kv, "x").lead():
+            lose_lease(kv)
+
+    with pytest.raises(LockLost):
+        await work()

@@ -1,0 +1,77 @@
+"""The files in deploy/ and docker-compose.yml: their settings are valid, and kustomize renders them."""
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from raftkv.server.config.config import DaemonConfig, load_config
+
+PROJECT = Path(__file__).parents[4]
+KUBERNETES = PROJECT / "deploy" / "kubernetes"
+
+
+def load(environment: dict[str, str], directory: Path) -> DaemonConfig:
+    return load_config({}, environment, directory=directory)
+
+
+def test_the_settings_of_compose(tmp_path: Path) -> None:
+    text = (PROJECT / "docker-compose.yml").read_text()
+    shared = {
+        name: re.sub(r"\$\{\w+:-(.*)\}", r"\1", value)
+        for name, value in re.findall(r"^  (RAFTKV_\w+): (.+)$", text, re.M)
+    }
+    for line in re.findall(r"environment: \{<<: \*settings, (.+)\}", text):
+        config = load({**shared, **dict(re.findall(r'(\w+): "?([^",]+)', line))}, tmp_path)
+        assert config.initial_cluster[config.name] == config.advertise_peer
+        assert config.advertise in config.join
+
+
+def test_the_settings_of_the_stateful_set(tmp_path: Path) -> None:
+    text = (KUBERNETES / "base" / "raftkv.yaml").read_text()
+    image = dict(re.findall(r"(RAFTKV_\w+)=(\S+)", (PROJECT / "Dockerfile").read_text()))
+    variables = dict(re.findall(r"name: (RAFTKV_\w+)(?:, |\s+)value: \"?([^\"}\n]+)", text))
+    for name in ("raftkv-0", "raftkv-4"):
+        known = {**image, "RAFTKV_NAME": name, "RAFTKV_NAMESPACE": "prod"}
+        for variable, value in variables.items():  # in order, as Kubernetes expands them
+            for other, expanded in known.items():
+                value = value.replace(f"$({other})", expanded)
+            known[variable] = value
+        config = load(known, tmp_path)
+        assert config.advertise == f"{name}.raftkv-peers.prod.svc:2379", "it resolves from other namespaces"
+        assert config.initial_cluster.get(name, config.advertise_peer) == config.advertise_peer
+        assert len(config.join) == 3
+
+
+def test_the_password_in_the_file_of_systemd_is_not_for_all_to_read() -> None:
+    assert "install -D -m 0640 -g raftkv raftkv.toml" in (PROJECT / "docs" / "deployment.md").read_text()
+    unit = (PROJECT / "deploy" / "raftkv.service").read_text()
+    assert "Type=notify" in unit and "UMask=0077" in unit
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
+def test_systemd_knows_all_settings_of_the_unit(tmp_path: Path) -> None:
+    unit = (PROJECT / "deploy" / "raftkv.service").read_text().replace("/opt/raftkv/bin/raftkv", "/bin/true")
+    (tmp_path / "raftkv.service").write_text(unit)
+    command = ["systemd-analyze", "verify", str(tmp_path / "raftkv.service")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
+@pytest.mark.parametrize("folder", ["base", "example"])
+def test_kustomize_renders(folder: str) -> None:
+    made = subprocess.run(
+        ["kubectl", "kustomize", str(KUBERNETES / folder)], check=True, capture_output=True, text=True
+    )
+    kinds = re.findall(r"^kind: (\w+)$", made.stdout, re.M)
+    assert {"StatefulSet", "Service", "NetworkPolicy", "PodDisruptionBudget"} <= set(kinds)
+    if folder == "example":
+        assert {"ServiceMonitor", "CronJob"} <= set(kinds)
+        assert "targetLabel: instance" in made.stdout, "alerts name the pod"
+        assert made.stdout.count("scheme: HTTPS") == 3
+        assert made.stdout.count(f"image: registry.example.com/raftkv:{raftkv.__version__}") == 2
+        assert "storageClassName: local-ssd" in made.stdout

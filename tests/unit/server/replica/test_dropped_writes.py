@@ -1,0 +1,23 @@
+"""Writes that are refused or given up are reported once each, with the error that the client gets."""
+
+from raftkv.server.raft.effects import RoleChange
+from raftkv.server.replica.service import SWEEP_INTERVAL_MS
+from tests.unit.server.replica.fakes import Bench
+from tests.unit.server.replica.response_sinks import ResponseRecorder, put_group
+
+
+def test_dropped_writes_are_reported_once():
+    bench, client, dropped = Bench(), ResponseRecorder(), []
+    bench.service.report_dropped_writes(lambda group, error: dropped.append((group.commands[0][2], error.code)))
+    for key in ("late", "lost"):  # each becomes an entry of its own
+        bench.service.submit_writes(put_group(client, key, deadline_ms=10 if key == "late" else 100_000))
+        bench.step(now_ms=1)
+    bench.service.submit_writes(put_group(client, "queued"))
+    bench.service.tick(SWEEP_INTERVAL_MS)
+    assert dropped == [(b"late", "deadline_exceeded")]
+
+    bench.follow(2)
+    bench.service.on_role_change(RoleChange("follower", 2, 2))
+    bench.service.submit_writes(put_group(client, "refused"))
+    assert dropped[1:] == [(b"lost", "leadership_lost"), (b"queued", "not_leader"), (b"refused", "not_leader")]
+    assert [error.code for error in client.errors] == [code for _, code in dropped]

@@ -1,0 +1,57 @@
+"""Reads while there is no room for large answers, and ranges that are read in part."""
+
+from raftkv.server.replica.reads import CURSORS_MAX
+from tests.unit.server.replica.fakes import Bench, range_group, with_big_value, with_long_range
+from tests.unit.server.replica.response_sinks import ResponseRecorder, get_group
+
+
+def run(bench: Bench, turns: int = 200) -> None:
+    bench.service.run_queue.schedule()
+    for now_ms in range(turns):
+        if bench.service.run_queue.due:
+            bench.step(now_ms)
+
+
+def test_large_answers_wait_for_room_and_small_ones_pass_them() -> None:
+    bench, sink, other, has_room = with_big_value(), ResponseRecorder(), ResponseRecorder(), False
+    bench.service.hold_back_large_answers(lambda: has_room)
+    bench.service.read_now(get_group(sink, "small", "big", "small", "big"))
+    bench.service.read_now(get_group(other, "small"))
+    run(bench)
+    assert sum(map(len, sink.answers)) == 2, "the small ones of the same client, too"
+    assert other.ends == 1
+    assert not bench.service.run_queue.due, "nothing to do until there is room"
+    assert not bench.service.is_idle
+    has_room = True
+    run(bench)
+    assert sum(map(len, sink.answers)) == 4
+    assert bench.service.is_idle
+
+
+def test_held_back_reads_of_a_client_that_is_gone_end_at_once() -> None:
+    bench, sink = with_big_value(), ResponseRecorder()
+    bench.service.hold_back_large_answers(lambda: False)
+    bench.service.read_now(get_group(sink, "big"))
+    sink.takes_answers = None
+    run(bench)
+    assert len(sink.errors) == 1
+    assert bench.service.is_idle
+
+
+def test_few_ranges_are_read_in_part_at_a_time() -> None:
+    """Clients that do not read cannot keep the others from theirs."""
+    bench = with_long_range(steps=5)
+    idle, reading = [[ResponseRecorder() for _ in range(2 * CURSORS_MAX)] for _ in range(2)]
+    for sink in idle:
+        bench.service.read_now(range_group(sink))
+        sink.takes_answers = False
+    for sink in reading:
+        bench.service.read_now(range_group(sink))
+    run(bench)
+    assert [sink.ends for sink in reading] == [1] * len(reading)
+    assert [sink.ends for sink in idle] == [0] * len(idle)
+    for sink in idle:
+        sink.takes_answers = True
+    run(bench)
+    assert [sink.ends for sink in idle] == [1] * len(idle)
+    assert bench.service.is_idle

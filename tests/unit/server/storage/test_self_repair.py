@@ -1,0 +1,87 @@
+"""What a member does about a damaged store, decided on a data directory alone."""
+
+import pytest
+
+from raftkv.errors import Diverged
+from raftkv.server.storage import self_repair
+from raftkv.server.storage.data_directory import DataDirectory
+from raftkv.server.storage.self_repair import DIVERGENCES_PER_DAY_MAX, on_whole, repair, take_store_damage
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.keyspace.page_sums import damage
+from raftkv.server.wal.disk import RealDisk
+from raftkv.server.wal.wal import Wal
+from tests.unit.server.wal.logs import IDENTITY, LIMITS, entries, save
+
+
+@pytest.fixture
+def directory(tmp_path):
+    """With an intact store, and a log that begins with entry 1."""
+    with DataDirectory(tmp_path) as made:
+        wal = Wal.create(RealDisk(), str(made.wal_path), IDENTITY, LIMITS)
+        save(wal, entries(1, 3))
+        wal.close()
+        LmdbKeyspace.open(str(made.store_file), LIMITS).close()
+        yield made
+    take_store_damage()
+
+
+def compact(directory):
+    wal, _ = Wal.open(RealDisk(), str(directory.wal_path), LIMITS)
+    wal.compact(2, 1)
+    wal.close()
+
+
+def damage_store(directory):
+    with directory.store_file.open("r+b") as file:
+        file.write(b"\xa5" * 64)
+    return damage(str(directory.store_file), "page 0 does not have its checksum", 0)
+
+
+def files_of(directory):
+    return {file: file.read_bytes() for file in (*directory.store_path.iterdir(), *directory.wal_path.iterdir())}
+
+
+def test_a_store_that_only_others_can_replace_stays_however_often_the_member_starts(directory):
+    compact(directory)
+    error = damage_store(directory)
+    before = files_of(directory)
+    for _ in range(2 * self_repair.ATTEMPTS_MAX):
+        assert repair(error, directory, allowed=True)
+        assert "page 0" in take_store_damage() and not take_store_damage()
+    self_repair.free_space(directory.path)
+    assert files_of(directory) == before
+    assert len((directory.path / "damaged" / "found").read_text().splitlines()) == 1
+
+
+def test_a_store_that_the_log_can_rebuild_is_put_aside(directory):
+    error = damage_store(directory)
+    damaged = directory.store_file.read_bytes()
+    assert repair(error, directory, allowed=True)
+    assert not take_store_damage() and not directory.store_file.exists()
+    assert (directory.path / "damaged" / "store.lmdb").read_bytes() == damaged
+
+
+def test_a_store_that_a_second_check_finds_intact_is_used_again_once(directory):
+    compact(directory)
+    error = damage(str(directory.store_file), "page 2 does not have its checksum", 8192)
+    assert repair(error, directory, allowed=True) and not take_store_damage()
+    on_whole(directory.path)
+    assert repair(error, directory, allowed=True) and take_store_damage()
+
+
+def test_a_disk_that_damages_each_new_store_stops_the_member(directory):
+    for _ in range(self_repair.ATTEMPTS_MAX):
+        assert repair(damage_store(directory), directory, allowed=True)
+        LmdbKeyspace.open(str(directory.store_file), LIMITS).close()
+    assert not repair(damage_store(directory), directory, allowed=True)
+
+
+def test_a_member_that_diverges_again_and_again_stops(directory):
+    """Each time it has got a whole store in between."""
+    for _ in range(DIVERGENCES_PER_DAY_MAX):
+        assert repair(Diverged("the store has diverged"), directory, allowed=True)
+        on_whole(directory.path)
+    assert not repair(Diverged("the store has diverged"), directory, allowed=True)
+    found = directory.path / "damaged" / "found"
+    found.write_text("2020-01-01T00:00:00Z it has diverged\n" * 5)
+    assert repair(Diverged("the store has diverged"), directory, allowed=True), "a long time ago"

@@ -1,0 +1,60 @@
+"""The file of a backup: who may read it, what it may replace, and files that are none."""
+
+import os
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from raftkv.errors import ConfigError, Unsupported
+from raftkv.server.store.backup import BackupWriter, extract, verify
+from tests.unit.server.store.test_snapshot import made_snapshot
+
+
+@pytest.fixture
+def open_umask():
+    before = os.umask(0)
+    yield
+    os.umask(before)
+
+
+def test_nobody_else_may_read_a_backup_or_its_parts(tmp_path: Path, open_umask: None) -> None:
+    file, _ = made_snapshot(tmp_path)
+    backup, part, store = tmp_path / "backup.rkv", tmp_path / "backup.rkv.part", tmp_path / "restored.mdb"
+    part.touch(0o666)  # left by an earlier attempt
+    writer = BackupWriter(str(backup))
+    assert part.stat().st_mode & 0o777 == 0o600
+    writer.write(Path(file.path).read_bytes())
+    writer.finish()
+    extract(str(backup), str(store))
+    assert [path.stat().st_mode & 0o777 for path in (backup, store)] == [0o600, 0o600]
+
+
+def test_a_backup_replaces_no_file(tmp_path):
+    """Neither the part of a save that still runs, nor a file that has appeared meanwhile."""
+    backup = tmp_path / "backup.rkv"
+    writer = BackupWriter(str(backup))
+    with pytest.raises(ConfigError, match="another process is saving"):
+        BackupWriter(str(backup))
+    backup.write_text("another one")
+    with pytest.raises(ConfigError, match="exists already"):
+        writer.finish()
+    writer.abandon()
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["another one"]
+
+
+def test_a_restarted_backup_has_nothing_of_the_first_attempt(tmp_path):
+    writer = BackupWriter(str(tmp_path / "backup.rkv"))
+    writer.write(b"the longer start of another copy" * 9)
+    writer.restart()
+    writer.write(b"data")
+    writer.finish()
+    assert (tmp_path / "backup.rkv").read_bytes() == b"data"
+
+
+def test_a_snapshot_of_etcd_is_named_as_such(tmp_path):
+    head = bytes.fromhex("0000000000000000 0400 0000 00000000 edda0ced 02000000 00100000")  # of bbolt's first page
+    pages = head.ljust(16_384, b"\0")
+    (tmp_path / "etcd.db").write_bytes(pages + sha256(pages).digest())
+    with pytest.raises(Unsupported, match="is a snapshot of etcd"):
+        verify(str(tmp_path / "etcd.db"))

@@ -1,0 +1,342 @@
+"""The leader's upkeep of jobs, while every worker is busy: on a store in this process, with the internal client of a member."""
+
+import asyncio
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.client.recipes.base.idle_workers import MARK
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.leases import grant_for
+from raftkv.client.recipes.jobs.table import INDEXED
+from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.errors import Overloaded
+from raftkv.server import upkeep
+from raftkv.server.upkeep import JobUpkeep, jobs_of
+from raftkv.wire.commands import GET, error_of
+from raftkv.wire.identity import MEMBER_USER
+from tests.unit.client.recipes.conftest import new_cluster
+
+
+class FakeApi:
+    """As much of a LocalApi as the upkeep uses. The next `refusals` requests are refused."""
+
+    def __init__(self, cluster):
+        store = cluster.store
+        self.view = SimpleNamespace(leases=store.leases, has_key=self.has_key, knows_leader=True)
+        self.requests = self.refusals = 0
+        self._cluster = cluster
+
+    async def has_key(self, key):
+        return self._cluster.store.read([GET, 0, key])[2] is not None
+
+    async def execute(self, command, caller, timeout_ms):
+        assert caller.user == MEMBER_USER, "it needs no login"
+        self.requests += 1
+        if self.refusals:
+            self.refusals -= 1
+            raise Overloaded
+        answer = self._cluster.answer(command)
+        if answer[0]:
+            raise error_of(answer)
+        return answer
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    cluster = new_cluster(monkeypatch, random.Random(1))
+    monkeypatch.setattr(upkeep, "RETRY_S", 0.0)
+    monkeypatch.setattr(upkeep, "PAUSE_S", 0.0)
+    return cluster
+
+
+def write_as_last_release(cluster):
+    """Clients up to version 0.3.0 write no mark, and leave the entries of indexes empty."""
+    answer = cluster.answer
+
+    def unmarked(part):
+        return [*map(unmarked, part)] if isinstance(part, list) else b"" if part in (MARK, INDEXED) else part
+
+    cluster.answer = lambda command: answer(unmarked(command))
+
+
+@pytest.fixture(params=["marked", "of the last release"])
+def either_client(request, cluster):
+    if request.param != "marked":
+        write_as_last_release(cluster)
+
+
+@pytest.fixture
+def jobs(cluster, either_client):
+    return AsyncJobs(cluster.connect(), "team/c/train", worker="w")
+
+
+def leader(cluster):
+    return JobUpkeep(FakeApi(cluster), lambda: True)
+
+
+async def until(condition, *members):
+    async with asyncio.timeout(10):
+        while not await condition():
+            for member in members:
+                member.tick()
+            await asyncio.sleep(0.001)
+
+
+async def quiet(member):
+    """Let it do all that it has to."""
+    for _ in range(3):
+        member.tick()
+        while member._task is not None:
+            await asyncio.sleep(0.001)
+
+
+def is_in(jobs, job_id, state):
+    async def look():
+        return (await jobs.show(job_id)).state == state
+
+    return look
+
+
+async def test_a_lost_worker(cluster, jobs):
+    await jobs.submit("x", job_id="a", attempts=2)
+    for state in ("queued", "failed"):
+        await jobs.claim(0)
+        await jobs.close()
+        await until(is_in(jobs, "a", state), leader(cluster))
+    assert (await jobs.show("a")).error == "its worker was lost (attempt 2 of 2)"
+
+
+async def test_one_of_several_workers_is_lost(cluster, jobs):
+    await jobs.submit("x", job_id="a", workers=2)
+    other = AsyncJobs(cluster.connect(), "team/c/train", worker="other")
+    await asyncio.gather(jobs.claim(5), other.claim(5))
+    await other.close()
+    await until(is_in(jobs, "a", "queued"), leader(cluster))
+    assert (await jobs.show("a")).error == "1 of its 2 workers were lost"
+
+
+async def test_a_run_limit(cluster, jobs):
+    await jobs.submit("x", job_id="t", run_limit=5)
+    await jobs.claim(0)
+    member = leader(cluster)
+    cluster.advance(4)
+    await quiet(member)
+    assert await is_in(jobs, "t", "running")()
+    cluster.advance(1)
+    await until(is_in(jobs, "t", "timed_out"), member)
+
+
+async def test_a_delay_and_an_interval(cluster, jobs):
+    member = leader(cluster)
+    await jobs.submit("x", job_id="a", after=60)
+    await jobs.submit("x", job_id="hourly", every=3600)
+    cluster.advance(60)
+    await until(is_in(jobs, "a", "queued"), member)
+    for run in range(1, 4):
+        cluster.advance(3600)
+        await quiet(member)
+        await jobs.cancel(f"hourly.{run}")
+    assert len(await jobs.list()) == 5
+
+
+async def test_an_item_of_a_queue_is_announced_to_idle_workers(cluster, either_client):
+    kv = cluster.connect()
+    queue = AsyncQueue(kv, "items")
+    await queue.put("x")
+    await queue.claim(0)
+    before = await kv.get_kv("items/bell")
+    await queue.close()
+    await quiet(leader(cluster))
+    assert (await kv.get_kv("items/bell")).mod_revision > before.mod_revision
+
+
+async def test_the_next_leader_does_what_was_left_over(cluster, jobs):
+    leads = False
+    follower = JobUpkeep(FakeApi(cluster), lambda: leads)
+    await jobs.submit("x", job_id="a")
+    await jobs.claim(0)
+    await jobs.close()
+    await quiet(follower)
+    assert await is_in(jobs, "a", "running")()
+    leads = True
+    await until(is_in(jobs, "a", "queued"), follower)
+
+
+async def test_a_new_leader_looks_at_each_queue_in_use(cluster, jobs):
+    """An older version has left a job behind, and the only worker is busy."""
+    for name in ("a", "b"):
+        await jobs.submit("x", job_id=name)
+    other = AsyncJobs(cluster.connect(), "team/c/train", worker="other")
+    await other.claim(0)
+    await jobs.claim(0)
+    await other.close()
+    cluster.store.leases.lost_keys.clear()
+    await until(is_in(jobs, "a", "queued"), leader(cluster))
+    assert await is_in(jobs, "b", "running")()
+
+
+async def test_an_overloaded_leader_tries_again(cluster, jobs):
+    member = leader(cluster)
+    for name in ("a", "b", "c"):
+        await jobs.submit("x", job_id=name)
+        await jobs.claim(0)
+    await jobs.close()
+    member._api.refusals = 20
+    for name in ("a", "b", "c"):
+        await until(is_in(jobs, name, "queued"), member)
+
+
+async def test_a_damaged_job_does_not_hold_up_others(cluster, jobs):
+    kv = cluster.connect()
+    for name in ("a", "b"):
+        await jobs.submit("x", job_id=name)
+        await jobs.claim(0)
+    await kv.put("team/c/train/j/a", "damaged")
+    await jobs.close()
+    await until(is_in(jobs, "b", "queued"), leader(cluster))
+
+
+async def test_other_keys_before_its_jobs_do_not_hide_a_queue(cluster, jobs):
+    kv = cluster.connect()
+    for number in range(50):
+        await kv.put(f"team/c/train/j/a{number}", "of another program")
+    await jobs.submit("x", job_id="z", after=60)
+    cluster.advance(61)
+    await until(is_in(jobs, "z", "queued"), leader(cluster))
+
+
+async def test_without_jobs_it_asks_for_nothing(cluster):
+    """Also if other keys on leases look like those of jobs."""
+    kv = cluster.connect()
+    member = leader(cluster)
+    for name in ("merge/1f-2e", "a/c/b/c", "a/t/b", "a/d/b", "/c/d", "c/d", "t/t", "//c///"):
+        lease = await kv.lease_grant(10)
+        await kv.put(name, "x", lease=lease.id)
+    await quiet(member)
+    cluster.advance(10)
+    await quiet(member)
+    assert member._api.requests == 0
+    assert not member._lost
+
+
+async def test_the_cost_does_not_grow_with_the_queue(cluster):
+    jobs = AsyncJobs(cluster.connect(), "team/c/train", worker="w")
+    member = leader(cluster)
+    await quiet(member)
+    costs = []
+    for _ in range(3):  # the first time, it also makes a lease for the failures of machines
+        await jobs.submit("x", job_id=f"first{len(costs)}", priority=1, attempts=1)
+        await jobs.claim(0)
+        before = member._api.requests
+        await jobs.close()
+        await quiet(member)
+        costs.append(member._api.requests - before)
+        await jobs.reinstate("w")
+        for number in range(150):
+            await jobs.submit("x", after=100 * (number % 2))
+    assert costs[1] == costs[2] < 7
+
+
+async def test_a_damaged_queue_does_not_hold_up_others(cluster):
+    kv = cluster.connect()
+    damaged, jobs = AsyncJobs(kv, "damaged"), AsyncJobs(kv, "intact")
+    await damaged.submit("x", every=60)
+    await damaged.submit("x", after=1000)
+    await kv.put("damaged/n", "no number")
+    await jobs.submit("x", job_id="a", after=60)
+    await jobs.submit("x", after=1000)
+    cluster.advance(61)
+    cluster.store.leases.lost_keys.clear()
+    await until(is_in(jobs, "a", "queued"), leader(cluster))
+
+
+async def test_a_job_that_waits_for_a_removed_one_fails_although_nothing_was_ever_queued(cluster, jobs):
+    await jobs.submit("x", job_id="a", hold=True, keep=10)
+    await jobs.submit("x", job_id="b", needs=["a"])
+    await jobs.cancel("a")
+    cluster.advance(20)
+    await until(is_in(jobs, "b", "failed"), leader(cluster))
+
+
+async def test_a_copy_of_a_job_is_no_queue(cluster, jobs):
+    """A user who may write only `team/j/` must not make the leader write elsewhere below `team/`."""
+    kv = cluster.connect()
+    await jobs.submit("x", job_id="a", after=1000)
+    document = await kv.get("team/c/train/j/a")
+    await kv.delete_prefix("team/")
+    for others in ({}, {"team/n": "many"}, {"team/n": "0"}, {"team/n": "4", "team/bell": "ring twice"}):
+        for key, value in others.items():
+            await kv.put(key, value)
+        lease = await kv.lease_grant(60)
+        await kv.put("team/j/a", "", lease=lease)
+        await kv.lease_revoke(lease)
+        written = await kv.put("team/j/a", document)
+        await quiet(leader(cluster))
+        assert cluster.store.revision == written.revision
+
+
+async def test_a_deleted_queue_stays_deleted(cluster, jobs):
+    kv, queue = cluster.connect(), AsyncQueue(cluster.connect(), "team/items")
+    await queue.put("x")
+    await jobs.submit("x", run_limit=60)
+    held = [await queue.claim(0), await jobs.claim(0)]
+    for claim in held:
+        cluster.end_lease(claim._lease.id)
+    await kv.delete_prefix("team/")
+    await quiet(leader(cluster))
+    assert await kv.count("team/") == 0
+
+
+async def name_in_a_value(kv, lease):
+    await kv.put("team/c/train/k/60", str(lease), lease=await kv.lease_grant(600))
+
+
+async def name_in_every_key(kv, lease):
+    for key in ("k/60/raftkv.lease", "k/60/raftkv.window", "k/3600/raftkv.lease", "k/3600/raftkv.window"):
+        await kv.put(f"team/c/train/{key}", str(lease), lease=lease)
+
+
+async def attach_a_timer(kv, lease):
+    await kv.put("team/c/train/t/a", await kv.get("team/c/train/t/a"), lease=lease)
+
+
+async def attach_a_copy_of_a_proof(kv, lease):
+    proof = await grant_for(kv, b"team/c/train/k/60/raftkv.lease", 600)
+    await kv.put(*proof.put.command[2:4], lease=lease)
+    await kv.put("team/c/train/k/60/raftkv.window", "")
+
+
+@pytest.mark.parametrize("by_leader", [True, False], ids=["leader", "worker"])
+@pytest.mark.parametrize("claim_it", [name_in_a_value, name_in_every_key, attach_a_timer, attach_a_copy_of_a_proof])
+async def test_the_lease_of_another_user_is_neither_used_nor_revoked(cluster, jobs, claim_it, by_leader):
+    kv = cluster.connect()
+    theirs = (await kv.lease_grant(600)).id
+    await jobs.submit("x", job_id="a", attempts=1, run_limit=300, keep_failed=60)
+    await jobs.claim(0)
+    await claim_it(kv, theirs)
+    await kv.put("bob/lock", "", lease=theirs)
+    before = set(cluster.store.leases.get(theirs).keys)
+    await jobs.close()
+    await (quiet(leader(cluster)) if by_leader else jobs.reap())
+    assert await is_in(jobs, "a", "failed")()
+    assert b"bob/lock" in cluster.store.leases.get(theirs).keys <= before
+    cluster.advance(70)
+    assert await jobs.list() == [], "the job is kept on a lease of the queue"
+
+
+async def test_the_leases_of_its_own_timers_are_revoked(cluster, jobs):
+    await jobs.submit("x", job_id="a", run_limit=300, progress_limit=300)
+    await jobs.claim(0)
+    timers = {(await jobs.kv.get_kv(f"team/c/train/{table}/a")).lease for table in "tp"}
+    await jobs.close()
+    await quiet(leader(cluster))
+    assert not timers & set(cluster.store.leases)
+
+
+def test_queues_can_have_any_name():
+    assert list(jobs_of(b"train/c/a/1f-2e")) == [(b"train/", b"a")]
+    assert list(jobs_of(b"train/t/a")) == [(b"train/", b"a")]
+    assert list(jobs_of(b"my/c/t/a")) == [(b"my/", b"t"), (b"my/c/", b"a")]
+    assert list(jobs_of(b"c/c/c/c/c")) == [(b"c/c/", b"c")]
