@@ -1,1 +1,5 @@
-"""The asyncio and the blocking client. Both share the retry logic, sessions and protocol, which do no I/O."""
+"""The asyncio client (client.py) and the blocking client (threads_client.py).
+
+Both are the verbs and the recipes on an engine (engine.py), which carries requests to a cluster: aio/ and threads/
+speak the native protocol, etcd/ speaks to etcd. blocking/ is generated from the asyncio code.
+"""

@@ -1,1 +1,1 @@
-"""The server: an asyncio process around one Replica. server.py builds it, loop.py drives it."""
+"""The server: an asyncio process around one Replica. server.py builds it, member/loop.py drives it."""

@@ -1,1 +1,1 @@
-"""What all protocols share: the LocalApi (local.py), admin requests and budgets. Also the native protocol."""
+"""What every protocol, the console and the upkeep may ask of a member. Start with LocalApi in local.py."""
