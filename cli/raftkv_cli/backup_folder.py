@@ -4,6 +4,7 @@ import re
 import time
 from calendar import timegm
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Callable
 
@@ -38,16 +39,18 @@ def delete_expired(
     revision: int,
     keep_seconds: float,
     on_deleted: Callable[[Path], object] = lambda file: None,
+    newest: int = 0,
 ) -> dict[Path, str]:
     """Deletes the expired backups beside `new` that a better one of their cluster replaces.
 
-    `cluster_id` and `revision` are those of `new`. Returns the expired files that stay, each with the reason. Only expired
+    `cluster_id` and `revision` are those of `new`. The `newest` backups, `new` included, do not expire. Returns the expired files that stay, each with the reason. Only expired
     files are read, so a run usually verifies one. Raises OSError if a file cannot be deleted.
     """
     kept: dict[Path, str] = {}
     by_cluster: dict[int, dict[Path, BackupInfo]] = {}
-    for file in sorted(new.parent.iterdir()):
-        if file != new and _is_expired(file, keep_seconds):
+    others = [file for file in sorted(new.parent.iterdir(), reverse=True) if file != new and _is_expired(file, -inf)]
+    for file in reversed(others[max(newest - 1, 0) :]):
+        if _is_expired(file, keep_seconds):
             try:
                 info = inspect(str(file))
             except (RaftKVError, OSError) as error:

@@ -27,6 +27,19 @@ def snapshot(*words):
     return CompletedProcess(words, done.returncode, done.stdout.decode(), done.stderr.decode())
 
 
+@pytest.mark.parametrize(("keep", "left"), [("3", 3), ("1", 1), ("3s", 1), ("7200", 1)])
+def test_a_small_number_without_a_unit_also_keeps_that_many_backups(shared_cluster, tmp_path, keep, left):
+    endpoints = ("--endpoints", shared_cluster.nodes[0].client_endpoint)
+    old = [tmp_path / f"raftkv-2026-01-0{day}T000000Z.rkv" for day in (4, 3, 2, 1)]
+    assert snapshot("save", str(old[0]), *endpoints).returncode == 0
+    for file in old[1:]:
+        file.write_bytes(old[0].read_bytes())
+    saved = snapshot("save", str(tmp_path), "--keep", keep, *endpoints)
+    assert saved.returncode == 0, saved.stderr
+    assert [file for file in old if file.exists()] == old[: left - 1]
+    assert ("has no unit" in saved.stderr) == (keep in ("3", "1"))
+
+
 def test_a_folder_of_backups_keeps_the_last_ones(shared_cluster, tmp_path):
     """Old ones are deleted once a new one is whole, and other files stay."""
     node = shared_cluster.nodes[0]
@@ -182,7 +195,6 @@ def test_what_is_damaged_or_in_the_way_is_refused_in_one_line(healthy, tmp_path,
     (full / "something").touch()
     for done, code, text in (
         (again, 2, "exists already"),
-        (snapshot("save", str(tmp_path), "--keep", "7"), 2, "add a unit, as in 7d"),
         (snapshot("save", str(file), "--without-users"), 2, "is an option of `snapshot restore`"),
         (snapshot("save", ""), 2, "FILE is empty"),
         (both, 2, "--stale and --keep exclude each other"),

@@ -76,9 +76,13 @@ def save(call: Call) -> None:
     deleted: list[Path] = []
     try:
         if "--keep" in call.options:
-            keep_seconds = call.seconds("--keep")
+            keep_seconds, newest = call.seconds("--keep"), 0
+            if isinstance(call.options["--keep"], BareNumber):
+                newest = int(keep_seconds)  # only what both readings of the number give up is deleted
+                advice = f"so the newest {newest} backups stay; for a time, write {newest}d or {newest}h"
+                write_message(call.verb, f"--keep {keep_seconds:g} has no unit, {advice}")
             kept = backup_folder.delete_expired(
-                Path(path), made["cluster_id"], made["revision"], keep_seconds, deleted.append
+                Path(path), made["cluster_id"], made["revision"], keep_seconds, deleted.append, newest
             )
             for file, reason in kept.items():
                 write_message(call.verb, f"{file.name} is older than --keep, but stays: {reason}")
@@ -192,12 +196,14 @@ def existing_file(path: str) -> str:
     return path
 
 
+class BareNumber(float):
+    """A small value of --keep without a unit. It means seconds here, but a number of backups in other tools."""
+
+
 def keeping_time(text: str) -> float:
-    """Converts the value of --keep. Other tools take a number of backups there; here that would leave only the new one."""
+    """Converts the value of --keep to seconds."""
     seconds = age(text)
-    if text[-1].isdigit() and seconds < BARE_SECONDS_MIN:
-        raise ValueError(f"is a time, not a number of backups: add a unit, as in {text}d or {text}h")
-    return seconds
+    return BareNumber(seconds) if text[-1].isdigit() and seconds < BARE_SECONDS_MIN else seconds
 
 
 ACTION_OF_OPTION = {
