@@ -173,8 +173,8 @@ class LmdbKeyspace:
     def _notice_foreign_writes(self) -> None:
         """Look whether another program has written to the file since the last commit.
 
-        Then no page in memory can be trusted until the scrub has compared all of them. What is written at the same time as a
-        commit is left to the scrub.
+        Then no page in memory can be trusted until the scrub has compared all of them. What is written at the same time
+        as a commit is left to the scrub.
         """
         idle = self._idle
         if idle is None:
@@ -183,7 +183,8 @@ class LmdbKeyspace:
             written_ns = os.fstat(self._file).st_mtime_ns
         except OSError:
             return  # closed just now, because another store takes its place
-        # The commit thread ends an idle period before it writes. So if this one still lasts, the time is not that of a later commit.
+        # The commit thread ends an idle period before it writes. So if this one still lasts, the time is not that of a
+        # later commit.
         if written_ns == idle.written_ns or self._idle is not idle:
             return
         if self._foreign_writes == self._compared_writes:
@@ -194,8 +195,8 @@ class LmdbKeyspace:
     def _check_read(self, table: int, start: bytes, end: bytes | None, *, beside: int = 1, values: bool = True) -> None:
         """Compare the pages behind the last answer with their checksums, if they can be wrong. Raises Corruption.
 
-        They can if the disk was read for the answer, or another program has written to the file. All others were compared
-        before, and the scrub does it again. See `read_between` for the arguments.
+        They can if the disk was read for the answer, or another program has written to the file. All others were
+        compared before, and the scrub does it again. See `read_between` for the arguments.
         """
         self._notice_foreign_writes()
         disk_reads = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
@@ -317,7 +318,10 @@ class LmdbKeyspace:
             self._sums.on_commit()
 
     def _begin_writing(self) -> None:
-        """LMDB may write to the file from now on. As late as possible, because that hides the writes of other programs."""
+        """LMDB may write to the file from now on.
+
+        As late as possible, because that hides the writes of other programs.
+        """
         self._notice_foreign_writes()
         self._idle = None
 
@@ -328,8 +332,8 @@ class LmdbKeyspace:
     @_reading
     def renew(self) -> None:
         self._transaction.abort()
-        # py-lmdb gives the new transaction the place of the old one in the reader table only if nothing refers to the old
-        # one. Other processes may have taken all other places.
+        # py-lmdb gives the new transaction the place of the old one in the reader table only if nothing refers to the
+        # old one. Other processes may have taken all other places.
         self._cursors.clear()
         del self._get, self._transaction
         self._begin_read()
@@ -351,7 +355,8 @@ class LmdbKeyspace:
                     with self._committing:
                         sums.check_metas()
                 if sums.damaged_page(sums.expected(first_page, pages_max), first_page) is not None:
-                    # Not always damage: a commit may have replaced the page meanwhile, and the next one may have used it.
+                    # Not always damage: a commit may have replaced the page meanwhile, and the next one may have used
+                    # it.
                     with self._committing:
                         page = sums.damaged_page(sums.expected(first_page, pages_max), first_page)
                     if page is not None:
@@ -464,7 +469,10 @@ class LmdbKeyspace:
                 release_lock_file(self.path)
 
     def _open_tables(self, read_only: bool) -> list[Any]:
-        """Create the tables of a new store, all or none. In any other store they must exist: an empty one would hide data."""
+        """Create the tables of a new store, all or none.
+
+        In any other store they must exist: an empty one would hide data.
+        """
         if read_only:
             return [self._env.open_db(name, create=False) for name in TABLE_NAMES]
         with self._env.begin(write=True) as transaction:
@@ -522,7 +530,9 @@ def _table_names(transaction: Any) -> list[bytes]:
 
 
 def _convert(path: str) -> None:
-    """Replace a file of LMDB 1.0, which no process uses, by one of LMDB 0.9 with the same records. All releases open that.
+    """Replace a file of LMDB 1.0, which no process uses, by one of LMDB 0.9 with the same records.
+
+    All releases open that.
 
     One rename switches between the two, so after a crash or an error the conversion starts again. Raises Corruption,
     Unsupported, OSError, lmdb.Error.
@@ -533,7 +543,8 @@ def _convert(path: str) -> None:
     copy_path = path + ".tmp"
     Path(copy_path).unlink(missing_ok=True)
     try:
-        # The copy's pages are full, but some values that fitted into a leaf or a page may not do so in the other format.
+        # The copy's pages are full, but some values that fitted into a leaf or a page may not do so in the other
+        # format.
         copy_map_bytes = 2 * size_bytes + _CONVERTED_BYTES
         with (
             _open_environment(path, LMDB_1_0, size_bytes, read_only=True) as source,
@@ -608,7 +619,7 @@ def check_whole(path: str, map_bytes: int) -> None:
 
     LMDB ends the process that comes upon one, so another process reads the file.
     """
-    code = "import sys; from raftkv.server.store import lmdb_keyspace; lmdb_keyspace.read_whole(sys.argv[1], int(sys.argv[2]))"
+    code = f"import sys; from {__name__} import read_whole; read_whole(sys.argv[1], int(sys.argv[2]))"
     words = [sys.executable, "-P", "-c", code, path, str(map_bytes)]  # -P: nothing from the working directory
     done = subprocess.run(words, capture_output=True, check=False)
     if -done.returncode in _ENDED_BY_DAMAGE or done.returncode == _EXIT_DAMAGED:
