@@ -1,8 +1,9 @@
 """With RAFTKV_COMPILE=1, mypyc compiles the modules that a put and a get pass through (docs/performance.md).
 
-Compiled code checks the types of its arguments, calls its own classes and functions directly, and contains the values of
-`Final` numbers. So tests pass real objects to these modules, and a limit that tests change is not `Final`. Their classes
-have neither subclasses elsewhere nor weak references, and a name has one type: also the one after `except ... as`.
+Compiled code checks the types of its arguments, calls its own classes and functions directly, and contains the values
+of `Final` numbers. So tests pass real objects to these modules, and a limit that tests change is not `Final`. Their
+classes have neither subclasses elsewhere nor weak references, and a name has one type: also the one after
+`except ... as`.
 """
 
 import os

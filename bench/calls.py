@@ -1,10 +1,11 @@
-"""Counts the Python functions and files that one plain put and one linearizable get run through on the leader of three members.
+"""Counts the Python functions and files that one plain put and one linearizable get run through on the leader of three
+members.
 
     python bench/calls.py [--files]        --files also names the files, and the functions called most often
 
-The members are real processes, and each counts its own calls. Everything counts from the moment when a request arrives until the next one, and
-ticks are rare. The figures are medians over many requests, which arrive one at a time. The log is synced in the event loop, as on a quick
-disk.
+The members are real processes, and each counts its own calls. Everything counts from the moment when a request arrives
+until the next one, and ticks are rare. The figures are medians over many requests, which arrive one at a time. The log
+is synced in the event loop, as on a quick disk.
 """
 
 import argparse
@@ -75,7 +76,10 @@ class CallCounter:
 
 
 def run_member(output: str, arguments: list[str]) -> None:
-    """Run the command line with these arguments. From SIGPROF on calls are counted, at the next one they are written to `output`."""
+    """Run the command line with these arguments.
+
+    From SIGPROF on calls are counted, at the next one they are written to `output`.
+    """
     counter = CallCounter()
     journal.QUICK_SYNC_SECONDS = journal.SLOW_SYNC_SECONDS = 60.0
     member.TICK_MS = TICK_MS

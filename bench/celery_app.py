@@ -1,4 +1,7 @@
-"""The tasks of bench/celery_broker.py. Each notes when it ran, so that the rate does not depend on the broker's own figures."""
+"""The tasks of bench/celery_broker.py.
+
+Each notes when it ran, so that the rate does not depend on the broker's own figures.
+"""
 
 import os
 from functools import cache

@@ -2,8 +2,9 @@
 
     python bench/celery_broker.py [--rounds 3] [--tasks 600] [--processes 4,8]
 
-Needs redis-server (Debian: apt install redis-server) and `pip install redis`. Redis keeps its data in memory only, raftkv on the disks of a majority. Both
-listen on loopback, and are ended with this program. Trust the ratios of one run only. "Unconfirmed" is raftkv with `confirm_publish` off.
+Needs redis-server (Debian: apt install redis-server) and `pip install redis`. Redis keeps its data in memory only,
+raftkv on the disks of a majority. Both listen on loopback, and are ended with this program. Trust the ratios of one run
+only. "Unconfirmed" is raftkv with `confirm_publish` off.
 """
 
 import argparse
@@ -121,7 +122,10 @@ class System:
 
 
 def compare(measure: Callable[[System], float], systems: list[System], rounds: int, least: float, most: float) -> str:
-    """A row: Redis, and each other system with its ratio. That is the median of the rounds, with the lowest and the highest."""
+    """A row: Redis, and each other system with its ratio.
+
+    That is the median of the rounds, with the lowest and the highest.
+    """
     theirs, *others = zip(*([measure(system) for system in systems] for _ in range(rounds)), strict=True)
     row = f"{f'>= {least}' if least else f'<= {most}' if most < inf else '':>7}{median(theirs):8.4g}"
     for ours in others:

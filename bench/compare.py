@@ -3,9 +3,9 @@
     python bench/compare.py                        speed: the table of overview.py, five minutes
     python bench/compare.py --resources 1000000    idle CPU; memory, disk and start with so many keys (resources.py)
 
-Prints a table and writes a JSON file with every single measurement. Requests go to the leader. Everything listens on loopback and is
-ended, and its data deleted, when this ends, however that happens. Absolute figures depend on the machine and its
-neighbours: trust ratios of one run, and CPU-us per operation.
+Prints a table and writes a JSON file with every single measurement. Requests go to the leader. Everything listens on
+loopback and is ended, and its data deleted, when this ends, however that happens. Absolute figures depend on the
+machine and its neighbours: trust ratios of one run, and CPU-us per operation.
 """
 
 import argparse

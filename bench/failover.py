@@ -2,8 +2,8 @@
 
     python bench/failover.py --kills 10 --rounds 2    raftkv with fast failover and without, in turn: A B A B
 
-With fast failover a follower that sees the connection of its leader reset starts an election at once; without, it waits for its
-election timeout of 1 to 2 s. Writes a JSON file with every single gap.
+With fast failover a follower that sees the connection of its leader reset starts an election at once; without, it waits
+for its election timeout of 1 to 2 s. Writes a JSON file with every single gap.
 """
 
 import argparse
@@ -46,7 +46,9 @@ def longest_gap(acknowledged: Sequence[float], begin: float, end: float) -> floa
 
 
 def run_failover(cluster: Cluster, driver: str, kills: int, note: Callable[[str], None]) -> Row:
-    """Kill the leader `kills` times under a light write load; each dead member returns on its data before the next kill."""
+    """Kill the leader `kills` times under a light write load; each dead member returns on its data before the next
+    kill.
+    """
     endpoints = [member.endpoint for member in cluster.members]
     spec = Spec(driver=driver, endpoints=endpoints, shape="failover", in_flight=WRITERS, keys=10_000)
     windows = []

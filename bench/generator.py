@@ -1,6 +1,7 @@
 """Starts load-generating processes on a cluster and turns what they report into figures.
 
-The load is made in processes of their own, never in this one: the benchmark's bookkeeping must not slow the client down.
+The load is made in processes of their own, never in this one: the benchmark's bookkeeping must not slow the client
+down.
 """
 
 import array

@@ -4,8 +4,9 @@
         [--output bench/results/jobs.json]
 
 Three members with raftkv's own defaults; the workers are tasks of one asyncio client. Without --job-seconds they claim
-and complete jobs without a pause, so a claim also waits for the other tasks. They stop after --seconds, or when half of the
-jobs are claimed. Beside them another client writes a key every 20 ms. `wake`: all workers wait, and one job after the other is submitted.
+and complete jobs without a pause, so a claim also waits for the other tasks. They stop after --seconds, or when half of
+the jobs are claimed. Beside them another client writes a key every 20 ms. `wake`: all workers wait, and one job after
+the other is submitted.
 """
 
 import argparse

@@ -113,9 +113,9 @@ def run_overview(rounds: int, kills: int, old: Path | None, note: Callable[[str]
 def check_perf(cluster: Cluster) -> Row:
     """etcd's own load, by its own Go client, on the leader; always 60 s.
 
-    It runs 1,000 clients with a connection each and one put in flight, 276-byte keys, 1 KiB values, behind a token bucket of
-    15,000/s with burst 1. Far below that rate the bucket never limits: the figure is what a closed loop of 1,000 gets out
-    of etcd. Near it the row is marked `capped` and says only "at least this".
+    It runs 1,000 clients with a connection each and one put in flight, 276-byte keys, 1 KiB values, behind a token
+    bucket of 15,000/s with burst 1. Far below that rate the bucket never limits: the figure is what a closed loop of
+    1,000 gets out of etcd. Near it the row is marked `capped` and says only "at least this".
     """
     leader = cluster.leader()
     command = [etcd_cluster.binary("etcdctl"), f"--endpoints=http://{leader.endpoint}", "check", "perf", "--load=xl"]
@@ -135,8 +135,9 @@ def render_overview(rows: list[Row]) -> str:
         found = _by_system(rows, line.what)
         if len(found) >= 3:
             lines.append(
-                f"| {line.what} | {_rate(found['raftkv'])} | {_rate(found['etcd'])} | {_ratios(found['raftkv'], found['etcd'])}"
-                f" | {_ratios(found['control'], found['raftkv'])} | {line.goal} |"
+                f"| {line.what} | {_rate(found['raftkv'])} | {_rate(found['etcd'])} | "
+                f"{_ratios(found['raftkv'], found['etcd'])} | "
+                f"{_ratios(found['control'], found['raftkv'])} | {line.goal} |"
             )
     found = _by_system(rows, CHECK_PERF_LINE)
     if len(found) == 2:
@@ -144,7 +145,8 @@ def render_overview(rows: list[Row]) -> str:
         shown = [f"{rate / 1e3:.1f}k/s" for rate in rates]
         limited = " (the client's limit)" if found["raftkv"][0]["capped"] else ""
         lines.append(
-            f"| {CHECK_PERF_LINE} | {shown[0]}{limited} | {shown[1]} | {rates[0] / rates[1]:.2f} | | {CHECK_PERF_GOAL} |"
+            f"| {CHECK_PERF_LINE} | {shown[0]}{limited} | {shown[1]} | "
+            f"{rates[0] / rates[1]:.2f} | | {CHECK_PERF_GOAL} |"
         )
     found = _by_system(rows, "put, 128 in flight")
     if len(found) >= 2:
@@ -161,7 +163,8 @@ def render_overview(rows: list[Row]) -> str:
     if found:
         pauses = [f"{found[system][0]['worst_ms']:.0f} ms" if system in found else "" for system in ("raftkv", "etcd")]
         lines.append(
-            f"| longest pause of writes after SIGKILL of the leader | {pauses[0]} | {pauses[1]} | | | {PAUSE_GOAL_MS:.0f} ms |"
+            f"| longest pause of writes after SIGKILL of the leader | {pauses[0]} | "
+            f"{pauses[1]} | | | {PAUSE_GOAL_MS:.0f} ms |"
         )
     return "\n".join(lines)
 

@@ -1,7 +1,7 @@
 """Member processes of a cluster under test: started, watched through /proc, and surely ended.
 
-Every process dies with this one (PR_SET_PDEATHSIG), so that not even a SIGKILL of the benchmark leaves a cluster behind. What
-differs between raftkv and etcd is in raftkv_cluster.py and etcd_cluster.py.
+Every process dies with this one (PR_SET_PDEATHSIG), so that not even a SIGKILL of the benchmark leaves a cluster
+behind. What differs between raftkv and etcd is in raftkv_cluster.py and etcd_cluster.py.
 """
 
 import contextlib
@@ -133,7 +133,10 @@ class ClusterKind(Protocol):
 
 @dataclass(slots=True)
 class Cluster:
-    """Three members on fresh data directories. A context manager: leaving it ends the processes and deletes the data."""
+    """Three members on fresh data directories.
+
+    A context manager: leaving it ends the processes and deletes the data.
+    """
 
     kind: ClusterKind
     size: int = 3

@@ -11,7 +11,10 @@ from processes import HOST, Member, http_get
 
 @dataclass(slots=True)
 class RaftkvKind:
-    """How to start raftkv and how to ask it. `flags` differ from its defaults. `source`: the tree of another version."""
+    """How to start raftkv and how to ask it.
+
+    `flags` differ from its defaults. `source`: the tree of another version.
+    """
 
     name: str = "raftkv"
     flags: tuple[str, ...] = ()

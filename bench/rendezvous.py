@@ -1,15 +1,20 @@
-"""How long a rendezvous takes and what it costs the servers, beside torch's TCPStore: ranks that find each other, and many waiters on one key.
+"""How long a rendezvous takes and what it costs the servers, beside torch's TCPStore: ranks that find each other, and
+many waiters on one key.
 
-    PYTHONPATH=.venv/torch python bench/rendezvous.py --rounds 3 --output bench/results/rendezvous.json      (make .venv/torch/.installed)
+    PYTHONPATH=.venv/torch python bench/rendezvous.py --rounds 3 --output bench/results/rendezvous.json
 
-`meet`: every rank draws its number, writes its address, reads the addresses of all in one request (which waits for them), and passes a barrier:
-N^2 values in all. `peers`: the same, address by address, as backends without that request do it. `wake`: so many wait for one key, which is then
-written; timed from before the write until the last one has its answer. `rpc` and `gloo`: real workers of torch call `init_rpc` or
-`init_process_group`, with `tcp://` or `raftkv://` (drivers/torch_workers.py).
+`make .venv/torch/.installed` installs torch there.
 
-The sides take turns, each with fresh servers. TCPStore (libuv) is one process without anything else in it; raftkv is three members that write to
-disk; torch-proxy has one proxy per client process in front of them. Ranks are bare clients with a connection each (drivers/ranks.py), in a few
-processes on the same cores: their share of the time is told by its CPU. `raftkv-library` is raftkv's own client, one connection per process.
+`meet`: every rank draws its number, writes its address, reads the addresses of all in one request (which waits for
+them), and passes a barrier: N^2 values in all. `peers`: the same, address by address, as backends without that request
+do it. `wake`: so many wait for one key, which is then written; timed from before the write until the last one has its
+answer. `rpc` and `gloo`: real workers of torch call `init_rpc` or `init_process_group`, with `tcp://` or `raftkv://`
+(drivers/torch_workers.py).
+
+The sides take turns, each with fresh servers. TCPStore (libuv) is one process without anything else in it; raftkv is
+three members that write to disk; torch-proxy has one proxy per client process in front of them. Ranks are bare clients
+with a connection each (drivers/ranks.py), in a few processes on the same cores: their share of the time is told by its
+CPU. `raftkv-library` is raftkv's own client, one connection per process.
 """
 
 import argparse
@@ -45,8 +50,8 @@ SIDES_OF_TORCH = ("tcpstore", "raftkv-library")
 CONNECTIONS_MAX = "19000"
 REST_SECONDS, REST_CPU_SECONDS = 1.0, 0.03
 SECONDS_MAX = 600
-# TCPStore asks the resolver for the name of each client before it serves it; where no DNS server answers that takes a tenth of a second per
-# connection. It is asked not to try, and connections are no part of a measured time.
+# TCPStore asks the resolver for the name of each client before it serves it; where no DNS server answers that takes a
+# tenth of a second per connection. It is asked not to try, and connections are no part of a measured time.
 NO_DNS = {"RES_OPTIONS": "attempts:0"}
 # Workers of torch stay on loopback, and rank 0 opens no TCPStore of its own.
 TORCH_WORKERS = {"GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo", "TORCHELASTIC_USE_AGENT_STORE": "True"}

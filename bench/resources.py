@@ -1,4 +1,6 @@
-"""What a cluster costs at rest, and with many small keys: CPU, memory, disk, the time to start, and the rate of puts."""
+"""What a cluster costs at rest, and with many small keys: CPU, memory, disk, the time to start,
+and the rate of puts.
+"""
 
 import signal
 import statistics

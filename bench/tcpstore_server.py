@@ -1,4 +1,6 @@
-"""torch's TCPStore (libuv backend) as a process of its own, so that its CPU can be read. Prints the port, ends with its standard input.
+"""torch's TCPStore (libuv backend) as a process of its own, so that its CPU can be read.
+
+Prints the port, ends with its standard input.
 
 Usually it runs inside rank 0; here its CPU time must not include that of a rank.
 """

@@ -1,4 +1,6 @@
-"""Trains a small model with any number of ranks, and saves a checkpoint after each epoch. docs/quick-start.md runs it."""
+"""Trains a small model with any number of ranks, and saves a checkpoint after each epoch.
+docs/quick-start.md runs it.
+"""
 
 import os
 

@@ -1,4 +1,7 @@
-"""`python jepsen-like`: the fault harness. It uses the virtual environment of `make setup` when this Python lacks the packages."""
+"""`python jepsen-like`: the fault harness.
+
+It uses the virtual environment of `make setup` when this Python lacks the packages.
+"""
 
 import importlib.util
 import os

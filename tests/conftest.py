@@ -1,6 +1,8 @@
-"""What every kind of test shares: where the project is, what tests draw, and a command line that the caller's own settings do not change.
+"""What every kind of test shares: where the project is, what tests draw, and a command line that the caller's own
+settings do not change.
 
-`make test` draws the same every time. `pytest --seed=N` draws something else, and the same again with the same N: `make soak` lives on that.
+`make test` draws the same every time. `pytest --seed=N` draws something else, and the same again with the same N:
+`make soak` lives on that.
 """
 
 import faulthandler
@@ -20,15 +22,16 @@ from hypothesis.internal.conjecture import providers
 
 from tests.replay import PROJECT, replay
 
-# Of a test of real processes: its setup, the test itself, or its end. This only ends what hangs: with 30 other programs on
-# two cores, tests that take 20 s alone take 100.
+# Of a test of real processes: its setup, the test itself, or its end. This only ends what hangs: with 30 other programs
+# on two cores, tests that take 20 s alone take 100.
 PHASE_S_MAX = 240
 LONG_PHASE_S_MAX = 600
 
 # How long an example takes says nothing here: a busy machine may stop any process for most of a second.
 settings.register_profile("seeded", deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)
 settings.register_profile("fixed", settings.get_profile("seeded"), derandomize=True)
-# hypothesis also tries the constants in the source of all modules that are loaded: examples would depend on which tests ran before.
+# hypothesis also tries the constants in the source of all modules that are loaded: examples would depend on which tests
+# ran before.
 if hasattr(providers, "_get_local_constants"):
     providers._get_local_constants = lambda: providers._local_constants
 
@@ -56,7 +59,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_collection():
-    """Collecting makes thousands of objects that all stay. The garbage collector would look through them again and again, for a third of the time."""
+    """Collecting makes thousands of objects that all stay.
+
+    The garbage collector would look through them again and again, for a third of the time.
+    """
     gc.disable()
     try:
         return (yield)
@@ -96,7 +102,10 @@ def pytest_runtest_teardown(item: pytest.Item):
 
 @contextmanager
 def deadline(item: pytest.Item) -> Iterator[None]:
-    """Ends a phase of a test that hangs, so that its logs are reported. It must not strike pytest itself, between the phases."""
+    """Ends a phase of a test that hangs, so that its logs are reported.
+
+    It must not strike pytest itself, between the phases.
+    """
     if item.get_closest_marker("integration") is None:
         yield
         return
@@ -126,7 +135,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 def pytest_report_to_serializable(report):
     """A report with text that UTF-8 cannot hold would end the worker of xdist, and nobody would see what failed.
 
-    Most reports only say that a phase has passed. Without keywords, which xdist does not use, they take half as long to send.
+    Most reports only say that a phase has passed. Without keywords, which xdist does not use, they take half as long to
+    send.
     """
     data = yield
     if isinstance(report, pytest.TestReport) and report.passed and not report.sections:

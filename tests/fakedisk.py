@@ -1,8 +1,9 @@
 """A disk in memory that forgets, tears, refuses and lies, for the tests and the simulator.
 
-It is as unkind as POSIX allows: until fdatasync returns, each sector written since the last one may be on the disk or not,
-in any combination; until the directory is synced, so may each creation, rename and removal. A failed fdatasync loses the
-data and still calls the cache clean, as Linux does. Chance is an argument of `crash`, so one seed gives one story.
+It is as unkind as POSIX allows: until fdatasync returns, each sector written since the last one may be on the disk or
+not, in any combination; until the directory is synced, so may each creation, rename and removal. A failed fdatasync
+loses the data and still calls the cache clean, as Linux does. Chance is an argument of `crash`, so one seed gives one
+story.
 """
 
 import errno

@@ -17,7 +17,10 @@ def fork():
 
 
 def start(work):
-    """Call `work` in a forked child. Returns a function that waits for its result; what `work` raises fails the test."""
+    """Call `work` in a forked child.
+
+    Returns a function that waits for its result; what `work` raises fails the test.
+    """
     reader, writer = os.pipe()
     child = fork()
     if child == 0:

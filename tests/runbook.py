@@ -29,7 +29,9 @@ def row(heading: str, platform: str) -> list[str]:
 
 
 def certificates(*, names: str) -> tuple[str, str]:
-    """docs/tls.md: the commands that make the CA, and those that issue a certificate to each member, also for `names`."""
+    """docs/tls.md: the commands that make the CA, and those that issue a certificate to each member,
+    also for `names`.
+    """
     authority, loop, each = (
         block("A small CA with openssl", page="tls").partition("raftkv serve")[0].partition("for n in")
     )

@@ -1,7 +1,9 @@
-"""`python -m tests.soak --minutes 60`: all tests that draw, from fresh seeds, on all cores. Exit code 1 when one of them failed.
+"""`python -m tests.soak --minutes 60`: all tests that draw, from fresh seeds, on all cores.
 
-Each job is a command with a seed of its own, and its output goes to a file. A failure prints the command that replays it. Where real
-processes take part, the same requests and faults come in the same order; the rest is the machine's.
+Exit code 1 when one of them failed.
+
+Each job is a command with a seed of its own, and its output goes to a file. A failure prints the command that replays
+it. Where real processes take part, the same requests and faults come in the same order; the rest is the machine's.
 """
 
 import argparse
@@ -125,7 +127,8 @@ class Job:
         """The lines that replay what failed; none for a job that passed, as far as it came."""
         code = self._process.returncode
         found = list(dict.fromkeys(re.findall(r"replay: .*", self.log.read_text(errors="replace"))))
-        # A job that was stopped may fail while it cleans up. What it had found by then is in its output, or in the harness' verdict.
+        # A job that was stopped may fail while it cleans up. What it had found by then is in its output, or in the
+        # harness' verdict.
         failed = code == 1 if self.was_stopped and self.kind is FAULTS else code != 0 and not self.was_stopped
         return found or ([replay(*self.words)] if failed else [])
 

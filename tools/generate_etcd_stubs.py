@@ -1,7 +1,8 @@
 """Makes the `*_pb2` modules from the .proto files: `make etcd-stubs`.
 
-The type stubs are protoc's. The modules are ours instead of protoc's for two reasons: they use the pool of pool.py, and they run with
-any protobuf since 4.22, where protoc's own refuse a library that is older than the compiler. Needs grpcio-tools (`raftkv[dev]`).
+The type stubs are protoc's. The modules are ours instead of protoc's for two reasons: they use the pool of pool.py, and
+they run with any protobuf since 4.22, where protoc's own refuse a library that is older than the compiler. Needs
+grpcio-tools (`raftkv[dev]`).
 """
 
 import subprocess

@@ -1,4 +1,7 @@
-"""Writes docs/methods.md, the list of all methods of the Python client: `make methods`. With --check it only says whether the page is current."""
+"""Writes docs/methods.md, the list of all methods of the Python client: `make methods`.
+
+With --check it only says whether the page is current.
+"""
 
 import inspect
 import re
@@ -62,8 +65,9 @@ def arguments(method: object) -> str:
 
 
 def first_sentence(text: str) -> str:
-    sentence = re.split(r"(?<=[.:]) (?=[A-Z`])|\n\n", text.replace("|", "or"))[0]
-    return " ".join(sentence.split()).replace("; see docs/recipes.md", "").rstrip(".:")
+    paragraph = " ".join(text.replace("|", "or").partition("\n\n")[0].split())
+    sentence = re.split(r"(?<=[.:])(?<!\(default:) (?=[A-Z`])", paragraph)[0]
+    return sentence.replace("; see docs/recipes.md", "").rstrip(".:")
 
 
 def page() -> str:

@@ -57,7 +57,8 @@ def members() -> str:
         ("          requests: {storage: 32Gi}\n", "          requests: {storage: {{ .Values.storage.size }}}\n"),
         (
             "        accessModes: [ReadWriteOnce]\n",
-            "        accessModes: [ReadWriteOnce]\n{{- with .Values.storage.className }}\n        storageClassName: {{ . }}\n{{- end }}\n",
+            "        accessModes: [ReadWriteOnce]\n{{- with .Values.storage.className }}\n        storageClassName: "
+            "{{ . }}\n{{- end }}\n",
         ),
         (
             "            - {name: tmp, mountPath: /tmp}\n",
@@ -81,7 +82,10 @@ def templates() -> dict[str, str]:
     """The files by name."""
     endpoint = "    - port: client\n"
     address = '- {name: RAFTKV_ENDPOINTS, value: "raftkv:2379"}\n'
-    https = "{{- if $.Values.tls.secretName }}\n      scheme: https\n      tlsConfig: {insecureSkipVerify: true}\n{{- end }}\n"
+    https = (
+        "{{- if $.Values.tls.secretName }}\n      scheme: https\n      tlsConfig: {insecureSkipVerify: "
+        "true}\n{{- end }}\n"
+    )
     return {
         "members.yaml": members(),
         "monitoring.yaml": part("monitoring/servicemonitor.yaml", "monitoring", (endpoint, endpoint + https)),

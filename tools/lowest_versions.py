@@ -1,4 +1,6 @@
-"""Prints the lowest versions that pyproject.toml allows for users, as requirements for pip: `make test-lowest` runs with them."""
+"""Prints the lowest versions that pyproject.toml allows for users, as requirements for pip: `make test-lowest` runs
+with them.
+"""
 
 import re
 import tomllib

@@ -1,8 +1,10 @@
-"""etcd, or another server with its gRPC API, through the thinnest client that Python allows: HTTP/2 frames written by hand on one asyncio.Protocol.
+"""etcd, or another server with its gRPC API, through the thinnest client that Python allows: HTTP/2 frames written by
+hand on one asyncio.Protocol.
 
-It exists to be fair to etcd on a small machine, where the client's own CPU takes throughput away from the servers. It speaks just
-enough of RFC 9113 for unary gRPC to one server: constant header blocks without compression state, flow control in both
-directions, and answers that are judged by their trailers. Not a general client: anything unexpected closes the connection.
+It exists to be fair to etcd on a small machine, where the client's own CPU takes throughput away from the servers. It
+speaks just enough of RFC 9113 for unary gRPC to one server: constant header blocks without compression state, flow
+control in both directions, and answers that are judged by their trailers. Not a general client: anything unexpected
+closes the connection.
 """
 
 import asyncio
@@ -16,8 +18,8 @@ _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTIN
 _END_STREAM, _ACK, _END_HEADERS = 0x1, 0x1, 0x4
 _WINDOW_BYTES = 1 << 30  # what the server may send: answers are small, never hold it back
 _STREAM_ID_MAX = (1 << 31) - 1
-# With a header table of size 0 the server's encoder keeps no state, so the trailers of every success are the same bytes: they are
-# judged once and compared from then on.
+# With a header table of size 0 the server's encoder keeps no state, so the trailers of every success are the same
+# bytes: they are judged once and compared from then on.
 _SETTINGS_PAYLOAD = (
     b"\x00\x01" + (0).to_bytes(4, "big")  # HEADER_TABLE_SIZE
     + b"\x00\x04" + _WINDOW_BYTES.to_bytes(4, "big")  # INITIAL_WINDOW_SIZE
@@ -187,7 +189,9 @@ class _Connection(asyncio.Protocol):
 
 
 def _is_success(block: bytes) -> bool:
-    """Does a trailers block say grpc-status 0? The name huffman-coded as Go writes it (RFC 7541 appendix B), or plain; then length 1, "0"."""
+    """Does a trailers block say grpc-status 0? The name huffman-coded as Go writes it (RFC 7541 appendix B), or plain;
+    then length 1, "0".
+    """
     return b"\x9a\xca\xc8\xb2\x12\x34\xda\x8f\x01\x30" in block or b"\x0bgrpc-status\x010" in block
 
 

@@ -1,4 +1,5 @@
-"""The few etcd v3 messages that the load generators send, as protobuf bytes written by hand: no generated code, no copies.
+"""The few etcd v3 messages that the load generators send, as protobuf bytes written by hand: no generated code, no
+copies.
 
 Field numbers are those of etcd's rpc.proto: PutRequest {key 1, value 2}, RangeRequest {key 1}.
 """

@@ -1,7 +1,7 @@
 """etcd through etcd-client-py: a Rust core (tonic) under asyncio.
 
-One of its communicators carries one request at a time (it holds a lock around the connection), so a target keeps a pool of them
-and a request takes a free one.
+One of its communicators carries one request at a time (it holds a lock around the connection), so a target keeps a pool
+of them and a request takes a free one.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
 """Writing through a failover: the times of all acknowledgements, from writers that never pause.
 
-The gap is the longest time between two acknowledgements, by any writer. Each product is used in its best way: a library that knows
-the whole cluster gets all endpoints at once (raftkv), the others get one target per endpoint and a new connection after an error.
+The gap is the longest time between two acknowledgements, by any writer. Each product is used in its best way: a library
+that knows the whole cluster gets all endpoints at once (raftkv), the others get one target per endpoint and a new
+connection after an error.
 """
 
 import asyncio
@@ -64,8 +65,8 @@ async def write_until(
 ) -> list[float]:
     """Write until `done`; the times (time.monotonic) of all acknowledgements, in order.
 
-    An attempt that takes longer than `attempt_seconds` is given up and the next key is tried, so that a request stuck behind
-    a dead leader does not hide that others succeed.
+    An attempt that takes longer than `attempt_seconds` is given up and the next key is tried, so that a request stuck
+    behind a dead leader does not hide that others succeed.
     """
     acknowledged: list[float] = []
     next_number = iter(range(1 << 62)).__next__

@@ -1,6 +1,8 @@
-"""A process with many ranks: connects, says `ready`, waits for a line, does the work, and says what CPU it took as one line of JSON.
+"""A process with many ranks: connects, says `ready`, waits for a line, does the work, and says what CPU it took as one
+line of JSON.
 
-Started by bench/rendezvous.py as `python rank_worker.py JOB`, where JOB is the JSON of a Job. Waiters (`wake`) begin to wait before they are ready.
+Started by bench/rendezvous.py as `python rank_worker.py JOB`, where JOB is the JSON of a Job. Waiters (`wake`) begin to
+wait before they are ready.
 """
 
 import asyncio
@@ -26,7 +28,10 @@ GO_VALUE = b"now"
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """`what`: meet (all addresses in one request), peers (address by address) or wake. `count` ranks of `world` are in this process."""
+    """`what`: meet (all addresses in one request), peers (address by address) or wake.
+
+    `count` ranks of `world` are in this process.
+    """
 
     what: str
     kind: str

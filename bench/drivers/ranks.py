@@ -1,7 +1,9 @@
-"""Ranks of a training job as clients: bare ones of TCPStore's wire protocol and of raftkv's, one connection each, and raftkv's library.
+"""Ranks of a training job as clients: bare ones of TCPStore's wire protocol and of raftkv's, one connection each, and
+raftkv's library.
 
-The bare ones are as thin as Python allows, to compare the servers: no session, no redirection, no retries, and both send what torch's client and
-raftkv's recipe send for the same call. An answer of many values is compared, not taken apart, where its length is known beforehand.
+The bare ones are as thin as Python allows, to compare the servers: no session, no redirection, no retries, and both
+send what torch's client and raftkv's recipe send for the same call. An answer of many values is compared, not taken
+apart, where its length is known beforehand.
 """
 
 import asyncio
@@ -132,7 +134,10 @@ class TcpStoreRank:
 
 
 class RaftkvRank:
-    """As raftkv's recipe: on a lease of the round, writes fenced by its life, reads that wait in the cluster. The endpoint must be the leader."""
+    """As raftkv's recipe: on a lease of the round, writes fenced by its life, reads that wait in the cluster.
+
+    The endpoint must be the leader.
+    """
 
     def __init__(self, target: RaftkvRawTarget, prefix: bytes, lease: int) -> None:
         self._target = target
@@ -178,7 +183,9 @@ class RaftkvRank:
         return int((await self._write([commands.INCREMENT, 0, self._prefix + key, amount, self._lease]))[2])
 
     async def _write(self, command: commands.Command) -> commands.Answer:
-        """With the first one goes what the recipe does when it enters: it keeps the lease alive, and asks which life this is."""
+        """With the first one goes what the recipe does when it enters: it keeps the lease alive, and asks which life
+        this is.
+        """
         life = self._prefix + b"life"
         if not self._token:
             await self._target.ask([protocol.KEEP_ALIVE, [self._lease]])

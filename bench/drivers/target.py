@@ -1,7 +1,7 @@
 """What a load generator needs from a client library, and the table of those there are.
 
-Three are libraries that an application would use. etcd-h2 is hand-written and as thin as Python allows, so that a library's own
-cost does not count against etcd.
+Three are libraries that an application would use. etcd-h2 is hand-written and as thin as Python allows, so that a
+library's own cost does not count against etcd.
 
 Targets never retry by themselves unless their library does so by design (raftkv's sessions make a retry exactly-once).
 """
@@ -31,7 +31,9 @@ class Target(Protocol):
 
 
 async def connect(driver: str, endpoints: Sequence[str]) -> Target:
-    """Connect `driver` to `endpoints` (HOST:PORT); libraries that know a leader by themselves find it, others use the first."""
+    """Connect `driver` to `endpoints` (HOST:PORT); libraries that know a leader by themselves find it, others use the
+    first.
+    """
     module, name = DRIVERS[driver]
     target: Target = await getattr(import_module(f"drivers.{module}"), name).connect(endpoints)
     return target

@@ -1,4 +1,6 @@
-"""Real workers of torch that start a job: `python torch_workers.py rpc|gloo URL COUNT`. It talks as rank_worker.py does.
+"""Real workers of torch that start a job: `python torch_workers.py rpc|gloo URL COUNT`.
+
+It talks as rank_worker.py does.
 
 They are forked from this process, which has imported torch and raftkv.torch, as a script does in its first lines.
 """

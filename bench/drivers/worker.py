@@ -1,6 +1,7 @@
 """One load-generating process: connects, prints `ready`, waits for a line on stdin, runs, prints one JSON line.
 
-Started by bench/generator.py as `python worker.py SPEC`, where SPEC is the JSON of a Spec. Latencies go to a file as raw doubles.
+Started by bench/generator.py as `python worker.py SPEC`, where SPEC is the JSON of a Spec. Latencies go to a file as
+raw doubles.
 """
 
 import array

@@ -1,4 +1,6 @@
-"""A folder of backups, as `raftkv snapshot save DIR` keeps it: the names of its files, and which of them are deleted."""
+"""A folder of backups, as `raftkv snapshot save DIR` keeps it: the names of its files,
+and which of them are deleted.
+"""
 
 import re
 import time
@@ -43,8 +45,9 @@ def delete_expired(
 ) -> dict[Path, str]:
     """Deletes the expired backups beside `new` that a better one of their cluster replaces.
 
-    `cluster_id` and `revision` are those of `new`. The `newest` backups, `new` included, do not expire. Returns the expired files that stay, each with the reason. Only expired
-    files are read, so a run usually verifies one. Raises OSError if a file cannot be deleted.
+    `cluster_id` and `revision` are those of `new`. The `newest` backups, `new` included, do not expire. Returns the
+    expired files that stay, each with the reason. Only expired files are read, so a run usually verifies one. Raises
+    OSError if a file cannot be deleted.
     """
     kept: dict[Path, str] = {}
     by_cluster: dict[int, dict[Path, BackupInfo]] = {}

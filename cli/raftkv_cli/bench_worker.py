@@ -1,9 +1,9 @@
 """One worker process of `raftkv bench`: keeps requests in flight and records their latencies.
 
-Each lane sends one request after another; all lanes share one multiplexed client. The command and the worker exchange lines.
-To the worker: its plan as JSON, then `go`, and `stop` to end early. From the worker, in JSON: `{"ready": true}`, then
-`{"done": n, "errors": n}` every second, and at the end `{"latencies_us": [[us, n], ...], "errors": {code: n}, "seconds": s}`.
-`{"failed": [code, message]}` can come at any time.
+Each lane sends one request after another; all lanes share one multiplexed client. The command and the worker exchange
+lines. To the worker: its plan as JSON, then `go`, and `stop` to end early. From the worker, in JSON: `{"ready": true}`,
+then `{"done": n, "errors": n}` every second, and at the end `{"latencies_us": [[us, n], ...], "errors": {code: n},
+"seconds": s}`. `{"failed": [code, message]}` can come at any time.
 """
 
 import asyncio
@@ -63,7 +63,9 @@ def key_of(number: int) -> str:
 
 
 def rounded_up(latency_us: int) -> int:
-    """Keeps the leading bits, as G. Tene's HdrHistogram does: the error is at most 1/64, and few different values remain."""
+    """Keeps the leading bits, as G. Tene's HdrHistogram does: the error is at most 1/64, and few different values
+    remain.
+    """
     return latency_us | ((1 << max(0, latency_us.bit_length() - LATENCY_BITS)) - 1)
 
 

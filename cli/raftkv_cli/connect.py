@@ -19,10 +19,12 @@ SILENT_SECONDS = 1.0
 
 @contextmanager
 def open_client(settings: Settings, **options: Any) -> "Iterator[Client]":
-    """Opens a client for the configured endpoints. It connects on the first request. `options`: further arguments of Client.
+    """Opens a client for the configured endpoints.
 
-    Closing it revokes its leases. That matters at Ctrl-C or SIGTERM: a lock may have been acquired just before the signal,
-    and the verb that would release it does not know it yet.
+    It connects on the first request. `options`: further arguments of Client.
+
+    Closing it revokes its leases. That matters at Ctrl-C or SIGTERM: a lock may have been acquired just before the
+    signal, and the verb that would release it does not know it yet.
     """
     from raftkv import Client
 

@@ -1,4 +1,6 @@
-"""What members tell only on the routes of the console (docs/console-routes.md): names, and since when locks are held."""
+"""What members tell only on the routes of the console (docs/console-routes.md): names,
+and since when locks are held.
+"""
 
 import json
 from base64 import b64encode, urlsafe_b64encode
@@ -35,7 +37,9 @@ def to_id(name: bytes) -> str:
 
 
 def queue_times(settings: Settings, name: bytes, queue: Sequence[Holder]) -> list[float | None]:
-    """For each entry of a lock's queue the Unix time at which it was made; None if no member knows it, or none answers."""
+    """For each entry of a lock's queue the Unix time at which it was made; None if no member knows it,
+    or none answers.
+    """
     for found in answers(settings, f"locks/{to_id(b'lock:' + name)}") if queue else ():
         try:
             tokens = [row["token"] for row in found["holders"]]

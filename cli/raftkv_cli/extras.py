@@ -21,7 +21,10 @@ def require_server(command: str) -> None:
 
 @contextmanager
 def names_missing_package(command: str) -> Iterator[None]:
-    """For commands that need some of the packages. Raises MissingExtra if an import in the block fails for that reason."""
+    """For commands that need some of the packages.
+
+    Raises MissingExtra if an import in the block fails for that reason.
+    """
     try:
         yield
     except ModuleNotFoundError as error:

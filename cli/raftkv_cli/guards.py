@@ -1,4 +1,6 @@
-"""`--guard KEY:REVISION` of `put` and `del`: a write that fails unless the lock with this fencing token is still held."""
+"""`--guard KEY:REVISION` of `put` and `del`: a write that fails unless the lock with this fencing token
+is still held.
+"""
 
 import os
 from typing import TYPE_CHECKING, Union

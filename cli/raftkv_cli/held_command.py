@@ -1,8 +1,9 @@
 """Runs a command while a lock, a leadership or the like is held, as a job of the shell that started it.
 
-The command gets its own process group. Signals are forwarded to it, it gets the terminal if this process has it, and its exit code is
-returned. Ctrl-Z stops this process too: the lease then ends after its time to live, and `fg` continues the command only if it is
-still held. If the lock is lost or this process is killed, everything that the command started ends (process_tree.py).
+The command gets its own process group. Signals are forwarded to it, it gets the terminal if this process has it, and
+its exit code is returned. Ctrl-Z stops this process too: the lease then ends after its time to live, and `fg` continues
+the command only if it is still held. If the lock is lost or this process is killed, everything that the command started
+ends (process_tree.py).
 """
 
 import errno
@@ -40,10 +41,10 @@ def run_while_held(
 ) -> int:
     """Runs the command and returns its exit code.
 
-    When `lost` is set, everything that the command started gets SIGTERM, and SIGKILL after `grace_seconds`; the result is FAILED.
-    With a `time_limit`, the command gets SIGTERM at the notice, and SIGKILL if it is not over in time. `is_valid` says whether the lease
-    surely lasts; a command that was stopped is not continued before that. The numbers of the signals that this process gets are added
-    to `received`.
+    When `lost` is set, everything that the command started gets SIGTERM, and SIGKILL after `grace_seconds`; the result
+    is FAILED. With a `time_limit`, the command gets SIGTERM at the notice, and SIGKILL if it is not over in time.
+    `is_valid` says whether the lease surely lasts; a command that was stopped is not continued before that. The numbers
+    of the signals that this process gets are added to `received`.
     """
     received = [] if received is None else received
     if not hasattr(os, "killpg"):
@@ -104,7 +105,10 @@ def end_in_time(limit: TimeLimit, group: int, mark: str, ended: threading.Event,
 def wait(
     child: "subprocess.Popen[bytes]", terminal: "Terminal", is_decided: Callable[[], bool], lost: threading.Event
 ) -> int:
-    """Waits for the end of the command. When it stops, this process stops as well, so that the shell sees a stopped job."""
+    """Waits for the end of the command.
+
+    When it stops, this process stops as well, so that the shell sees a stopped job.
+    """
     while True:
         _, status = os.waitpid(child.pid, os.WUNTRACED)
         if not os.WIFSTOPPED(status):
@@ -122,7 +126,10 @@ def wait(
 
 
 def stop_this_job() -> None:
-    """Stops this process and the others of its job, until `fg` or `bg`. Without a shell with job control, nothing stops."""
+    """Stops this process and the others of its job, until `fg` or `bg`.
+
+    Without a shell with job control, nothing stops.
+    """
     before = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
     os.killpg(os.getpgrp(), signal.SIGTSTP)
     signal.signal(signal.SIGTSTP, before)
@@ -154,7 +161,10 @@ class Target:
 
 @contextmanager
 def watchdog(mark: str, grace_seconds: float) -> Iterator[Callable[[int], None]]:
-    """A process that ends the command if this one is killed. Yields a function that takes the command's process group."""
+    """A process that ends the command if this one is killed.
+
+    Yields a function that takes the command's process group.
+    """
     words = [sys.executable, "-I", "-S", process_tree.__file__, mark, str(grace_seconds)]
     process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True)
     assert process.stdin is not None
@@ -238,7 +248,9 @@ ENVIRONMENT_BYTES_MAX = 100_000
 
 @contextmanager
 def data_variables(name: str, data: bytes) -> Iterator[dict[str, str]]:
-    """Data for a command: the variable `name` has it if it fits, and `name`_FILE is the path of a file that always has it."""
+    """Data for a command: the variable `name` has it if it fits, and `name`_FILE is the path of a file that always has
+    it.
+    """
     with tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as folder:
         path = os.path.join(folder, "data")
         with open(path, "wb") as file:  # closed again: on Windows, nobody else could open it
@@ -250,7 +262,8 @@ def data_variables(name: str, data: bytes) -> Iterator[dict[str, str]]:
 def is_runnable(command: Sequence[str]) -> int:
     """Returns OK, or the exit code that a shell gives if there is no such command, after a line on stderr.
 
-    A worker looks before it claims something that it could not work on. Raises OSError if it cannot write temporary files.
+    A worker looks before it claims something that it could not work on. Raises OSError if it cannot write temporary
+    files.
     """
     tempfile.gettempdir()
     path = shutil.which(command[0])
@@ -283,7 +296,8 @@ def interpreter_of(path: str) -> str:
 
 
 def hold_until_signal(call: Call, document: Mapping[str, object], text: str, lost: threading.Event, what: str) -> None:
-    """Prints what is held, in JSON or as text, and returns on Ctrl-C, on SIGTERM (signals_as_exceptions) or when `lost` is set.
+    """Prints what is held, in JSON or as text, and returns on Ctrl-C, on SIGTERM (signals_as_exceptions) or when `lost`
+    is set.
 
     `what` names it for people, as "lock merge". From the first byte of output on, a signal is a normal end.
     """

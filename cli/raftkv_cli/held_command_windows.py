@@ -18,7 +18,10 @@ ENDED_BY_CTRL_C = 0xC000013A  # STATUS_CONTROL_C_EXIT
 def wait_while_held(
     child: "subprocess.Popen[bytes]", lost: threading.Event, limit: TimeLimit | None, received: list[int]
 ) -> int:
-    """Returns the exit code of the command. When `lost` is set or its time is over, it is ended, and the result is FAILED."""
+    """Returns the exit code of the command.
+
+    When `lost` is set or its time is over, it is ended, and the result is FAILED.
+    """
     before = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
     notice_at = float("inf") if limit is None or limit.run_seconds is None else monotonic() + limit.run_seconds
     ends_at = float("inf")

@@ -32,7 +32,8 @@ def width() -> int:
 def overview() -> str:
     """`raftkv --help`."""
     sections = [
-        "usage: raftkv [OPTIONS] VERB [ARGUMENTS] [OPTIONS]\n\nA Raft consensus key-value store: daemon, client and tools.",
+        "usage: raftkv [OPTIONS] VERB [ARGUMENTS] [OPTIONS]\n\nA Raft consensus key-value store: daemon, "
+        "client and tools.",
         section("verbs", [(name, summary) for name, (_, summary) in VERBS.items()]),
         section("options, before or after the verb", [option_row(option) for option in (*GLOBAL_OPTIONS, HELP)]),
         section("exit codes", EXIT_CODES),
@@ -108,7 +109,10 @@ def said_of(name: str, description: str, actions: Mapping[str, Action]) -> str:
 
 
 def text_for(name: str, text: str, actions: Mapping[str, Action]) -> str:
-    """The parts of `submit, list: the one; claim: the other` that are for this action. A part without a name is for all."""
+    """The parts of `submit, list: the one; claim: the other` that are for this action.
+
+    A part without a name is for all.
+    """
     named: set[str] = set()
     found: list[str] = []
     is_for_it = True

@@ -1,4 +1,6 @@
-"""What the verbs have in common that hold a lock, a claim or the like: they acquire it, run a command, and release it."""
+"""What the verbs have in common that hold a lock, a claim or the like: they acquire it, run a command,
+and release it.
+"""
 
 import os
 import threading

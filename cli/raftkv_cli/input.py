@@ -1,7 +1,7 @@
 """What the command line reads: files and standard input, as bytes or as text.
 
-Text is read as editors save it (raftkv/common/input_text.py). Everything has a maximum size, which only protects this process; the
-cluster checks the exact one.
+Text is read as editors save it (raftkv/common/input_text.py). Everything has a maximum size, which only protects this
+process; the cluster checks the exact one.
 """
 
 import sys

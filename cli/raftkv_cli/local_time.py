@@ -1,7 +1,7 @@
 """Local times that people type, such as 23:30, on days on which the clocks change, too.
 
-If the clocks skip a time, the same moment as without the change is meant: 02:30 is 03:30 then. If they show a time twice, it
-is the first one that has not passed.
+If the clocks skip a time, the same moment as without the change is meant: 02:30 is 03:30 then. If they show a time
+twice, it is the first one that has not passed.
 """
 
 from time import time

@@ -121,7 +121,10 @@ def main(argv: Sequence[str]) -> int:
 
 
 def with_verb(before: ParsedArgs) -> ParsedArgs:
-    """Replaces the first words of a command line of another tool by the verb that means the same. Verbs can be in capitals."""
+    """Replaces the first words of a command line of another tool by the verb that means the same.
+
+    Verbs can be in capitals.
+    """
     if before.arguments and before.arguments[0].isupper():
         before = before._replace(arguments=[before.arguments[0].lower()])
     if not before.arguments or before.arguments[0] in VERBS:
@@ -211,7 +214,10 @@ def print_refusal(name: str, error: RaftKVError, writes: bool, call: Call | None
     if error.code == "unreachable" and call is not None and call.settings.endpoints == Settings().endpoints:
         text += "; start a cluster here with `raftkv dev`, or name yours with --endpoints"
     elif error.code == "no_quorum" and not error.may_have_happened:
-        text += "; if the cluster is just starting, try again or set a longer --timeout; otherwise `raftkv doctor` says what is missing"
+        text += (
+            "; if the cluster is just starting, try again or set a longer --timeout; "
+            "otherwise `raftkv doctor` says what is missing"
+        )
     elif error.code == "not_acquired" and call is not None and code == exit_codes.NOT_DONE:
         code = call.number("--conflict-exit-code", code)
     return print_error(name, text, code)

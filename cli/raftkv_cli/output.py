@@ -1,7 +1,8 @@
 """Everything that the command line prints.
 
-`write_bytes` prints data unchanged, for scripts. All other functions print text for people or JSON, with escapes for what
-is not printable (raftkv/common/printable.py). Tables do not use rich, because importing it takes longer than the request.
+`write_bytes` prints data unchanged, for scripts. All other functions print text for people or JSON, with escapes for
+what is not printable (raftkv/common/printable.py). Tables do not use rich, because importing it takes longer than the
+request.
 """
 
 import errno
@@ -31,8 +32,8 @@ _pieces: list[bytes] | None = None
 def at_once() -> Iterator[None]:
     """Writes what the block prints at its end, in one piece. It is also a decorator.
 
-    In `raftkv status | grep -q n1`, grep ends at the first match. With the pipe closed before the last line is written, the
-    pipeline would fail now and then under `set -o pipefail`.
+    In `raftkv status | grep -q n1`, grep ends at the first match. With the pipe closed before the last line is written,
+    the pipeline would fail now and then under `set -o pipefail`.
     """
     global _pieces
     if _pieces is not None:
@@ -75,8 +76,8 @@ def write_json(document: Any) -> None:
 def write_table(headings: Sequence[str], rows: Iterable[Sequence[object]], optional: Sequence[str] = ()) -> None:
     """Writes aligned columns, with two spaces between them. Without rows, only the headings.
 
-    Cells are escaped here, so pass the text as it is. On a terminal that is too narrow, the `optional` columns are left out,
-    the first one first, and then the widest cells are cut. Into a pipe or file, everything is written.
+    Cells are escaped here, so pass the text as it is. On a terminal that is too narrow, the `optional` columns are left
+    out, the first one first, and then the widest cells are cut. Into a pipe or file, everything is written.
     """
     cells = [[shortened(printable(str(cell))) for cell in row] for row in rows]
     assert all(len(row) == len(headings) for row in cells), "a cell for every heading"
@@ -113,7 +114,9 @@ def column_width(column: Sequence[str]) -> int:
 
 
 def display_width(text: str) -> int:
-    """The number of columns that printable text takes on a terminal: two for emoji and CJK, none for combining marks."""
+    """The number of columns that printable text takes on a terminal: two for emoji and CJK,
+    none for combining marks.
+    """
     if text.isascii():
         return len(text)
     from unicodedata import category, east_asian_width

@@ -141,7 +141,10 @@ def no_value(option: Option, inline: str | None) -> bool:
 def bind_arguments(
     words: Sequence[str], arguments: Sequence[Argument], *, takes_command: bool = False, name: str = ""
 ) -> dict[str, str]:
-    """Returns the arguments of the verb `name` by their names. Raises UsageError if one is missing or if there are too many."""
+    """Returns the arguments of the verb `name` by their names.
+
+    Raises UsageError if one is missing or if there are too many.
+    """
     bound = {argument.name: word for argument, word in zip(arguments, words, strict=False)}
     for argument in arguments:
         if argument.required and argument.name not in bound:

@@ -1,8 +1,9 @@
 """Ends a command with everything that it started.
 
-The command leads a process group, and an environment variable marks it and all its descendants. The mark finds those that left the
-group, such as daemons. Where there is no /proc only the group is found. This file is also a program of its own, a watchdog that ends
-the command when the process that holds the lock is killed. It imports little, so that it starts fast:
+The command leads a process group, and an environment variable marks it and all its descendants. The mark finds those
+that left the group, such as daemons. Where there is no /proc only the group is found. This file is also a program of
+its own, a watchdog that ends the command when the process that holds the lock is killed. It imports little, so that it
+starts fast:
 
     python -I -S process_tree.py MARK GRACE_SECONDS
 

@@ -38,7 +38,8 @@ def new_password(user: str) -> str:
         password = line.removesuffix("\n")
         if password != password.strip():
             raise UsageError(
-                "the password on standard input starts or ends with a blank: remove it, or use --new-user-password if it belongs to the password"
+                "the password on standard input starts or ends with a blank: remove it, "
+                "or use --new-user-password if it belongs to the password"
             )
         return password
     from getpass import getpass

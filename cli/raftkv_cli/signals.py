@@ -126,8 +126,9 @@ INTERRUPT_SECONDS = 0.05, 0.5
 def prompt_handlers() -> Iterator[None]:
     """In the block, the main thread runs the handler of a signal soon, whatever it waits for.
 
-    Otherwise, a signal that arrives in another thread, or right before the main thread begins to wait, would be handled only when
-    the waiting ends: `raftkv lock` would run on after SIGTERM. So a thread interrupts the main thread once more.
+    Otherwise, a signal that arrives in another thread, or right before the main thread begins to wait, would be handled
+    only when the waiting ends: `raftkv lock` would run on after SIGTERM. So a thread interrupts the main thread once
+    more.
     """
     if not hasattr(signal, "pthread_kill"):  # on Windows, the client's waits are short enough
         yield

@@ -1,7 +1,9 @@
-"""The console script. `raftkv get KEY` takes a short way, because the imports of the client take longer than all the rest.
+"""The console script.
 
-The short way asks one member once, without TLS and login. Whatever it does not expect is left to the usual way: a read can
-be repeated.
+`raftkv get KEY` takes a short way, because the imports of the client take longer than all the rest.
+
+The short way asks one member once, without TLS and login. Whatever it does not expect is left to the usual way: a read
+can be repeated.
 """
 
 import _socket  # `socket` and `msgpack` take as long as all of this
@@ -74,7 +76,10 @@ def read_key(text: str) -> bytes | None:
 
 
 def decode(data: bytes, at: int) -> "tuple[Any, int]":
-    """Returns the msgpack value at this place, and where it ends. Numbers have no sign. Raises IndexError if it is not complete."""
+    """Returns the msgpack value at this place, and where it ends.
+
+    Numbers have no sign. Raises IndexError if it is not complete.
+    """
     kind, at = data[at], at + 1
     if kind < 0x80 or kind >= 0xE0:
         return kind, at

@@ -106,7 +106,8 @@ def parse_script(text: str) -> Script:
         if not line.is_comment:
             if empty_lines > 1:
                 raise line.error(
-                    f"{empty_lines} empty lines come before it, but one separates the parts; to leave a part empty, write {EMPTY_PART!r} in its place"
+                    f"{empty_lines} empty lines come before it, but one separates the parts; to leave a part empty, "
+                    f"write {EMPTY_PART!r} in its place"
                 )
             parts[-1].append(line)
         empty_lines = 0

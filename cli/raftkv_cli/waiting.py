@@ -33,8 +33,8 @@ T = TypeVar("T")
 def acquire_patiently(call: Call, name: bytes, acquire: Callable[[float | None], T], describe: Callable[[], str]) -> T:
     """Returns what `acquire(timeout)` returns within --wait, and calls it again after an outage.
 
-    `name`: that of the recipe. First the cluster has to answer a read below it, so that a wrong address is not waited for without end. `describe` says what
-    it waits for. It is called in a thread.
+    `name`: that of the recipe. First the cluster has to answer a read below it, so that a wrong address is not waited
+    for without end. `describe` says what it waits for. It is called in a thread.
     """
     seconds = call.options.get("--wait")
     call.client.get(name + b"/")
@@ -63,7 +63,9 @@ def acquire_patiently(call: Call, name: bytes, acquire: Callable[[float | None],
 
 @contextmanager
 def described(verb: str, describe: Callable[[], str], *, is_wanted: bool) -> Iterator[None]:
-    """If the block takes longer than SILENT_SECONDS, writes on stderr what it waits for, and at its end how long it took."""
+    """If the block takes longer than SILENT_SECONDS, writes on stderr what it waits for, and at its end how long it
+    took.
+    """
     if not is_wanted:
         yield
         return

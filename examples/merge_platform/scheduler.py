@@ -41,7 +41,8 @@ class Scheduler:
         demand = {"merges": 1, "memory_gb": self.platform["models"][model]}
         failed_on: list[str] = []
         while not await is_there(result):
-            # A scheduler that takes over gets what the one before had under this id: its place in the queue, or its grant.
+            # A scheduler that takes over gets what the one before had under this id: its place in the queue, or its
+            # grant.
             grant = await self.kv.pool("merge").acquire(
                 demand, request_id=f"merge/{model}", lease=self.grants, avoid=failed_on
             )

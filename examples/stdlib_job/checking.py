@@ -33,7 +33,10 @@ class Verdict(NamedTuple):
 
 
 async def wait_equal(client: raftkv.AsyncClient, names: Sequence[str]) -> tuple[list[dict[str, Any]], float]:
-    """Wait until all members report the same state; their status and how long it took. Raises TimeoutError with what they said."""
+    """Wait until all members report the same state; their status and how long it took.
+
+    Raises TimeoutError with what they said.
+    """
     began = time.monotonic()
     while True:
         members = [dict(member) for member in await client.status()]
@@ -52,7 +55,10 @@ def agree(members: Sequence[dict[str, Any]]) -> bool:
 
 
 async def check_member(client: raftkv.AsyncClient, ledger: Ledger, *, stale: bool) -> Verdict:
-    """Compare everything that is stored with the ledger. `stale`: as the member that is asked has it, else linearizable."""
+    """Compare everything that is stored with the ledger.
+
+    `stale`: as the member that is asked has it, else linearizable.
+    """
     stored = {kv.key: kv for kv in (await client.range(prefix=PREFIX, stale=stale)).kvs}
     counters = {kv.key: kv for kv in (await client.range(prefix=COUNTER_PREFIX, stale=stale)).kvs}
     verdict = Verdict(0, [], [], [])

@@ -1,6 +1,7 @@
 """The data of the main job: every source file of the running Python's standard library, as keys and values.
 
-A file larger than a part is split, so that a key never meets the value limit; the parts of a file sort behind each other.
+A file larger than a part is split, so that a key never meets the value limit; the parts of a file sort behind each
+other.
 """
 
 import sysconfig

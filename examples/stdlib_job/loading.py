@@ -1,4 +1,5 @@
-"""The load of the main job: many writes in flight, counters that would show a double application, and a ledger of what was acknowledged.
+"""The load of the main job: many writes in flight, counters that would show a double application, and a ledger of what
+was acknowledged.
 
 The ledger is the only truth that the checks know: what it holds as acknowledged must be found, once, on every member.
 """
@@ -49,7 +50,9 @@ class Ledger:
         self.acknowledged_at.append(time.monotonic())
 
     def longest_gap_seconds(self, start: float) -> float:
-        """The longest time without any acknowledgement that ended after `start`, counted from `start` at the earliest."""
+        """The longest time without any acknowledgement that ended after `start`,
+        counted from `start` at the earliest.
+        """
         moments = [start, *sorted(moment for moment in self.acknowledged_at if moment > start)]
         return max((after - before for before, after in pairwise(moments)), default=0.0)
 
@@ -63,7 +66,10 @@ async def load(
     counters: int,
     on_progress: Callable[[int], None],
 ) -> None:
-    """Write all parts with `lanes` requests in flight, and increment `counters` counters all the while. Raises the first lane's error."""
+    """Write all parts with `lanes` requests in flight, and increment `counters` counters all the while.
+
+    Raises the first lane's error.
+    """
     waiting = iter(parts)
     done = asyncio.Event()
     ledger.counters = [Counter(f"{COUNTER_PREFIX}{number}") for number in range(counters)]
@@ -90,7 +96,10 @@ async def write(
 
 
 async def put_once(client: raftkv.AsyncClient, part: Part) -> bool:
-    """True when it was acknowledged, False when the outcome is unknown. A write that was certainly not done is repeated for a while."""
+    """True when it was acknowledged, False when the outcome is unknown.
+
+    A write that was certainly not done is repeated for a while.
+    """
     give_up_at = time.monotonic() + RETRY_SECONDS_MAX
     while True:
         try:

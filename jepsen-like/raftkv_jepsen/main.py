@@ -41,7 +41,10 @@ def parser() -> argparse.ArgumentParser:
         "--seed",
         type=int,
         default=None,
-        help="seed of faults and clients, random and printed by default: the same faults in the same order, but not at the same times",
+        help=(
+            "seed of faults and clients, random and printed by default: the same faults in the same order, "
+            "but not at the same times"
+        ),
     )
     known.add_argument(
         "--out", type=Path, default=None, help="folder for history, report and logs; default: a new one in jepsen-runs/"
@@ -53,7 +56,10 @@ def parser() -> argparse.ArgumentParser:
         type=engine_of,
         choices=ENGINES,
         default=NATIVE,
-        help="native: raftkv with its own client library; door or grpc: raftkv with etcd's clients (grpcio); etcd: a real etcd 3.5.1 with the same clients",
+        help=(
+            "native: raftkv with its own client library; door or grpc: raftkv with etcd's clients (grpcio); etcd: "
+            "a real etcd 3.5.1 with the same clients"
+        ),
     )
     known.add_argument(
         "--beside",
@@ -66,7 +72,10 @@ def parser() -> argparse.ArgumentParser:
         "--machines",
         choices=MACHINES,
         default=NAMESPACES,
-        help="where the nodes run: network namespaces (proxies where they are not available), TCP proxies on loopback, or the containers of docker-compose.yml",
+        help=(
+            "where the nodes run: network namespaces (proxies where they are not available), TCP proxies on loopback, "
+            "or the containers of docker-compose.yml"
+        ),
     )
     known.add_argument("--loopback", dest="machines", action="store_const", const=PROXIES, help="--machines proxies")
     known.add_argument("--list", action="store_true", help="list all faults and workloads")

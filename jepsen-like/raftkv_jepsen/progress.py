@@ -1,4 +1,7 @@
-"""The progress of a run: a line with counts, and a line for every fault. On a terminal the line with counts is updated in place."""
+"""The progress of a run: a line with counts, and a line for every fault.
+
+On a terminal the line with counts is updated in place.
+"""
 
 import shutil
 import sys

@@ -8,7 +8,10 @@ from raftkv_jepsen.workloads.catalogue import judge
 
 
 def check_again(folder: Path) -> str:
-    """Prints the results of the checkers and returns the verdict. Logs and stores of the members cannot be checked again."""
+    """Prints the results of the checkers and returns the verdict.
+
+    Logs and stores of the members cannot be checked again.
+    """
     with (folder / "history.jsonl").open() as lines:
         verdicts = judge(read_operations(lines))
     for verdict in verdicts:

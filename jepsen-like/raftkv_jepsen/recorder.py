@@ -40,7 +40,10 @@ class Recorder:
         *,
         result: Callable[[T], Any] = lambda answer: answer,
     ) -> T | None:
-        """Awaits `call` and records its outcome in `operation`. Returns the answer, or None for any error. `result` converts the answer to JSON."""
+        """Awaits `call` and records its outcome in `operation`.
+
+        Returns the answer, or None for any error. `result` converts the answer to JSON.
+        """
         operation.invoked_ns = self.now_ns()
         self.history.invoke(operation)
         answer: T | None = None

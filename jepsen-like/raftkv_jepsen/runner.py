@@ -82,8 +82,8 @@ class Result:
         """The summary line."""
         figures = self.figures
         return (
-            f"{self.word}: {figures.count} operations ({figures.ok} ok, {figures.failed} refused, {figures.unknown} unknown),"
-            f" {len(self.faults)} faults, longest unavailability {figures.longest_gap_s:.2f} s"
+            f"{self.word}: {figures.count} operations ({figures.ok} ok, {figures.failed} refused, {figures.unknown} "
+            f"unknown), {len(self.faults)} faults, longest unavailability {figures.longest_gap_s:.2f} s"
         )
 
 
@@ -217,7 +217,10 @@ def _agreement(testbed: Testbed) -> Verdict:
 
 
 def _read_stores(cluster: Cluster) -> tuple[dict[str, list[Any]], dict[str, tuple[int, int]]]:
-    """The keys and the digest of each member at one index. Leases and sessions still expire, so this may take several attempts."""
+    """The keys and the digest of each member at one index.
+
+    Leases and sessions still expire, so this may take several attempts.
+    """
     ends_at = time.monotonic() + APPLIED_EQUAL_S
     while True:
         cluster.wait_applied_equal(deadline_s=APPLIED_EQUAL_S)

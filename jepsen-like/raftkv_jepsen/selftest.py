@@ -1,4 +1,5 @@
-"""Tests the harness itself: servers with planted bugs (testbuild/bugs.py) must be found INVALID, and a healthy one valid.
+"""Tests the harness itself: servers with planted bugs (testbuild/bugs.py) must be found INVALID, and a healthy one
+valid.
 
 The expected checker must find the bug; a crash or another finding does not count. Runs are short and repeated with
 other seeds. The self-test fails when a bug is not found in any of them.

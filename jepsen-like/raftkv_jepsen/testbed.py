@@ -31,7 +31,9 @@ SMALLER_LOG: Final = {
     "RAFTKV_LIMITS_HISTORY_REVISIONS_MAX": "1000",
     "RAFTKV_SNAPSHOT_BYTES_PER_SECOND_MAX": str(1024 * 1024),
 }
-"""Short logs and slow snapshots: members that were away need a snapshot, faults hit its transfer, and history is compacted under running watches."""
+"""Short logs and slow snapshots: members that were away need a snapshot, faults hit its transfer, and history is
+compacted under running watches.
+"""
 LOGINS: Final = {"RAFTKV_ALLOW_INSECURE_PEERS": "true", "RAFTKV_LIMITS_LOGIN_REFUSAL_MS": "100"}
 """Refused logins are answered after a second by default, which would dominate the plot of latencies."""
 CLUSTER_NAME: Final = "jepsen"

@@ -1,4 +1,5 @@
-"""Fetches a backup for the asyncio client: finds a member that can give a good one, waits for its copy, and downloads it.
+"""Fetches a backup for the asyncio client: finds a member that can give a good one, waits for its copy, and downloads
+it.
 
 `blocking/backup.py` is generated from this file. The requests are described in wire/protocol.py.
 """
@@ -31,8 +32,8 @@ ROUND_PAUSE_S: Final = 0.25
 CLOSE_TIMEOUT_S: Final = 1.0
 # A member that stops answering pings is given up within seconds. The limits below are for one whose disk is stuck.
 STALL_S: Final = 60.0
-# The file of a copy does not grow while it waits for another copy, is synced, or is verified. That may take as long as a
-# very slow disk needs for it.
+# The file of a copy does not grow while it waits for another copy, is synced, or is verified. That may take as long as
+# a very slow disk needs for it.
 SLOWEST_BYTES_PER_S: Final = 5_000_000
 OLDER_MEMBER_TIMEOUT_S: Final = 3600.0  # up to version 0.3.0, a member reports no progress
 
@@ -62,7 +63,10 @@ class AsyncDownload:
         self._written_bytes = 0
 
     async def run(self, addresses: Sequence[str]) -> Mapping[str, Any]:
-        """Ask the members in turn. Within the timeout, ask those again whose refusal may pass, as during an election."""
+        """Ask the members in turn.
+
+        Within the timeout, ask those again whose refusal may pass, as during an election.
+        """
         deadline = monotonic() + self._timeout_s
         errors: dict[str, RaftKVError] = {}
         while True:
@@ -102,7 +106,9 @@ class AsyncDownload:
                 await self._ask(address, [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S)
 
     async def _current_revision(self, address: str) -> int | RaftKVError:
-        """The revision of a linearizable read. Up to version 0.3.0, a member copies whatever it has, so it must be asked first.
+        """The revision of a linearizable read.
+
+        Up to version 0.3.0, a member copies whatever it has, so it must be asked first.
 
         Raises the error of a member that is not current. A refusal of the read as such is returned: the request for the
         backup will be refused as well, with a message that is about backups.
@@ -170,7 +176,10 @@ async def _call(function: Callable[..., object], *arguments: object) -> object:
 
 
 def _error_of_all(errors: Mapping[str, RaftKVError]) -> RaftKVError:
-    """One error with the reason of each member. Its code is that of the first member that had more to say than `unreachable`."""
+    """One error with the reason of each member.
+
+    Its code is that of the first member that had more to say than `unreachable`.
+    """
     chosen = min(errors.values(), key=lambda error: error.code == "unreachable")
     # A member that knows no leader answers `not_leader`, whose text would send the reader to the leader for a backup.
     reasons = {
@@ -193,5 +202,6 @@ def is_of_another_cluster(error: RaftKVError) -> bool:
 def two_clusters_error(reasons: str) -> ClusterMismatch:
     """Only the operator knows which of the two is the current one. Even a stale backup must not be a guess."""
     return ClusterMismatch(
-        f"the endpoints belong to different clusters, so name only members of the one to save (see `raftkv doctor`): {reasons}"
+        "the endpoints belong to different clusters, so name only members of the one to save (see `raftkv doctor`): "
+        f"{reasons}"
     )

@@ -1,8 +1,11 @@
-"""A lease that is kept alive while its block runs. The renewals are sent by lease_keepalive.py and planned by lease_schedule.py.
+"""A lease that is kept alive while its block runs.
 
-A program that takes one lock after the other would grant and revoke a lease for each. So a released lock leaves its lease idle, without keys and
-without renewals, and the client's next lock with that TTL takes it over. No two locks have one lease at the same time: revoking it takes away one lock,
-and a lock whose release has failed still ends with its lease.
+The renewals are sent by lease_keepalive.py and planned by lease_schedule.py.
+
+A program that takes one lock after the other would grant and revoke a lease for each. So a released lock leaves its
+lease idle, without keys and without renewals, and the client's next lock with that TTL takes it over. No two locks have
+one lease at the same time: revoking it takes away one lock, and a lock whose release has failed still ends with its
+lease.
 
 `blocking/kept_lease.py` is generated from this file.
 """
@@ -64,7 +67,10 @@ class AsyncKeptLease:
         draw_id: Callable[[], int] = draw_lease_id,
     ) -> None:
         self.lost = Event()
-        """Set when the lease has expired, or may have: its keys may belong to another client. Never cleared. Always set in forked children."""
+        """Set when the lease has expired, or may have: its keys may belong to another client.
+
+        Never cleared. Always set in forked children.
+        """
         self.at_risk = Event()
         """Set while a renewal is overdue: half of the TTL has passed since the last one. Cleared when one succeeds."""
         self.doubt = self.at_risk
@@ -94,7 +100,10 @@ class AsyncKeptLease:
 
     @property
     def valid_for(self) -> float:
-        """The number of seconds from now for which the lease is certain to live; 0 when it is lost. Time for which the machine was suspended counts."""
+        """The number of seconds from now for which the lease is certain to live; 0 when it is lost.
+
+        Time for which the machine was suspended counts.
+        """
         renewal = self._entered()
         return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.valid_until - clock())
 
@@ -133,7 +142,9 @@ class AsyncKeptLease:
             self._let_expire()
 
     def _reuse(self) -> None:
-        """Before it is entered, for a holder of one key: take over an idle lease, if there is one, and stay idle at the end."""
+        """Before it is entered, for a holder of one key: take over an idle lease, if there is one, and stay idle at the
+        end.
+        """
         self._client._check_loop()
         by_ttl, kind = self._client._idle_leases, (fork.generation, self._ttl)  # a child leaves its parent's alone
         self._idle = by_ttl.get(kind)
@@ -165,21 +176,28 @@ class AsyncKeptLease:
                 may_exist = True  # granted by another client, or by an attempt that was not answered
 
     async def _withdraw(self, lease_id: int) -> None:
-        """Revoke a lease that may have been granted although entering failed. That is safe, because its id was drawn here."""
+        """Revoke a lease that may have been granted although entering failed.
+
+        That is safe, because its id was drawn here.
+        """
         try:
             await self._client.lease_revoke(lease_id, timeout=WITHDRAW_S)
         except RaftKVError:
             pass  # it was not granted, or it expires by itself
 
     async def revoke(self) -> None:
-        """Stop renewing the lease, and end it with its keys unless it is shared. If the cluster is unreachable, it expires by itself.
+        """Stop renewing the lease, and end it with its keys unless it is shared.
+
+        If the cluster is unreachable, it expires by itself.
 
         Raises NotHeld in a forked child: the lease belongs to the parent process.
         """
         await self._end()
 
     async def _end(self, key: bytes = b"", create_revision: Revision = 0) -> int | None:
-        """As `revoke`. Returns how many keys the lease still had: 0 also if it had ended before. None: this is not known.
+        """As `revoke`.
+
+        Returns how many keys the lease still had: 0 also if it had ended before. None: this is not known.
 
         With its only key, and the revision that has created it, the lease may stay idle.
         """

@@ -13,7 +13,10 @@ from raftkv.errors import ConfigError
 
 
 class DefaultTimeout(float):
-    """The default of the argument `timeout`. Unlike the same number from a program, it gives way to the start of a cluster (retry.py)."""
+    """The default of the argument `timeout`.
+
+    Unlike the same number from a program, it gives way to the start of a cluster (retry.py).
+    """
 
     __slots__ = ()
 
@@ -62,7 +65,9 @@ class Options(NamedTuple):
         return self.attempt_timeout_s / 2
 
     def awaits_start(self, timeout_s: float) -> bool:
-        """Whether a call with this timeout may take longer while the cluster is just starting: nobody has chosen the timeout."""
+        """Whether a call with this timeout may take longer while the cluster is just starting: nobody has chosen the
+        timeout.
+        """
         return isinstance(self.timeout_s, DefaultTimeout) and abs(timeout_s - self.timeout_s) < 0.001
 
     def arguments(self, host: str) -> dict[str, Any]:
@@ -93,9 +98,12 @@ class Target(NamedTuple):
 def find_target(
     endpoints: str | Sequence[str], cluster_name: str | None, user: str | None, password: str, tls: Tls | None
 ) -> Target:
-    """The arguments as they are. Without endpoints, the variables of the command line (docs/cli.md) replace those that are not given.
+    """The arguments as they are.
 
-    The password of a `user` can be in RAFTKV_PASSWORD, as for `raftkv --user`. An empty variable counts as unset. Raises ConfigError.
+    Without endpoints, the variables of the command line (docs/cli.md) replace those that are not given.
+
+    The password of a `user` can be in RAFTKV_PASSWORD, as for `raftkv --user`. An empty variable counts as unset.
+    Raises ConfigError.
     """
     if not isinstance(endpoints, DefaultEndpoints):
         return Target(endpoints, cluster_name, user, password, tls)

@@ -1,7 +1,7 @@
 """What the client's methods return: named tuples, built from the items of an answer.
 
-Named tuples are built in a third of a dataclass's time, are immutable, and need no import that the command line would have to wait for. KeyValue has its fields
-in the order of the wire (wire/commands.py), so `KeyValue(*items)` decodes it.
+Named tuples are built in a third of a dataclass's time, are immutable, and need no import that the command line would
+have to wait for. KeyValue has its fields in the order of the wire (wire/commands.py), so `KeyValue(*items)` decodes it.
 """
 
 import sys
@@ -116,7 +116,10 @@ class Member(NamedTuple):
     peer_address: str
     voter: bool
     learner: bool = False
-    """It receives the log and has no vote. Neither voter nor learner: it is in the log, but not part of the cluster yet."""
+    """It receives the log and has no vote.
+
+    Neither voter nor learner: it is in the log, but not part of the cluster yet.
+    """
 
 
 class GrantedLease(NamedTuple):

@@ -1,12 +1,13 @@
 """One call of `take`. `blocking/take.py` is generated from this file.
 
-The keys are gone once the cluster has applied the write, so its answer must survive a broken connection. The session keeps it for the retry, with
-two exceptions. Later answers can push it out: so each take has a session to itself while it runs (lanes.py). And an answer with a value of
-1 MiB is too large to be kept at all, although TAKE takes the first key whatever its size.
+The keys are gone once the cluster has applied the write, so its answer must survive a broken connection. The session
+keeps it for the retry, with two exceptions. Later answers can push it out: so each take has a session to itself while
+it runs (lanes.py). And an answer with a value of 1 MiB is too large to be kept at all, although TAKE takes the first
+key whatever its size.
 
-So a take reads first. It takes a large value by a transaction, whose answer holds no values. Otherwise it sends TAKE, guarded by the last small key
-that it has read: as long as that key exists, other clients cannot have made an unread key the first one. etcd and members before version 0.3 have
-no TAKE, and get the transaction for all keys.
+So a take reads first. It takes a large value by a transaction, whose answer holds no values. Otherwise it sends TAKE,
+guarded by the last small key that it has read: as long as that key exists, other clients cannot have made an unread key
+the first one. etcd and members before version 0.3 have no TAKE, and get the transaction for all keys.
 """
 
 from itertools import takewhile
@@ -132,7 +133,8 @@ class AsyncTake:
     @property
     def _left_s(self) -> float:
         left_s = self._ends_at - monotonic()
-        # Only a request with the whole default timeout waits for a cluster that is just starting (Options.awaits_start).
+        # Only a request with the whole default timeout waits for a cluster that is just starting
+        # (Options.awaits_start).
         return self._timeout_s if left_s > 0.99 * self._timeout_s else max(left_s, 0.001)
 
     def _check_deadline(self) -> None:

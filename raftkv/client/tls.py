@@ -17,10 +17,12 @@ PROTOCOL = "raftkv"  # in ALPN
 
 
 class Tls(NamedTuple):
-    """How to verify members, and the client's certificate; all files are PEM. By default the system's CAs are trusted, for the host of the endpoint.
+    """How to verify members, and the client's certificate; all files are PEM. By default the system's CAs are trusted,
+    for the host of the endpoint.
 
-    `ca_file`: the CA to trust instead. `cert_file` and `key_file`: the client's certificate, for members that require one. `server_name`: the name that
-    must be in a member's certificate, instead of the host of its address. `verify=False` accepts any certificate: for testing only.
+    `ca_file`: the CA to trust instead. `cert_file` and `key_file`: the client's certificate, for members that require
+    one. `server_name`: the name that must be in a member's certificate, instead of the host of its address.
+    `verify=False` accepts any certificate: for testing only.
     """
 
     ca_file: str | None = None
@@ -42,7 +44,8 @@ def check_files(tls: Tls) -> None:
 class TlsConnector:
     """Makes connections with one Tls. The context is made with the first connection, and again when a file has changed.
 
-    A client may run for longer than its certificate is valid. If a changed file cannot be used, new connections keep the old context.
+    A client may run for longer than its certificate is valid. If a changed file cannot be used, new connections keep
+    the old context.
     """
 
     def __init__(self, tls: Tls) -> None:
@@ -56,7 +59,10 @@ class TlsConnector:
         return {"ssl": self._made(), "server_hostname": self._tls.server_name or host}
 
     def wrap(self, sock: "socket.socket", host: str) -> "socket.socket":
-        """Encrypt a connection, within the socket's timeout. Raises ConfigError, and OSError, which includes ssl's errors."""
+        """Encrypt a connection, within the socket's timeout.
+
+        Raises ConfigError, and OSError, which includes ssl's errors.
+        """
         return self._made().wrap_socket(sock, server_hostname=self._tls.server_name or host)
 
     def _made(self) -> "ssl.SSLContext":
@@ -116,7 +122,9 @@ def _words(error: OSError) -> str:
 
 
 def connector(tls: Tls | None, endpoints: "str | Sequence[str]") -> TlsConnector | None:
-    """The connector for these endpoints, or None without TLS. TLS is used with `tls` or with https://. Raises ConfigError when the two contradict each other."""
+    """The connector for these endpoints, or None without TLS. TLS is used with `tls` or with https://. Raises
+    ConfigError when the two contradict each other.
+    """
     parts = split_endpoints(endpoints)
     schemes = {part.strip().partition("://")[0].lower() for part in parts if "://" in part}
     bare = any(part.strip() and "://" not in part for part in parts)

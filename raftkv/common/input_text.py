@@ -1,6 +1,7 @@
 """Text from outside: files and standard input as editors save them, environment variables, and addresses with a login.
 
-The errors are the end of a sentence that starts with the name of the source. They never show the text, which can be a secret.
+The errors are the end of a sentence that starts with the name of the source. They never show the text, which can be a
+secret.
 """
 
 from typing import Final
@@ -34,7 +35,9 @@ def decode_text(data: bytes) -> str:
 
 
 def clean_value(text: str, *, is_secret: bool = False) -> str:
-    """A setting without what files and shells leave around it: a byte-order mark, line ends and blanks. A secret keeps its blanks.
+    """A setting without what files and shells leave around it: a byte-order mark, line ends and blanks.
+
+    A secret keeps its blanks.
 
     Raises ValueError if it is in quotes: `docker --env-file` and lists of Compose keep them as a part of the value.
     """

@@ -1,7 +1,7 @@
 """All limits of a member, with what happens when one is reached.
 
-Messages to a slow peer are dropped, because Raft tolerates loss. Requests of a client are refused with an error. All limits
-can be set: the simulator uses tiny ones, so that each is reached within seconds.
+Messages to a slow peer are dropped, because Raft tolerates loss. Requests of a client are refused with an error. All
+limits can be set: the simulator uses tiny ones, so that each is reached within seconds.
 """
 
 from dataclasses import dataclass, fields, replace
@@ -95,16 +95,16 @@ class Limits:
     sessions_max: int = 100_000
     session_ttl_ms: int = 600_000
 
-    # Leases. Over a count, requests are refused with `too_many_leases` or `too_many_keys`. A shorter TTL is raised to the
-    # minimum. Once a command has deleted `lease_expiry_keys_max` keys, further leases end with the next one.
+    # Leases. Over a count, requests are refused with `too_many_leases` or `too_many_keys`. A shorter TTL is raised to
+    # the minimum. Once a command has deleted `lease_expiry_keys_max` keys, further leases end with the next one.
     leases_max: int = 100_000
     lease_keys_max: int = 100_000
     lease_ttl_ms_min: int = 2_000
     lease_expiry_keys_max: int = 2_000
     keep_alive_leases_max: int = 4_096
 
-    # Pools. Over a count, requests are refused. Listing 5,000 requests with their reasons takes a tenth of a second in the
-    # event loop; a decision takes less than a millisecond for any number.
+    # Pools. Over a count, requests are refused. Listing 5,000 requests with their reasons takes a tenth of a second in
+    # the event loop; a decision takes less than a millisecond for any number.
     pools_max: int = 1_000
     pool_requests_max: int = 1_500
 
@@ -143,7 +143,10 @@ DOCUMENTED: Final[Mapping[str, str]] = {
     "txn_operations_max": "operations in one branch of a transaction",
     "client_connections_max": "connections to the client port; the open files of the process may allow fewer",
     "members_max": "members of the cluster, learners included",
-    "log_held_bytes_max": "bytes of log kept while a snapshot is made or sent, or the store is defragmented; above it, a newer snapshot is made, and a defragmentation is aborted",
+    "log_held_bytes_max": (
+        "bytes of log kept while a snapshot is made or sent, or the store is defragmented; above it, "
+        "a newer snapshot is made, and a defragmentation is aborted"
+    ),
     "map_bytes": "address space reserved for the store; sparse, fixed at the first start",
     "quota_bytes": "size of the store above which puts and new leases are refused",
     "history_ms_max": "how long old revisions are kept; older ones are compacted",

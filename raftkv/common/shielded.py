@@ -7,7 +7,10 @@ T = TypeVar("T")
 
 
 async def shielded(future: "asyncio.Future[T]") -> T:
-    """As asyncio.shield. But since Python 3.14 that logs a traceback when the future fails after the waiting was cancelled."""
+    """As asyncio.shield.
+
+    But since Python 3.14 that logs a traceback when the future fails after the waiting was cancelled.
+    """
     future.add_done_callback(retrieve_error)
     await asyncio.wait([future])
     return future.result()

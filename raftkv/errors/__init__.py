@@ -2,7 +2,7 @@
 
 A caller decides about a retry by `may_have_happened`. False: the request changed nothing and never will. True: the
 outcome is unknown. Protocols carry the code, not the class; `from_code` returns the class. Two classes with the same
-code fail at import. The first line of a class's docstring is its default message.
+code fail at import. The first paragraph of a class's docstring is its default message.
 """
 
 from raftkv.errors.auth import *  # noqa: F403
@@ -71,7 +71,9 @@ class DeadlineExceeded(RaftKVError):
 
 
 class SessionExpired(RaftKVError):
-    """The client session has expired, so it is unknown whether the write was applied: read the key before you repeat it."""
+    """The client session has expired, so it is unknown whether the write was applied: read the key before you repeat
+    it.
+    """
 
     code = "session_expired"
     may_have_happened = True
@@ -204,7 +206,9 @@ class Compacted(RaftKVError):
 
 
 class WatchCompacted(Compacted):
-    """Events that the watch has not received yet have been compacted: read the keys again, then watch from that revision."""
+    """Events that the watch has not received yet have been compacted: read the keys again, then watch from that
+    revision.
+    """
 
     # details: compact_revision (the oldest revision that is kept), wanted_revision
     code = "watch_compacted"
@@ -222,7 +226,9 @@ class FutureRevision(RaftKVError):
 
 
 class NoSpace(RaftKVError):
-    """The disk is full or the quota is reached: writes are refused, reads still work. Free space, or delete keys and compact."""
+    """The disk is full or the quota is reached: writes are refused, reads still work.
+    Free space, or delete keys and compact.
+    """
 
     code = "no_space"
 

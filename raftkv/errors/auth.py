@@ -1,7 +1,7 @@
 """Errors of users, roles and logins. Import them from raftkv.errors.
 
-The codes correspond to etcd's error texts; raftkv/wire/etcd/statuses.py lists both. All of these errors mean that nothing
-changed.
+The codes correspond to etcd's error texts; raftkv/wire/etcd/statuses.py lists both. All of these errors mean that
+nothing changed.
 """
 
 from raftkv.errors.base import InvalidRequest, RaftKVError

@@ -26,7 +26,7 @@ class RaftKVError(Exception):
     def __init__(
         self, message: str = "", *, details: Mapping[str, Any] | None = None, may_have_happened: bool | None = None
     ) -> None:
-        super().__init__(message or (self.__doc__ or self.code).strip().splitlines()[0])
+        super().__init__(message or " ".join((self.__doc__ or self.code).partition("\n\n")[0].split()))
         self.details = dict(details or {})
         if may_have_happened is not None:
             self.may_have_happened = may_have_happened

@@ -1,1 +1,4 @@
-"""Adapters that let programs written for other libraries use raftkv (docs/integrations.md). Each has an extra of its own."""
+"""Adapters that let programs written for other libraries use raftkv (docs/integrations.md).
+
+Each has an extra of its own.
+"""

@@ -31,7 +31,10 @@ except ImportError as error:
 TTL_S: Final = 60.0
 """Longer than Airflow needs to replace a triggerer (30 s), or to start a task on a free worker."""
 DEFERRED_S_MIN: Final = 10.0
-"""A worker can take 5 s to report that it has deferred a task. If the task runs again by then, the scheduler fails it."""
+"""A worker can take 5 s to report that it has deferred a task.
+
+If the task runs again by then, the scheduler fails it.
+"""
 HANDOVERS_MAX: Final = 6
 """Each one has twice the time of the one before."""
 OPTIONS: Final = ("also", "avoid", "tenant", "priority_class", "weight", "staleness", "max_wait", "max_run", "ttl")
@@ -71,8 +74,8 @@ class GrantTrigger(BaseTrigger):
             async with raftkv.connect() as kv, kv.lease(self.ttl, shared_id=self.lease_id) as lease:
                 tasks.append(asyncio.create_task(report(kv, self.pool, self.arguments["request_id"], self.log.info)))
                 tasks.append(asyncio.create_task(kv.pool(self.pool).acquire(**self.arguments, lease=lease)))
-                # A cancelled `acquire` withdraws its request, but the next triggerer is to find it at its place. So it is
-                # cancelled only after the client is closed.
+                # A cancelled `acquire` withdraws its request, but the next triggerer is to find it at its place. So it
+                # is cancelled only after the client is closed.
                 await asyncio.shield(tasks[-1])
                 await asyncio.sleep(earliest_at - monotonic())  # here, where the lease is renewed
         finally:
@@ -91,11 +94,11 @@ class GrantTrigger(BaseTrigger):
 class PoolMixin(BaseOperator):
     """Makes another operator run with a grant: `class GpuBash(PoolMixin, BashOperator)`.
 
-    `raftkv_pool`: the name of the pool. `demand`: the amounts. `pool_options`: other arguments of `Pool.acquire`, out of
-    OPTIONS. All three can be templates, or results of other tasks. The grant is `context["grant"]`.
+    `raftkv_pool`: the name of the pool. `demand`: the amounts. `pool_options`: other arguments of `Pool.acquire`, out
+    of OPTIONS. All three can be templates, or results of other tasks. The grant is `context["grant"]`.
 
-    The task fails with NotAcquired after `max_wait`. If the grant is lost, `on_kill` is called, and LockLost is raised in
-    the task. The other operator must not defer itself.
+    The task fails with NotAcquired after `max_wait`. If the grant is lost, `on_kill` is called, and LockLost is raised
+    in the task. The other operator must not defer itself.
     """
 
     template_fields: Sequence[str] = ("raftkv_pool", "demand", "pool_options")
@@ -106,7 +109,8 @@ class PoolMixin(BaseOperator):
         super().__init_subclass__(**options)
         if cls.execute is not PoolMixin.execute:
             raise TypeError(
-                f"{cls.__name__} would run without its grant: put PoolMixin first, and `execute` in a base class after it"
+                f"{cls.__name__} would run without its grant: put PoolMixin first, "
+                "and `execute` in a base class after it"
             )
         fields = (field for base in (cls, *cls.__bases__) for field in getattr(base, "template_fields", ()))
         cls.template_fields = tuple(dict.fromkeys(fields))
@@ -190,7 +194,10 @@ class PoolMixin(BaseOperator):
             os.kill(os.getpid(), signal.SIGTERM)  # Airflow's handler calls `on_kill` in the thread of the task
 
     def on_kill(self) -> None:
-        """Ends the task by an exception. Airflow would kill its process, which leaves the grant until its lease ends."""
+        """Ends the task by an exception.
+
+        Airflow would kill its process, which leaves the grant until its lease ends.
+        """
         grant, self._grant = self._grant, None
         super().on_kill()
         if grant is not None:
@@ -224,7 +231,10 @@ class _DecoratedPoolOperator(PoolMixin, DecoratedOperator, PythonOperator):
 def pool_task(
     raftkv_pool: str, demand: Mapping[str, int], pool_options: Mapping[str, Any] | None = None, **arguments: Any
 ) -> Callable[[Callable[..., Any]], Any]:
-    """As Airflow's `@task(**arguments)`, with the arguments of PoolMixin. A function with `grant=None` gets the grant."""
+    """As Airflow's `@task(**arguments)`, with the arguments of PoolMixin.
+
+    A function with `grant=None` gets the grant.
+    """
     decorator: Callable[[Callable[..., Any]], Any] = task_decorator_factory(
         decorated_operator_class=_DecoratedPoolOperator,
         raftkv_pool=raftkv_pool,

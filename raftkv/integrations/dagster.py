@@ -14,7 +14,10 @@ except ImportError as error:
 
 
 class PoolResource(ConfigurableResource):
-    """A pool of raftkv, by its `name`. The other fields are defaults for `acquire`, which a run's configuration can set."""
+    """A pool of raftkv, by its `name`.
+
+    The other fields are defaults for `acquire`, which a run's configuration can set.
+    """
 
     name: str
     tenant: str = ""

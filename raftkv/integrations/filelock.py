@@ -30,10 +30,11 @@ def lock_name(path: str) -> bytes:
 
 
 class FileLock(BaseFileLock):
-    """A lock for code that takes one of the package filelock: safe on every file system, because it never uses the file.
+    """A lock for code that takes one of the package filelock: safe on every file system, because it never uses the
+    file.
 
-    The arguments are those of `filelock.FileLock`. Waiters are served in order, so `poll_interval` has no effect. If the
-    lock was lost, the last `release` and the end of the `with` block raise LockLost.
+    The arguments are those of `filelock.FileLock`. Waiters are served in order, so `poll_interval` has no effect. If
+    the lock was lost, the last `release` and the end of the `with` block raise LockLost.
     """
 
     ttl: float = 10.0

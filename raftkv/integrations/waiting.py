@@ -1,4 +1,6 @@
-"""How the tasks of Airflow, Prefect and Dagster wait for a pool: under a name that people know, through outages, and with the reason in their log."""
+"""How the tasks of Airflow, Prefect and Dagster wait for a pool: under a name that people know, through outages, and
+with the reason in their log.
+"""
 
 import asyncio
 import os

@@ -35,7 +35,10 @@ POLL_SECONDS: Final = 0.01
 
 
 async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
-    """Save what can be saved, and say so on the client port until `stopped` is resolved. The member has stopped serving."""
+    """Save what can be saved, and say so on the client port until `stopped` is resolved.
+
+    The member has stopped serving.
+    """
     lost = f"{DIRECTORY_LOST}: {member.directory_watch.loss}"
     standby = Standby(member.config, member.tls.get("client"), f"{lost}. It is saving its data")
     async with contextlib.AsyncExitStack() as ports:
@@ -62,7 +65,8 @@ async def hold_data(member: Member, stopped: "asyncio.Future[None]") -> None:
 async def _try_to_save(member: Member) -> tuple[str, Path | None]:
     """Returns the outcome for the operator, and the file if one was saved."""
     if member.directory_watch.is_moved:
-        # A new directory at the old path would be in the way. If the moved one is deleted later, the data is saved then.
+        # A new directory at the old path would be in the way. If the moved one is deleted later, the data is saved
+        # then.
         return f"{DIRECTORY_MOVED}: move the directory back, or set data_dir, and restart the member", None
     storage = member.storage
     if not storage.store.cluster_id or member.raft.lacks_store or storage.is_replacing:

@@ -51,7 +51,8 @@ log = logging.getLogger("raftkv")
 SWITCH_INTERVAL_SECONDS = 0.0005
 GC_THRESHOLDS = (50_000, 20, 100)
 FULL_DISK_RETRY_SECONDS = 1.0
-# A terminal that is closed sends SIGHUP. From elsewhere it asks a daemon to read its files again, which members do by themselves.
+# A terminal that is closed sends SIGHUP. From elsewhere it asks a daemon to read its files again, which members do by
+# themselves.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, *((signal.SIGHUP,) if os.isatty(2) else ()))
 # For the transfer of leadership and requests in progress.
 # A shutdown may take 5 s: closing and syncing use the rest.
@@ -133,8 +134,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
         membership = await prepare_membership(config, directory)
         if membership is NoMembership.REMOVED:
             log.warning(
-                "member %s was removed from the cluster. To use it again, run `raftkv member add %s %s` and start it with"
-                " --join; otherwise stop it for good and delete %s",
+                "member %s was removed from the cluster. To use it again, "
+                "run `raftkv member add %s %s` and start it with --join; otherwise stop it for good and delete %s",
                 *(config.name, config.name, config.advertise_peer, directory.path),
             )
             notify("READY=1")  # without it, systemd takes this end for a failure
@@ -153,7 +154,8 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         # A file that is gone causes all kinds of errors, and no repair must take them for damage.
         if member.replica_loop.failed.done() and not member.has_lost_files():
-            # The state in memory may be damaged, so nothing more is saved. The log has everything that was acknowledged.
+            # The state in memory may be damaged, so nothing more is saved. The log has everything that was
+            # acknowledged.
             error = member.replica_loop.failed.result()
             try:
                 error = member.storage.cause_of(error)

@@ -1,14 +1,14 @@
 """The leader's upkeep of jobs and queues, because all workers may be busy: lost workers, time limits and delays.
 
-Each claim of a job, each time limit and each delay is a key on a lease (client/recipes/jobs/table.py). So the leader's clock decides,
-and the end of a lease tells which job to look at. Nothing is read periodically, and without jobs there is nothing to do.
-What has to be done is decided by the code that workers use, too (client/recipes/jobs/upkeep.py).
+Each claim of a job, each time limit and each delay is a key on a lease (client/recipes/jobs/table.py). So the leader's
+clock decides, and the end of a lease tells which job to look at. Nothing is read periodically, and without jobs there
+is nothing to do. What has to be done is decided by the code that workers use, too (client/recipes/jobs/upkeep.py).
 
-Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a prefix that is
-not known to be a queue (client/recipes/queue_mark.py), and there only what it has decoded.
+Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a
+prefix that is not known to be a queue (client/recipes/queue_mark.py), and there only what it has decoded.
 
-Followers remember such keys for a while, because a leader may fail before it has looked. A new leader also looks once at each
-queue that has such keys now. That finds what an older version has left over.
+Followers remember such keys for a while, because a leader may fail before it has looked. A new leader also looks once
+at each queue that has such keys now. That finds what an older version has left over.
 """
 
 import asyncio
@@ -37,7 +37,8 @@ LEASES_PER_STEP: Final = 1_000
 # Between the steps of a new leader's first look, which is less urgent than the requests of clients.
 PAUSE_S: Final = 0.01
 
-# The claim of a job or an item, or a job's time limit, progress limit or delay, or itself. Other keys may look the same.
+# The claim of a job or an item, or a job's time limit, progress limit or delay, or itself. Other keys may look the
+# same.
 _KEY: Final = re.compile(rb".+/(?:c/[^/]+|[tpdj])/[^/]+", re.DOTALL)
 _LASTING: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 
@@ -146,7 +147,8 @@ class JobUpkeep:
 
     async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
         """That of one queue. None if the prefix is not known to be a queue."""
-        # Each queue has a counter. So members without queues never load the recipes, which takes long enough to need a thread.
+        # Each queue has a counter. So members without queues never load the recipes, which takes long enough to need a
+        # thread.
         if not await self._api.view.has_key(prefix + b"n"):
             return None
         if self._client is None:

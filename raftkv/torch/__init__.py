@@ -1,7 +1,8 @@
 """PyTorch on raftkv: a Store, the `raftkv://` init method, and the torchrun rendezvous backend (docs/torch.md).
 
 `import raftkv.torch` registers the init method; torchrun finds its backend by the entry point. Only the modules that
-need torch import it: the proxy (proxy.py), which speaks TCPStore's wire protocol, and the lighthouse for torchft work without it.
+need torch import it: the proxy (proxy.py), which speaks TCPStore's wire protocol, and the lighthouse for torchft work
+without it.
 """
 
 from typing import Any

@@ -148,7 +148,8 @@ class RaftKVRendezvousHandler(RendezvousHandler):
         self._inner.set_closed()
 
     def num_nodes_waiting(self) -> int:
-        """The number of nodes that make a new round necessary: those that wait for one, and those that this one has lost.
+        """The number of nodes that make a new round necessary: those that wait for one, and those that this one has
+        lost.
 
         Raises RendezvousClosedError if an operator has closed the run.
 

@@ -1,9 +1,9 @@
 """A lighthouse for torchft without a single point of failure: one on each host, which meet in the cluster.
 
 Each serves the replicas on its host, on the loopback interface. It writes down which of them send heartbeats, and which
-wait for a quorum. One of the lighthouses is elected to form quorums (client/recipes/rendezvous/torchft_quorum.py). All of them watch the
-last quorum, and answer the calls in it. What a lighthouse has written belongs to its lease, so a lost host is like
-replicas that have stopped.
+wait for a quorum. One of the lighthouses is elected to form quorums (client/recipes/rendezvous/torchft_quorum.py). All
+of them watch the last quorum, and answer the calls in it. What a lighthouse has written belongs to its lease, so a lost
+host is like replicas that have stopped.
 """
 
 import asyncio

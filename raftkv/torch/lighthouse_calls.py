@@ -1,6 +1,7 @@
 """The gRPC side of a lighthouse: calls of torchft's LighthouseService, with one message each, on plain HTTP/2.
 
-The framing is that of raftkv/wire/http2. A call that waits for a quorum stays open. Its client has the timeout, and resets it.
+The framing is that of raftkv/wire/http2. A call that waits for a quorum stays open. Its client has the timeout, and
+resets it.
 """
 
 import asyncio

@@ -6,7 +6,8 @@ cancelled by the next request (CANCEL_WAIT). Writes have no answer in this proto
 connection is closed, and the client reports that at its next request.
 
 A blocking pop of a queue is a WAIT and then a QUEUE_POP, which fails if the queue is empty. So of all clients that wait
-for a queue, also through other proxies, one at a time is told that there is an item. Its turn ends with its next request.
+for a queue, also through other proxies, one at a time is told that there is an item. Its turn ends with its next
+request.
 
 Each rank of a job waits for the addresses of all ranks, and then reads them. The proxy decodes such a list of keys
 once, and clients that ask for it at the same time share their requests to the cluster.
@@ -113,7 +114,8 @@ class Proxy:
 
     async def __aexit__(self, *exc_info: object) -> None:
         assert self._server is not None, "it was entered"
-        # asyncio loses a connection that it accepts right before the server closes (cpython#109564). So first it accepts no more.
+        # asyncio loses a connection that it accepts right before the server closes (cpython#109564). So first it
+        # accepts no more.
         for listener in self._server.sockets:
             asyncio.get_running_loop().remove_reader(listener.fileno())
         for _ in range(3):  # from there it takes so many turns of the event loop until `_serve` runs
@@ -187,7 +189,10 @@ class _ProxyConnection:
         return self._buffer[self._at - size : self._at]
 
     async def _have(self, size: int) -> None:
-        """Wait until the buffer has `size` unread bytes. Reading ahead saves two waits for each key of a long request."""
+        """Wait until the buffer has `size` unread bytes.
+
+        Reading ahead saves two waits for each key of a long request.
+        """
         while len(self._buffer) - self._at < size:
             more = await self._reader.read(READ_BYTES)
             if not more:

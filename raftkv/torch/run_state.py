@@ -201,8 +201,9 @@ class RaftKVBackend(RendezvousBackend):
         return self._last_state
 
     def _settle(self, state: Any) -> None:
-        """Let nodes that wait for a full round become spares. Otherwise torch's agents start another round for them, and
-        as one of them has no place in that either, they would never stop."""
+        """Let nodes that wait for a full round become spares. Otherwise torch's agents start another round for them,
+        and as one of them has no place in that either, they would never stop.
+        """
         if state.complete and self.settings is not None and len(state.participants) >= self.settings.max_nodes:
             state.redundancy_list |= state.wait_list
             state.wait_list = set()
@@ -234,7 +235,9 @@ def _cause(before: TorchrunRecord, joined: tuple[str, ...], left: tuple[str, ...
 
 
 class _StateUnpickler(pickle.Unpickler):
-    """Loads torch's state, and refuses anything else: a pickle could run code, and torch loads the same one after this."""
+    """Loads torch's state, and refuses anything else: a pickle could run code,
+    and torch loads the same one after this.
+    """
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) not in _STATE_CLASSES:

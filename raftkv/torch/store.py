@@ -52,7 +52,8 @@ class RaftKVStore(dist.Store):
             store = self._client.rendezvous(run_id, round_, ttl=ttl)
         self._opened = store
         _open_stores.add(self)
-        # Then gloo reads the addresses of all ranks in one request, not in two for each rank. Workers of torchrun inherit it.
+        # Then gloo reads the addresses of all ranks in one request, not in two for each rank. Workers of torchrun
+        # inherit it.
         os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")
 
     @property
@@ -144,7 +145,10 @@ class RaftKVStore(dist.Store):
 
 
 class AgentStore(RaftKVStore):
-    """The store of torchrun's agents. They use new keys in each round, so it starts again after an outage that ended it."""
+    """The store of torchrun's agents.
+
+    They use new keys in each round, so it starts again after an outage that ended it.
+    """
 
     @property
     def _store(self) -> Store:

@@ -1,8 +1,9 @@
 """Commands and answers, as flat lists: what clients send, what the log replicates, what apply returns.
 
-A command is a list whose first item is its operation. The same list travels from the client's frame into the log entry and
-into apply, untouched: nothing is copied or rebuilt per request on the way. Numbers are on disk: never reuse one, and add
-new items only at the end of a command, under a new BATCH_VERSION. A new write has its version in wire/versions.py.
+A command is a list whose first item is its operation. The same list travels from the client's frame into the log entry
+and into apply, untouched: nothing is copied or rebuilt per request on the way. Numbers are on disk: never reuse one,
+and add new items only at the end of a command, under a new BATCH_VERSION. A new write has its version in
+wire/versions.py.
 
 Writes carry at position 1 their session sequence (0: no session). Reads carry at position 1 their flags.
 
@@ -36,8 +37,9 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | AUTH_ENABLE to ROLE_REVOKE_PERMISSION, ISSUE_TOKEN, AUTH_STATUS to AUTH_LIST | users, roles and logins: see wire/users.py |
 | RANGE | op, flags (SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED: do not count behind what is answered), key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create |
 
-A compare is [result, target, key, operand, range_end]. A key-value is [key, create_revision, mod_revision, version, lease,
-value]. Keys and values are bytes; an absent range_end is b"". Ranges are etcd's: [key, range_end), b"\\0" means to the end.
+A compare is [result, target, key, operand, range_end]. A key-value is [key, create_revision, mod_revision, version,
+lease, value]. Keys and values are bytes; an absent range_end is b"". Ranges are etcd's: [key, range_end), b"\\0" means
+to the end.
 
 | answer | items after the status 0 |
 |---|---|
@@ -64,7 +66,7 @@ value]. Keys and values are bytes; an absent range_end is b"". Ranges are etcd's
 | a failure | status 1, code, may_have_happened, message, details (see raftkv.errors) |
 
 `revision` is the store's revision after the command, as in etcd's response header.
-"""
+"""  # noqa: E501 (a row of a table cannot be wrapped)
 
 from typing import Any, Final, Iterator, Sequence, TypeAlias
 
@@ -164,7 +166,8 @@ FAILED: Final = 1
 BATCH_VERSION: Final = 1
 
 WriteGroupItems: TypeAlias = list[Any]
-"""[session id (16 bytes) or None, register, ack_below, user or None, auth_revision, [command, ...]]: writes of one connection.
+"""[session id (16 bytes) or None, register, ack_below, user or None, auth_revision, [command, ...]]: writes of one
+connection.
 
 `register`: create the session if it is not known. Sequences below `ack_below` were answered and will never be retried.
 """
@@ -220,7 +223,10 @@ def only_reads(command: Sequence[Any]) -> bool:
 
 
 def as_read(command: Command) -> Command:
-    """A TXN as the READ_TXN that it is, which needs no entry of the log; any other as it is. Serializable when all its ranges are."""
+    """A TXN as the READ_TXN that it is, which needs no entry of the log; any other as it is.
+
+    Serializable when all its ranges are.
+    """
     if command[0] != TXN or not only_reads(command):
         return command
     ranges = list(_ranges(command))
@@ -240,7 +246,8 @@ def _ranges(command: Command) -> Iterator[Command]:
 def command_bytes(command: Command) -> int:
     """The size of a valid write for the limits of batches and queues, with the cost of applying it expressed in bytes.
 
-    An entry is applied in one step. Without that cost, a megabyte would hold 16,000 empty puts, which block the event loop for 33 ms.
+    An entry is applied in one step. Without that cost, a megabyte would hold 16,000 empty puts, which block the event
+    loop for 33 ms.
     """
     operation = command[0]
     if operation in (PUT, APPEND):

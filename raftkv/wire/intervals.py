@@ -1,4 +1,5 @@
-"""Which keys a transaction writes, and that it writes none twice: etcd's rule, which depends on the order of its operations as etcd's does.
+"""Which keys a transaction writes, and that it writes none twice: etcd's rule, which depends on the order of its
+operations as etcd's does.
 
 Nested transactions count with both of their branches, which exclude each other.
 """

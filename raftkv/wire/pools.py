@@ -21,8 +21,9 @@
 | POOL_QUEUE | revision, [a map per request, the granted ones first, then in the order of the queue] |
 | POOL_WHY | revision, the map of the request, with why it waits |
 
-Amounts, weights and times are whole numbers: what every member computes has to be the same. Weights are in points, per hour where time counts.
-"""
+Amounts, weights and times are whole numbers: what every member computes has to be the same. Weights are in points, per
+hour where time counts.
+"""  # noqa: E501 (a row of a table cannot be wrapped)
 
 import re
 from typing import Any, Callable, Final, Mapping, Sequence

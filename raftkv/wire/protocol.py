@@ -33,12 +33,12 @@ Control commands (everything else is in wire/commands.py):
 | AUTHENTICATE | op, name, password | the auth revision. Later requests of this connection belong to this user, earlier ones are not affected |
 | KEEP_ALIVE | op, [lease id, ...] | revision, [ttl_ms, ...]: the full TTL, counted from before the request; 0 for a lease that does not exist |
 
-An event is [kind (0 put, 1 delete), key-value, previous key-value or None]; after a deletion, the key-value has only key and mod_revision. `more`: more events of
-the last revision follow. No events: everything up to `revision` was sent.
+An event is [kind (0 put, 1 delete), key-value, previous key-value or None]; after a deletion, the key-value has only
+key and mod_revision. `more`: more events of the last revision follow. No events: everything up to `revision` was sent.
 
 A member is the mapping {id, name, address}; `leader` is one of those or None. A HELLO that pins another cluster name is
 refused with `cluster_mismatch` and the connection is closed. So is a connection that sends anything but such arrays.
-"""
+"""  # noqa: E501 (a row of a table cannot be wrapped)
 
 from typing import TYPE_CHECKING, Any, Final, Mapping
 

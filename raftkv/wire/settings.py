@@ -47,7 +47,10 @@ def settings_of(limits: Limits) -> Settings:
 
 
 def settings_from(items: Any) -> Settings | None:
-    """Undo to_items; None for anything that is no such mapping. A missing name has its default, an unknown one is ignored."""
+    """Undo to_items; None for anything that is no such mapping.
+
+    A missing name has its default, an unknown one is ignored.
+    """
     if type(items) is not dict:
         return None
     known = {field.name for field in fields(Settings)}

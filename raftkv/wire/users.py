@@ -24,7 +24,7 @@
 | AUTH_LIST | revision, [name, ...] |
 
 Ranges are those of wire/commands.py. A password in clear is in none of them.
-"""
+"""  # noqa: E501 (a row of a table cannot be wrapped)
 
 from typing import Any, Callable, Final, Sequence
 

@@ -84,8 +84,8 @@ def validate(command: Any, bounds: Limits | Settings) -> None:
     """Refuse a client's command that can never be done. Reads no state and changes nothing.
 
     Raises InvalidRequest or one of its kinds (key_empty, key_too_large, value_too_large, request_too_large,
-    too_many_operations, duplicate_key, value_provided, lease_provided, lease_ttl_too_large), or KeyNotFound for an empty operation in a
-    transaction, as etcd does.
+    too_many_operations, duplicate_key, value_provided, lease_provided, lease_ttl_too_large), or KeyNotFound for an
+    empty operation in a transaction, as etcd does.
     """
     if type(command) is not list or len(command) < 2 or type(command[0]) is not int:
         raise InvalidRequest("a command must be a list that starts with its operation")
@@ -106,8 +106,8 @@ def validate(command: Any, bounds: Limits | Settings) -> None:
 def count_plain_puts(commands: Sequence[Any], start: int, key_bytes_max: int, value_bytes_max: int) -> int:
     """How many commands from `start` on are certainly valid PUTs without lease and flags.
 
-    It takes a third of the time of `validate`. `value_bytes_max`: small enough that a value of that size and the largest
-    key fit into a request.
+    It takes a third of the time of `validate`. `value_bytes_max`: small enough that a value of that size and the
+    largest key fit into a request.
     """
     for number in range(start, len(commands)):
         command = commands[number]

@@ -1,8 +1,9 @@
 """Which version of raftkv brought which write: what a cluster of mixed versions may have in its log.
 
-An entry that a member cannot carry out would leave its store behind those of the others. So the leader takes a write only when every
-member knows it (replica/service.py), and a member that meets one that it does not know stops (store/apply.py). A new command gets a row here with
-the version that it appears in; what an existing command may hold never grows: that is a new command, or a new BATCH_VERSION.
+An entry that a member cannot carry out would leave its store behind those of the others. So the leader takes a write
+only when every member knows it (replica/service.py), and a member that meets one that it does not know stops
+(store/apply.py). A new command gets a row here with the version that it appears in; what an existing command may hold
+never grows: that is a new command, or a new BATCH_VERSION.
 """
 
 import re
@@ -27,7 +28,10 @@ _NUMBERS: Final = re.compile(r"(\d+)(?:\.(\d+))?(?:\.(\d+))?")
 
 
 def read_version(text: str) -> Version | None:
-    """The version that a member published; None if it has published none. An invalid text counts as older than all versions."""
+    """The version that a member published; None if it has published none.
+
+    An invalid text counts as older than all versions.
+    """
     if not text:
         return None
     found = _NUMBERS.match(text)

@@ -27,7 +27,10 @@ _INT64_MAX: Final = 2**63 - 1
 
 
 def check_watch(command: list[Any], limits: "Limits") -> None:
-    """Raises InvalidRequest or KeyTooLarge for a WATCH_CREATE that can never be done. An empty key means the first one."""
+    """Raises InvalidRequest or KeyTooLarge for a WATCH_CREATE that can never be done.
+
+    An empty key means the first one.
+    """
     if len(command) != 5:
         raise InvalidRequest("WATCH_CREATE must have 5 items")
     _, key, range_end, start_revision, flags = command

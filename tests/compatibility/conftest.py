@@ -53,8 +53,8 @@ class Opened:
 def addresses() -> Iterator[None]:
     """The ports that the stored members know of each other, for one test run at a time.
 
-    Members find each other at their stored addresses, and not all of them can move at once. So the ports are fixed. A second
-    test run on the same machine waits here until the first has ended.
+    Members find each other at their stored addresses, and not all of them can move at once. So the ports are fixed. A
+    second test run on the same machine waits here until the first has ended.
     """
     turn = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 

@@ -1,16 +1,18 @@
 """Prints what users of this checkout rely on, as JSON.
 
-That is the library, its entry points, the command line, the settings, the values of the Helm chart, what a client asks of a member, what a member
-serves, and the keys of jobs and of Celery. Everything is found as a user finds it: by import path, by what a call returns, by running
-command lines, by the requests that reach a listener. The script names no internal module, so the source can be reorganised.
+That is the library, its entry points, the command line, the settings, the values of the Helm chart, what a client asks
+of a member, what a member serves, and the keys of jobs and of Celery. Everything is found as a user finds it: by import
+path, by what a call returns, by running command lines, by the requests that reach a listener. The script names no
+internal module, so the source can be reorganised.
 
 To record release X.Y, at its commit:
 
-    python tests/compatibility/record_surface.py tests/compatibility/surface-0.3.json > tests/compatibility/surface-X.Y.json
+    python tests/compatibility/record_surface.py tests/compatibility/surface-0.3.json >
+    tests/compatibility/surface-X.Y.json
 
-The argument is the newest earlier recording. Its keys are what is tried: command lines, calls, HTTP paths, gRPC methods. Python names, verbs,
-options and settings are found without it. To try something new, add its key with the value null to the new recording, and record again from
-that file.
+The argument is the newest earlier recording. Its keys are what is tried: command lines, calls, HTTP paths, gRPC
+methods. Python names, verbs, options and settings are found without it. To try something new, add its key with the
+value null to the new recording, and record again from that file.
 """
 
 import argparse
@@ -68,16 +70,20 @@ ALSO_IMPORTED = (
     "raftkv.testing.Cluster",
     "raftkv.testing.raftkv_cluster",
 )
-"""As public as what the examples import from the same modules, or named by a program's configuration or by Airflow's stored triggers."""
+"""As public as what the examples import from the same modules, or named by a program's configuration or by Airflow's
+stored triggers.
+"""
 
 UNANNOTATED_CALLS = ('raftkv.connect("a:1")', 'raftkv.Client("etcd://a:1")', 'raftkv.connect("etcd://a:1")')
 """Calls whose annotation does not name what they return. None of them connects."""
 
 MADE_BY_CALLS = re.compile(
-    "(Async)?(KeptLease|Guarded|Txn|Watch|Lock|Semaphore|Election|(Double)?Barrier|Queue|Claim|Counter|Group|Pool|Grant|Jobs?|JobClaim|Store)"
-    "|Cluster|Backend|Scheduler|Transport|FileLock"
+    "(Async)?(KeptLease|Guarded|Txn|Watch|Lock|Semaphore|Election|(Double)?Barrier|Queue|Claim|Counter|Group|Pool|Grant|Jobs?|JobClaim|Store)|Cluster|Backend|Scheduler|Transport|FileLock"
 )
-"""Users get these objects from a client, a fixture or Celery, and do not call the classes. FileLock has the constructor of another package."""
+"""Users get these objects from a client, a fixture or Celery, and do not call the classes.
+
+FileLock has the constructor of another package.
+"""
 
 CALLED_BY_CELERY = {"Backend", "Scheduler", "Transport"}
 """Their members are those that Celery asks of its base classes."""
@@ -152,7 +158,9 @@ class StandInMember:
 
 
 class StandInTorch(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """raftkv.torch is read without torch, which is a gigabyte, and the adapters without Airflow, Prefect and Dagster."""
+    """raftkv.torch is read without torch, which is a gigabyte, and the adapters without Airflow,
+    Prefect and Dagster.
+    """
 
     def find_spec(self, name, path=None, target=None):
         if name.partition(".")[0] in ("torch", "airflow", "prefect", "dagster"):
@@ -173,7 +181,9 @@ def tree_of(module):
 
 
 def statements(node):
-    """All statements below a node, those of functions and classes included. ast.walk also visits expressions and takes several times as long."""
+    """All statements below a node, those of functions and classes included. ast.walk also visits expressions and takes
+    several times as long.
+    """
     for part in ("body", "orelse", "finalbody", "handlers", "cases"):
         for line in getattr(node, part, ()):
             yield line
@@ -241,7 +251,9 @@ FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def type_of_value(value, method, scope):
-    """Of `x`, `x.y`, `Class()` or a constant within a method whose parameters are annotated; and the scope of its names."""
+    """Of `x`, `x.y`, `Class()` or a constant within a method whose parameters are annotated; and the scope of its
+    names.
+    """
     found = Any
     if isinstance(value, ast.Constant):
         found = type(value.value)
@@ -487,7 +499,10 @@ def parsed(text):
 
 
 class Answers:
-    """One of everything, or `empty`: nothing was found, nothing was done. With an `error`, an exception or a signal, every call raises it."""
+    """One of everything, or `empty`: nothing was found, nothing was done.
+
+    With an `error`, an exception or a signal, every call raises it.
+    """
 
     def __init__(self, found, *, empty=False, error=None):
         self.found, self.empty, self.error = found, empty, error
@@ -737,7 +752,10 @@ class CommandLine:
         return " ".join(sorted(Environment.read))
 
     def settings(self, like):
-        """The keys that raftkv.toml may have, with their defaults: those of `serve --help`, else of docs. The limits' are only in the code."""
+        """The keys that raftkv.toml may have, with their defaults: those of `serve --help`, else of docs.
+
+        The limits' are only in the code.
+        """
         Environment.read.clear()
         self.run("serve")  # refused, as it has no name
         variables = {re.sub("^limits_", "limits.", name.removeprefix("RAFTKV_").lower()) for name in Environment.read}
@@ -756,7 +774,10 @@ class CommandLine:
         return {name: text if name in variables else f"{text} (not as a variable)" for name, text in found.items()}
 
     def _refused_setting(self, settings):
-        """The first one that the error of `serve` names. A name or a data directory is missing, so that there is an error in any case."""
+        """The first one that the error of `serve` names.
+
+        A name or a data directory is missing, so that there is an error in any case.
+        """
         with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
             file.write("".join(f"{name} = {toml(name, default)}\n" for name, default in settings.items()))
             file.flush()
@@ -807,7 +828,10 @@ def entry_points():
 
 
 def chart_values():
-    """The defaults of the Helm chart by dotted name. Its file has one name on a line, indented by two spaces for each level."""
+    """The defaults of the Helm chart by dotted name.
+
+    Its file has one name on a line, indented by two spaces for each level.
+    """
     path = PROJECT / "deploy" / "helm" / "raftkv" / "values.yaml"
     found, names = {}, []
     for indent, name, value in re.findall(r"^( *)(\w+):([^#\n]*)", path.read_text() if path.exists() else "", re.M):
@@ -927,7 +951,10 @@ def is_procedure(channel, path):
 
 
 def document(address, path):
-    """The JSON at a path; None if there is none. `{NAME}` in the path stands for the id of that item in the list before it."""
+    """The JSON at a path; None if there is none.
+
+    `{NAME}` in the path stands for the id of that item in the list before it.
+    """
     while named := re.search("/{(.*?)}", path):
         items = (document(address, path[: named.start()] + "?limit=1000") or {}).get("items", ())
         ids = [item["id"] for item in items if named[1] in item.values()]
@@ -942,7 +969,9 @@ def document(address, path):
 
 
 def documents(address, paths):
-    """The fields of the JSON at each path, but not those of problems: whether a member has some depends on the machine."""
+    """The fields of the JSON at each path, but not those of problems: whether a member has some depends
+    on the machine.
+    """
     found = {path: fields_of(document(address, path)) for path in paths}
     fields = {path: sorted({name for name in names if "problems[]." not in name}) for path, names in found.items()}
     return {path: {"json": " ".join(names)} for path, names in fields.items() if names}
@@ -953,7 +982,9 @@ SHARED_KEYS = re.compile(r"(train|fleet|teams|merges|letters|celery)/(?!idle/|lo
 
 
 def written_keys(address):
-    """Each key that jobs, queues and Celery have written, with `*` for times and random ids, and the form of its last value."""
+    """Each key that jobs, queues and Celery have written, with `*` for times and random ids, and the form of its last
+    value.
+    """
     raftkv, found = importlib.import_module("raftkv"), {}
     with raftkv.Client(address, user=ROOT[0], password=ROOT[1], timeout=START_S_MAX) as kv:
         first, last = kv.get_kv("large/other").mod_revision, kv.range("k").revision  # the queues are filled in between
@@ -983,7 +1014,9 @@ def form_of(key, pair):
 
 
 def served(like):
-    """HTTP paths with their methods, gRPC methods and the names of metrics; and JSON and keys once there is data of every kind."""
+    """HTTP paths with their methods, gRPC methods and the names of metrics; and JSON and keys once there is data of
+    every kind.
+    """
     import grpc
 
     with running_member() as address, grpc.insecure_channel(address) as channel:

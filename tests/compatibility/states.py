@@ -8,8 +8,8 @@ DEADLINE_S = 60.0
 def wait_equal(cluster):
     """Waits until all members have applied the same, with the same result.
 
-    The leader adds entries at any time, for a lease that ends for example, so two looks one after the other could differ. The
-    digest covers everything that was applied: if two members differ once, they never become equal.
+    The leader adds entries at any time, for a lease that ends for example, so two looks one after the other could
+    differ. The digest covers everything that was applied: if two members differ once, they never become equal.
     """
 
     def states():

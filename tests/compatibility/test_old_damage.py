@@ -1,4 +1,5 @@
-"""What a release has stored about damage holds in this version: the checksums of its pages, and the marks of its repaired logs.
+"""What a release has stored about damage holds in this version: the checksums of its pages, and the marks of its
+repaired logs.
 
 The header of write_data.py describes the members of `repaired`.
 """

@@ -44,8 +44,8 @@ def as_json(value: Any) -> Any:
     return json.loads(json.dumps(value))
 
 
-# These tests share one cluster, in the order of this file. The lease and the session of the first two run out after about
-# 100 s. Only the last two tests change data.
+# These tests share one cluster, in the order of this file. The lease and the session of the first two run out after
+# about 100 s. Only the last two tests change data.
 
 
 def test_a_lease_keeps_its_remaining_time(opened: Opened, root: raftkv.Client) -> None:
@@ -74,8 +74,9 @@ def test_users_have_their_passwords_and_permissions(opened: Opened) -> None:
 
 
 def test_every_member_opens_its_own_data(opened: Opened) -> None:
-    """One member replays its whole log, one reads its store, one has a received snapshot. All reach one state, without a
-    new snapshot from another member."""
+    """One member replays its whole log, one reads its store, one has a received snapshot. All reach one state, without
+    a new snapshot from another member.
+    """
     cluster, expected = opened.cluster, opened.expected
     cluster.wait_ready()
     wait_equal(cluster)
@@ -140,7 +141,10 @@ def test_raftkv_dev_starts_the_stored_cluster(data: Path, addresses: None, tmp_p
 
 
 def test_backups_are_verified_and_restored(data: Path, tmp_path: Path) -> None:
-    """One backup is from `raftkv snapshot save`, one from a client of etcd. Both hold the same store, so one is started."""
+    """One backup is from `raftkv snapshot save`, one from a client of etcd.
+
+    Both hold the same store, so one is started.
+    """
     expected = json.loads((data / "backup.json").read_text())
     unpack(data / "backup.tar.xz", tmp_path)
     for name, status in expected.pop("status").items():

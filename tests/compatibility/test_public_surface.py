@@ -1,8 +1,10 @@
-"""Programs, scripts and clients written against a released version keep working: nothing that a recording names may be gone or changed.
+"""Programs, scripts and clients written against a released version keep working: nothing that a recording names may be
+gone or changed.
 
-Each surface-X.Y.json is what a release offers, made by record_surface.py, whose header says how to record the next one. Additions are allowed, and so is
-another name for a class or a function that is reached as before. When this test fails, keep the old name or argument beside the new one.
-Recordings are not edited to make it pass: only a result that was wrong may change, and CORRECTED says why.
+Each surface-X.Y.json is what a release offers, made by record_surface.py, whose header says how to record the next one.
+Additions are allowed, and so is another name for a class or a function that is reached as before. When this test fails,
+keep the old name or argument beside the new one. Recordings are not edited to make it pass: only a result that was
+wrong may change, and CORRECTED says why.
 """
 
 import ast
@@ -27,13 +29,20 @@ HERE = Path(__file__).parent
 RECORDINGS = sorted(HERE.glob("surface-*.json"))
 
 CORRECTED = {
-    r'requests / .*take\("k"': "a take reads first: the answer with a value of 1 MiB could not be repeated, and its key was lost",
-    r"served / keys / .+/(bell|[dpt]/[^/]+|[sw]/.+) / value is gone": (
-        "these keys were empty, so the upkeep could not tell them from those of other programs; no release reads their values"
+    r'requests / .*take\("k"': (
+        "a take reads first: the answer with a value of 1 MiB could not be repeated, and its key was lost"
     ),
-    r"served / keys / .+/k/\d+ is gone": "its value named a lease that could be another user's; older clients still write their own",
+    r"served / keys / .+/(bell|[dpt]/[^/]+|[sw]/.+) / value is gone": (
+        "these keys were empty, so the upkeep could not tell them from those of other programs; "
+        "no release reads their values"
+    ),
+    r"served / keys / .+/k/\d+ is gone": (
+        "its value named a lease that could be another user's; older clients still write their own"
+    ),
 }
-"""Differences from a recording that correct a fault, each with its reason. tests/upgrade shows that old clients work beside them."""
+"""Differences from a recording that correct a fault, each with its reason. tests/upgrade shows that old clients work
+beside them.
+"""
 
 
 def uncorrected(problems):
@@ -46,7 +55,10 @@ def recorded(path):
 
 @cache
 def current(part):
-    """The same of this checkout. In a process of its own, because the script replaces torch, the environment and child processes."""
+    """The same of this checkout.
+
+    In a process of its own, because the script replaces torch, the environment and child processes.
+    """
     command = [sys.executable, str(HERE / "record_surface.py"), *map(str, RECORDINGS), "--part", part]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
@@ -104,7 +116,10 @@ def is_a(name, other):
 
 
 class LibraryComparison:
-    """Follows imports, members and the results of calls, as a program does. The names of classes that programs do not import do not count."""
+    """Follows imports, members and the results of calls, as a program does.
+
+    The names of classes that programs do not import do not count.
+    """
 
     def __init__(self, old, new):
         self._old, self._new = old, new
@@ -185,7 +200,10 @@ class LibraryComparison:
             self._gives(f"{where}()", old.returns, new.returns)
 
     def _gives(self, where, old, new):
-        """The program must be able to use every type that is returned now. One more type of ours is an addition, like the result of a new operation."""
+        """The program must be able to use every type that is returned now.
+
+        One more type of ours is an addition, like the result of a new operation.
+        """
         expected = {name_of(each): each for each in alternatives(old)}
         coming = {name_of(each): each for each in alternatives(new)}
         ours_before = [name for name in expected if name in self._old["types"]]

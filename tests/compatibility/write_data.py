@@ -1,13 +1,14 @@
-"""Writes the data of one release for test_old_data.py: data directories, backups, and what that release answers about them.
+"""Writes the data of one release for test_old_data.py: data directories, backups, and what that release answers about
+them.
 
     .venv/bin/python tests/compatibility/write_data.py tests/compatibility/format-1-v0.3
 
-This takes three minutes and writes cluster, repaired, dev and backup, each as .tar.xz with the data and as .json with the
-answers. format-1 was written by commit 25f5eab, which repaired no logs, and format-1-v0.3 by commit 4482de43.
+This takes three minutes and writes cluster, repaired, dev and backup, each as .tar.xz with the data and as .json with
+the answers. format-1 was written by commit 25f5eab, which repaired no logs, and format-1-v0.3 by commit 4482de43.
 
 To add the data of a later release, check that release out elsewhere, run `make setup` there, and run this file with the
-interpreter of that checkout and a new folder. This file uses only what a release promises to keep: the library, the command
-line, etcd's JSON gateway and the client protocol.
+interpreter of that checkout and a new folder. This file uses only what a release promises to keep: the library, the
+command line, etcd's JSON gateway and the client protocol.
 
 The three members of `cluster` hold the same state in different forms:
 
@@ -51,7 +52,8 @@ from raftkv import Delete, Get, Put, RaftKVError, Value, Version, missing
 RAFTKV = (sys.executable, str(Path(sys.executable).with_name("raftkv")))
 HOST = "127.0.0.1"
 
-# The stored data contains these names, passwords and ports, so they must not change. Other tests take ports above 10000.
+# The stored data contains these names, passwords and ports, so they must not change. Other tests take ports above
+# 10000.
 CLUSTER_NAME = "old"
 USERS = {"root": "root's secret", "ann": "ann's secret", "bob": "bob's secret"}
 CLIENT_PORTS = {"n1": 9311, "n2": 9313, "n3": 9315}
@@ -62,7 +64,10 @@ RESTORED_PORT = 9323
 HOLD_SECONDS = 7200.0
 """Time to live of the lease that carries locks, grants and claims. No client renews it after the data is written."""
 FADING_SECONDS = 240.0
-"""Time to live of a lease that no client renews. After half of it, the log gives the next leader only the other half."""
+"""Time to live of a lease that no client renews.
+
+After half of it, the log gives the next leader only the other half.
+"""
 SESSION_MS = 100_000
 """Time to live of a client session. One session ends while the script waits for half of FADING_SECONDS."""
 READY_SECONDS_MAX = 30.0
@@ -74,8 +79,9 @@ FLEET, NIGHTLY = "fleet", "teams/nightly"
 """The job queues with what version 0.3 has added."""
 
 
-# Questions. The release that writes the data answers them, and so does every later version. Each answer names the fields
-# that it contains, so that a later version can add fields. The form of an answer must not change: add a question instead.
+# Questions. The release that writes the data answers them, and so does every later version. Each answer names the
+# fields that it contains, so that a later version can add fields. The form of an answer must not change: add a question
+# instead.
 
 
 def text(data: bytes) -> str:
@@ -501,7 +507,10 @@ def add_users(kv: raftkv.Client) -> None:
 
 
 def use_recipes(kv: raftkv.Client, hold: Any) -> dict[str, int]:
-    """Jobs, a queue, a pool, locks and so on, all on the lease `hold`. Waiters are threads that end with this process."""
+    """Jobs, a queue, a pool, locks and so on, all on the lease `hold`.
+
+    Waiters are threads that end with this process.
+    """
     work = kv.jobs("train", lease=hold, worker="gpu-7")
     for job_id, options in {
         "succeeds": {"priority": 9},
@@ -585,7 +594,10 @@ def kept_lease(kv: raftkv.Client) -> Any:
 
 
 def submit_fleet(kv: raftkv.Client, hold: Any) -> None:
-    """A job in each state that the options of version 0.3 lead to. Each is the only one in the queue when it is claimed."""
+    """A job in each state that the options of version 0.3 lead to.
+
+    Each is the only one in the queue when it is claimed.
+    """
     broken = kv.jobs(FLEET, lease=kept_lease(kv), worker="broken:1")
     broken.submit("x", job_id="fails-often", attempts=9)
     for _ in range(9):  # so often that the machine is set aside for an hour
@@ -633,7 +645,10 @@ def run_celery(action: str, endpoints: str) -> str:
 
 
 def finish_0_3(endpoints: str) -> None:
-    """Does all the work that `use_0_3` has left, as a later version finds it. Raises AssertionError for a wrong result."""
+    """Does all the work that `use_0_3` has left, as a later version finds it.
+
+    Raises AssertionError for a wrong result.
+    """
     with raftkv.Client(endpoints, user="root", password=USERS["root"], timeout=20) as kv:
         assert [one.value for one in kv.take("inbox/", 10) + kv.take("taken/", 10)] == [
             b"letter %d" % number for number in (3, 1, 2)
@@ -667,7 +682,8 @@ def finish_fleet(kv: raftkv.Client) -> None:
         for job_id in ("reports", "is-half-done"):
             (claim,) = (one for one in kv.get_prefix(f"{FLEET}/c/{job_id}/") if one.lease)
             assert work.complete(job_id, claim.create_revision, "done").state == "succeeded"
-        # The end of these leases is a worker that fails, and time that passes. No worker runs, so only the leader can act.
+        # The end of these leases is a worker that fails, and time that passes. No worker runs, so only the leader can
+        # act.
         for one in [*kv.get_prefix(f"{FLEET}/c/loses-its-worker/"), *kv.get_prefix(f"{FLEET}/d/")]:
             outcome(lambda one=one: kv.lease_revoke(one.lease))
         due = ("loses-its-worker", "pauses", "is-given-back", "starts-later", "recurs.1", "needs-two", "follows")
@@ -930,7 +946,9 @@ def overwrite(files: Iterable[Path], value: bytes) -> None:
 
 
 def write_backups(target: Path, directory: Path, endpoint: str) -> None:
-    """A backup from `raftkv snapshot save`, one as `etcdctl snapshot save` makes it, and the answers of a restored cluster."""
+    """A backup from `raftkv snapshot save`, one as `etcdctl snapshot save` makes it, and the answers of a restored
+    cluster.
+    """
     folder = directory / "backup"
     folder.mkdir()
     login = ("--endpoints", endpoint, "--user", "root", "--password", USERS["root"])

@@ -1,4 +1,5 @@
-"""Runs one story at etcd and raftkv and compares all answers, the events of watches, and finally the state at every revision.
+"""Runs one story at etcd and raftkv and compares all answers, the events of watches, and finally the state at every
+revision.
 
 A failing story is shrunk: steps are dropped, then parts of transactions, as long as there is a difference.
 """

@@ -1,4 +1,5 @@
-"""Random stories: sequences of requests that use the same few keys, leases and revisions, and invalid requests of every kind.
+"""Random stories: sequences of requests that use the same few keys, leases and revisions, and invalid requests of every
+kind.
 
 A story is generated from its seed as if the store were new. `moved` shifts its revisions to those of a real store. So
 it is a plain list, and any step can be dropped when a failing story is shrunk. Requests that crash etcd 3.5.1 are left
@@ -13,7 +14,10 @@ from raftkv.wire.commands import prefix_range_end
 from raftkv.wire.etcd import rpc_pb2 as rpc
 
 Step = tuple[Method | None, Any]
-"""A method and its request. Without a method: start a watch, raise or clear the alarm for space, or (None) commit and perhaps restart raftkv."""
+"""A method and its request.
+
+Without a method: start a watch, raise or clear the alarm for space, or (None) commit and perhaps restart raftkv.
+"""
 
 PUT, RANGE, DELETE, TXN, COMPACT = (
     BY_PATH[f"/etcdserverpb.KV/{name}"] for name in ("Put", "Range", "DeleteRange", "Txn", "Compact")

@@ -1,4 +1,6 @@
-"""One engine, one base and one image for all container tests: making them takes longer than most of what is done with them."""
+"""One engine, one base and one image for all container tests: making them takes longer than most of what is done with
+them.
+"""
 
 from pathlib import Path
 from typing import Iterator
@@ -24,7 +26,9 @@ def engine() -> Iterator[Engine]:
 
 @pytest.fixture(scope="session")
 def built(engine: Engine, project: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeCluster]:
-    """The project's compose file with its image built, and nothing up; at the end nothing of it is left, images neither."""
+    """The project's compose file with its image built, and nothing up; at the end nothing of it is left, images
+    neither.
+    """
     context = tmp_path_factory.mktemp("context")
     try:
         make_context(project, context)

@@ -1,7 +1,7 @@
 """The image and the compose file for real: three containers, a leader that is stopped, a cable that is pulled.
 
-Needs a Docker engine; without one RAFTKV_E2E_ENGINE=1 (as root) has one installed and started for the test, and without that
-it is skipped. There is no registry in it: the base image comes from debootstrap, wheels are built outside.
+Needs a Docker engine; without one RAFTKV_E2E_ENGINE=1 (as root) has one installed and started for the test, and without
+that it is skipped. There is no registry in it: the base image comes from debootstrap, wheels are built outside.
 """
 
 import time
@@ -16,7 +16,8 @@ from .harness.writing import Writing
 
 pytestmark = pytest.mark.e2e
 
-# An election takes up to two timeouts of 1 to 2 s after a silent loss, and an attempt that hangs has a deadline of its own.
+# An election takes up to two timeouts of 1 to 2 s after a silent loss, and an attempt that hangs has a deadline of its
+# own.
 LEAVE_SECONDS_MAX = 10.0
 # The contract is 5 s; the rest is for an engine on a busy machine. The grace period of the file is 15 s.
 SHUTDOWN_SECONDS_MAX = 8.0

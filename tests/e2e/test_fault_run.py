@@ -1,4 +1,6 @@
-"""The fault harness on the containers of docker-compose.yml: a short run with everything that can be had there, and nothing left of it."""
+"""The fault harness on the containers of docker-compose.yml: a short run with everything that can be had there, and
+nothing left of it.
+"""
 
 import json
 import os

@@ -1,4 +1,6 @@
-"""The runbooks for Kubernetes, word for word from the pages, on a real API server. In the order of this file, on one cluster.
+"""The runbooks for Kubernetes, word for word from the pages, on a real API server.
+
+In the order of this file, on one cluster.
 
 The server's etcd is another raftkv. Its pods are containers of the tests' engine.
 """

@@ -1,7 +1,9 @@
-"""Virtual environments and node packages of clients whose dependencies get in each other's way, made once and kept beside our own.
+"""Virtual environments and node packages of clients whose dependencies get in each other's way, made once and kept
+beside our own.
 
-They live under .venv/clients, one folder per set of requirements: another version is another folder, and `make clean` removes all. Without a
-network a test that needs one is skipped with the reason; on CI (the variable CI is set) it fails instead: nobody would see it skipped.
+They live under .venv/clients, one folder per set of requirements: another version is another folder, and `make clean`
+removes all. Without a network a test that needs one is skipped with the reason; on CI (the variable CI is set) it fails
+instead: nobody would see it skipped.
 """
 
 import fcntl

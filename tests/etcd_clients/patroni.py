@@ -1,7 +1,7 @@
 """PostgreSQL under Patroni: members of a cluster whose leader is chosen through an etcd, here on loopback.
 
-PostgreSQL does not run as root. Root therefore starts Patroni in a user namespace of its own, in which it is somebody else: files keep their
-owner and nothing of the machine has to be opened to another user.
+PostgreSQL does not run as root. Root therefore starts Patroni in a user namespace of its own, in which it is somebody
+else: files keep their owner and nothing of the machine has to be opened to another user.
 """
 
 import json

@@ -1,7 +1,7 @@
 """The two servers that every client here meets: raftkv, and the etcd 3.5.1 that shows that the test itself is right.
 
-`EtcdCluster` says what the fault harness's Cluster says in the same words, as far as these tests need it. Which of the two runs is the
-choice of SERVERS_UNDER_TEST (raftkv, etcd, or both with a comma between).
+`EtcdCluster` says what the fault harness's Cluster says in the same words, as far as these tests need it. Which of the
+two runs is the choice of SERVERS_UNDER_TEST (raftkv, etcd, or both with a comma between).
 """
 
 import json
@@ -162,7 +162,10 @@ class EtcdCluster:
         return node
 
     def add_node(self, name: str, *, join: str) -> EtcdNode:
-        """Another member on loopback, not started: it needs the `initial-cluster` that `member add` will print. `join` is raftkv's way."""
+        """Another member on loopback, not started: it needs the `initial-cluster` that `member add` will print.
+
+        `join` is raftkv's way.
+        """
         return self._append(name, self._loopback_place(), {"initial-cluster-state": "existing"})
 
     def __enter__(self) -> "EtcdCluster":
@@ -224,7 +227,9 @@ QUOTA: dict[str, Callable[[int], dict[str, Any]]] = {
 
 
 def make_guarded(kind: str, files: dict[str, str]) -> Servers:
-    """One member whose client port speaks TLS with these files (cert_file, key_file, trusted_ca_file) and asks clients for theirs. Not started."""
+    """One member whose client port speaks TLS with these files (cert_file, key_file, trusted_ca_file) and asks clients
+    for theirs. Not started.
+    """
     if kind == ETCD:
         flags = {name.replace("_", "-"): path for name, path in files.items()}
         return EtcdCluster(EtcdOptions(size=1, flags={**flags, "client-cert-auth": "true"}))

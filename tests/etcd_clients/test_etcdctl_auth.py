@@ -110,7 +110,10 @@ def test_what_a_user_may(root: Etcdctl, alice: Etcdctl) -> None:
 
 
 def test_what_only_root_may(kind: str, guarded: Servers, root: Etcdctl, tmp_path: Path) -> None:
-    """The permission is checked first: neither the state nor another mistake shows. Later versions of etcd do so, too."""
+    """The permission is checked first: neither the state nor another mistake shows.
+
+    Later versions of etcd do so, too.
+    """
     if kind != RAFTKV:
         pytest.skip("etcd 3.5.1 looks for other mistakes first")
     revision = root.json("put", "data/k", "v")["header"]["revision"]

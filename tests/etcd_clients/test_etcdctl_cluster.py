@@ -161,7 +161,9 @@ def test_members_come_and_go(ctl3: Etcdctl, three: Servers, new_closed_address: 
 
 
 def test_a_learner_joins_is_promoted_and_leaves(kind: str, make: Any) -> None:
-    """Announced by its URL, then started; it gets all that is there, a vote when it has caught up, and stops when it is removed."""
+    """Announced by its URL, then started; it gets all that is there, a vote when it has caught up, and stops when it is
+    removed.
+    """
     servers = make(size=1)
     ctl = Etcdctl(servers.endpoints)
     for number in range(50):
@@ -193,7 +195,9 @@ def test_a_learner_joins_is_promoted_and_leaves(kind: str, make: Any) -> None:
 
 
 def test_alarm(kind: str, make: Any) -> None:
-    """A store that is full says so, takes deletes, and no puts until somebody has made room and, with etcd, disarmed it."""
+    """A store that is full says so, takes deletes, and no puts until somebody has made room and, with etcd, disarmed
+    it.
+    """
     full = make(quota_bytes=16 * MIB)
     ctl = Etcdctl(full.endpoints)
     assert ctl("alarm", "list") == ""
@@ -213,7 +217,8 @@ def test_alarm(kind: str, make: Any) -> None:
         assert "database space exceeded" in ctl.refused("put", "fill/0", "v"), "the alarm is still there"
     ctl("compaction", "--physical", str(ctl.json("get", "x")["header"]["revision"]))
     assert "Finished defragmenting" in ctl("defrag")
-    # raftkv takes it back itself with its next commit below the quota: often after the deletes, surely after the compaction.
+    # raftkv takes it back itself with its next commit below the quota: often after the deletes, surely after the
+    # compaction.
     if kind != ETCD:
         wait_until(lambda: ctl("alarm", "list") == "", "the alarm to be taken back", seen=lambda: ctl("alarm", "list"))
     ctl("alarm", "disarm")

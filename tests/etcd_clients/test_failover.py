@@ -1,7 +1,8 @@
-"""Clients of three members go on while the leader is killed, while it stands still, and while a member is cut off; nothing acknowledged is lost.
+"""Clients of three members go on while the leader is killed, while it stands still, and while a member is cut off;
+nothing acknowledged is lost.
 
-Each client writes keys of its own, each key once, and prints what was acknowledged. Libraries that know one address are given a member that stays;
-etcdctl, node and Patroni know all.
+Each client writes keys of its own, each key once, and prints what was acknowledged. Libraries that know one address are
+given a member that stays; etcdctl, node and Patroni know all.
 """
 
 import signal
@@ -201,7 +202,9 @@ def test_the_leader_stands_still(make: Any, writers: list[Any]) -> None:
 
 @pytest.mark.long
 def test_what_stays_outlives_the_leader(make: Any) -> None:
-    """A watch, a lock and a lease of etcdctl, which know all addresses, wherever each was connected; for longer than the lock's lease lasts."""
+    """A watch, a lock and a lease of etcdctl, which know all addresses, wherever each was connected; for longer than
+    the lock's lease lasts.
+    """
     servers = make(size=3)
     ctl = Etcdctl(servers.endpoints, "--command-timeout=5s", "--dial-timeout=2s")
     lease = ctl("lease", "grant", str(LOCK_TTL_SECONDS)).split()[1]

@@ -1,4 +1,6 @@
-"""Client libraries of other people, each with a program of ours that does what its users do (programs/), and tooz with its own tests."""
+"""Client libraries of other people, each with a program of ours that does what its users do (programs/), and tooz with
+its own tests.
+"""
 
 import os
 import re

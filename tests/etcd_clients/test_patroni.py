@@ -1,4 +1,6 @@
-"""Patroni 4 with PostgreSQL, and three members of the server under test as its etcd: bootstrap, switchover, crash, and members that fall out."""
+"""Patroni 4 with PostgreSQL, and three members of the server under test as its etcd: bootstrap, switchover, crash, and
+members that fall out.
+"""
 
 from pathlib import Path
 from typing import Any, Iterator
@@ -77,7 +79,9 @@ def test_switchover_and_crash(postgres: PatroniCluster) -> None:
 
 
 def test_members_of_the_store_fall_out(postgres: PatroniCluster, servers: Servers) -> None:
-    """PostgreSQL does not change its leader because the store does; when the store has no quorum, nobody leads; then all goes on."""
+    """PostgreSQL does not change its leader because the store does; when the store has no quorum, nobody leads; then
+    all goes on.
+    """
     leader = postgres.wait_leader()
     gone = servers.leader()
     gone.kill()

@@ -1,4 +1,6 @@
-"""Clients over TLS with certificates of their own: what works without works so too, who has none is kept out, and the name in it is a user."""
+"""Clients over TLS with certificates of their own: what works without works so too, who has none is kept out, and the
+name in it is a user.
+"""
 
 import subprocess
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""The application of test_celery.py. Its tasks note in the cluster how often they ran, apart from what Celery stores."""
+"""The application of test_celery.py.
+
+Its tasks note in the cluster how often they ran, apart from what Celery stores.
+"""
 
 import os
 import time

@@ -76,7 +76,10 @@ def shared_cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def healthy(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Cluster:
-    """The shared cluster, for tests that leave no lasting damage; each uses keys of its own. Members that ended or are paused are brought back."""
+    """The shared cluster, for tests that leave no lasting damage; each uses keys of its own.
+
+    Members that ended or are paused are brought back.
+    """
     request.node.stash[clusters_key] = [shared_cluster]
     for node in shared_cluster.nodes:
         if node.paused:
@@ -125,7 +128,8 @@ def victim(healthy: Cluster) -> Iterator[Node]:
     logged = {node.name: node.daemon.log_text()[logged_before[node.name] :] for node in healthy.nodes}
     for name, text in logged.items():
         assert "Traceback" not in text, f"{name}:\n{text}"
-    # On a busy machine a member may wait for its CPU until another takes it for gone. That is the only excuse for an election.
+    # On a busy machine a member may wait for its CPU until another takes it for gone. That is the only excuse for an
+    # election.
     everything = "\n".join(logged.values())
     timed_out = "now pre_candidate" in everything and "transport.links" not in everything
     assert term == before["term"] or timed_out, f"an election was caused:\n{everything}"

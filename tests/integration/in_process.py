@@ -11,7 +11,10 @@ from raftkv_jepsen.machines.process import run_raftkv
 
 
 def run_in_process(*words, environment, standard_input=b""):
-    """What run_raftkv returns. On the main thread only, and not for a command after `--`, whose output would be the test's own."""
+    """What run_raftkv returns.
+
+    On the main thread only, and not for a command after `--`, whose output would be the test's own.
+    """
     streams = [io.TextIOWrapper(io.BytesIO(data), write_through=True) for data in (standard_input, b"", b"")]
     given, said, errors = streams
     with mock.patch.dict(os.environ, environment), mock.patch.multiple(sys, stdin=given, stdout=said, stderr=errors):

@@ -30,11 +30,15 @@ from importlib import import_module
 
 USED = (asyncio, concurrent.futures.thread, getpass, http.client, logging, multiprocessing, platform, random, shutil)
 USED += (ssl, subprocess, tempfile, uuid)
-"""The standard library is made for its system, so its modules are loaded while everything is there. What it looks up later stays."""
+"""The standard library is made for its system, so its modules are loaded while everything is there.
+
+What it looks up later stays.
+"""
 
 MISSING = {
     "win32": {
-        os: "register_at_fork fork forkpty getuid geteuid getgid getegid getpgid getpgrp getsid killpg setsid setpgid uname "
+        os: "register_at_fork fork forkpty getuid geteuid getgid getegid getpgid getpgrp getsid killpg "
+        "setsid setpgid uname "
         "WUNTRACED WIFSTOPPED WSTOPSIG WIFSIGNALED WTERMSIG tcgetpgrp tcsetpgrp openpty ttyname ctermid "
         "O_CLOEXEC O_NOCTTY O_DIRECTORY O_NONBLOCK O_SYNC O_DSYNC O_NOFOLLOW pread pwrite preadv pwritev readv writev "
         "posix_fallocate posix_fadvise fdatasync sync sysconf fchmod fchown chown lchown chroot mkfifo mknod statvfs "
@@ -50,7 +54,8 @@ MISSING = {
         "tzset pthread_getcpuclockid",
     },
     "darwin": {
-        os: "posix_fallocate posix_fadvise fdatasync sched_getscheduler sched_getaffinity sched_setaffinity SCHED_OTHER pipe2 "
+        os: "posix_fallocate posix_fadvise fdatasync sched_getscheduler sched_getaffinity sched_setaffinity "
+        "SCHED_OTHER pipe2 "
         "memfd_create eventfd pidfd_open getxattr splice copy_file_range RWF_DSYNC RWF_HIPRI O_DIRECT O_TMPFILE",
         signal: "sigwaitinfo sigtimedwait pidfd_send_signal",
         select: "epoll EPOLLIN",

@@ -1,4 +1,6 @@
-"""Authentication on real members: who gets in, what becomes of logins when a leader dies, and that no path leads past it."""
+"""Authentication on real members: who gets in, what becomes of logins when a leader dies, and that no path leads past
+it.
+"""
 
 import os
 import re
@@ -92,7 +94,8 @@ REQUESTS: dict[int, list[Any]] = {
     users.ROLE_GET: [users.ROLE_GET, 0, "a"],
     users.AUTH_LIST: [users.AUTH_LIST, 0, users.LIST_USERS],
 }
-# Judged within another request, only ending what the connection began itself, or open to all: a greeting and a sign of life.
+# Judged within another request, only ending what the connection began itself, or open to all: a greeting and a sign of
+# life.
 ELSEWHERE = {"HELLO", "ACK", "PING", "FORWARD", "AUTHENTICATE", "WATCH_EVENTS", "WATCH_CANCEL", "WATCH_PROGRESS"}
 OTHER_OPERATIONS = {
     number

@@ -1,7 +1,7 @@
 """Every method of etcd's API, over gRPC and as JSON, and every page: with a user who may, one who may not, and nobody.
 
-A new method or page fails here until it has a row. The verbs of the command line are in test_auth_verbs.py, the operations
-of the native protocol in test_auth.py.
+A new method or page fails here until it has a row. The verbs of the command line are in test_auth_verbs.py, the
+operations of the native protocol in test_auth.py.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Bytes that are no protocol, or half of one, on both ports: a closed connection, and a daemon that goes on.
 
-The `victim` fixture is the leader of a cluster that serves the whole file; after each test it proves that all members still
-serve, as the same processes, in the same term, without having grown.
+The `victim` fixture is the leader of a cluster that serves the whole file; after each test it proves that all members
+still serve, as the same processes, in the same term, without having grown.
 """
 
 import random
@@ -118,7 +118,8 @@ def test_other_cluster_name_is_refused_with_both_names(victim):
 @pytest.mark.parametrize(
     "options",
     [None, [], 7, {"protocol": "one"}, {"protocol": 99, "client": "x"}, {"protocol": 1, "session": b"short"},
-     {"protocol": 1, "session": "text"}, {"protocol": 1, "cluster_name": 7}, {"protocol": 1, "client": b"\xff" * 100_000}],
+     {"protocol": 1, "session": "text"}, {"protocol": 1, "cluster_name": 7},
+     {"protocol": 1, "client": b"\xff" * 100_000}],
     ids=lambda options: repr(options)[:40],
 )  # fmt: skip
 def test_broken_hello(victim, options):

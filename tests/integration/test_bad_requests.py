@@ -1,4 +1,6 @@
-"""Well-formed frames with bad requests in them: each is refused by name, has surely not happened, and changes nothing."""
+"""Well-formed frames with bad requests in them: each is refused by name, has surely not happened,
+and changes nothing.
+"""
 
 from typing import Any
 

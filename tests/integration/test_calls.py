@@ -1,4 +1,6 @@
-"""How many functions and files a request runs through on the leader: a reader has to go through them, and so has a processor."""
+"""How many functions and files a request runs through on the leader: a reader has to go through them, and so has a
+processor.
+"""
 
 import importlib.util
 import sys

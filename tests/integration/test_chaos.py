@@ -1,6 +1,7 @@
 """Everything at once, in an order drawn from a seed: kills, pauses, cuts of one and of both directions, a tiny log.
 
-The simulator tries thousands of orders; this one proves that the real processes, disks and sockets keep the same promises.
+The simulator tries thousands of orders; this one proves that the real processes, disks and sockets keep the same
+promises.
 """
 
 import random
@@ -19,7 +20,8 @@ from .harness.workload import LibraryWorkload, RawWorkload
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 FAULTS_COUNT = 8
-PAUSE_S = 0.02  # between the rounds of a writer: most of the test waits for elections and starts, and more load finds nothing more
+# between the rounds of a writer: most of the test waits for elections and starts, and more load finds nothing more
+PAUSE_S = 0.02
 
 Heal = Callable[[], None]
 
@@ -84,7 +86,9 @@ def victim_of(draw: random.Random, cluster: Cluster) -> Node:
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_one_fault_after_the_other(network, make_cluster, seed):
-    """At most one member is faulty at a time, so there is progress under every fault; then all is equal and nothing is lost."""
+    """At most one member is faulty at a time, so there is progress under every fault; then all is equal and nothing is
+    lost.
+    """
     draw = random.Random(seed)
     cluster = make_cluster(places=network.places(), environment=SMALL_LOG).start()
     endpoints = [node.client_endpoint for node in cluster.nodes]

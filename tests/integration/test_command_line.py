@@ -1,4 +1,6 @@
-"""The command line against real members: large values, outages and the exit codes that scripts rely on (docs/cli.md)."""
+"""The command line against real members: large values, outages and the exit codes that scripts
+rely on (docs/cli.md).
+"""
 
 import json
 import os
@@ -47,7 +49,9 @@ def raftkv(
 
 
 def surely_not_done(where: Cluster, *arguments: str) -> None:
-    """Exit code 4, sooner or later: an attempt that is under way when the time ends may not know (5), but is refused all the same."""
+    """Exit code 4, sooner or later: an attempt that is under way when the time ends may not know (5), but is refused
+    all the same.
+    """
     environment = {"RAFTKV_ENDPOINTS": where.endpoints}
     wait_until(lambda: run_raftkv(*arguments, environment=environment).returncode == NOT_DONE, "exit code 4")
 
@@ -148,7 +152,10 @@ def test_status_of_all_members(healthy):
 
 
 def test_status_and_health_with_unreachable_members(cluster):
-    """`status` lists them as such and exits with 0 as long as anybody answers; `health` with 1 as soon as one does not. With nobody there both say 4."""
+    """`status` lists them as such and exits with 0 as long as anybody answers; `health` with 1 as soon as one does not.
+
+    With nobody there both say 4.
+    """
     raftkv(cluster, "health")
     dead = cluster.followers()[0]
     dead.kill()
@@ -191,10 +198,14 @@ def test_without_a_quorum(cluster, kv):
 
 
 def test_put_that_nobody_can_finish_is_honest(make_cluster):
-    """The followers stand still when it arrives: 5, and the value may be there or not; never 0 or 4. Ctrl-C ends it at once, without a traceback."""
+    """The followers stand still when it arrives: 5, and the value may be there or not; never 0 or 4.
+
+    Ctrl-C ends it at once, without a traceback.
+    """
     cluster = make_cluster()
     leader = cluster["n1"]
-    # It stays leader until the puts have arrived, however slowly their processes start. The others elect as fast as ever.
+    # It stays leader until the puts have arrived, however slowly their processes start. The others elect as fast as
+    # ever.
     leader.environment["RAFTKV_ELECTION_TIMEOUT_MS"] = "60000"
     cluster.start()
     with Client(cluster.endpoints) as kv:
@@ -263,7 +274,10 @@ def test_other_cluster_is_refused(healthy):
     ids=lambda value: " ".join(value)[:40] if isinstance(value, list) else str(value),
 )
 def test_bad_input(healthy, arguments, code):
-    """One line on stderr that says what and where; exit code 1 or 2; nothing changed. The unit tests have all that needs no member."""
+    """One line on stderr that says what and where; exit code 1 or 2; nothing changed.
+
+    The unit tests have all that needs no member.
+    """
     with healthy.leader().connect() as connection:
         before = connection.status()["revision"]
         done = run_raftkv(*arguments, environment={"RAFTKV_ENDPOINTS": healthy.endpoints})

@@ -1,4 +1,6 @@
-"""Space on the disks of real members: pages are reused by themselves, and given back by a defragmentation that nobody notices."""
+"""Space on the disks of real members: pages are reused by themselves, and given back by a defragmentation that nobody
+notices.
+"""
 
 import asyncio
 import contextlib
@@ -103,8 +105,8 @@ def test_free_pages_are_reused_and_the_command_line_gives_them_back(shrunk):
     for _ in range(2):
         fill(shrunk.endpoints)
         empty(shrunk)
-    # Two more fills without any reuse would make it three times as large. How much of the last one is free already when the next
-    # begins depends on the turn of commits: 1.0 to 1.4 were seen.
+    # Two more fills without any reuse would make it three times as large. How much of the last one is free already when
+    # the next begins depends on the turn of commits: 1.0 to 1.4 were seen.
     assert max(after / size for after, size in zip(sizes(shrunk), before, strict=True)) < 2
 
     rows = defrag("--all", "--endpoints", shrunk.nodes[1].client_endpoint)
@@ -169,7 +171,8 @@ def defragment_in_a_thread(node: Node) -> threading.Thread:
 
 
 def test_killed_in_the_middle_it_is_the_old_file_or_the_new_one(make_cluster):
-    """kill -9 while the copy is written, while it catches up, and around the moment at which it gets the name; log bounds are tiny.
+    """kill -9 while the copy is written, while it catches up, and around the moment at which it gets the name; log
+    bounds are tiny.
 
     SIGTERM in the middle: exit 0 in time, nothing left behind.
     """

@@ -103,7 +103,9 @@ def first_port():
 
 
 def test_ports_deaths_data_and_ends(start_dev, first_port, tmp_path):
-    """Ports as fixed; a death is reported and the majority goes on; data is kept over two runs; Ctrl-C and even kill -9 leave no member."""
+    """Ports as fixed; a death is reported and the majority goes on; data is kept over two runs; Ctrl-C and even kill -9
+    leave no member.
+    """
     options = ("--port", str(first_port), "--data-dir", str(tmp_path / "data"))
     dev = start_dev(*options).wait_ready()
     assert [name for name, _, _, _ in dev.members] == ["n1", "n2", "n3"]

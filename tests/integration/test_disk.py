@@ -185,7 +185,10 @@ def cluster(healthy):
 
 
 def test_failing_sync_ends_the_member_with_a_clear_line(cluster):
-    """After a failed fdatasync the page cache may lie: no retry, the process ends, the others go on. First a follower's, then the leader's."""
+    """After a failed fdatasync the page cache may lie: no retry, the process ends, the others go on.
+
+    First a follower's, then the leader's.
+    """
     with LibraryWorkload(cluster.endpoints) as workload:
         workload.wait_acknowledged(100)
         for victim in (cluster.followers()[0], cluster.leader()):
@@ -241,7 +244,9 @@ def commit_until_full(keyspace: LmdbKeyspace, source: random.Random) -> None:
 
 
 def test_a_store_that_fills_its_disk_says_so_however_the_write_was_cut(tmp_path):
-    """LMDB calls a write of which a part fitted an I/O error; taken for one, it ended the member nine times out of ten."""
+    """LMDB calls a write of which a part fitted an I/O error; taken for one, it ended the member nine times
+    out of ten.
+    """
     try:
         disk = SmallDisk(tmp_path / "disk", 8 * 1024 * 1024)
     except DiskFaultUnavailable as error:

@@ -1,6 +1,9 @@
-"""A member whose store is not that of the others gets theirs, follower or leader. Without self-repair it stops and says why.
+"""A member whose store is not that of the others gets theirs, follower or leader.
 
-A store goes astray here while its member is down: a byte of a value on disk, with or without the digest that belongs to it.
+Without self-repair it stops and says why.
+
+A store goes astray here while its member is down: a byte of a value on disk, with or without the digest that belongs to
+it.
 """
 
 import re

@@ -1,4 +1,6 @@
-"""Leaders of a three-member etcd are stopped and killed under both clients: nothing is lost, doubled, or heard twice."""
+"""Leaders of a three-member etcd are stopped and killed under both clients: nothing is lost, doubled,
+or heard twice.
+"""
 
 import asyncio
 import threading

@@ -1,7 +1,7 @@
 """The recipes on an etcd cluster: their own tests, word for word, with a client that was given etcd://.
 
-The same recipe has to behave the same, so no test is repeated here: the tests of the five files run against one member of etcd 3.5.1, and those in
-which leaders die against three. `make test` runs those that are QUICK.
+The same recipe has to behave the same, so no test is repeated here: the tests of the five files run against one member
+of etcd 3.5.1, and those in which leaders die against three. `make test` runs those that are QUICK.
 """
 
 from types import FunctionType, ModuleType

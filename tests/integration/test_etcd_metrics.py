@@ -1,4 +1,6 @@
-"""A member's /metrics beside a real etcd's: the same names, types, labels and bounds, except for what the documentation lists."""
+"""A member's /metrics beside a real etcd's: the same names, types, labels and bounds, except for what the documentation
+lists.
+"""
 
 import re
 from pathlib import Path

@@ -1,4 +1,6 @@
-"""The same locks and elections at a real etcd and at a member of raftkv: what is answered, what is observed, and which keys are left."""
+"""The same locks and elections at a real etcd and at a member of raftkv: what is answered, what is observed, and which
+keys are left.
+"""
 
 import queue
 import threading

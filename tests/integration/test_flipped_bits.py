@@ -1,4 +1,6 @@
-"""A bit flips in any file of a member, under load: no wrong answer, nothing lost, and the member votes again by itself."""
+"""A bit flips in any file of a member, under load: no wrong answer, nothing lost,
+and the member votes again by itself.
+"""
 
 import os
 import random

@@ -1,4 +1,6 @@
-"""A client that sends garbage, half requests and floods by each protocol: it costs a member little memory, and others hardly any time."""
+"""A client that sends garbage, half requests and floods by each protocol: it costs a member little memory, and others
+hardly any time.
+"""
 
 import contextlib
 import json
@@ -78,7 +80,9 @@ GRPC = {
     "half frames": lambda draw: GREETING + head(1) + frames.frame(frames.DATA, 0, 1, bytes(16_000))[:-1],
     "half messages": lambda draw: GREETING
     + b"".join(head(2 * n + 1) + body(2 * n + 1, b"\0\0\x0f\xff\xff" + bytes(300_000), 0) for n in range(10)),
-    "small items": lambda draw: GREETING + calls(b"/etcdserverpb.KV/Txn", rpc.TxnRequest(compare=[rpc.Compare()] * 400_000), 1),
+    "small items": lambda draw: GREETING + calls(
+        b"/etcdserverpb.KV/Txn", rpc.TxnRequest(compare=[rpc.Compare()] * 400_000), 1
+    ),
     "status": lambda draw: GREETING + calls(b"/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), 3_000),
     "reads": lambda draw: GREETING + calls(b"/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"large"), 200),
     "resets": lambda draw: GREETING
@@ -101,7 +105,10 @@ def send(endpoint, data, seconds):
 
 
 def flood(node, seconds):
-    """A connection of each protocol at a time, as running threads. Each flood comes once, then in random order until the time is up."""
+    """A connection of each protocol at a time, as running threads.
+
+    Each flood comes once, then in random order until the time is up.
+    """
     draw = random.Random(SEED)
     # Made before the first ping: this process cannot receive its answer meanwhile.
     floods = {name: [make(draw) for make in makes.values()] for name, makes in FLOODS.items()}

@@ -1,4 +1,6 @@
-"""Forked and spawned processes: a child neither ends nor uses what its parent holds, and works with connections, sessions and leases of its own."""
+"""Forked and spawned processes: a child neither ends nor uses what its parent holds, and works with connections,
+sessions and leases of its own.
+"""
 
 import multiprocessing
 import os

@@ -1,7 +1,9 @@
-"""Damaged conversations through all three doors of a real member: it goes on, as the same leader, without a traceback and without having grown.
+"""Damaged conversations through all three doors of a real member: it goes on, as the same leader, without a traceback
+and without having grown.
 
-Whole conversations of each protocol are recorded once and then damaged: bytes changed, cut, doubled and moved. The `victim` fixture
-proves afterwards that nothing happened to the member or its cluster. The decoders alone are fed in tests/properties/test_protocol_decoders.py.
+Whole conversations of each protocol are recorded once and then damaged: bytes changed, cut, doubled and moved. The
+`victim` fixture proves afterwards that nothing happened to the member or its cluster. The decoders alone are fed in
+tests/properties/test_protocol_decoders.py.
 """
 
 import json
@@ -48,7 +50,8 @@ def native(draw: random.Random) -> bytes:
 
 GRPC = (
     ("etcdserverpb.KV/Put", rpc.PutRequest(key=b"fuzz/grpc", value=b"v" * 50, prev_kv=True)),
-    ("etcdserverpb.KV/Range", rpc.RangeRequest(key=b"fuzz/", range_end=b"fuzz0", limit=3, sort_order=rpc.RangeRequest.DESCEND)),
+    ("etcdserverpb.KV/Range",
+     rpc.RangeRequest(key=b"fuzz/", range_end=b"fuzz0", limit=3, sort_order=rpc.RangeRequest.DESCEND)),
     (
         "etcdserverpb.KV/Txn",
         rpc.TxnRequest(
@@ -57,14 +60,16 @@ GRPC = (
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=b"fuzz/txn"))],
         ),
     ),
-    ("etcdserverpb.Watch/Watch", rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"fuzz/", range_end=b"fuzz0"))),
+    ("etcdserverpb.Watch/Watch",
+     rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"fuzz/", range_end=b"fuzz0"))),
     ("etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=LEASE, TTL=60)),
     ("etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveRequest(ID=LEASE)),
     ("etcdserverpb.Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=LEASE, keys=True)),
     ("etcdserverpb.Maintenance/Status", rpc.StatusRequest()),
     ("etcdserverpb.Maintenance/HashKV", rpc.HashKVRequest()),
     ("etcdserverpb.Cluster/MemberList", rpc.MemberListRequest(linearizable=True)),
-    ("etcdserverpb.Auth/RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name="r", perm=auth.Permission(key=b"a"))),
+    ("etcdserverpb.Auth/RoleGrantPermission",
+     rpc.AuthRoleGrantPermissionRequest(name="r", perm=auth.Permission(key=b"a"))),
     ("etcdserverpb.Auth/Authenticate", rpc.AuthenticateRequest(name="nobody", password="x")),
     ("v3lockpb.Lock/Lock", lock.LockRequest(name=b"fuzz/lock", lease=LEASE)),
     ("v3electionpb.Election/Leader", election.LeaderRequest(name=b"fuzz/boss")),
@@ -88,7 +93,8 @@ def grpc(_draw: random.Random) -> bytes:
 GATEWAY = (
     ("kv/put", {"key": "ZnV6ei9n", "value": "dg==", "prev_kv": True}),
     ("kv/range", {"key": "ZnV6eg==", "range_end": "ZnV6MA==", "sort_order": "DESCEND", "limit": "5"}),
-    ("kv/txn", {"compare": [{"key": "YQ==", "target": "VALUE", "value": "YQ=="}], "success": [{"request_range": {"key": "YQ=="}}]}),
+    ("kv/txn", {"compare": [{"key": "YQ==", "target": "VALUE", "value": "YQ=="}],
+                "success": [{"request_range": {"key": "YQ=="}}]}),
     ("lease/timetolive", {"ID": "77", "keys": True}),
     ("lease/keepalive", {"ID": 77}),
     ("cluster/member/list", {}),

@@ -1,4 +1,5 @@
-"""The JSON gateway of a real member beside that of a real etcd 3.5.1: the same requests, the same answers, byte for byte but for ids.
+"""The JSON gateway of a real member beside that of a real etcd 3.5.1: the same requests, the same answers, byte for
+byte but for ids.
 
 Streams, WebSockets, and what becomes of a request while the leader is killed, on raftkv alone.
 """
@@ -62,7 +63,10 @@ class Http:
 
 
 class Stream:
-    """A POST whose answer does not end. A body that ends is sent at once: what comes after etcd's first answer has gone out may be lost in its HTTP server."""
+    """A POST whose answer does not end.
+
+    A body that ends is sent at once: what comes after etcd's first answer has gone out may be lost in its HTTP server.
+    """
 
     def __init__(self, endpoint: str, path: str, *messages: Any, ends: bool = True) -> None:
         host, _, port = endpoint.rpartition(":")

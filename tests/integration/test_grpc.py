@@ -188,7 +188,8 @@ def test_a_paused_majority_ends_in_the_clients_deadline_and_then_it_goes_on(clus
         node.pause()
     try:
         code, text = refused(lambda: channel.put(b"k", timeout=0.4))
-        # Were we held up since the pause, the leader steps down within the deadline, and says of the pending write that nobody knows.
+        # Were we held up since the pause, the leader steps down within the deadline, and says of the pending write that
+        # nobody knows.
         if code != grpc.StatusCode.DEADLINE_EXCEEDED:
             assert (code, text) == (
                 grpc.StatusCode.UNAVAILABLE,

@@ -1,6 +1,8 @@
-"""Clients of the gRPC and HTTP doors that mean no good, on a real member: it stays leader, does not grow, and goes on serving everybody else.
+"""Clients of the gRPC and HTTP doors that mean no good, on a real member: it stays leader, does not grow, and goes on
+serving everybody else.
 
-What each frame may cost is in tests/unit/wire/http2/test_flood_guard.py; floods of the usual kinds are in test_grpc.py. Here the attacks hold on while others work.
+What each frame may cost is in tests/unit/wire/http2/test_flood_guard.py; floods of the usual kinds are in test_grpc.py.
+Here the attacks hold on while others work.
 """
 
 import contextlib

@@ -1,4 +1,6 @@
-"""The gRPC door with clients of other hands: grpc.aio in its own loop, and raw HTTP/2 where a library would hide what is looked at."""
+"""The gRPC door with clients of other hands: grpc.aio in its own loop, and raw HTTP/2 where a library would hide what
+is looked at.
+"""
 
 import asyncio
 import threading

@@ -1,4 +1,6 @@
-"""Watches and keep-alives of etcd's clients on members that stay, while the leader is killed, hands over, and a member is cut off."""
+"""Watches and keep-alives of etcd's clients on members that stay, while the leader is killed, hands over, and a member
+is cut off.
+"""
 
 import queue
 import threading
@@ -212,7 +214,9 @@ def test_a_member_that_is_cut_off_sends_its_streams_away(separated, network, clo
 
 @pytest.mark.long
 def test_a_client_that_takes_nothing_is_told_from_history(cluster, closing):
-    """It is sent what fits into its window and some buffers, and later everything, in order; meanwhile others do not wait for it."""
+    """It is sent what fits into its window and some buffers, and later everything, in order; meanwhile others do not
+    wait for it.
+    """
     node = cluster.leader()
     channel = Channel(node.client_endpoint)
     stream = Stream(channel)

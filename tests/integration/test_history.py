@@ -1,4 +1,6 @@
-"""History that is let go of by itself: by number, by age, across a leader change and a restart, and the room is used again."""
+"""History that is let go of by itself: by number, by age, across a leader change and a restart, and the room is used
+again.
+"""
 
 import re
 

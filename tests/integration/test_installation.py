@@ -23,7 +23,10 @@ PIP = ("-m", "pip", "--quiet", "--disable-pip-version-check", "install")
 
 @pytest.fixture
 def port():
-    """A port with a free one above it. The test has bound it, so that no other program gets what the client sends early."""
+    """A port with a free one above it.
+
+    The test has bound it, so that no other program gets what the client sends early.
+    """
     reservations = PortReservations()
     number = reservations.take_consecutive(2)
     with socket.socket() as held:

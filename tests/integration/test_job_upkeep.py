@@ -1,4 +1,6 @@
-"""Jobs whose workers are lost, late or not there, while no other worker is free to notice: the leader does, whoever leads."""
+"""Jobs whose workers are lost, late or not there, while no other worker is free to notice: the leader does, whoever
+leads.
+"""
 
 import pytest
 

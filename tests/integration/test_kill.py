@@ -13,7 +13,8 @@ from .harness.workload import LibraryWorkload, RawWorkload, gap_s
 
 pytestmark = pytest.mark.integration
 
-# A reset connection starts the election at once (measured: 15 to 60 ms); by timeout alone it takes 1 to 2 s, in etcd 1.1 to 1.5.
+# A reset connection starts the election at once (measured: 15 to 60 ms); by timeout alone it takes 1 to 2 s, in etcd
+# 1.1 to 1.5.
 FAILOVER_MAX_S = 2.0
 
 
@@ -110,7 +111,8 @@ def test_lost_replies_are_retried_and_applied_once(make_cluster):
 
                 def is_one_lost() -> bool:
                     for proxy in proxies:
-                        proxy.lose_replies()  # on the connections that are open now: there may have been none the last time
+                        # on the connections that are open now: there may have been none the last time
+                        proxy.lose_replies()
                     return replies_lost() > lost_before  # noqa: B023 - used at once
 
                 wait_until(is_one_lost, "a reply to be lost")

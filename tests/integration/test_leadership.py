@@ -1,4 +1,6 @@
-"""Who leads, with real processes: the preferred member gets the office back, a member with a stalled disk gives it away."""
+"""Who leads, with real processes: the preferred member gets the office back, a member with a stalled disk gives it
+away.
+"""
 
 import re
 
@@ -48,7 +50,9 @@ def test_the_preferred_member_gets_the_office_back(make_cluster):
 
 
 def test_a_leader_with_a_stalled_disk_hands_over_and_says_so(make_cluster):
-    """An fsync that takes four seconds where half of one is allowed: in the log, in the status, in /metrics, and away."""
+    """An fsync that takes four seconds where half of one is allowed: in the log, in the status,
+    in /metrics, and away.
+    """
     cluster = make_cluster(environment={"RAFTKV_FSYNC_STALL_MS_MAX": "500"}).start()
     leader = cluster.leader()
     try:

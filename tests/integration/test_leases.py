@@ -1,4 +1,6 @@
-"""Leases of a real cluster: they end with their keys, never early by the clock of whoever was promised something, and not never."""
+"""Leases of a real cluster: they end with their keys, never early by the clock of whoever was promised something, and
+not never.
+"""
 
 import asyncio
 import threading
@@ -83,7 +85,10 @@ def keep_alive_after(kv: raftkv.Client, lease_id: int) -> float:
 
 
 def check_end(cluster: Cluster, watcher: Watcher, promised_s: float, term: int) -> None:
-    """Waits for the end: it comes after the promise, and soon. `term` is from before the promise: who is elected unasked gives the whole time again."""
+    """Waits for the end: it comes after the promise, and soon.
+
+    `term` is from before the promise: who is elected unasked gives the whole time again.
+    """
     due_s = promised_s
 
     def gone_by_s() -> float | None:
@@ -98,7 +103,10 @@ def check_end(cluster: Cluster, watcher: Watcher, promised_s: float, term: int) 
 
 
 def wait_in_office(cluster: Cluster, watcher: Watcher, seconds: float) -> float:
-    """Until one leader was in office for so long, or the lease has ended. How long it took until then that others were elected unasked."""
+    """Until one leader was in office for so long, or the lease has ended.
+
+    How long it took until then that others were elected unasked.
+    """
     began_s = since_s = time.monotonic()
     term = leading_term(cluster)
 

@@ -1,7 +1,9 @@
-"""Every limit of raftkv/common/limits.py on real members: it is low, a client sends twice as much, by each protocol that can carry it.
+"""Every limit of raftkv/common/limits.py on real members: it is low, a client sends twice as much, by each protocol
+that can carry it.
 
-What is over a limit is refused at once, with the limit's name. Clients of etcd get etcd's own text where they know one. Where a limit
-only sets the pace, everything is answered. Either way the member's memory stays bounded, and it goes on answering others.
+What is over a limit is refused at once, with the limit's name. Clients of etcd get etcd's own text where they know one.
+Where a limit only sets the pace, everything is answered. Either way the member's memory stays bounded, and it goes on
+answering others.
 """
 
 import base64
@@ -285,7 +287,8 @@ def _(node):
     puts = [[PUT, 0, b"%d" % number, b"v" * 990, 0, 0] for number in range(4)]
     with node.connect() as connection:
         refused(connection, [TXN, 0, [], puts, puts], "request_bytes_max")
-    # A request that is not even complete after all that one read of the socket can bring. Before a login, and with any kind of items.
+    # A request that is not even complete after all that one read of the socket can bring. Before a login, and with any
+    # kind of items.
     for part in (b"\xc6" + (200_000).to_bytes(4, "big"), b"\xc5\x0f\xff" + bytes(4095), b"\x98" + 8 * b"\x90"):
         with raw(node) as connection:
             connection.sendall(protocol.PREFACE + b"\x93\x01\x00\xdc\xff\xff")
@@ -825,7 +828,10 @@ def takes_a_large_put(node):
 
 def half_requests(data):
     def exceed(node):
-        """Many clients send a part of a request. Those over the limit are told so. Others are served although all of them stay."""
+        """Many clients send a part of a request.
+
+        Those over the limit are told so. Others are served although all of them stay.
+        """
         with contextlib.ExitStack() as stack:
             answers = b""
             for _ in range(2 * 2 * MIB // len(data) + 1):

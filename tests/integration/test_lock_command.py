@@ -1,4 +1,6 @@
-"""`raftkv lock NAME -- COMMAND`: exit codes, tokens, signals while it waits, runs or just holds, and a loss that ends all that it runs."""
+"""`raftkv lock NAME -- COMMAND`: exit codes, tokens, signals while it waits, runs or just holds, and a loss that ends
+all that it runs.
+"""
 
 import ctypes
 import os

@@ -1,4 +1,6 @@
-"""`raftkv lock NAME -- COMMAND` as a job: in an interactive shell, in scripts, under nohup, and when the process that holds the lock is killed."""
+"""`raftkv lock NAME -- COMMAND` as a job: in an interactive shell, in scripts, under nohup, and when the process that
+holds the lock is killed.
+"""
 
 import itertools
 import os
@@ -159,7 +161,8 @@ def test_two_locks_in_the_background_of_a_script(shell, tmp_path):
     script = tmp_path / "two.sh"
     # By pid: `wait %1` does not find a job that has ended already.
     script.write_text(
-        f"{LOCK} one -- sleep 0.5 & one=$!\n{LOCK} two -- sleep 0.5 & two=$!\nwait $one; a=$?; wait $two; echo both=$a$?\n"
+        f"{LOCK} one -- sleep 0.5 & one=$!\n{LOCK} two -- sleep 0.5 & two=$!\nwait $one; a=$?; wait $two; "
+        "echo both=$a$?\n"
     )
     shell.type(f"bash {script}\n")
     shell.wait("both=00")
@@ -175,7 +178,8 @@ def test_all_that_a_command_started_ends_when_the_holder_is_killed(start, shape,
 
 def test_a_service_manager_signals_all_processes_at_once(start, kv, tmp_path):
     script = (
-        # The holder passes its signal on, so that the command gets two, the second one perhaps in the middle of the trap.
+        # The holder passes its signal on, so that the command gets two, the second one perhaps in the middle of the
+        # trap.
         f"trap 'trap \"\" TERM; echo stopped >> {tmp_path}/out; exit 5' TERM; "
         f"echo > {tmp_path}/ready; while :; do sleep 0.05; done"
     )

@@ -1,4 +1,6 @@
-"""Members that come and go, as real processes: joining, promotion, removal, replacement, a leader that is to go, moved addresses."""
+"""Members that come and go, as real processes: joining, promotion, removal, replacement, a leader that is to go, moved
+addresses.
+"""
 
 import contextlib
 import re

@@ -1,4 +1,5 @@
-"""The runbooks of docs/deployment.md as local processes, with the settings of docker-compose.yml and of the StatefulSet.
+"""The runbooks of docs/deployment.md as local processes, with the settings of docker-compose.yml and of the
+StatefulSet.
 
 One configuration serves every start: founding, restart, an emptied disk, growth, a restored backup.
 """

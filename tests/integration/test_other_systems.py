@@ -1,4 +1,6 @@
-"""The client and the command line on Windows and macOS, as far as Linux can show it: without what those systems do not have."""
+"""The client and the command line on Windows and macOS, as far as Linux can show it: without what those systems do not
+have.
+"""
 
 import subprocess
 import sys

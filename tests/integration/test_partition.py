@@ -30,7 +30,9 @@ GET = [commands.GET, 0, b"kept"]
 
 @pytest.fixture(scope="module")
 def hosts():
-    """Three hosts and their members for the whole file: daemons in namespaces cost a second of CPU time each to start."""
+    """Three hosts and their members for the whole file: daemons in namespaces cost a second of CPU time
+    each to start.
+    """
     try:
         network = Network(3)
     except NamespacesUnavailable as error:
@@ -69,7 +71,10 @@ def term_of(node: Node) -> int:
 
 
 class Candidacies:
-    """Whether a member ran for leader, from its log. Terms would not tell: a busy machine may cause an election that is no fault of the member."""
+    """Whether a member ran for leader, from its log.
+
+    Terms would not tell: a busy machine may cause an election that is no fault of the member.
+    """
 
     def __init__(self, node):
         self._node = node

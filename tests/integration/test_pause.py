@@ -57,7 +57,9 @@ def write_without(cluster: Cluster, paused: Node) -> bytes:
 
 
 def test_paused_leader_does_not_speak_for_its_old_term(cluster):
-    """No stale read, sent while it is stopped or the moment it wakes; and what it acknowledges later is in the new history."""
+    """No stale read, sent while it is stopped or the moment it wakes; and what it acknowledges later is in the new
+    history.
+    """
     leader = cluster.leader()
     pinned, writing = leader.connect(timeout_s=10), leader.connect(timeout_s=10)
     pinned.put(KEY, b"old")

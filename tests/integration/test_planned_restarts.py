@@ -1,7 +1,8 @@
-"""Members are stopped with SIGTERM and started again, while clients of each protocol write, watch, lock and renew leases.
+"""Members are stopped with SIGTERM and started again, while clients of each protocol write, watch, lock and renew
+leases.
 
-None of the clients sees an error, and none waits longer than a fifth of a second. Time for which a program waited for a processor or the disk
-does not count, because on a busy machine it is longer than everything else.
+None of the clients sees an error, and none waits longer than a fifth of a second. Time for which a program waited for a
+processor or the disk does not count, because on a busy machine it is longer than everything else.
 """
 
 import itertools

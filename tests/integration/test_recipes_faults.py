@@ -77,7 +77,10 @@ async def strike(faults, names, turns):
 
 
 async def run_workloads(names, faults, folder, *, clients=0):
-    """Raises AssertionError when one stands still, or breaks a promise. Without `clients`, each has as few as it can."""
+    """Raises AssertionError when one stands still, or breaks a promise.
+
+    Without `clients`, each has as few as it can.
+    """
     cluster, history = faults[0].cluster, HistoryWriter(folder / "history.jsonl")
     runner = ClientRunner(
         Recorder(history),

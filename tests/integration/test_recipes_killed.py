@@ -1,4 +1,6 @@
-"""Clients that die by SIGKILL: what they held is free when the time that the cluster has given them is over, and not before."""
+"""Clients that die by SIGKILL: what they held is free when the time that the cluster has given them is over, and not
+before.
+"""
 
 import asyncio
 import json
@@ -89,7 +91,10 @@ NEXT = {
 
 
 async def test_what_the_killed_held_is_free_in_its_time_and_not_before(healthy, start):
-    """A holder of every recipe, and one who waits for each. What counts is the last renewal that the cluster has seen."""
+    """A holder of every recipe, and one who waits for each.
+
+    What counts is the last renewal that the cluster has seen.
+    """
     holder = start(sys.executable, "-m", "tests.integration.test_recipes_killed", healthy.endpoints)
     wait_until(lambda: holder.log_text().endswith("}\n"), "all to be held", deadline_s=30, seen=holder.log_text)
     leases, freed_at = json.loads(holder.log_text()), {}

@@ -1,4 +1,6 @@
-"""Pools on three members: what needs the clock of the leader, a restart or a command. tests/unit/client/recipes has the rest."""
+"""Pools on three members: what needs the clock of the leader, a restart or a command. tests/unit/client/recipes has the
+rest.
+"""
 
 import sys
 import time

@@ -1,4 +1,6 @@
-"""The rendezvous on three nodes: TCPStore's semantics method by method, rounds that do not see each other, and leaders that die in the middle."""
+"""The rendezvous on three nodes: TCPStore's semantics method by method, rounds that do not see each other, and leaders
+that die in the middle.
+"""
 
 import asyncio
 import threading
@@ -229,7 +231,9 @@ def test_a_round_sees_nothing_of_another_and_ends_with_its_last_participant(kv, 
 
 
 def test_who_was_in_a_life_that_is_over_changes_nothing_in_the_next(kv, healthy):
-    """Found by an hour of faults: the next life has the same name and a lease of the same id, and the old participant went on in it with its old rank."""
+    """Found by an hour of faults: the next life has the same name and a lease of the same id, and the old participant
+    went on in it with its old rank.
+    """
     writes: list[Callable[[Store], Any]] = [
         lambda store: store.add("ranks", 1),
         lambda store: store.set("address/1", "old"),

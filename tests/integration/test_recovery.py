@@ -117,7 +117,9 @@ def test_the_only_member_goes_on_without_its_damaged_log(make_cluster):
 
 
 def test_it_asks_first_and_leaves_the_old_cluster_behind(cluster):
-    """Without the right answer nothing is changed; with it, neither members nor clients of the old cluster mistake the new one for it."""
+    """Without the right answer nothing is changed; with it, neither members nor clients of the old cluster mistake the
+    new one for it.
+    """
     survivor = lose_two(cluster)
     refused = recover(survivor.data_directory, typed="yes\n")
     assert refused.returncode == 1

@@ -107,7 +107,10 @@ def test_directory_of_another_member(cluster):
 
 
 def test_directory_of_another_cluster_with_the_same_name(cluster):
-    """A volume of last week's cluster: names and addresses agree, the random cluster ids do not. It must not vote here."""
+    """A volume of last week's cluster: names and addresses agree, the random cluster ids do not.
+
+    It must not vote here.
+    """
     with cluster.leader().connect() as connection:
         connection.put(b"last-week", b"x")
     cluster.wait_applied_equal()
@@ -138,7 +141,9 @@ def test_a_part_of_the_same_member_of_another_cluster(single, make_cluster, part
 
 
 def test_wiped_directory_of_an_existing_member(cluster):
-    """A voter that forgot what it acknowledged could elect a leader that lacks it: its peers refuse the new incarnation."""
+    """A voter that forgot what it acknowledged could elect a leader that lacks it: its peers refuse the new
+    incarnation.
+    """
     leader = cluster.leader()
     victim = cluster.others(leader)[0]
     with leader.connect() as connection:
@@ -170,7 +175,9 @@ def test_wiped_majority(cluster):
 
 
 def test_corruption_in_the_middle_of_the_log(make_cluster):
-    """Damage with good records behind it, and no other member: file, offset and advice, and the file is left as it is."""
+    """Damage with good records behind it, and no other member: file, offset and advice,
+    and the file is left as it is.
+    """
     cluster = make_cluster(size=1, environment={"RAFTKV_LIMITS_COMMIT_INTERVAL_MS": "60000"}).start()
     node = cluster.nodes[0]
     with node.connect() as connection:

@@ -1,4 +1,6 @@
-"""`raftkv rendezvous list|show|close`: what an operator sees of runs of each kind, and what their participants are told."""
+"""`raftkv rendezvous list|show|close`: what an operator sees of runs of each kind, and what their participants are
+told.
+"""
 
 import json
 import time

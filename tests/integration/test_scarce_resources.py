@@ -132,7 +132,10 @@ sys.stdin.read()
 
 
 def test_a_snapshot_is_installed_while_another_process_reads_the_store(make_cluster):
-    """A backup tool, for example. The member goes on, and also starts again, while the old store is still open there."""
+    """A backup tool, for example.
+
+    The member goes on, and also starts again, while the old store is still open there.
+    """
     cluster = make_cluster(environment=SMALL_LOG).start()
     leader = cluster.leader()
     follower = cluster.others(leader)[0]

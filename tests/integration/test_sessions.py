@@ -1,4 +1,5 @@
-"""Exactly once, request by request: the same session and sequence sent again, to the same member and to the next leader.
+"""Exactly once, request by request: the same session and sequence sent again, to the same member and to the next
+leader.
 
 The library's retries are tested by their outcome elsewhere; here each copy of a request is placed by hand.
 """
@@ -125,7 +126,9 @@ def test_sequence_below_the_window_is_refused(cluster):
 
 
 def test_what_was_given_up_and_comes_late_is_refused(cluster):
-    """Its client went on over another connection, with its next write; the one that it gave up has stayed in the first one's way."""
+    """Its client went on over another connection, with its next write; the one that it gave up has stayed in the first
+    one's way.
+    """
     leader, session = cluster.leader(), os.urandom(16)
     with (
         open_session(leader, session, register=True) as first,

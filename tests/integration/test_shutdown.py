@@ -65,7 +65,10 @@ def test_sigterm_of_a_follower_costs_nothing(cluster):
 
 
 def test_all_members_end_cleanly_and_come_back(cluster):
-    """The last one has nobody to hand over to, and still ends within the grace period with exit code 0. Ctrl-C does the same as SIGTERM."""
+    """The last one has nobody to hand over to, and still ends within the grace period with exit code 0.
+
+    Ctrl-C does the same as SIGTERM.
+    """
     with cluster.leader().connect() as connection:
         connection.put(b"kept", b"1")
     for node, number in zip(cluster.nodes, (signal.SIGTERM, signal.SIGINT, signal.SIGTERM), strict=True):

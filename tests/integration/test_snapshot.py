@@ -119,8 +119,8 @@ def late(make_cluster):
         cluster.wait_ready()
         first = cluster.leader(cluster.others(follower))
         write_bulk(first, b"bulk")
-        # For one election timeout a new leader takes n3 for present, and may make a snapshot for it in the middle of the bulk.
-        # The next leader starts behind the bulk: it makes one only when n3 asks.
+        # For one election timeout a new leader takes n3 for present, and may make a snapshot for it in the middle of
+        # the bulk. The next leader starts behind the bulk: it makes one only when n3 asks.
         (leader,) = cluster.others(first, follower)
         with raftkv.Client(leader.client_endpoint) as kv:
             move_leader(kv, leader.name)
@@ -135,7 +135,9 @@ def late(make_cluster):
 
 
 def test_a_transfer_outlives_broken_connections(late):
-    """Reset in the middle, then away for longer than an election timeout: the bytes that had arrived are not sent again."""
+    """Reset in the middle, then away for longer than an election timeout: the bytes that had arrived are not sent
+    again.
+    """
     late.wait_sent(0.3)
     assert late.proxy is not None
     late.proxy.reset()
@@ -151,11 +153,15 @@ def test_a_transfer_outlives_broken_connections(late):
 
 
 def test_a_transfer_keeps_to_its_budget_and_outlives_the_receiver(late):
-    """So many bytes in a second. Then kill -9 in the middle: the next process goes on with what the first has received."""
+    """So many bytes in a second.
+
+    Then kill -9 in the middle: the next process goes on with what the first has received.
+    """
     late.wait_sent(0.1)
     started_s, sent_bytes = time.monotonic(), late.sent_bytes()
     late.wait_sent(0.7)
-    # A scrape counts a chunk or two before or behind the moment that the clock was read, and a loop that was late adds a tick's worth.
+    # A scrape counts a chunk or two before or behind the moment that the clock was read, and a loop that was late adds
+    # a tick's worth.
     sent_bytes = late.sent_bytes() - sent_bytes
     assert sent_bytes <= (time.monotonic() - started_s) * BYTES_PER_SECOND_MAX + 4 * WINDOW_BYTES
     late.follower.kill()
@@ -167,7 +173,9 @@ def test_a_transfer_keeps_to_its_budget_and_outlives_the_receiver(late):
 
 
 def test_two_followers_are_served_at_once(make_cluster):
-    """One copy of the store serves both, neither waits for the other, and the writers of the remaining three do not notice."""
+    """One copy of the store serves both, neither waits for the other, and the writers of the remaining three do not
+    notice.
+    """
     cluster = make_cluster(size=5, environment=SLOW_SNAPSHOTS).start()
     leader = cluster.leader()
     away = cluster.others(leader)[:2]
@@ -197,7 +205,9 @@ def test_two_followers_are_served_at_once(make_cluster):
 
 
 def test_a_follower_within_the_bound_is_served_from_the_log(make_cluster):
-    """The log is kept for who is behind, up to `log_retained_*` and (see above) not beyond it: no snapshot is made for little."""
+    """The log is kept for who is behind, up to `log_retained_*` and (see above) not beyond it: no snapshot is made for
+    little.
+    """
     retained = {**SMALL_LOG, "RAFTKV_LIMITS_LOG_RETAINED_BYTES_MAX": str(16 * MIB)}
     retained["RAFTKV_LIMITS_LOG_RETAINED_ENTRIES_MAX"] = "10000"
     cluster = make_cluster(environment=retained).start()
@@ -219,7 +229,9 @@ def small(make_cluster):
 
 
 def test_follower_returns_by_snapshot_while_the_leader_serves(small):
-    """Brought up to date and equal, without a pause for the writers; then all members come back from snapshot plus log."""
+    """Brought up to date and equal, without a pause for the writers; then all members come back from
+    snapshot plus log.
+    """
     leader = small.leader()
     follower = small.others(leader)[0]
     follower.kill()
@@ -267,7 +279,9 @@ def test_both_sides_killed_in_the_middle_of_a_snapshot(make_cluster):
 
 
 def test_disk_of_the_log_stays_bounded(small):
-    """The WAL of every leader shrinks while it leads; several, because what drives compaction has a phase in each office."""
+    """The WAL of every leader shrinks while it leads; several, because what drives compaction has a phase in each
+    office.
+    """
     with raftkv.Client(small.endpoints) as kv:
         for turn in range(4):
             leader = small.leader()

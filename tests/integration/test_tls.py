@@ -1,4 +1,6 @@
-"""Three members with mutual TLS on both ports: what works as without, who is kept out, and certificates that change meanwhile."""
+"""Three members with mutual TLS on both ports: what works as without, who is kept out, and certificates that change
+meanwhile.
+"""
 
 import asyncio
 import datetime
@@ -405,7 +407,8 @@ def test_the_name_in_a_certificate_is_the_user_at_every_door(town):
         denied = etcdctl(node, ann, "get", "b/1")
         assert denied.returncode != 0
         assert "permission denied" in denied.stderr
-        # As in etcd, whose gateway is a client of its own with a certificate of its own: a name counts there only with a login.
+        # As in etcd, whose gateway is a client of its own with a certificate of its own: a name counts there only with
+        # a login.
         assert page(node, ann, "/v3/kv/range", b'{"key": "YS8x"}') == 400
         assert page(node, ann, "/members") == 200
         assert page(node, nobody, "/members") in (401, 403)

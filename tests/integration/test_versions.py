@@ -1,4 +1,6 @@
-"""A rolling upgrade to a version with a new write, and back: the write waits for the last member, and a member that is too old stops."""
+"""A rolling upgrade to a version with a new write, and back: the write waits for the last member, and a member that is
+too old stops.
+"""
 
 import pytest
 
@@ -72,7 +74,10 @@ def test_a_rolling_upgrade_and_a_member_that_goes_back(cluster: Cluster) -> None
     become(behind, NOW)
     daemon = behind.start()
     assert daemon.wait_exit(30) == 1
-    told = f"the log holds operation {versions.NEXT_PUT}, which this version of raftkv does not know: upgrade this member; its data is intact"
+    told = (
+        f"the log holds operation {versions.NEXT_PUT}, which this version of raftkv does not know: "
+        "upgrade this member; its data is intact"
+    )
     assert told in daemon.log_text()
     write(cluster.leader(among=others), PUT, b"without it")
     become(behind, NEXT)

@@ -1,4 +1,6 @@
-"""Watches on real members that are killed, stopped, cut off and overtaken: every change once, in order, and nobody pays for a slow one."""
+"""Watches on real members that are killed, stopped, cut off and overtaken: every change once, in order, and nobody pays
+for a slow one.
+"""
 
 import asyncio
 import json

@@ -24,7 +24,8 @@ def told(result: Result) -> str:
 @pytest.mark.parametrize(
     ("machines", "nemesis", "time_s"),
     [
-        # Proxies share this process and its interpreter lock with the clients. On a busy machine heartbeats come too late.
+        # Proxies share this process and its interpreter lock with the clients. On a busy machine heartbeats come too
+        # late.
         (NAMESPACES, "kill,pause,partition", 10.0),
         pytest.param(PROXIES, "kill,pause,partition", 10.0, marks=pytest.mark.long),
         pytest.param(NAMESPACES, "all", 40.0, marks=pytest.mark.long),

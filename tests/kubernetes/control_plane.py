@@ -1,4 +1,6 @@
-"""Kubernetes without nodes: its API server and controllers on loopback, with raftkv as their etcd, and a kubectl that knows only this server."""
+"""Kubernetes without nodes: its API server and controllers on loopback, with raftkv as their etcd, and a kubectl that
+knows only this server.
+"""
 
 import json
 import os

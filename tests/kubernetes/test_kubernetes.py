@@ -1,4 +1,6 @@
-"""Kubernetes keeps its objects in raftkv: kubectl as a user types it, a killed leader, compaction, leases, and this project's own manifests."""
+"""Kubernetes keeps its objects in raftkv: kubectl as a user types it, a killed leader, compaction, leases, and this
+project's own manifests.
+"""
 
 import json
 import subprocess

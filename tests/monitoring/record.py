@@ -2,9 +2,10 @@
 
     .venv/bin/python -m tests.monitoring.record [TROUBLE ...]
 
-A recording has three parts: calm, trouble, repaired. Each scrape stands for one of Prometheus every 15 seconds, but they follow one another
-without that pause: ten minutes take some seconds. Only metrics that the alert rules use are kept, and in one recording also those of the
-dashboard. `members-gone` is not recorded but written: its members are no targets of Prometheus any more, for a quarter of an hour.
+A recording has three parts: calm, trouble, repaired. Each scrape stands for one of Prometheus every 15 seconds, but
+they follow one another without that pause: ten minutes take some seconds. Only metrics that the alert rules use are
+kept, and in one recording also those of the dashboard. `members-gone` is not recorded but written: its members are no
+targets of Prometheus any more, for a quarter of an hour.
 """
 
 import json

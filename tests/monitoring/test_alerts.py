@@ -1,4 +1,6 @@
-"""The alert rules on recorded metrics of clusters in trouble (record.py): each alert fires in its trouble, and no other does."""
+"""The alert rules on recorded metrics of clusters in trouble (record.py): each alert fires in its trouble, and no other
+does.
+"""
 
 import re
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Airflow, Prefect and Dagster against real members. Each runs from an environment of its own, which `make test-orchestrators` installs."""
+"""Airflow, Prefect and Dagster against real members.
+
+Each runs from an environment of its own, which `make test-orchestrators` installs.
+"""
 
 import re
 import sys

@@ -92,7 +92,9 @@ def test_a_damaged_member_never_lets_acknowledged_entries_go() -> None:
 
 
 def test_a_member_without_a_store_votes_and_counts_but_does_not_lead() -> None:
-    """3.8: the state machine is volatile for Raft, as long as a snapshot replaces what the log does not have any more."""
+    """3.8: the state machine is volatile for Raft, as long as a snapshot replaces what the log does not
+    have any more.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.write(b"a", b"b", b"c")
@@ -122,7 +124,10 @@ def test_a_member_without_a_store_votes_and_counts_but_does_not_lead() -> None:
 
 
 def test_without_a_configuration_a_member_votes_and_does_not_lead() -> None:
-    """4.1: it cannot tell how many votes are a majority. Its store is lost, and its log begins behind the configuration."""
+    """4.1: it cannot tell how many votes are a majority.
+
+    Its store is lost, and its log begins behind the configuration.
+    """
     solo = Solo()
     saved = SavedState(
         hard_state=HardState(3),
@@ -165,7 +170,10 @@ def test_two_damaged_members_are_one_whole_copy_together() -> None:
     ids=["its first entry", "entries beyond the commit", "the entry before", "at the commit", "in what is compacted"],
 )
 def test_a_member_stops_at_a_leader_that_lacks_what_it_has_committed(previous, terms):
-    """3.6.3: this does not hold if a voter has lost entries without noticing it. This member may have the only copy then."""
+    """3.6.3: this does not hold if a voter has lost entries without noticing it.
+
+    This member may have the only copy then.
+    """
     solo = Solo(start=(2, 1), terms=[1, 1], commit=4)
     with pytest.raises(Corruption, match="may have the only copy"):
         solo.step(solo.append(previous, terms, term=3))

@@ -103,7 +103,9 @@ def test_members_with_shorter_logs_delay_an_election_and_never_win_it() -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_rejoining_server_costs_an_election_without_pre_vote_and_nothing_with_it(pre_vote: bool) -> None:
-    """9.6: it raised its term while it was alone; check-quorum is off, so that nothing else keeps the others together."""
+    """9.6: it raised its term while it was alone; check-quorum is off,
+    so that nothing else keeps the others together.
+    """
     cluster = Cluster(3, pre_vote=pre_vote, check_quorum=False)
     cluster.elect(1)
     cluster.isolate(3)

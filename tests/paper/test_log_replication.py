@@ -1,4 +1,6 @@
-"""Claims of 3.5 to 3.8 about the log: its two properties, the consistency check, commitment, and figures 3.6 and 3.7."""
+"""Claims of 3.5 to 3.8 about the log: its two properties, the consistency check, commitment,
+and figures 3.6 and 3.7.
+"""
 
 import pytest
 
@@ -47,7 +49,9 @@ def test_conflicts_cost_at_most_one_round_trip_per_term(follower: str) -> None:
 
 
 def test_figure_3_7_an_old_term_entry_is_not_committed_by_counting() -> None:
-    """3.6.2, figure 3.7 (c) and (d): S1 has replicated entry 2 of term 2 to a majority, and it may still be overwritten."""
+    """3.6.2, figure 3.7 (c) and (d): S1 has replicated entry 2 of term 2 to a majority, and it may still be
+    overwritten.
+    """
     # S1 leads term 4; its log is 1, 2 and its opening entry of term 4 is at 3.
     solo = Solo(size=5, terms=[1, 2], term=3, commit=1)
     solo.elect()

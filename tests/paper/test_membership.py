@@ -1,4 +1,6 @@
-"""Claims of chapter 4 that the log's entry kind carries: when a configuration counts, rollback, joint majorities, learners."""
+"""Claims of chapter 4 that the log's entry kind carries: when a configuration counts, rollback, joint majorities,
+learners.
+"""
 
 import pytest
 

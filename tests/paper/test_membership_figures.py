@@ -136,7 +136,9 @@ def test_figure_4_5_a_learner_catches_up_in_rounds_that_become_shorter() -> None
 
 @pytest.mark.parametrize("pre_vote", [True, False])
 def test_figure_4_6_a_leader_that_removes_itself_may_be_the_only_one_who_can_win(pre_vote: bool) -> None:
-    """4.2.2: S1's entry that removes it reaches no other member before it restarts; S2 cannot win against S1's longer log."""
+    """4.2.2: S1's entry that removes it reaches no other member before it restarts; S2 cannot win against S1's longer
+    log.
+    """
     cluster = Cluster(2, pre_vote=pre_vote)
     cluster.elect(1)
     cluster.drop = lambda message: isinstance(message, AppendEntries)
@@ -178,7 +180,10 @@ def test_who_was_removed_by_a_committed_entry_does_not_run_after_a_restart_eithe
 
 
 def test_figure_4_7_a_removed_server_whose_log_is_good_enough_disturbs_nobody() -> None:
-    """4.2.3: S4 leads and removes S1; S2 and S3 do not have that entry yet, so by its log S1 could win. They hear S4."""
+    """4.2.3: S4 leads and removes S1; S2 and S3 do not have that entry yet, so by its log S1 could win.
+
+    They hear S4.
+    """
     cluster = cluster_of([[1], [1], [1], [1]], term=1)
     leader = cluster.elect(4)
     cluster.tick(HEARTBEAT)
@@ -267,7 +272,9 @@ def test_a_leader_that_removes_itself_does_not_count_itself() -> None:
 
 
 def test_entries_are_taken_from_a_leader_that_is_no_member() -> None:
-    """4.1: "a server accepts AppendEntries requests from a leader that is not part of the server's latest configuration"."""
+    """4.1: "a server accepts AppendEntries requests from a leader that is not part of the server's latest
+    configuration".
+    """
     solo = Solo(configuration=Configuration(voters(1, 3, 4)))
     (answer,) = of_kind(AppendEntriesResponse, solo.step(solo.append((0, 0), [1], term=1)))
     assert (answer.target, answer.rejected, answer.match_index) == (2, False, 1)

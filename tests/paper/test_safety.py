@@ -132,7 +132,9 @@ def test_figure_3_5_a_log_is_made_of_entries_with_an_index_a_term_and_a_command(
 
 @pytest.mark.parametrize("accepted", list(combinations((2, 3, 4), 2)))
 def test_figure_3_8_whoever_lacks_a_committed_entry_finds_no_majority(accepted: tuple[int, int]) -> None:
-    """3.6.3, figure 3.8: S1 has committed with any two others; S5, which lacks the entry, is refused by one in every majority."""
+    """3.6.3, figure 3.8: S1 has committed with any two others; S5, which lacks the entry, is refused by one in every
+    majority.
+    """
     holders = {1, *accepted}
     for voters in combinations((1, 2, 3, 4), 2):
         logs = [[1, 2] if node_id in holders else [1] for node_id in range(1, 6)]
@@ -147,7 +149,9 @@ def test_figure_3_8_whoever_lacks_a_committed_entry_finds_no_majority(accepted: 
 
 
 def test_requests_to_a_crashed_follower_are_repeated_until_it_is_back() -> None:
-    """3.7: "the server will eventually restart and complete"; 3.5: also after the entry is long committed and answered."""
+    """3.7: "the server will eventually restart and complete"; 3.5: also after the entry is long
+    committed and answered.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(3)
@@ -186,7 +190,9 @@ def test_a_candidates_crash_costs_its_term_and_nothing_else() -> None:
 
 
 def test_what_was_applied_durably_is_not_applied_again() -> None:
-    """3.8: the state machine keeps its own last applied index, and the log does not give it older entries after a restart."""
+    """3.8: the state machine keeps its own last applied index, and the log does not give it older entries after a
+    restart.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.write(b"a", b"b")

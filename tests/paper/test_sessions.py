@@ -1,4 +1,6 @@
-"""Claims of 6.3 about clients: a command is carried out once however often it is sent, and what expires, expires everywhere."""
+"""Claims of 6.3 about clients: a command is carried out once however often it is sent, and what expires, expires
+everywhere.
+"""
 
 from raftkv.common.limits import MIB, Limits
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
@@ -13,7 +15,9 @@ def member() -> Driver:
 
 
 def test_a_command_that_comes_again_is_answered_and_not_carried_out() -> None:
-    """6.3: the leader died after the commit and before the answer, so the client sends its command again, to the next leader."""
+    """6.3: the leader died after the commit and before the answer, so the client sends its command again, to the next
+    leader.
+    """
     store = member()
     (first,) = store.apply(increment(b"n", 1, seq=1), session=SESSION)
     store.apply(increment(b"n", 1, seq=2), session=SESSION)
@@ -30,7 +34,9 @@ def test_without_a_session_the_same_command_counts_twice() -> None:
 
 
 def test_all_members_agree_on_which_sessions_are_gone() -> None:
-    """6.3: expiry is a command of the log, and goes by the leader's time in its entry, never by a member's own clock."""
+    """6.3: expiry is a command of the log, and goes by the leader's time in its entry,
+    never by a member's own clock.
+    """
     members = [member(), member()]
     for store in members:
         store.apply(increment(b"n", 1, seq=1), session=SESSION, at_ms=10)

@@ -288,7 +288,9 @@ def leader_of_one_that_catches_up(limits: Limits = CHUNKY) -> Solo:
 
 
 def test_compaction_stops_behind_a_follower_that_catches_up_from_a_snapshot() -> None:
-    """Our addition to 5.1: else it would need the next snapshot before it has read what follows the last, again and again."""
+    """Our addition to 5.1: else it would need the next snapshot before it has read what follows the last, again and
+    again.
+    """
     solo = leader_of_one_that_catches_up()
     solo.raft.compact(12)
     assert solo.raft.log.start_index == 9
@@ -353,7 +355,9 @@ def test_a_log_that_grows_without_bound_is_compacted_under_a_transfer() -> None:
 
 
 def test_a_snapshot_that_is_refused_twice_is_made_anew() -> None:
-    """Our addition: the way may damage it once; when it arrives damaged again, the copy itself is bad, and would be for ever."""
+    """Our addition: the way may damage it once; when it arrives damaged again, the copy itself is bad, and would be for
+    ever.
+    """
     solo = leader_of_a_late_follower()
     solo.raft.offer_snapshot(meta_at(9))
     before = len(solo.effects)
@@ -514,7 +518,9 @@ def test_a_snapshot_that_was_overtaken_does_not_take_the_log_back() -> None:
 
 @pytest.mark.parametrize("commit", [8, 9, 10, 11])
 def test_entries_that_a_snapshot_covers_are_not_given_out_behind_it(commit: int) -> None:
-    """5.3, 3.5: the commit index arrives in the turn in which the installation ends, so nothing was given out before."""
+    """5.3, 3.5: the commit index arrives in the turn in which the installation ends,
+    so nothing was given out before.
+    """
     solo = Solo(terms=[1] * 5, commit=2)
     solo.step(chunk(meta_at(9)))
     solo.step(solo.append((5, 1), [1] * 6, term=2))

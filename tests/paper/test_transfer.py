@@ -165,7 +165,9 @@ def test_a_silent_cluster_has_nobody_to_take_over() -> None:
 
 
 def test_a_new_leader_may_hand_over_before_it_knows_its_followers() -> None:
-    """3.10: a member that has to step down right after its election must not stay leader because acknowledgements are missing."""
+    """3.10: a member that has to step down right after its election must not stay leader because acknowledgements are
+    missing.
+    """
     solo = Solo(terms=[1] * 9, limits=Limits(transfer_lag_entries_max=3))
     solo.elect()
     solo.raft.transfer_leadership(2)
@@ -265,7 +267,10 @@ def test_a_member_that_stops_starts_no_election() -> None:
 
 
 def test_equal_members_take_turns() -> None:
-    """Our addition to 3.10. Members are often restarted in the order of their names: always the first one would be the next to stop."""
+    """Our addition to 3.10.
+
+    Members are often restarted in the order of their names: always the first one would be the next to stop.
+    """
     targets = []
     for term in (1, 2, 3):
         solo = Solo(size=4, term=term - 1)

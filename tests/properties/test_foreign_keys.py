@@ -1,7 +1,8 @@
 """The upkeep of queues, by leaders and by workers, leaves the keys and the leases of other programs as they are.
 
-A program writes keys with the names and the values that queues use: below names without a queue, and below those of queues in use.
-More queues have names inside of the tables of the first one. Leases end, leaders change, and workers look after their queues.
+A program writes keys with the names and the values that queues use: below names without a queue, and below those of
+queues in use. More queues have names inside of the tables of the first one. Leases end, leaders change, and workers
+look after their queues.
 """
 
 import asyncio

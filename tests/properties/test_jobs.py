@@ -1,8 +1,10 @@
-"""Jobs under any course of events: every change of a state is one of the table in docs/recipes.md, and caused by those who may.
+"""Jobs under any course of events: every change of a state is one of the table in docs/recipes.md, and caused by those
+who may.
 
-Workers, submitters and an operator act at random, and their requests take turns at random. Workers lose their leases in the middle of
-their work, answers of the cluster get lost, and clocks differ. After each write to the store, all jobs and their indexes are
-checked. The workers are tasks, or threads that share one object and can be interrupted at any line.
+Workers, submitters and an operator act at random, and their requests take turns at random. Workers lose their leases in
+the middle of their work, answers of the cluster get lost, and clocks differ. After each write to the store, all jobs
+and their indexes are checked. The workers are tasks, or threads that share one object and can be interrupted at any
+line.
 """
 
 import asyncio
@@ -294,7 +296,9 @@ class Story:
         ]
 
     def is_over(self):
-        """All have ended but those that wait for one that has not succeeded, or has not ended if they only follow it."""
+        """All have ended but those that wait for one that has not succeeded, or has not ended if they
+        only follow it.
+        """
         jobs = self.watcher.jobs()
 
         def waits(job):

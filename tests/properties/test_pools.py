@@ -150,7 +150,9 @@ class Pair:
 
 
 def bounds(pair: Pair, commands: list[list[Any]], used: dict[tuple[str, str], int]) -> dict[tuple[str, str], int]:
-    """How much may be used after these commands: the most that there is while they are done, or what was used before."""
+    """How much may be used after these commands: the most that there is while they are done,
+    or what was used before.
+    """
     most = dict(used)
     settings_of = [(name, pool.capacity) for name, pool in pair.pools.pools.items()]
     settings_of += [(command[2], command[-1].get("capacity", {})) for command in commands if command[0] == POOL_SET]

@@ -111,7 +111,9 @@ def test_learners_never_count(voters: frozenset[int], acked: dict[int, int], lea
 
 
 def test_every_configuration_and_every_vote_of_three_members() -> None:
-    """Small worlds completely, so that no corner is left to chance: both halves, learners in between, all votes, all indexes."""
+    """Small worlds completely, so that no corner is left to chance: both halves, learners in between, all votes, all
+    indexes.
+    """
     members = (1, 2, 3)
     halves = [frozenset(half) for size in range(4) for half in combinations(members, size)]
     for voters, outgoing in product(halves, halves):

@@ -96,7 +96,10 @@ STEPS = {
 
 
 class Teller:
-    """Tells a random story. Drawn by hand from one seed: hypothesis's own lists are mostly too short to get anywhere."""
+    """Tells a random story.
+
+    Drawn by hand from one seed: hypothesis's own lists are mostly too short to get anywhere.
+    """
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)

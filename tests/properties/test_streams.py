@@ -170,7 +170,9 @@ def test_garbage_between_two_requests_ends_the_connection_with_a_reason(garbage:
 
 
 def test_garbage_inside_of_a_request_breaks_nothing_else() -> None:
-    """Without a checksum a changed byte may well be another request; the handler answers or refuses, and keeps working."""
+    """Without a checksum a changed byte may well be another request; the handler answers or refuses,
+    and keeps working.
+    """
 
     def check() -> None:
         for position in range(len(PREFACE), len(CLIENT_STREAM)):

@@ -95,7 +95,10 @@ def test_power_loss_while_coming_back() -> None:
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 def test_a_failing_disk_at_every_operation(number: int) -> None:
-    """A broken disk ends the log, and acknowledged data is found afterwards. A full one does not, and all data is found."""
+    """A broken disk ends the log, and acknowledged data is found afterwards.
+
+    A full one does not, and all data is found.
+    """
     names = operations_of_the_example()
     ended = set()
     for position, name in enumerate(names):

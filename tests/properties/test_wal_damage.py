@@ -1,7 +1,7 @@
 """The log with damage at every byte: everything, a valid prefix or a refusal, never a wrong record.
 
-A flipped bit is flipped back. What was acknowledged is only ever missing where a torn tail would look the same: in the very
-last frame, and if it ends in zeros or misses a sector.
+A flipped bit is flipped back. What was acknowledged is only ever missing where a torn tail would look the same: in the
+very last frame, and if it ends in zeros or misses a sector.
 """
 
 from typing import Callable

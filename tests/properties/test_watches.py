@@ -146,7 +146,9 @@ class World:
         sink.batches_left = self.random.choice([1, 2, 1 << 30])
 
     def restart(self) -> None:
-        """The store goes away and another comes, with a part of the log applied, as after a snapshot; then the rest follows."""
+        """The store goes away and another comes, with a part of the log applied, as after a snapshot; then the rest
+        follows.
+        """
         self.driver.store.close()
         self.hub.step()
         store = Store.open(self.driver.store.keyspace, LIMITS)

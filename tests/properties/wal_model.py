@@ -43,7 +43,9 @@ def model_of(found: Recovered) -> Model:
 
 @dataclass
 class CheckedWal:
-    """Writes to a log and keeps a model of its content: `acknowledged`, or one of `possible` while a sync is unfinished."""
+    """Writes to a log and keeps a model of its content: `acknowledged`, or one of `possible` while a sync is
+    unfinished.
+    """
 
     disk: FakeDisk = field(default_factory=FakeDisk)
     wal: Wal = field(init=False)

@@ -96,7 +96,8 @@ def test_each_round_has_a_line_that_says_why_it_began(agent, lines, request):
     set_last_call(1, second)
     assert meet(second) == [0]
     assert lines() == [
-        f"run {name!r}, round 4: this node is rank 0 (nodes: 1); joined: none; left: 127.0.0.2; cause: nodes left or failed"
+        f"run {name!r}, round 4: this node is rank 0 (nodes: 1); joined: none; left: 127.0.0.2; cause: "
+        "nodes left or failed"
     ]
 
 

@@ -1,4 +1,7 @@
-"""Jobs on hosts of their own through long outages, and with clocks that differ. Most of the time the tests only wait."""
+"""Jobs on hosts of their own through long outages, and with clocks that differ.
+
+Most of the time the tests only wait.
+"""
 
 import time
 
@@ -39,7 +42,10 @@ def replace(site, nodes, run_id, end, **environment):
 @pytest.mark.parametrize("outage_s", [60, 300])
 @pytest.mark.parametrize("lost", ["cluster", "host"])
 def test_an_outage(site, end, lost, outage_s):
-    """The ranks go on without the cluster. Without a host the others form a new group, which it joins when it is back."""
+    """The ranks go on without the cluster.
+
+    Without a host the others form a new group, which it joins when it is back.
+    """
     run_id = f"{lost}-{outage_s}"
     nodes = [start(site, host, run_id, end) for host in HOSTS]
     wait_for_group(nodes)

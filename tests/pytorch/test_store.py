@@ -122,7 +122,10 @@ def test_queues(stores):
 
 
 def test_one_item_wakes_one_of_the_clients_that_wait(shared_cluster, ports, start):
-    """On all hosts together. TCPStore does so too, but there a client that asks at that moment may take the item first."""
+    """On all hosts together.
+
+    TCPStore does so too, but there a client that asks at that moment may take the item first.
+    """
     import torch.distributed as dist
 
     hosts = [ports.take(), ports.take()]

@@ -34,7 +34,10 @@ def torchft_environment(version="torchft"):
 
 
 class Job:
-    """A job with one replica on each host. A host is a lighthouse with its command, and is started again when it ends."""
+    """A job with one replica on each host.
+
+    A host is a lighthouse with its command, and is started again when it ends.
+    """
 
     def __init__(self, start, cluster, folder, *, hosts, version, step_s):
         self.name = folder.name

@@ -88,7 +88,9 @@ class Scenario:
         self.configurations[int(who)] = NO_MEMBERS
 
     def do_log(self, who: str, *terms: str) -> None:
-        """A member with this log and nothing committed, as after a restart; it knows the last of its terms, or `term=N`."""
+        """A member with this log and nothing committed, as after a restart; it knows the last of its terms, or
+        `term=N`.
+        """
         *given, last = terms
         term = int(last.removeprefix("term=")) if last.startswith("term=") else int(last)
         terms = tuple(given) if last.startswith("term=") else terms

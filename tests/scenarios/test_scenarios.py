@@ -1,4 +1,7 @@
-"""Golden scenarios: each file records what the members do, message by message. Playing it again must give the same text."""
+"""Golden scenarios: each file records what the members do, message by message.
+
+Playing it again must give the same text.
+"""
 
 import difflib
 import re
@@ -42,7 +45,9 @@ def test_every_command_is_documented_and_used() -> None:
 
 
 def test_an_invalid_scenario_fails() -> None:
-    """A hidden refusal, a loss of nothing, an impossible log, an unknown command: errors of the scenario, not of the core."""
+    """A hidden refusal, a loss of nothing, an impossible log, an unknown command: errors of the scenario, not of the
+    core.
+    """
     scenario = Scenario()
     scenario.run("cluster 3")
     for command, words in (

@@ -228,8 +228,9 @@ class Checks:
         elif not self._survived(observed, recovered):
             last = recovered.log_start_index + len(recovered.entries)
             self.violate(
-                f"{observed.name} comes back with {recovered.hard_state} and a log {recovered.log_start_index + 1}..{last}:"
-                f" its disk had reported term {observed.durable_term}, vote {observed.durable_vote}, entries to {observed.durable.last}"
+                f"{observed.name} comes back with {recovered.hard_state} and a log "
+                f"{recovered.log_start_index + 1}..{last}: its disk had reported term {observed.durable_term}, "
+                f"vote {observed.durable_vote}, entries to {observed.durable.last}"
             )
         observed.pending.clear()
         observed.durable_term, observed.durable_vote = recovered.hard_state.term, recovered.hard_state.vote
@@ -309,7 +310,9 @@ class Checks:
     def _check_acknowledgement(self, message: AppendEntriesResponse) -> None:
         observed = self._observed[message.source]
         if message.term != observed.term:
-            return  # it was made durable, and replaced by a later leader, in one save: as good as an answer that was long on its way
+            # it was made durable, and replaced by a later leader, in one save: as good as an answer that was long on
+            # its way
+            return
         if not message.rejected and message.match_index > observed.durable.last:
             self.violate(f"{observed.name} acknowledges {message.match_index}, its disk holds {observed.durable.last}")
         if message.term > observed.durable_term:
@@ -485,7 +488,8 @@ class Checks:
         applied_index = process.storage.store.applied_index
         if applied_index < floor:
             self.violate(
-                f"{process.machine.name} answers from index {applied_index}, but {floor} was acknowledged before it was asked (6.4)"
+                f"{process.machine.name} answers from index {applied_index}, "
+                f"but {floor} was acknowledged before it was asked (6.4)"
             )
         if applied_index > self.acknowledged_index:
             self.acknowledged_index = applied_index

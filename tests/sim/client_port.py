@@ -1,4 +1,5 @@
-"""Client connections and the client port of a member: the counterpart of server/protocols/native/connection.py, without bytes.
+"""Client connections and the client port of a member: the counterpart of server/protocols/native/connection.py, without
+bytes.
 
 One packet makes one write group and one read group. A connection delivers in order, or after a cut nothing, until one
 side gives up. It belongs to one run of a process: a packet for an ended process is answered with a reset.
@@ -326,7 +327,8 @@ class _Transport:
 class _ResponseSink:
     """The sink of a group, and what was acknowledged before the group arrived: its answers must not be older.
 
-    Stale reads may be, and the answer to a forwarded write may overtake the apply of the member that forwarded: NO_FLOOR.
+    Stale reads may be, and the answer to a forwarded write may overtake the apply of the member that forwarded:
+    NO_FLOOR.
     """
 
     __slots__ = ("_connection", "_floor", "_process", "takes_answers")

@@ -1,7 +1,7 @@
 """What happens to the log of one machine behind the member's back, and the check that a repair destroys none of it.
 
-There are two kinds. After `rot` and `damage_tail`, the member may lack entries, so at most a minority is in that state at a
-time. After `damage_old_frame` and `copy_without_deleting` it has everything, so these may hit all members at once.
+There are two kinds. After `rot` and `damage_tail`, the member may lack entries, so at most a minority is in that state
+at a time. After `damage_old_frame` and `copy_without_deleting` it has everything, so these may hit all members at once.
 """
 
 from random import Random
@@ -107,7 +107,9 @@ class Damage:
         self._disk.damage(path, last.end, header + body[: len(record) - 1])
 
     def copy_without_deleting(self) -> None:
-        """As `rsync` twice without `--delete`: the second call brings back the segments that were deleted since the first."""
+        """As `rsync` twice without `--delete`: the second call brings back the segments that were deleted since the
+        first.
+        """
         if self._first_copy is None:
             self._first_copy = self.segments()
             return
@@ -118,7 +120,9 @@ class Damage:
     # The check.
 
     def check_kept(self, before: dict[str, bytes]) -> None:
-        """After a start that met damage: no segment is gone, and those of a member that may lack entries are as they were."""
+        """After a start that met damage: no segment is gone, and those of a member that may lack entries are as they
+        were.
+        """
         observed, files = self._machine.observed, self._disk.files()
         if not observed.met_damage:
             return

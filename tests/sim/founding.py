@@ -1,7 +1,7 @@
 """A founding member that starts with an empty data directory, because its volume is not mounted.
 
-It runs no consensus core. As server/member/founding.py does, it collects what the other founders answer, and lets `decide_founding`
-decide. Some member always has its data, so it must never found a cluster.
+It runs no consensus core. As server/member/founding.py does, it collects what the other founders answer, and lets
+`decide_founding` decide. Some member always has its data, so it must never found a cluster.
 """
 
 from typing import TYPE_CHECKING

@@ -141,7 +141,8 @@ def draw_knobs(random: Random) -> Knobs:
     count = random.choice((2, 4, 7, len(DISASTERS)))
     disasters = tuple(sorted(random.sample(DISASTERS, count), key=DISASTERS.index))
     if short_sessions:
-        # If a session expires while its client still retries, the outcome is unknown; a clock that leaps would expire it unnoticed.
+        # If a session expires while its client still retries, the outcome is unknown; a clock that leaps would expire
+        # it unnoticed.
         disasters = tuple(name for name in disasters if name not in ("clock_jump", "drift", "pause"))
     lossy = random.random() < 0.5
     knobs = Knobs(

@@ -92,7 +92,8 @@ class Machine:
             self.restart_later()
         else:
             self.world.tell(
-                f"{self.name} starts in term {process.raft.term}, its log ends at {process.raft.log.last_index}/{process.raft.log.last_term}"
+                f"{self.name} starts in term {process.raft.term}, "
+                f"its log ends at {process.raft.log.last_index}/{process.raft.log.last_term}"
             )
             self.damage.check_kept(segments)
             self.process = process

@@ -97,8 +97,8 @@ class Nemesis:
     # What stays broken.
 
     def _broken_minority(self) -> "list[Machine]":
-        """As many as the cluster can do without, those without a store or with a rotten log first, also when they have not
-        noticed it yet. The data behind the log of a member without a store may be on a single other one.
+        """As many as the cluster can do without, those without a store or with a rotten log first, also when they have
+        not noticed it yet. The data behind the log of a member without a store may be on a single other one.
 
         With a change of the membership under way: under every configuration that may come of it, also by the promotions
         that leaders make by themselves. A learner with a full disk answers, and may be promoted like any other.
@@ -134,11 +134,13 @@ class Nemesis:
             return
         fate = self._random.choice(self._world.knobs.fates)
         if fate == "slow disk" and not self._world.knobs.pre_vote:
-            # Its syncs outlast an election timeout, so it stands for election again and again: against that only pre-vote helps (9.6).
+            # Its syncs outlast an election timeout, so it stands for election again and again: against that only
+            # pre-vote helps (9.6).
             fate = "dead"
         self._world.tell(f"nemesis: {machine.name} stays {fate}")
         network = self._world.network
-        # Cut off from every client, too: a client that reaches only such a leader would wait, without check-quorum for ever (6.2).
+        # Cut off from every client, too: a client that reaches only such a leader would wait, without check-quorum for
+        # ever (6.2).
         others = [place for place in self._everybody() if place != machine.node_id]
         if fate == "dead":
             machine.held_down = True
@@ -254,8 +256,8 @@ class Nemesis:
         self._heal_later(lambda: machine.fill_disk(full=False))
 
     def _rot(self, machine: "Machine") -> None:
-        """The store or the log is damaged. The member may lose entries that it has acknowledged, and what the log does not
-        have any more may be on a single other member. So at most a minority is damaged at a time.
+        """The store or the log is damaged. The member may lose entries that it has acknowledged, and what the log does
+        not have any more may be on a single other member. So at most a minority is damaged at a time.
         """
         rotten = self._world.checks.rotten
         damaged = rotten | {other.node_id for other in self._machines() if other.lacks_store}

@@ -1,7 +1,8 @@
 """How version 0.1.0 treats a log directory, for worlds in which a member is rolled back.
 
-The frames are the same, so the member runs today's code. But it sees only the files that 0.1.0 knows, deletes all `.tmp` files,
-stops at a missing segment, and takes a bad last frame for a torn one. tests/upgrade does the same with the real program.
+The frames are the same, so the member runs today's code. But it sees only the files that 0.1.0 knows, deletes all
+`.tmp` files, stops at a missing segment, and takes a bad last frame for a torn one. tests/upgrade does the same with
+the real program.
 """
 
 from itertools import pairwise

@@ -247,8 +247,8 @@ class Process:
         if self._told != told:
             start = f"{raft.log.start_index + 1}" if raft.log.last_index > raft.log.start_index else "nothing"
             self.world.tell(
-                f"{self.machine.name} holds {start} to {raft.log.last_index}/{raft.log.last_term}, durable to {raft.log.durable_index},"
-                f" commit {raft.commit_index}, applied {self.storage.store.applied_index}"
+                f"{self.machine.name} holds {start} to {raft.log.last_index}/{raft.log.last_term}, durable to "
+                f"{raft.log.durable_index}, commit {raft.commit_index}, applied {self.storage.store.applied_index}"
             )
 
     def _on_tick(self) -> None:

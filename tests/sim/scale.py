@@ -162,7 +162,10 @@ class Scale:
         return done / seconds
 
     def elect(self) -> tuple[float, int]:
-        """The leader's power is lost: seconds until the next one leads, and the terms that it took. Then all are up again."""
+        """The leader's power is lost: seconds until the next one leads, and the terms that it took.
+
+        Then all are up again.
+        """
         leader = self.new_leader()
         term, lost_us = leader.observed.term, self.world.now_us
         leader.held_down = True
@@ -241,7 +244,10 @@ def split_share(members: int, window: float) -> float:
 
 def table(elections: int = 100, seconds: float = 20.0) -> Iterator[str]:
     """Markdown, row by row."""
-    yield "| members | round trip | loss | writes/s: paper | simulated | reads/s: paper | simulated | election: paper | simulated | worst | repeated: paper | simulated | lost office |"
+    yield (
+        "| members | round trip | loss | writes/s: paper | simulated | reads/s: paper | simulated | election: "
+        "paper | simulated | worst | repeated: paper | simulated | lost office |"
+    )
     yield "|---|---|---|---|---|---|---|---|---|---|---|---|---|"
     for place in PLACES:
         measured = measure(place, elections=elections, seconds=seconds)
@@ -250,9 +256,9 @@ def table(elections: int = 100, seconds: float = 20.0) -> Iterator[str]:
         repeated = sum(terms > 1 for terms in measured.terms) / len(measured.terms)
         yield (
             f"| {place.members} | {place.round_trip_us // 1000} ms | {place.loss:.0%}"
-            f" | {writes[0]:.0f} to {writes[1]:.0f} | {measured.writes:.0f} | {reads[0]:.0f} to {reads[1]:.0f} | {measured.reads:.0f}"
-            f" | {election_s:.2f} s | {mean(measured.elections_s):.2f} s | {max(measured.elections_s):.2f} s"
-            f" | {split:.0%} | {repeated:.0%} | {measured.disturbed} |"
+            f" | {writes[0]:.0f} to {writes[1]:.0f} | {measured.writes:.0f} | {reads[0]:.0f} to {reads[1]:.0f} | "
+            f"{measured.reads:.0f} | {election_s:.2f} s | {mean(measured.elections_s):.2f} s | "
+            f"{max(measured.elections_s):.2f} s | {split:.0%} | {repeated:.0%} | {measured.disturbed} |"
         )
 
 

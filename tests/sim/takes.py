@@ -1,7 +1,7 @@
 """`take` as a workload: clients put keys with unique names, and take them with the production code of client/take.py.
 
-A session keeps only a few answers here, and some values are too large for it. At the end, each revision that removed keys must be
-the result of exactly one call. Only a call whose outcome stayed unknown may have left it unreturned.
+A session keeps only a few answers here, and some values are too large for it. At the end, each revision that removed
+keys must be the result of exactly one call. Only a call whose outcome stayed unknown may have left it unreturned.
 """
 
 from collections.abc import Coroutine, Generator
@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 TAKERS: Final = 3
 TASKS: Final = 6
-"""Of each taker. They do not take turns, as those of a real client do, so only the lane's session protects their answers."""
+"""Of each taker.
+
+They do not take turns, as those of a real client do, so only the lane's session protects their answers.
+"""
 FIRST_PLACE: Final = 7000
 THINK_US: Final = 150_000
 BREAK_US: Final = 400_000
@@ -40,7 +43,10 @@ LARGE_BYTES: Final = 450
 
 
 def adapt(knobs: "Knobs", random: Random) -> None:
-    """Most clusters have TAKE. On the others, clients take by transactions. Entries hold what so many callers ask for."""
+    """Most clusters have TAKE. On the others, clients take by transactions.
+
+    Entries hold what so many callers ask for.
+    """
     knobs.version = raftkv.__version__ if random.random() < 0.8 else "0.2.0"
     entry_bytes = max(knobs.limits.entry_bytes_max, 8_192)
     knobs.limits = replace(knobs.limits, session_answer_bytes_max=ANSWER_BYTES_MAX, entry_bytes_max=entry_bytes)

@@ -54,7 +54,10 @@ def answered(operation: Operation) -> str:
     if operation.outcome == OK:
         came = f"is told {cut(operation.result)}"
     else:
-        came = f"gives up ({operation.error}), {'it may have happened' if operation.outcome == INFO else 'nothing happened'}"
+        came = (
+            f"gives up ({operation.error}), "
+            f"{'it may have happened' if operation.outcome == INFO else 'nothing happened'}"
+        )
     return f"{came}: {asked(operation)}, asked at {operation.invoked_ns / 1e9:.6f}"
 
 

@@ -229,7 +229,8 @@ class World:
             *(self.data.callers if self.data is not None else ()),
         ]
         if self.knobs.spares:
-            # All members that a client knows may be gone by now, within a connection's lifetime: give it the current ones.
+            # All members that a client knows may be gone by now, within a connection's lifetime: give it the current
+            # ones.
             watching = [*(self.data.clients if self.data else ()), *(self.users.clients if self.users else ())]
             for client in (*(caller.client for caller in callers), *watching):
                 client.directory.endpoints = self.endpoints_now()
@@ -314,7 +315,8 @@ class World:
             + (
                 ("rotten" if machine.rotten else "down")
                 if machine.process is None
-                else f"{machine.process.raft.role} term {machine.process.raft.term} commit {machine.process.raft.commit_index}"
+                else f"{machine.process.raft.role} term {machine.process.raft.term} "
+                f"commit {machine.process.raft.commit_index}"
                 f" last {machine.process.raft.log.last_index} applied {machine.process.storage.store.applied_index}"
             )
             for machine in self.machines.values()

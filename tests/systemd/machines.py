@@ -1,4 +1,5 @@
-"""Machines with a real systemd at the addresses of docs/deployment.md: Debian in systemd-nspawn, each with a network namespace of its own.
+"""Machines with a real systemd at the addresses of docs/deployment.md: Debian in systemd-nspawn, each with a network
+namespace of its own.
 
 They share one system, which they only read: what they write is gone when they end.
 """
@@ -98,13 +99,16 @@ class Machine:
             f"--bind={self.opt}:/opt",
             f"--bind-ro={wheels}:/wheels",
         )
-        # No systemd outside has to know of the machines. So they share one tree of control groups, in which each needs a branch of its own.
+        # No systemd outside has to know of the machines. So they share one tree of control groups, in which each needs
+        # a branch of its own.
         (folder / "slice.conf").write_text(f"[Service]\nSlice={name}.slice\n")
         self._command = (
             # What is killed ends with all its processes, which systemd-nspawn would leave behind.
             *("unshare", "--pid", "--mount-proc", "--fork", "--kill-child"),
             *("systemd-nspawn", "--quiet", f"--directory={ROOT}", "--volatile=overlay", f"--machine={folder.name}"),
-            *("--register=no", "--keep-unit", "--link-journal=no", f"--network-namespace-path={network.namespace_path(name)}"),
+            *("--register=no", "--keep-unit", "--link-journal=no", (
+                f"--network-namespace-path={network.namespace_path(name)}"
+            )),
             *binds,
             "--boot",
         )  # fmt: skip
@@ -132,7 +136,8 @@ class Machine:
     def ask(self, script: str, given: str = "") -> subprocess.CompletedProcess[str]:
         """Runs what root types in the checkout."""
         return subprocess.run(
-            ["nsenter", f"--target={self._init}", "--all", "bash", "-e", "-o", "pipefail", "-c", f"cd /srv/raftkv; {script}"],
+            ["nsenter", f"--target={self._init}", "--all",
+             "bash", "-e", "-o", "pipefail", "-c", f"cd /srv/raftkv; {script}"],
             input=given, capture_output=True, text=True, env=ENVIRONMENT, timeout=COMMAND_SECONDS_MAX, check=False,
         )  # fmt: skip
 

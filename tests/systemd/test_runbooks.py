@@ -1,4 +1,7 @@
-"""The runbooks for systemd, word for word from the pages, on machines with a real systemd. In the order of this file, on one cluster."""
+"""The runbooks for systemd, word for word from the pages, on machines with a real systemd.
+
+In the order of this file, on one cluster.
+"""
 
 import re
 import shutil
@@ -75,7 +78,9 @@ def set_up(machine: Machine, installed: Machine) -> None:
 
 
 def follow(machines: dict[str, Machine], lines: list[str]) -> None:
-    """Runs each line where its comment says, or else on the first machine; again, until it says healthy, if the comment says so."""
+    """Runs each line where its comment says, or else on the first machine; again, until it says healthy, if the comment
+    says so.
+    """
     for line in lines:
         command, _, comment = line.partition(" #")
         names = next((names for words, names in WHERE.items() if words in comment), ("n1",))

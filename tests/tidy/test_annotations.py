@@ -1,4 +1,6 @@
-"""Python 3.14 evaluates annotations when somebody asks for them: then `list[str]` beside a method `list` means that method."""
+"""Python 3.14 evaluates annotations when somebody asks for them: then `list[str]` beside a method `list` means that
+method.
+"""
 
 import ast
 from pathlib import Path

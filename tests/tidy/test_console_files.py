@@ -1,4 +1,6 @@
-"""The static files of the console: libraries are unchanged, and nothing in our own turns text into HTML or comes from elsewhere."""
+"""The static files of the console: libraries are unchanged, and nothing in our own turns text into HTML or comes from
+elsewhere.
+"""
 
 import re
 from hashlib import sha256

@@ -1,4 +1,6 @@
-"""Documentation that cannot fall behind: every verb, option and error code is described, and the README names the two commands."""
+"""Documentation that cannot fall behind: every verb, option and error code is described, and the README names the two
+commands.
+"""
 
 import re
 from pathlib import Path

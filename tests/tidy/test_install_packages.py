@@ -13,7 +13,10 @@ if test "$(wc -l < "$CALLS")" -le "$FAILURES"; then echo "E: $ERROR" >&2; exit 1
 
 @pytest.fixture
 def install(project, tmp_path):
-    """Runs the script as if by root, on a machine that has none of the packages. Returns its result and the calls of apt-get."""
+    """Runs the script as if by root, on a machine that has none of the packages.
+
+    Returns its result and the calls of apt-get.
+    """
     for name, text in (("apt-get", APT_GET), ("id", "#!/bin/sh\necho 0"), ("sleep", "#!/bin/sh")):
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)

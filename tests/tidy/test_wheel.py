@@ -1,4 +1,6 @@
-"""What an installation puts into site-packages: two packages, the marker of types, one script, and nothing called cli or tests."""
+"""What an installation puts into site-packages: two packages, the marker of types, one script, and nothing called cli
+or tests.
+"""
 
 import zipfile
 from pathlib import Path

@@ -12,7 +12,10 @@ Run = Callable[[Coroutine[Any, Any, None]], None]
 
 @pytest.fixture(scope="module", autouse=True)
 def _old_objects() -> None:
-    """What is there before a file of tests stays until the end. `gc.collect()` below would look through it each time, for 0.2 s."""
+    """What is there before a file of tests stays until the end.
+
+    `gc.collect()` below would look through it each time, for 0.2 s.
+    """
     gc.collect()
     gc.freeze()
 

@@ -2,9 +2,9 @@
 
     python load.py ENDPOINTS NAME NAMES USER PASSWORD
 
-NAMES lists all such processes, separated by commas. The process prints the number of its acknowledged increments after each
-one. After SIGTERM it finishes its work and prints a summary as JSON. It fails at the first wrong result and at the first
-error. It uses only the public library, so that every version can run it.
+NAMES lists all such processes, separated by commas. The process prints the number of its acknowledged increments after
+each one. After SIGTERM it finishes its work and prints a summary as JSON. It fails at the first wrong result and at the
+first error. It uses only the public library, so that every version can run it.
 """
 
 import asyncio

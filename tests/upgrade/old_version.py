@@ -1,4 +1,5 @@
-"""Builds the version to upgrade from: takes a commit out of git and installs it with its dependencies in its own environment.
+"""Builds the version to upgrade from: takes a commit out of git and installs it with its dependencies in its own
+environment.
 
 The environments stay in .venv/versions, one folder for each commit, until `make clean`.
 """

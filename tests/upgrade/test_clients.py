@@ -1,4 +1,6 @@
-"""Clients and the command line of one version use members of the other, and each version opens what the other has stored."""
+"""Clients and the command line of one version use members of the other, and each version opens what the other has
+stored.
+"""
 
 import json
 from pathlib import Path
@@ -33,9 +35,10 @@ COMMANDS = (
 
 @pytest.mark.parametrize("client_version", ["old", "new"])
 def test_versions_understand_each_other(make_cluster, old, new, client_version):
-    """A client writes data of every kind to a member of the other version. Both versions read the same. So does the client after
-    the member was replaced by one of the client's version: an upgrade for the new client, the way back for the old one.
-    Last, the other version finishes the jobs and Celery's tasks that the client has left."""
+    """A client writes data of every kind to a member of the other version. Both versions read the same. So does the
+    client after the member was replaced by one of the client's version: an upgrade for the new client, the way back for
+    the old one. Last, the other version finishes the jobs and Celery's tasks that the client has left.
+    """
     cluster = make_cluster(size=1, environment=ENVIRONMENT)
     (node,) = cluster.nodes
     client, member = (old, new) if client_version == "old" else (new, old)

@@ -26,8 +26,10 @@ ROOT = ("root", "root's secret")
 UNATTENDED_TTL_S = 600.0
 ELECTION_TIMEOUT = {"RAFTKV_ELECTION_TIMEOUT_MS": "6000"}
 WAIT_S_MAX = 5.0
-"""A leadership transfer takes some ten milliseconds, on a busy machine up to a second. Members that were started again wait longer
-than this before they stand for election, so a client that waited for an election timeout is noticed on any machine."""
+"""A leadership transfer takes some ten milliseconds, on a busy machine up to a second. Members that were started again
+wait longer than this before they stand for election, so a client that waited for an election timeout is noticed on any
+machine.
+"""
 
 
 class Loads:
@@ -141,8 +143,9 @@ def loads(cluster, old, new):
 
 
 def test_members_are_upgraded_one_by_one_under_load(cluster, loads, old, new):
-    """Old and new members lead in turn, and one member goes back to the old version. No write is lost or applied twice, and no
-    client waits for an election timeout."""
+    """Old and new members lead in turn, and one member goes back to the old version. No write is lost or applied twice,
+    and no client waits for an election timeout.
+    """
     granted_s = time.monotonic()
     with connect(cluster) as kv:
         unattended = kv.lease_grant(UNATTENDED_TTL_S)

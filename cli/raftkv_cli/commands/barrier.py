@@ -51,8 +51,9 @@ ACTIONS = {
 
 VERB = Verb(
     description=(
-        "close NAME closes a barrier, open NAME opens it, wait NAME waits until it is open (exit code 4 if it is still closed after --wait). "
-        "meet NAME COUNT waits until COUNT participants have arrived, runs COMMAND if there is one, and waits until all participants have finished."
+        "close NAME closes a barrier, open NAME opens it, wait NAME waits until it is open (exit code 4 if it is "
+        "still closed after --wait). meet NAME COUNT waits until COUNT participants have arrived, "
+        "runs COMMAND if there is one, and waits until all participants have finished."
     ),
     actions=ACTIONS,
     arguments=(

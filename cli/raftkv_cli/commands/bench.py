@@ -165,7 +165,10 @@ def read_reports(
 
 @contextmanager
 def progress(title: str, seconds: float) -> Iterator[Callable[[int, int], None]]:
-    """Shows operations per second on stderr. Yields a function that takes the totals of operations and errors each second."""
+    """Shows operations per second on stderr.
+
+    Yields a function that takes the totals of operations and errors each second.
+    """
     display, totals = live_display(), [0]
     task = display and display.add_task(title, total=seconds, speed="starting")
 
@@ -228,8 +231,8 @@ def show(call: Call, result: dict[str, Any]) -> None:
     errors = ", ".join(f"{code} {count:,}" for code, count in result["errors"].items()) or "none"
     processes = "1 process" if result["processes"] == 1 else f"{result['processes']} processes"
     lines = [
-        f"{result['verb']}: {result['operations']:,} operations in {result['seconds']:.1f} s, {result['in_flight']} in flight "
-        f"from {processes}, values of {result['value_bytes']:,} bytes over {result['keys']:,} keys",
+        f"{result['verb']}: {result['operations']:,} operations in {result['seconds']:.1f} s, {result['in_flight']} "
+        f"in flight from {processes}, values of {result['value_bytes']:,} bytes over {result['keys']:,} keys",
         f"ops/s    {result['ops_per_second']:,.0f}",
         "latency  " + "  ".join(f"{name} {text}" for name, text in latencies.items()),
         f"errors   {errors}",
@@ -241,8 +244,10 @@ def show(call: Call, result: dict[str, Any]) -> None:
 
 VERB = Verb(
     description=(
-        "Keeps a fixed number of requests in flight, then prints operations per second and latency percentiles. Errors are counted and do\n"
-        f"not end the run. The keys start with {KEY_PREFIX} and stay in the store: `raftkv del {KEY_PREFIX} --prefix` deletes them."
+        "Keeps a fixed number of requests in flight, then prints operations per second and latency percentiles. "
+        "Errors are counted and do\n"
+        f"not end the run. The keys start with {KEY_PREFIX} and stay in the store: "
+        f"`raftkv del {KEY_PREFIX} --prefix` deletes them."
     ),
     run=run,
     arguments=(Argument("KIND", "put, or get (linearizable reads; the keys are written first)"),),

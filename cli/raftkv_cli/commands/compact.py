@@ -16,7 +16,8 @@ def run(call: Call) -> None:
 
 VERB = Verb(
     description=(
-        "Prints the current revision. Reads and watches at REVISION and later still work. The cluster compacts automatically by age and by\n"
+        "Prints the current revision. Reads and watches at REVISION and later still work. "
+        "The cluster compacts automatically by age and by\n"
         "number of revisions; use this command to free space earlier."
     ),
     run=run,

@@ -1,4 +1,5 @@
-"""`raftkv completion bash|zsh|fish`: prints the script with which a shell completes verbs, actions, options, and names in the cluster.
+"""`raftkv completion bash|zsh|fish`: prints the script with which a shell completes verbs, actions, options, and names
+in the cluster.
 
 The shell calls `raftkv completion words LINE...` with the words typed so far, so the script never has to change.
 """
@@ -89,7 +90,10 @@ def completions(words: Sequence[str]) -> list[str]:
 
 
 def names(verb: str, options: Sequence[Option], typed: Sequence[str], option: str, last: str) -> list[str]:
-    """The names in the cluster that can be the value of `option`, or the next argument. None if no member answers at once."""
+    """The names in the cluster that can be the value of `option`, or the next argument.
+
+    None if no member answers at once.
+    """
     from urllib.parse import quote
 
     from raftkv_cli.console import answers, to_id

@@ -24,7 +24,10 @@ def run(call: Call) -> None:
 
 
 VERB = Verb(
-    description="Adds DELTA, which can be negative, to the counter NAME and prints the new value. Without DELTA it prints the current value.",
+    description=(
+        "Adds DELTA, which can be negative, to the counter NAME and prints the new value. "
+        "Without DELTA it prints the current value."
+    ),
     run=run,
     arguments=(Argument("NAME", "name of the counter"), Argument("DELTA", "the number to add", required=False)),
     options=(Option("--set", "set the counter to this value", "NUMBER", convert=INT64),),

@@ -41,7 +41,8 @@ def table_row(row: dict[str, Any]) -> list[str]:
 
 VERB = Verb(
     description=(
-        "Free pages are reused anyway, so this is only useful if the data has become much smaller. Each member at --endpoints copies its data\n"
+        "Free pages are reused anyway, so this is only useful if the data has become much smaller. "
+        "Each member at --endpoints copies its data\n"
         "to a new file, one member at a time. It keeps serving requests, and needs disk space for a second copy."
     ),
     run=run,

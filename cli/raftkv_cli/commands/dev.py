@@ -85,7 +85,8 @@ def refuse_changes(call: Call, existing: Layout) -> None:
         any_port = option == "--port" and asked == 0
         if asked != fact and not any_port:
             raise Failed(
-                f"{option} is {asked}, but the cluster in {existing.directory} was created with {fact}; omit the option, or use another --data-dir"
+                f"{option} is {asked}, but the cluster in {existing.directory} was created with {fact}; "
+                "omit the option, or use another --data-dir"
             )
 
 
@@ -161,7 +162,8 @@ def print_line(line: str) -> None:
 
 VERB = Verb(
     description=(
-        "Starts the members n1, n2, ... as child processes and prints `ready` when all can serve requests. Ctrl-C or SIGTERM stops them, and\n"
+        "Starts the members n1, n2, ... as child processes and prints `ready` when all can serve requests. "
+        "Ctrl-C or SIGTERM stops them, and\n"
         "SIGUSR1 starts those again that have ended.\n"
         "If --data-dir has a cluster from an earlier run, that cluster is started again."
     ),

@@ -81,7 +81,10 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
             text = "has no member's data"
             findings.append(Finding(NOTICE, subject, text, "start the member with --initial-cluster or --join"))
         elif membership.removed:
-            repair = f"delete the directory, or run `raftkv member add {membership.name} HOST:PEERPORT` and start it with --join"
+            repair = (
+                f"delete the directory, or run `raftkv member add {membership.name} "
+                "HOST:PEERPORT` and start it with --join"
+            )
             findings.append(Finding(PROBLEM, subject, f"{membership.name} was removed from the cluster", repair))
         else:
             Incarnations(path)  # raises Corruption if its file is damaged
@@ -110,7 +113,10 @@ def check_log(survivor: "Survivor", subject: str) -> list[Finding]:
     """What damage of the log has cost."""
     if survivor.lacks_entries:
         text = f"{survivor.log_damage or 'its log was damaged'}: it may lack entries behind index {survivor.last_index}"
-        repair = "start it and the others: it votes again once a leader has sent them. If it is the only voter, run `raftkv recover`"
+        repair = (
+            "start it and the others: it votes again once a leader has sent them. If it is the only voter, "
+            "run `raftkv recover`"
+        )
         return [Finding(PROBLEM, subject, text, repair)]
     if survivor.log_damage:
         text = f"{survivor.log_damage}; nothing is lost, because the store has those entries"
@@ -154,8 +160,10 @@ def find_foreign_files(path: Path) -> list[Finding]:
 
 VERB = Verb(
     description=(
-        "Checks the members in --endpoints and the others of their cluster, or the data directory in --data-dir. Each finding comes with the\n"
-        "command or step that repairs it. Nothing is changed. Exit code 0: no problems; 1: problems were found; 4: no member answered."
+        "Checks the members in --endpoints and the others of their cluster, or the data directory in --data-dir. "
+        "Each finding comes with the\n"
+        "command or step that repairs it. Nothing is changed. Exit code 0: no problems; 1: problems were found; 4: "
+        "no member answered."
     ),
     run=run,
     options=(

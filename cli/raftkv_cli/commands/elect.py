@@ -56,9 +56,10 @@ def show(call: Call, leader: Leader) -> None:
 
 VERB = Verb(
     description=(
-        "Campaigns in the election NAME and publishes VALUE when elected (default host:pid). Leads while COMMAND runs; without COMMAND it prints "
-        "the fencing token and leads until Ctrl-C. If leadership is lost, COMMAND is terminated and the exit code is 1. Exit code 4: not elected "
-        "within --wait. COMMAND gets RAFTKV_ELECTION_NAME, RAFTKV_ELECTION_KEY and RAFTKV_ELECTION_TOKEN in its environment."
+        "Campaigns in the election NAME and publishes VALUE when elected (default host:pid). "
+        "Leads while COMMAND runs; without COMMAND it prints the fencing token and leads until Ctrl-C. "
+        "If leadership is lost, COMMAND is terminated and the exit code is 1. Exit code 4: not elected within --wait. "
+        "COMMAND gets RAFTKV_ELECTION_NAME, RAFTKV_ELECTION_KEY and RAFTKV_ELECTION_TOKEN in its environment."
     ),
     run=run,
     arguments=(

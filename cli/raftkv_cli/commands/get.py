@@ -86,7 +86,8 @@ def table_row(kv: KeyValue) -> tuple[object, ...]:
 
 VERB = Verb(
     description=(
-        "Prints the raw value and a newline. If the key does not exist, it prints nothing and the exit code is 3. For a range it prints\n"
+        "Prints the raw value and a newline. If the key does not exist, it prints nothing and the exit code is 3. "
+        "For a range it prints\n"
         "two lines per key: the key and the value. Reads are linearizable unless --stale is given."
     ),
     run=run,

@@ -80,7 +80,10 @@ def document(endpoint: str, reply: ProbeReply) -> dict[str, object]:
 
 
 VERB = Verb(
-    description="Asks every endpoint whether it has a leader and is caught up. Exit code 0: all are healthy; 1: some are not; 4: none answered.",
+    description=(
+        "Asks every endpoint whether it has a leader and is caught up. Exit code 0: all are healthy; 1: some are not; "
+        "4: none answered."
+    ),
     run=run,
     examples=(
         ("raftkv health", "the member at 127.0.0.1:2379"),

@@ -415,20 +415,25 @@ ACTIONS = {
 
 VERB = Verb(
     description=(
-        "submit PAYLOAD creates a job and prints its id; submit -- COMMAND quotes the words of COMMAND for the shell. claim -- COMMAND claims the next job and runs COMMAND with RAFTKV_JOB (the payload, unless it has more than 100,000 bytes), "
-        "RAFTKV_JOB_FILE (the path of a file with the payload), RAFTKV_JOB_ID, RAFTKV_JOB_TOKEN, RAFTKV_JOB_ATTEMPT "
-        "and RAFTKV_JOB_RANK in its environment. If COMMAND exits with 0, the job is completed; otherwise the attempt has failed. What COMMAND writes to "
-        "the file RAFTKV_JOB_RESULT_FILE is kept as the job's result, or with its error. If this process or COMMAND "
-        "is ended by SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again, and the attempt does not count. claim without COMMAND prints ID TOKEN PAYLOAD. Then run heartbeat ID TOKEN at least once per --ttl, and finally complete ID TOKEN or "
-        "fail ID TOKEN. An outdated token is refused. wait ID waits for the end of a job, and prints its result; exit code 1: it has not succeeded. "
-        "pause starts no more jobs of the queue until resume. workers lists the workers, and which machines are set aside because job after job has failed there; reinstate WORKER gives one jobs again."
+        "submit PAYLOAD creates a job and prints its id; submit -- COMMAND quotes the words of COMMAND for the shell. "
+        "claim -- COMMAND claims the next job and runs COMMAND with RAFTKV_JOB (the payload, "
+        "unless it has more than 100,000 bytes), RAFTKV_JOB_FILE (the path of a file with the payload), "
+        "RAFTKV_JOB_ID, RAFTKV_JOB_TOKEN, RAFTKV_JOB_ATTEMPT and RAFTKV_JOB_RANK in its environment. If COMMAND exits "
+        "with 0, the job is completed; otherwise the attempt has failed. What COMMAND writes to the file "
+        "RAFTKV_JOB_RESULT_FILE is kept as the job's result, or with its error. "
+        "If this process or COMMAND is ended by SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again, "
+        "and the attempt does not count. claim without COMMAND prints ID TOKEN PAYLOAD. "
+        "Then run heartbeat ID TOKEN at least once per --ttl, and finally complete ID TOKEN or fail ID TOKEN. "
+        "An outdated token is refused. wait ID waits for the end of a job, and prints its result; exit code 1: "
+        "it has not succeeded. pause starts no more jobs of the queue until resume. workers lists the workers, and "
+        "which machines are set aside because job after job has failed there; reinstate WORKER gives one jobs again."
     ),
     actions=ACTIONS,
     arguments=(
         Argument(
             "ACTION",
-            "submit, list, show, claim, heartbeat, complete, fail, nack, cancel, release, retry, remove, prioritize, watch, "
-            "wait, pause, resume, workers or reinstate",
+            "submit, list, show, claim, heartbeat, complete, fail, nack, cancel, release, retry, remove, prioritize, "
+            "watch, wait, pause, resume, workers or reinstate",
         ),
         Argument(
             "NAME",
@@ -458,7 +463,8 @@ VERB = Verb(
         ),
         Option(
             "--resources",
-            "submit: what the worker must have, a text or at least a number, as gpu=a100,mem_gb=40; claim: what this worker has",
+            "submit: what the worker must have, a text or at least a number, as gpu=a100,mem_gb=40; claim: "
+            "what this worker has",
             "NAME=VALUE,...",
         ),
         Option(

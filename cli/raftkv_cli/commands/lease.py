@@ -121,8 +121,9 @@ ACTIONS = {
 
 VERB = Verb(
     description=(
-        "grant TTL creates a lease that expires after TTL seconds, and prints its id. Keys that were put with --lease are deleted when it ends. "
-        "keep-alive ID renews it until Ctrl-C, ttl ID prints the remaining seconds, revoke ID ends it now. Ids are hexadecimal."
+        "grant TTL creates a lease that expires after TTL seconds, and prints its id. "
+        "Keys that were put with --lease are deleted when it ends. keep-alive ID renews it until Ctrl-C, "
+        "ttl ID prints the remaining seconds, revoke ID ends it now. Ids are hexadecimal."
     ),
     run=run,
     arguments=(

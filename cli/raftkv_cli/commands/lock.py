@@ -98,9 +98,10 @@ def show_all(call: Call) -> None:
 
 VERB = Verb(
     description=(
-        "Acquires the lock NAME, runs COMMAND, releases the lock and returns COMMAND's exit code. Exit code 4: not acquired within --wait. Exit "
-        "code 1: the lock was lost, and COMMAND was terminated. COMMAND gets RAFTKV_LOCK_NAME, RAFTKV_LOCK_KEY and RAFTKV_LOCK_TOKEN (the fencing "
-        "token) in its environment. Without COMMAND it prints the token and holds the lock until Ctrl-C."
+        "Acquires the lock NAME, runs COMMAND, releases the lock and returns COMMAND's exit code. Exit code 4: "
+        "not acquired within --wait. Exit code 1: the lock was lost, and COMMAND was terminated. "
+        "COMMAND gets RAFTKV_LOCK_NAME, RAFTKV_LOCK_KEY and RAFTKV_LOCK_TOKEN (the fencing token) in its environment. "
+        "Without COMMAND it prints the token and holds the lock until Ctrl-C."
     ),
     run=run,
     arguments=(Argument("NAME", "name of the lock; only --queue can do without", required=False),),

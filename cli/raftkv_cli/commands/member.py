@@ -74,7 +74,8 @@ ACTIONS: dict[str, tuple[Callable[..., None], int, int, str]] = {
 
 VERB = Verb(
     description=(
-        "Actions: list; add NAME HOST:PEERPORT; remove NAME...; promote NAME...; demote NAME...; replace OLD,... NEW,...\n"
+        "Actions: list; add NAME HOST:PEERPORT; remove NAME...; promote NAME...; demote NAME...; replace OLD,... "
+        "NEW,...\n"
         "Several names are changed in one step. `raftkv serve --join` adds its member automatically."
     ),
     run=run,

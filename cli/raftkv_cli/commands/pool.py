@@ -303,11 +303,13 @@ WEIGHT = integer_at_least(0, 10**9)
 
 VERB = Verb(
     description=(
-        "create NAME gpu=8,mem=512 creates a pool; set changes it, also while it is in use; delete removes it; list prints all pools. "
-        "With --machines, each machine has its own capacity, and a grant one of them (RAFTKV_GRANT_MACHINE); machines NAME lists them. "
-        "acquire NAME gpu=2 -- COMMAND waits until two GPUs are granted, then runs COMMAND. After --max-run COMMAND gets SIGTERM, and it "
-        "is killed before --notice is over, when the grant ends. Exit code 1: the grant was lost. Exit code 4: not granted within --wait. "
-        "queue prints the grants and the waiting requests, explain ID says why a request waits. release ID withdraws a waiting request, "
+        "create NAME gpu=8,mem=512 creates a pool; set changes it, also while it is in use; delete removes it; "
+        "list prints all pools. With --machines, each machine has its own capacity, "
+        "and a grant one of them (RAFTKV_GRANT_MACHINE); machines NAME lists them. "
+        "acquire NAME gpu=2 -- COMMAND waits until two GPUs are granted, then runs COMMAND. After --max-run COMMAND "
+        "gets SIGTERM, and it is killed before --notice is over, when the grant ends. Exit code 1: "
+        "the grant was lost. Exit code 4: not granted within --wait. queue prints the grants and the waiting "
+        "requests, explain ID says why a request waits. release ID withdraws a waiting request, "
         "release ID TOKEN ends a grant."
     ),
     actions=ACTIONS,
@@ -364,7 +366,8 @@ VERB = Verb(
         ),
         Option(
             "--notice",
-            "create, set: time between the SIGTERM after --max-run and the end of the grant (default none: the SIGTERM comes --grace before the end)",
+            "create, set: time between the SIGTERM after --max-run and the end of the grant (default none: "
+            "the SIGTERM comes --grace before the end)",
             "SECONDS",
             convert=positive_seconds,
         ),

@@ -16,7 +16,10 @@ def run(call: Call) -> None:
 
 
 VERB = Verb(
-    description="Prints OK when the write is durable on a majority of the members. If VALUE is `-`, the value is read from standard input unchanged.",
+    description=(
+        "Prints OK when the write is durable on a majority of the members. If VALUE is `-`, "
+        "the value is read from standard input unchanged."
+    ),
     run=run,
     arguments=(Argument("KEY", "the key"), Argument("VALUE", "the value, or - for standard input")),
     options=(

@@ -39,7 +39,8 @@ def claim(call: Call) -> int:
     with queue_of(call) as queue:
         item = acquire_patiently(call, os.fsencode(name), queue.claim, lambda: f"waiting for an item of {name}")
         if not call.rest:
-            # Acknowledge before printing. Otherwise the claim could be lost in between, and two workers would get the item.
+            # Acknowledge before printing. Otherwise the claim could be lost in between, and two workers would get the
+            # item.
             item.ack()
             call.show(document(item, attempt=item.attempt), item.value + b"\n")
             return exit_codes.OK
@@ -108,10 +109,12 @@ ACTIONS = {
 
 VERB = Verb(
     description=(
-        "put NAME VALUE appends an item (- reads it from standard input) and prints its id. claim NAME claims the next item and runs COMMAND with "
-        "RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with the item, for items of more than 100,000 bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and "
-        "RAFTKV_ITEM_TOKEN in its environment. If COMMAND exits with 0, the item is removed; otherwise, or if this process fails, the item returns to the "
-        "queue. Without COMMAND the item is removed and printed. Exit code 4: no item within --wait."
+        "put NAME VALUE appends an item (- reads it from standard input) and prints its id. "
+        "claim NAME claims the next item and runs COMMAND with RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with "
+        "the item, for items of more than 100,000 bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and RAFTKV_ITEM_TOKEN "
+        "in its environment. If COMMAND exits with 0, the item is removed; otherwise, or if this process fails, the "
+        "item returns to the queue. Without COMMAND the item is removed and printed. Exit code 4: "
+        "no item within --wait."
     ),
     actions=ACTIONS,
     arguments=(

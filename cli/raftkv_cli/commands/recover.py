@@ -90,14 +90,14 @@ def refuse_if_reachable(survivor: "Survivor", addresses: Sequence[str], tls: Tls
             )
         if own_id and row.get("cluster_id", "0") not in ("0", f"{own_id:x}"):
             raise Failed(
-                f"{row['name']} at {row['endpoint']} runs in another cluster with the same name, at revision {row['revision']}."
-                " Nothing was changed; to go on with the data of this member, stop the members of that cluster, move their"
-                " data directories aside, and run this command again"
+                f"{row['name']} at {row['endpoint']} runs in another cluster with the same name, "
+                f"at revision {row['revision']}. Nothing was changed; to go on with the data of this member, "
+                "stop the members of that cluster, move their data directories aside, and run this command again"
             )
         if row["role"] == "leader":
             raise Failed(
-                f"the cluster is still running: {row['name']} at {row['endpoint']} is its leader. Nothing was changed; replace lost members"
-                " with `raftkv member remove` and `raftkv serve --join`"
+                f"the cluster is still running: {row['name']} at {row['endpoint']} is its leader. "
+                "Nothing was changed; replace lost members with `raftkv member remove` and `raftkv serve --join`"
             )
     if is_running:
         raise Failed("a majority of the cluster is still running; nothing was changed")
@@ -122,14 +122,21 @@ def confirm(survivor: "Survivor", path: Path, keep_users: bool, keep_log: bool) 
     """Asks for the name of the member. Raises Failed if the answer is different."""
     member = survivor.membership
     users = "Users and roles are kept" if keep_users else "Users and roles are deleted, and authentication is off"
-    log = f"The log ends at index {survivor.last_index}. Its last {survivor.last_index - survivor.commit_index} entries may not have been committed; they are kept"
+    log = (
+        f"The log ends at index {survivor.last_index}. "
+        f"Its last {survivor.last_index - survivor.commit_index} entries may not have been committed; they are kept"
+    )
     if survivor.lacks_entries:
         log += ". It was damaged: acknowledged writes behind that index are lost, unless another member has them"
     if not keep_log:
-        log = f"The log is left out: acknowledged writes after index {survivor.last_index}, where the store ends, are lost"
+        log = (
+            f"The log is left out: acknowledged writes after index {survivor.last_index}, where the store ends, "
+            "are lost"
+        )
     sys.stderr.write(
         f"""This makes {path} the only member of a NEW cluster {member.cluster_name!r}.
-- Use it only if the quorum, or every root password, is lost for good. The old cluster had {survivor.voters} voters; this one is {member.name}.
+- Use it only if the quorum, or every root password, is lost for good. \
+The old cluster had {survivor.voters} voters; this one is {member.name}.
 - Acknowledged writes that only the lost members stored are lost.
 - {log}.
 - Never start other remaining members with their old data: empty their directories and let them --join.
@@ -159,8 +166,9 @@ def report(call: Call, done: "Recovery") -> None:
 
 VERB = Verb(
     description=(
-        "Turns the data directory of a stopped member into a new cluster of one member. Use it only if the quorum, or every root password, is lost for good. "
-        "It refuses to run while the old cluster still has a quorum. You confirm it by typing the name of the member."
+        "Turns the data directory of a stopped member into a new cluster of one member. Use it only if the quorum, "
+        "or every root password, is lost for good. It refuses to run while the old cluster still has a quorum. "
+        "You confirm it by typing the name of the member."
     ),
     run=run,
     options=(

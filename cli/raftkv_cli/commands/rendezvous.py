@@ -1,4 +1,6 @@
-"""`raftkv rendezvous list|show|close`: the runs of training jobs, who takes part, who is missing, and how to end one."""
+"""`raftkv rendezvous list|show|close`: the runs of training jobs, who takes part, who is missing,
+and how to end one.
+"""
 
 import getpass
 import os
@@ -98,12 +100,13 @@ ACTIONS = {
 
 VERB = Verb(
     description=(
-        "The runs of torchrun's backend, of torch-lighthouse, of the init method raftkv://, and of kv.rendezvous or torch-proxy (kind `store`, with unknown participants). "
-        "list prints them, with PREFIX only those whose ids start with it. show prints who takes part, who is missing, and why the round began. "
-        "close ends a run: the agents of torchrun stop their workers and log the reason with the user and the host; others get lock_lost with it, "
-        "from a write at once, from a wait within the run's ttl. "
-        "A run is waiting for participants, running or open (a store), ended, closed by close, or gone: its lease was not renewed for half of its "
-        "ttl, and its keys are deleted soon. Exit code 3: no such run."
+        "The runs of torchrun's backend, of torch-lighthouse, of the init method raftkv://, "
+        "and of kv.rendezvous or torch-proxy (kind `store`, with unknown participants). list prints them, "
+        "with PREFIX only those whose ids start with it. show prints who takes part, who is missing, "
+        "and why the round began. close ends a run: the agents of torchrun stop their workers and log the reason with "
+        "the user and the host; others get lock_lost with it, from a write at once, from a wait within the run's ttl. "
+        "A run is waiting for participants, running or open (a store), ended, closed by close, or gone: "
+        "its lease was not renewed for half of its ttl, and its keys are deleted soon. Exit code 3: no such run."
     ),
     actions=ACTIONS,
     arguments=(

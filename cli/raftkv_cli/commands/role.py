@@ -91,7 +91,8 @@ ACTIONS = {
 
 VERB = Verb(
     description=(
-        "Actions: add ROLE; delete ROLE; get ROLE; list; grant-permission ROLE KIND KEY [RANGE_END]; revoke-permission ROLE KEY [RANGE_END].\n"
+        "Actions: add ROLE; delete ROLE; get ROLE; list; grant-permission ROLE KIND KEY [RANGE_END]; "
+        "revoke-permission ROLE KEY [RANGE_END].\n"
         "KIND is read, write or readwrite. revoke-permission needs exactly the range that was granted."
     ),
     actions=ACTIONS,

@@ -68,10 +68,11 @@ def document(state: str, entry: Entry) -> dict[str, object]:
 
 VERB = Verb(
     description=(
-        "Waits until --weight fits into the free capacity, runs COMMAND and returns its exit code. Requests are served in order: a small one does "
-        "not overtake a large one. Exit code 4: not acquired within --wait. Exit code 1: the semaphore was lost, and COMMAND was terminated. COMMAND "
-        "gets RAFTKV_SEMAPHORE_NAME, RAFTKV_SEMAPHORE_KEY and RAFTKV_SEMAPHORE_TOKEN in its environment. Without COMMAND it prints the token and "
-        "holds the semaphore until Ctrl-C."
+        "Waits until --weight fits into the free capacity, runs COMMAND and returns its exit code. "
+        "Requests are served in order: a small one does not overtake a large one. Exit code 4: "
+        "not acquired within --wait. Exit code 1: the semaphore was lost, and COMMAND was terminated. "
+        "COMMAND gets RAFTKV_SEMAPHORE_NAME, RAFTKV_SEMAPHORE_KEY and RAFTKV_SEMAPHORE_TOKEN in its environment. "
+        "Without COMMAND it prints the token and holds the semaphore until Ctrl-C."
     ),
     run=run,
     arguments=(Argument("NAME", "name of the semaphore"),),

@@ -66,7 +66,8 @@ def save(call: Call) -> None:
     if is_stale:
         write_message(
             call.verb,
-            f"no quorum has confirmed this backup: writes after revision {made['revision']} are missing, if there are any",
+            f"no quorum has confirmed this backup: writes after revision {made['revision']} are missing, "
+            "if there are any",
         )
     if path == "-":
         return
@@ -94,7 +95,8 @@ def save(call: Call) -> None:
 def fetch(call: Call, write: Callable[[bytes], None], restart: Callable[[], None] | None) -> Mapping[str, Any]:
     """Passes a backup to `write`, with its progress on a terminal. Raises RaftKVError."""
     is_stale = call.flag("--stale")
-    # Behind a load balancer, such as a Service of Kubernetes, a new connection may lead to a member without this backup.
+    # Behind a load balancer, such as a Service of Kubernetes, a new connection may lead to a member without this
+    # backup.
     with open_client(call.settings, connection_lifetime=CONNECTION_LIFETIME_SECONDS) as client, ProgressLine() as line:
         try:
             return client.backup(write, stale=is_stale, restart=restart, progress=line.show)
@@ -214,9 +216,11 @@ ACTIONS = {"save": save, "status": status, "restore": restore}
 
 VERB = Verb(
     description=(
-        "save FILE saves all data (-: to standard output; a folder: a file named after the time in it). It takes the first of --endpoints whose\n"
+        "save FILE saves all data (-: to standard output; a folder: a file named after the time in it). "
+        "It takes the first of --endpoints whose\n"
         "member a quorum confirms to be current. status FILE verifies a saved file and describes its content.\n"
-        "restore FILE creates a data directory for a new cluster with one member; others can then --join it. The revision is raised\n"
+        "restore FILE creates a data directory for a new cluster with one member; others can then --join it. "
+        "The revision is raised\n"
         "by 10^9, so that fencing tokens of the old cluster are not valid in the new one."
     ),
     run=run,

@@ -97,7 +97,10 @@ def size_text(size_bytes: object) -> str:
 
 
 VERB = Verb(
-    description="Asks every member: those in --endpoints and the other members of their cluster. Exit code 0 if any member answered, 4 if none did.",
+    description=(
+        "Asks every member: those in --endpoints and the other members of their cluster. "
+        "Exit code 0 if any member answered, 4 if none did."
+    ),
     run=run,
     examples=(
         ("raftkv status", "a table"),

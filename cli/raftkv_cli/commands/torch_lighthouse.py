@@ -74,9 +74,10 @@ VERB = Verb(
         grace_option("the job is closed"),
     ),
     description=(
-        "Takes the place of torchft's lighthouse. Start one on each host. It serves the replicas of this host on the loopback interface, and meets the "
-        "others in the cluster. COMMAND gets its address in TORCHFT_LIGHTHOUSE, and its exit code is returned. Without COMMAND it prints the address, "
-        "and serves until Ctrl-C or SIGTERM. The options are torchft's. Hosts whose options differ from those of the job are refused."
+        "Takes the place of torchft's lighthouse. Start one on each host. It serves the replicas of this host on the "
+        "loopback interface, and meets the others in the cluster. COMMAND gets its address in TORCHFT_LIGHTHOUSE, "
+        "and its exit code is returned. Without COMMAND it prints the address, and serves until Ctrl-C or SIGTERM. "
+        "The options are torchft's. Hosts whose options differ from those of the job are refused."
     ),
     examples=(
         (

@@ -70,7 +70,10 @@ VERB = Verb(
             convert=positive_seconds,
         ),
     ),
-    description="The TCPStore protocol has no authentication and no job names. So listen on a loopback address, and run one proxy per job and machine.",
+    description=(
+        "The TCPStore protocol has no authentication and no job names. So listen on a loopback address, "
+        "and run one proxy per job and machine."
+    ),
     examples=(
         ("raftkv torch-proxy --run-id job-7", "then start the ranks with MASTER_ADDR=127.0.0.1 MASTER_PORT=29500"),
     ),

@@ -93,8 +93,8 @@ def with_whole_ranges(call: Call, branch: Sequence[Operation], result: TxnResult
             write_message(
                 "txn",
                 f"operation {number + 1} (get {readable(item.key)}) shows only the first {len(response.kvs)} of "
-                f"{response.count} keys, because the answer was too large: read them with `raftkv get`, or in a transaction "
-                "without put and del",
+                f"{response.count} keys, because the answer was too large: read them with `raftkv get`, "
+                "or in a transaction without put and del",
             )
     return result._replace(responses=responses)
 
@@ -136,7 +136,8 @@ def response_bytes(response: OperationResult) -> bytes:
 
 VERB = Verb(
     description=(
-        "A transaction has three parts, separated by empty lines: the comparisons, the operations to run if all of them are true, and the\n"
+        "A transaction has three parts, separated by empty lines: the comparisons, "
+        "the operations to run if all of them are true, and the\n"
         "operations to run otherwise:\n\n"
         '    mod("job/7/state") = "12"\n'
         '    value("job/7/owner") != "me"\n'
@@ -145,10 +146,13 @@ VERB = Verb(
         "    del job/7/lock\n"
         "\n"
         "    get job/7/ --prefix\n\n"
-        "Comparisons: version create mod value lease, with = != > <. Operations: put KEY VALUE, get KEY [--prefix | --from-key | END] and\n"
-        'del KEY [--prefix | --from-key | END]. Quote words with spaces as in a shell; in double quotes, the escapes are \\n \\t \\r \\0 \\" \\\\ and\n'
+        "Comparisons: version create mod value lease, with = != > <. Operations: put KEY VALUE, "
+        "get KEY [--prefix | --from-key | END] and\n"
+        "del KEY [--prefix | --from-key | END]. Quote words with spaces as in a shell; in double quotes, "
+        'the escapes are \\n \\t \\r \\0 \\" \\\\ and\n'
         "\\xNN. # begins a comment line.\n"
-        "Prints SUCCESS or FAILURE, then the result of each operation. Exit code 1: a comparison was false and there were no operations for it."
+        "Prints SUCCESS or FAILURE, then the result of each operation. Exit code 1: "
+        "a comparison was false and there were no operations for it."
     ),
     run=run,
     arguments=(Argument("FILE", "the file with the transaction (default -, standard input)", required=False),),

@@ -78,8 +78,10 @@ ACTIONS = {
 
 VERB = Verb(
     description=(
-        "Actions: add NAME[:PASSWORD]; delete NAME; get NAME; list; passwd NAME; grant-role NAME ROLE; revoke-role NAME ROLE.\n"
-        "A new password is prompted for on a terminal, otherwise read as a line from standard input. To get started, see docs/auth.md."
+        "Actions: add NAME[:PASSWORD]; delete NAME; get NAME; list; passwd NAME; grant-role NAME ROLE; "
+        "revoke-role NAME ROLE.\n"
+        "A new password is prompted for on a terminal, otherwise read as a line from standard input. To get started, "
+        "see docs/auth.md."
     ),
     actions=ACTIONS,
     arguments=(

@@ -75,8 +75,10 @@ def show_progress(revision: int, output: str) -> None:
 
 VERB = Verb(
     description=(
-        "For each change it prints PUT, the key and the value, or DELETE and the key, each on its own line, until Ctrl-C. If a member or the\n"
-        "leader fails, the watch continues on another member and still prints every change exactly once. Exit code 1: changes that it has not\n"
+        "For each change it prints PUT, the key and the value, or DELETE and the key, each on its own line, "
+        "until Ctrl-C. If a member or the\n"
+        "leader fails, the watch continues on another member and still prints every change exactly once. Exit code 1: "
+        "changes that it has not\n"
         "printed yet were compacted."
     ),
     run=run,

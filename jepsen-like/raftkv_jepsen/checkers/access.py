@@ -30,7 +30,10 @@ COVERED: Final = {"read": ("read", "readwrite"), "write": ("write", "readwrite")
 
 
 class Subject(NamedTuple):
-    """One user and one role. `password` None: no such user; `permitted` None: no such role, "": a role without permissions."""
+    """One user and one role.
+
+    `password` None: no such user; `permitted` None: no such role, "": a role without permissions.
+    """
 
     password: str | None = None
     has_role: bool = False
@@ -85,7 +88,10 @@ def check_access(operations: Iterable[Operation]) -> list[Verdict]:
 
 
 def check_revoked_access(operations: Iterable[Operation]) -> Verdict:
-    """Every allowed access needs a user with that password, its role, and a permission. Each must have been granted and not certainly revoked."""
+    """Every allowed access needs a user with that password, its role, and a permission.
+
+    Each must have been granted and not certainly revoked.
+    """
     verdict = Verdict("no access after its revocation")
     allowed_count = denied_count = received_count = 0
     for part in by_key(operations).values():
@@ -111,7 +117,9 @@ def check_revoked_access(operations: Iterable[Operation]) -> Verdict:
 
 
 def _received_writes(part: Sequence[Operation]) -> Iterable[Operation]:
-    """The events of a watcher, as accesses that last from the beginning of the write: the permission was checked within that time."""
+    """The events of a watcher, as accesses that last from the beginning of the write: the permission was checked within
+    that time.
+    """
     begun = {o.argument[3]: o.invoked_ns for o in part if o.function in (ACCESS, ROOT_WRITE) and len(o.argument) > 3}
     for received in (o for o in part if o.function == RECEIVED_WRITE):
         yield replace(received, invoked_ns=begun.get(received.argument[3], received.invoked_ns))
@@ -128,7 +136,9 @@ def _is_grant(change: Operation, grants: set[tuple[str, Any]]) -> bool:
 def _last_revocation(
     access: Operation, changes: Sequence[Operation], grants: set[tuple[str, Any]], revocations: Sequence[str]
 ) -> list[Operation] | None:
-    """The acknowledged revocation that proves that the grant was gone during the whole access; [] without any grant; None without proof."""
+    """The acknowledged revocation that proves that the grant was gone during the whole access; [] without any grant;
+    None without proof.
+    """
     granted = [o for o in changes if _is_grant(o, grants) and o.invoked_ns <= access.completed_ns]
     if not granted:
         return []

@@ -114,7 +114,8 @@ def _check_values(verdict: Verdict, key: str, part: Sequence[Operation]) -> None
         if author.function == PROCLAIM and author.outcome == FAIL:
             verdict.fail(f"{key}: a refused value was observed: {author}", [author, observed])
         term = author.argument[0] if author.function == PROCLAIM else author.result
-        # A candidate whose session ended while it waited joins the queue again. It may have led for a moment without knowing.
+        # A candidate whose session ended while it waited joins the queue again. It may have led for a moment without
+        # knowing.
         again = author.function == CAMPAIGN and author.outcome == OK and token < term
         if author.outcome == OK and term != token and not again:
             verdict.fail(f"{key}: {value!r} is of term {term}, but was observed in term {token}", [author, observed])

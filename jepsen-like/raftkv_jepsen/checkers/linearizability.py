@@ -1,4 +1,5 @@
-"""Linearizability: is there an order of the operations that respects real time and the model? (Wing and Gong, with Lowe's cache.)
+"""Linearizability: is there an order of the operations that respects real time and the model? (Wing and Gong, with
+Lowe's cache.)
 
 A history is linearizable if each of its keys is (Herlihy and Wing), so it is split by key. The search is depth-first:
 it takes any operation that began before the first completed one that is not taken yet, continues from the state after
@@ -87,7 +88,9 @@ class _Search:
         self._best_blocked: Operation | None = None
 
     def _twins(self) -> list[int]:
-        """For each open operation the bit of the one with the same effect that has to be taken before it; 0 for none."""
+        """For each open operation the bit of the one with the same effect that has to be taken before it;
+        0 for none.
+        """
         last: dict[Hashable, int] = {}
         twins = []
         for operation, bit in zip(self._open, self._open_bits, strict=True):
@@ -248,7 +251,10 @@ def check_linearizable(
     configurations_max: int = CONFIGURATIONS_MAX,
     seconds_max: float = 60.0,
 ) -> Verdict:
-    """Checks all keys. The evidence is that of the first key without an explanation. `seconds_max` is for all keys together."""
+    """Checks all keys.
+
+    The evidence is that of the first key without an explanation. `seconds_max` is for all keys together.
+    """
     verdict = Verdict(f"linearizable {model.name}")
     ends_s = monotonic() + seconds_max
     keys, count, configurations = 0, 0, 0

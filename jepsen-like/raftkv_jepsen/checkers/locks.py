@@ -1,4 +1,6 @@
-"""Locks: no two owners may rely on a lock at the same time, and no write of an earlier owner comes after one of a later owner."""
+"""Locks: no two owners may rely on a lock at the same time, and no write of an earlier owner comes after one of a later
+owner.
+"""
 
 from itertools import pairwise
 from typing import Final, Iterable

@@ -12,7 +12,10 @@ SHOWN_MAX = 5
 
 
 def check_agreement(dumps: Mapping[str, Sequence[Any]], digests: Mapping[str, tuple[int, int]]) -> Verdict:
-    """`dumps` are all key-values by member, `digests` (applied index, running digest). Both are read when no more writes come."""
+    """`dumps` are all key-values by member, `digests` (applied index, running digest).
+
+    Both are read when no more writes come.
+    """
     verdict = Verdict("agreement of all members")
     if not dumps:
         verdict.mark_unknown("no member could be asked")

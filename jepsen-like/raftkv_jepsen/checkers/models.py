@@ -56,7 +56,9 @@ def _counter(state: Any, operation: Operation) -> tuple[bool, Any]:
 
 
 def _appends(state: Any, operation: Operation) -> tuple[bool, Any]:
-    """read -> the items as a list (None: missing, empty); append item -> how many items there are then, or None if not told."""
+    """read -> the items as a list (None: missing, empty); append item -> how many items there are then, or None if not
+    told.
+    """
     done = operation.outcome == OK
     if operation.function == READ:
         return not done or tuple(operation.result or ()) == state, state
@@ -88,7 +90,8 @@ def _prepare_appends(operations: Sequence[Operation]) -> Model:
 
 
 def _transactions(state: Any, operation: Operation) -> tuple[bool, Any]:
-    """Several keys at once: argument {"if": {key: expected}, "write": {key: value}}, result [succeeded, {key: value read}].
+    """Several keys at once: argument {"if": {key: expected}, "write": {key: value}}, result [succeeded, {key: value
+    read}].
 
     The reads are those of all the group's keys, taken before the writes. A plain read has no "write".
     The state is a sorted tuple of (key, value): small groups only.
@@ -107,7 +110,9 @@ def _transactions(state: Any, operation: Operation) -> tuple[bool, Any]:
 
 
 def _barrier(closed: Any, operation: Operation) -> tuple[bool, Any]:
-    """close -> whether it was open; open -> whether it was closed; read -> whether it is closed; wait -> only while it is open."""
+    """close -> whether it was open; open -> whether it was closed; read -> whether it is closed; wait -> only while it
+    is open.
+    """
     function, done = operation.function, operation.outcome == OK
     if function == CLOSE:
         return not done or operation.result == (not closed), True

@@ -1,4 +1,5 @@
-"""Queues: each item is acknowledged once, by one worker; no unknown items appear; no two workers have one item at the same time.
+"""Queues: each item is acknowledged once, by one worker; no unknown items appear; no two workers have one item at the
+same time.
 
 After an item was acknowledged or cancelled, nobody claims it, and no write under one of its claims succeeds.
 """

@@ -1,4 +1,6 @@
-"""Rendezvous: all participants of a round see the same complete list of addresses, and a round that has ended is not continued."""
+"""Rendezvous: all participants of a round see the same complete list of addresses, and a round that has ended is not
+continued.
+"""
 
 from collections import defaultdict
 from typing import Final, Iterable, Mapping, Sequence

@@ -11,7 +11,10 @@ ADD: Final = "add"
 
 
 def check_sets(operations: Iterable[Operation]) -> Verdict:
-    """Every element is added once. An element that one read returned is in every read that began after that one ended."""
+    """Every element is added once.
+
+    An element that one read returned is in every read that began after that one ended.
+    """
     verdict = Verdict("sets")
     reads_count = elements_count = 0
     for key, part in by_key(operations).items():

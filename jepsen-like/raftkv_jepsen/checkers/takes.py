@@ -13,7 +13,8 @@ TAKE: Final = "take"
 def check_takes(operations: Sequence[Operation]) -> Verdict:
     """The argument of a put is a number, and that of a take its limit. Takes and the final read return numbers.
 
-    A take whose outcome is unknown may hide as many keys as its limit. One whose answer the cluster has dropped may not.
+    A take whose outcome is unknown may hide as many keys as its limit. One whose answer the cluster has dropped may
+    not.
     """
     verdict = Verdict("takes")
     puts = {operation.argument: operation for operation in operations if operation.function == PUT}
@@ -39,7 +40,10 @@ def check_takes(operations: Sequence[Operation]) -> Verdict:
     if not reads:
         verdict.mark_unknown("the keys that are left could not be read")
     elif len(missing) > hidden_max:
-        text = f"{len(missing)} keys were returned to nobody, and takes with an unknown outcome explain at most {hidden_max}"
+        text = (
+            f"{len(missing)} keys were returned to nobody, "
+            f"and takes with an unknown outcome explain at most {hidden_max}"
+        )
         verdict.fail(f"{text}; the first: {missing[0]}", missing[:5])
     verdict.detail = f"{len(puts)} keys, {len(takes)} takes, {len(unknown)} of them with an unknown outcome"
     return verdict

@@ -14,7 +14,10 @@ _GRAVITY: Final = {VALID: 0, UNKNOWN: 1, INVALID: 2}
 
 @dataclass(slots=True)
 class Verdict:
-    """The result of one checker. `findings` are sentences for people; `evidence` are the operations around the first of them."""
+    """The result of one checker.
+
+    `findings` are sentences for people; `evidence` are the operations around the first of them.
+    """
 
     checker: str
     word: str = VALID

@@ -35,7 +35,10 @@ RECIPES: Final = "recipes of raftkv"
 
 
 class ClientError(Exception):
-    """No answer, or a refusal. `may_have_happened` is about a write; `history_begins` is the oldest revision for a watch that started too early."""
+    """No answer, or a refusal.
+
+    `may_have_happened` is about a write; `history_begins` is the oldest revision for a watch that started too early.
+    """
 
     def __init__(self, message: str, *, may_have_happened: bool, history_begins: int = 0) -> None:
         super().__init__(message)

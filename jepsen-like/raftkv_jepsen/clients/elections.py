@@ -1,4 +1,6 @@
-"""Elections for the workloads: raftkv's recipe, and etcd's election service through the JSON gateway. Both can take part in one election.
+"""Elections for the workloads: raftkv's recipe, and etcd's election service through the JSON gateway.
+
+Both can take part in one election.
 
 A candidate of the gateway renews its own lease, as etcd's clients do, and relies on its leadership for as long as the
 last answered renewal promised.

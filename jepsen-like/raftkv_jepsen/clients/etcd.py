@@ -25,7 +25,8 @@ OPTIONS: Final = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # After a member was killed while its packets were lost, connections stay silent for ever. etcd allows a ping per 5 s.
+    # After a member was killed while its packets were lost, connections stay silent for ever. etcd allows a ping per 5
+    # s.
     ("grpc.keepalive_time_ms", 6_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.max_pings_without_data", 0),

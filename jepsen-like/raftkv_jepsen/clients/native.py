@@ -38,7 +38,10 @@ LISTEN_S: Final = 5.0
 
 
 class NativeClient:
-    """One process of the history. Each client has another order of endpoints, so that they begin at different members."""
+    """One process of the history.
+
+    Each client has another order of endpoints, so that they begin at different members.
+    """
 
     features = frozenset({SESSIONS, NUMBERS, GUARDS, LOCKS, RECIPES})
 

@@ -148,7 +148,9 @@ class Cluster:
         return {name: status for name, status in found.items() if status is not None}
 
     def current_leader(self, among: Sequence[Node] | None = None) -> Node | None:
-        """The leader with the highest term among `among` (all by default); an old leader may still report that it leads."""
+        """The leader with the highest term among `among` (all by default); an old leader may still report that it
+        leads.
+        """
         leading = {name: status for name, status in self.statuses(among).items() if status["role"] == "leader"}
         if not leading:
             return None

@@ -41,7 +41,10 @@ class ComposeUnavailable(ValueError):
 
 
 class Project:
-    """Created by `create`, removed by `close`. Docker commands run in their own sessions, so that Ctrl-C reaches only the harness, which then cleans up."""
+    """Created by `create`, removed by `close`.
+
+    Docker commands run in their own sessions, so that Ctrl-C reaches only the harness, which then cleans up.
+    """
 
     def __init__(self, cluster_name: str, settings: Mapping[str, str]) -> None:
         self._compose_words = find_compose()
@@ -74,7 +77,9 @@ class Project:
             raise ComposeUnavailable(f"docker-compose.yml made no container for {', '.join(missing)}")
 
     def renew(self, member: str, through: str) -> None:
-        """Replaces the container and the volume of a member, which then joins through another one, as after a lost disk."""
+        """Replaces the container and the volume of a member, which then joins through another one, as after a lost
+        disk.
+        """
         self._joining[member] = f"{through}:2379"
         self._write_overlay()
         docker("rm", "--force", "--volumes", self.container(member))
@@ -137,7 +142,10 @@ class Project:
 
 
 def find_compose() -> list[str]:
-    """The command: `docker compose`, or docker-compose without the plugin. Raises ComposeUnavailable, also when no engine answers."""
+    """The command: `docker compose`, or docker-compose without the plugin.
+
+    Raises ComposeUnavailable, also when no engine answers.
+    """
     if shutil.which("docker") is None:
         raise ComposeUnavailable("--machines compose needs Docker: there is no docker command here")
     try:

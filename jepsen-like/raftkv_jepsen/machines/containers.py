@@ -61,7 +61,10 @@ class Container(Process):
 
 
 class ContainerNetwork(NetworkLinks):
-    """The project's network. `unavailable` says why there are no network faults; empty when there are. Known once the containers run."""
+    """The project's network.
+
+    `unavailable` says why there are no network faults; empty when there are. Known once the containers run.
+    """
 
     outside = frozenset({CLIENTS})
 

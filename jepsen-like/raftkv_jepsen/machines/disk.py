@@ -1,7 +1,7 @@
 """Faults of one disk: a small file system that fills up, and fdatasync that fails or is slow.
 
-The small disk is a tmpfs or an image with another file system, which needs root. strace injects failing and slow syncs into the running server. It changes
-the system call, so LMDB's syncs are affected as well.
+The small disk is a tmpfs or an image with another file system, which needs root. strace injects failing and slow syncs
+into the running server. It changes the system call, so LMDB's syncs are affected as well.
 """
 
 import errno

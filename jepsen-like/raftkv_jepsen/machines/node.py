@@ -17,7 +17,10 @@ HTTP_TIMEOUT_S = 2.0
 
 @dataclass
 class Node:
-    """A member. `launcher` is a command prefix, for example to enter a network namespace; `flags` are additional flags."""
+    """A member.
+
+    `launcher` is a command prefix, for example to enter a network namespace; `flags` are additional flags.
+    """
 
     clean_exits: ClassVar[tuple[int, ...]] = (0,)
     """Exit codes after SIGTERM."""

@@ -97,7 +97,10 @@ def run_raftkv(
     standard_input: bytes = b"",
     deadline_s: float = 60.0,
 ) -> subprocess.CompletedProcess[bytes]:
-    """Runs the command line to its end. The deadline ends what hangs: two nested commands take 20 s on a busy machine."""
+    """Runs the command line to its end.
+
+    The deadline ends what hangs: two nested commands take 20 s on a busy machine.
+    """
     return subprocess.run(
         [*RAFTKV, *arguments],
         input=standard_input,

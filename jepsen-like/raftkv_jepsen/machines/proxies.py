@@ -224,7 +224,10 @@ def owner_of_port(port: int, peer_port: int, owners: Mapping[int, str]) -> str:
 
 
 def inode_of(port: int, peer_port: int) -> int:
-    """The inode of the socket at the first end; 0 when it is closed. Asks the kernel (sock_diag), because reading the table of all sockets is slow."""
+    """The inode of the socket at the first end; 0 when it is closed.
+
+    Asks the kernel (sock_diag), because reading the table of all sockets is slow.
+    """
     loopback = socket.inet_aton("127.0.0.1") + bytes(12)
     question = struct.pack("=BBBBI", socket.AF_INET, socket.IPPROTO_TCP, 0, 0, 0xFFFFFFFF)
     question += struct.pack(">HH", port, peer_port) + loopback + loopback + struct.pack("=III", 0, NO_COOKIE, NO_COOKIE)

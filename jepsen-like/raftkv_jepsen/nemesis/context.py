@@ -89,7 +89,10 @@ class NemesisContext:
         self.busy.add(NETWORK)
 
     def claim_any(self) -> Node:
-        """Claims the leader half of the time, because most bugs are there, otherwise any free node. Raises NoFreeNode."""
+        """Claims the leader half of the time, because most bugs are there, otherwise any free node.
+
+        Raises NoFreeNode.
+        """
         leader = self.cluster.current_leader(self.free())
         if leader is not None and self.draw.random() < 0.5:
             return self.take(leader)

@@ -1,4 +1,7 @@
-"""Changes bytes on the disk of a stopped member. It must repair itself, or be unaffected. One that refuses to start is replaced."""
+"""Changes bytes on the disk of a stopped member.
+
+It must repair itself, or be unaffected. One that refuses to start is replaced.
+"""
 
 import mmap
 import os
@@ -12,7 +15,10 @@ from raftkv_jepsen.machines.waiting import wait_until
 from raftkv_jepsen.nemesis.context import Injection, Kind, NemesisContext
 from raftkv_jepsen.nemesis.membership import replace
 
-LINES: Final = r"damaged|corrupt|flipped a bit|waiting for a snapshot|unfinished write|ends before the store|does not fit|holds a store, but"
+LINES: Final = (
+    r"damaged|corrupt|flipped a bit|waiting for a snapshot|unfinished write|ends before the "
+    r"store|does not fit|holds a store, but"
+)
 PAGE_BYTES: Final = 4096
 VERDICT_S: Final = 60.0
 
@@ -83,7 +89,10 @@ def flip_log(context: NemesisContext, node: Node) -> str:
 
 
 def zero_log(context: NemesisContext, node: Node) -> str:
-    """A sector of zeros in the middle. It looks like the end of the log, but is not (etcd 3.5.1 accepts it as the end)."""
+    """A sector of zeros in the middle.
+
+    It looks like the end of the log, but is not (etcd 3.5.1 accepts it as the end).
+    """
     path = segments(node)[-1]
     sectors = used_bytes(path) // 512
     sector = context.draw.randrange(max(1, sectors - 1))

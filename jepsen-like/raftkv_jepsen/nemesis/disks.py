@@ -19,7 +19,9 @@ def _no_disks(context: NemesisContext) -> str:
 
 
 def full(context: NemesisContext) -> Injection:
-    """The disk is full: writes are refused with `no_space`, and the leader transfers leadership to a member with space."""
+    """The disk is full: writes are refused with `no_space`, and the leader transfers leadership to a
+    member with space.
+    """
     node = context.claim_any()
     disk = context.disks[node.name]
     disk.fill()

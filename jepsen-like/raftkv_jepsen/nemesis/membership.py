@@ -1,4 +1,6 @@
-"""Removes members and lets them join again with an empty disk, under load: joint configurations, learners, snapshots, promotions."""
+"""Removes members and lets them join again with an empty disk, under load: joint configurations, learners, snapshots,
+promotions.
+"""
 
 from typing import Final
 

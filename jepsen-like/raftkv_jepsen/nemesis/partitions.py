@@ -40,7 +40,10 @@ def minority(context: NemesisContext) -> Injection:
 
 
 def halves(context: NemesisContext) -> Injection:
-    """Splits the members, with the leader in the smaller half. One member of the larger half is also cut off from the clients."""
+    """Splits the members, with the leader in the smaller half.
+
+    One member of the larger half is also cut off from the clients.
+    """
     context.claim_network()
     names = [node.name for node in context.nodes]
     leader = context.cluster.current_leader()
@@ -54,7 +57,10 @@ def halves(context: NemesisContext) -> Injection:
 
 
 def ring(context: NemesisContext) -> Injection:
-    """Five members: each reaches two neighbours only, so every member sees another majority. Three: each receives from one other."""
+    """Five members: each reaches two neighbours only, so every member sees another majority.
+
+    Three: each receives from one other.
+    """
     context.claim_network()
     names = [node.name for node in context.nodes]
     context.draw.shuffle(names)

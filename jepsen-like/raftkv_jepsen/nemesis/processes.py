@@ -129,7 +129,10 @@ def restart_one(context: NemesisContext) -> Injection:
 
 
 def restart_rolling(context: NemesisContext) -> Injection:
-    """Restarts all members one after the other, as for an upgrade. Each must be ready before the next, so there is no network fault at the time."""
+    """Restarts all members one after the other, as for an upgrade.
+
+    Each must be ready before the next, so there is no network fault at the time.
+    """
     context.claim_network()
     nodes = context.claim_all()
     for node in nodes:

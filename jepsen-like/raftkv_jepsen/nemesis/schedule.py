@@ -1,4 +1,6 @@
-"""The schedule of faults: pause, inject one or several, heal, wait for health, and repeat. Everything is drawn from the seed.
+"""The schedule of faults: pause, inject one or several, heal, wait for health, and repeat.
+
+Everything is drawn from the seed.
 
 Each kind is used once before any is repeated. After each healing the cluster must be ready and take writes within a
 limit, which is checked too.

@@ -66,7 +66,9 @@ class Figures:
         return sorted(o.completed_ns for o in self.operations if o.outcome == OK and o.function not in WRITES_NOTHING)
 
     def gap_s(self, from_ns: int, until_ns: int) -> float:
-        """The longest time without an acknowledged write that touches this window, beginning at the last write before it."""
+        """The longest time without an acknowledged write that touches this window, beginning at the last write before
+        it.
+        """
         written = self._written_ns
         first = max(0, bisect_left(written, from_ns) - 1)
         last = bisect_right(written, until_ns) + 1

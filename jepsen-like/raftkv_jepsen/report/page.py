@@ -1,4 +1,5 @@
-"""The report page: verdict, results of the checkers, plots, effects of each fault, and the operations around every anomaly.
+"""The report page: verdict, results of the checkers, plots, effects of each fault, and the operations around every
+anomaly.
 
 It is one HTML file without scripts or external resources, so it can be mailed and archived.
 """
@@ -21,12 +22,23 @@ COLOURS: Final = {VALID: "#2b7a3f", INVALID: "#b3261e", UNKNOWN: "#c77c02"}
 STYLE: Final = """
 :root{color-scheme:light}
 body{font:15px/1.5 system-ui,sans-serif;max-width:1140px;margin:1.5em auto;padding:0 1em;color:#1b1b1b;background:#fff}
-h1{font-size:1.7em;line-height:1.3} h2{font-size:1.25em;margin:1.6em 0 .4em} h1 span{padding:.05em .4em;border-radius:.2em;color:#fff}
-.wide{overflow-x:auto;margin:.5em 0} svg{display:block;box-sizing:border-box;width:100%;min-width:760px;height:auto;border:1px solid #ccc;background:#fff}
-svg text{font:11px system-ui,sans-serif;fill:#333} svg .title{font-weight:600;font-size:13px} svg .bar{font-size:10px;fill:#111}
-svg .on{fill:#fff;font-size:10px} svg .beside{font-size:10px;fill:#111} svg .mark{font-size:9px;font-weight:700;fill:#000}
-table{border-collapse:collapse} th,td{padding:.25em .7em;border-bottom:1px solid #ddd;text-align:left;vertical-align:top} th{color:#444}
-td.n,th.n{text-align:right;font-variant-numeric:tabular-nums} code,pre{font-size:12.5px} p.small{color:#555;font-size:13px;margin:.3em 0}
+h1{font-size:1.7em;line-height:1.3}
+h2{font-size:1.25em;margin:1.6em 0 .4em}
+h1 span{padding:.05em .4em;border-radius:.2em;color:#fff}
+.wide{overflow-x:auto;margin:.5em 0}
+svg{display:block;box-sizing:border-box;width:100%;min-width:760px;height:auto;border:1px solid #ccc;background:#fff}
+svg text{font:11px system-ui,sans-serif;fill:#333}
+svg .title{font-weight:600;font-size:13px}
+svg .bar{font-size:10px;fill:#111}
+svg .on{fill:#fff;font-size:10px}
+svg .beside{font-size:10px;fill:#111}
+svg .mark{font-size:9px;font-weight:700;fill:#000}
+table{border-collapse:collapse}
+th,td{padding:.25em .7em;border-bottom:1px solid #ddd;text-align:left;vertical-align:top}
+th{color:#444}
+td.n,th.n{text-align:right;font-variant-numeric:tabular-nums}
+code,pre{font-size:12.5px}
+p.small{color:#555;font-size:13px;margin:.3em 0}
 pre{white-space:pre-wrap;overflow-wrap:anywhere;background:#f4f4f4;padding:.7em;margin:.5em 0;border-radius:.3em}
 """
 SHOWN_MAX: Final = 20
@@ -46,7 +58,8 @@ def page(result: "Result") -> str:
     body = [
         f'<h1>raftkv under faults: <span style="background:{COLOURS[result.word]}">{result.word}</span></h1>',
         f"<p>{escape(result.line())}</p>",
-        f'<p class="small">{options.nodes} nodes, {options.time_s:g} s, seed {options.seed}, {options.rate:g} operations per second asked for,'
+        f'<p class="small">{options.nodes} nodes, {options.time_s:g} s, seed {options.seed}, '
+        f"{options.rate:g} operations per second asked for,"
         f" faults: {escape(', '.join(options.nemesis))}, workloads: {escape(', '.join(options.workloads))},"
         f" engine: {escape(options.engine)}</p>",
         _verdicts(result.verdicts),
@@ -60,11 +73,13 @@ def page(result: "Result") -> str:
         _skipped({**result.skipped_workloads, **result.skipped}),
         "<h2>All faults</h2>",
         _faults(result),
-        '<p class="small">Beside this page: history.jsonl (all operations and faults), result.json (these figures), the log of every node.</p>',
+        '<p class="small">Beside this page: history.jsonl (all operations and faults), result.json (these figures), '
+        "the log of every node.</p>",
     ]
     title = f"raftkv under faults: {result.word}"
     return (
-        '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1">'
+        '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" '
+        'content="width=device-width,initial-scale=1">'
         f"<title>{title}</title><style>{STYLE}</style>{''.join(body)}</html>"
     )
 
@@ -90,14 +105,19 @@ def _under_faults(rows: Sequence[UnderFault]) -> str:
         return "<p>There was no fault.</p>"
     head = (
         '<tr><th>fault</th><th class="n">times</th><th class="n">longest without an acknowledged write, s</th>'
-        '<th class="n">median, ms</th><th class="n">p99, ms</th><th class="n">refused</th><th class="n">unknown</th></tr>'
+        '<th class="n">median, ms</th><th class="n">p99, '
+        'ms</th><th class="n">refused</th><th class="n">unknown</th></tr>'
     )
     lines = "".join(
-        f'<tr><td>{escape(row.name)}</td><td class="n">{row.times}</td><td class="n">{row.gap_s:.2f}</td><td class="n">{row.median_ms:.1f}</td>'
+        f'<tr><td>{escape(row.name)}</td><td class="n">{row.times}</td><td '
+        f'class="n">{row.gap_s:.2f}</td><td class="n">{row.median_ms:.1f}</td>'
         f'<td class="n">{row.p99_ms:.0f}</td><td class="n">{row.failed}</td><td class="n">{row.unknown}</td></tr>'
         for row in rows
     )
-    note = "Faults at the same time share their effects. Latencies are those of answered operations that began during the fault."
+    note = (
+        "Faults at the same time share their effects. "
+        "Latencies are those of answered operations that began during the fault."
+    )
     return f'{_table(head, lines)}<p class="small">{note}</p>'
 
 
@@ -111,7 +131,8 @@ def _side_by_side(engine: str, figures: Figures, beside: Mapping[str, Figures]) 
     head = "".join(f'<th colspan="3">{escape(name)}</th>' for name in tables)
     units = '<th class="n">longest gap, s</th><th class="n">median, ms</th><th class="n">p99, ms</th>' * len(tables)
     everything = "".join(
-        f'<td class="n">{each.longest_gap_s:.2f}</td><td class="n">{quantile(latencies, 0.5):.1f}</td><td class="n">{quantile(latencies, 0.99):.0f}</td>'
+        f'<td class="n">{each.longest_gap_s:.2f}</td><td class="n">{quantile(latencies, 0.5):.1f}</td><td '
+        f'class="n">{quantile(latencies, 0.99):.0f}</td>'
         for each in (figures, *beside.values())
         for latencies in (each.latencies_ms(),)
     )
@@ -161,7 +182,8 @@ def _on_keys(evidence: Sequence[Operation]) -> str:
 
 def _faults(result: "Result") -> str:
     rows = "".join(
-        f'<tr><td class="n">{fault.began_ns / 1e9:.1f}</td><td class="n">{"" if fault.ended_ns == NEVER_NS else f"{fault.ended_ns / 1e9:.1f}"}</td>'
+        f'<tr><td class="n">{fault.began_ns / 1e9:.1f}</td><td '
+        f'class="n">{"" if fault.ended_ns == NEVER_NS else f"{fault.ended_ns / 1e9:.1f}"}</td>'
         f"<td>{escape(fault.name)}</td><td>{escape(fault.detail)}</td></tr>"
         for fault in result.faults
     )

@@ -132,7 +132,10 @@ def _axes(figures: Figures, low: float, high: float) -> tuple[Axes, list[str]]:
 
 
 def latency_plot(figures: Figures) -> str:
-    """One dot per operation, on a logarithmic scale; unknown ones are at the top. Operations that wait for other clients are left out."""
+    """One dot per operation, on a logarithmic scale; unknown ones are at the top.
+
+    Operations that wait for other clients are left out.
+    """
     axes, faults = _axes(figures, -0.5, 4.3)
     marks = [(0.0, "1 ms"), (1.0, "10 ms"), (2.0, "100 ms"), (3.0, "1 s"), (4.0, "10 s")]
     parts = _frame("latency of each operation, by when it began (unknown: at the top)", axes, faults, marks)

@@ -1,4 +1,5 @@
-"""The operations around an anomaly, as Jepsen draws them: a row per process, and a bar per operation with its argument and result.
+"""The operations around an anomaly, as Jepsen draws them: a row per process, and a bar per operation with its argument
+and result.
 
 The evidence has a border and its number in the list below. Text that does not fit into a bar is shown as a tooltip.
 """
@@ -66,7 +67,8 @@ def timeline(evidence: Sequence[Operation], operations: Sequence[Operation], fau
     for process, number in rows.items():
         y = TOP + ROW * number
         parts.append(
-            f'<text x="6" y="{y + 20}">p{process}</text><line x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y}" y2="{y}" stroke="#e4e4e4"/>'
+            f'<text x="6" y="{y + 20}">p{process}</text><line x1="{LEFT}" x2="{WIDTH - RIGHT}" '
+            f'y1="{y}" y2="{y}" stroke="#e4e4e4"/>'
         )
     parts += [
         _bar(operation, scale, TOP + ROW * rows[operation.process], numbers.get(id(operation))) for operation in shown
@@ -80,7 +82,8 @@ def _background(scale: _Scale, height: int, faults: Sequence[Fault]) -> list[str
         if fault.began_ns <= scale.end_ns and fault.ended_ns >= scale.begin_ns:
             begin, end = scale.x(fault.began_ns), scale.x(fault.ended_ns)
             parts.append(
-                f'<rect x="{begin:.1f}" y="18" width="{max(1.0, end - begin):.1f}" height="{height - 18}" fill="#5c6bc0" fill-opacity=".1">'
+                f'<rect x="{begin:.1f}" y="18" width="{max(1.0, end - begin):.1f}" '
+                f'height="{height - 18}" fill="#5c6bc0" fill-opacity=".1">'
                 f"<title>{escape(fault.name)}: {escape(fault.detail)}</title></rect>"
                 f'<text x="{begin + 3:.1f}" y="28">{escape(fault.name)}</text>'
             )
@@ -103,7 +106,8 @@ def _bar(operation: Operation, scale: _Scale, y: int, number: int | None) -> str
     border = "none" if number is None else "#000"
     mark = "" if number is None else f'<text x="{x:.1f}" y="{y + 9}" class="mark">{number}</text>'
     return (
-        f'<g><title>{escape(str(operation))}</title><rect x="{x:.1f}" y="{y + 11}" width="{width:.1f}" height="{BAR}" rx="2"'
+        f'<g><title>{escape(str(operation))}</title><rect x="{x:.1f}" y="{y + 11}" '
+        f'width="{width:.1f}" height="{BAR}" rx="2"'
         f' fill="{COLOURS[operation.outcome]}" fill-opacity=".35" stroke="{border}" stroke-width="1.3"/>'
         f'<text x="{x + 3:.1f}" y="{y + 22}" class="bar">{escape(label)}</text>{mark}</g>'
     )

@@ -1,4 +1,6 @@
-"""`python -m raftkv_jepsen.testbuild serve ...`: raftkv's command line, after the patches that the environment asks for."""
+"""`python -m raftkv_jepsen.testbuild serve ...`: raftkv's command line, after the patches that the environment asks
+for.
+"""
 
 import os
 import runpy

@@ -104,7 +104,9 @@ def pool_over_capacity() -> None:
 
 
 def lock_without_recheck() -> None:
-    """In the client: a lock is acquired as soon as the key before its own is gone, although that may have been a waiter that gave up."""
+    """In the client: a lock is acquired as soon as the key before its own is gone, although that may have been a waiter
+    that gave up.
+    """
 
     async def wait_until_first(
         self: lock.LockQueue, key: bytes, created: int, ahead: bytes | None, lease: Any, deadline: Any

@@ -1,4 +1,6 @@
-"""Users and roles change while clients use them through every protocol. A revoked permission must end at once on all members.
+"""Users and roles change while clients use them through every protocol.
+
+A revoked permission must end at once on all members.
 
 A subject is a user, a role and a key. Some clients are administrators. The others log in as that user, with the current
 password or an older one, through the native protocol, the JSON gateway and gRPC, and keep their logins and tokens. A
@@ -21,7 +23,10 @@ DENIALS: Final = (
     *("permission_denied", "auth_failed"),
     *("permission denied", "authentication failed, invalid user ID or password"),
 )
-"""Messages of raftkv and of etcd. An invalid token does not count as a refusal, because members forget tokens when they restart."""
+"""Messages of raftkv and of etcd.
+
+An invalid token does not count as a refusal, because members forget tokens when they restart.
+"""
 CONNECTIONS_KEPT: Final = 3
 WATCH_PROTOCOL: Final = "native"
 REVOCATIONS: Final = (changes.PASSWORD, changes.USER_DELETE, changes.REVOKE, changes.FORBID, changes.ROLE_DELETE)
@@ -140,7 +145,9 @@ class Auth(Workload):
         return loops
 
     async def _run_watcher(self, process: int, client: Client) -> None:
-        """Uses a new subject in each round: it receives an event, then its permission is revoked, and root continues to write."""
+        """Uses a new subject in each round: it receives an event, then its permission is revoked, and root continues to
+        write.
+        """
         draw = random.Random(f"listener {self.draw.random()}")
         for number in range(1_000_000):
             await self.context.pause(draw)

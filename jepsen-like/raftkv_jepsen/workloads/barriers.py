@@ -1,4 +1,5 @@
-"""Barriers (raftkv.client.recipes.barrier): clients close, open and wait, and no wait succeeds while the barrier is closed.
+"""Barriers (raftkv.client.recipes.barrier): clients close, open and wait, and no wait succeeds while the barrier is
+closed.
 
 A barrier is one sequential object: closing returns whether it was open, opening whether it was closed, and a successful
 wait proves that it was open at one moment. After healing each barrier is opened, and all waiting clients must continue.

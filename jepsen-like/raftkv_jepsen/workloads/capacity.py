@@ -64,7 +64,10 @@ class Semaphores(Workload):
 
 
 class Pools(Semaphores):
-    """raftkv.client.recipes.pool: the state machine decides. Each request is for two pools, which it names in any order."""
+    """raftkv.client.recipes.pool: the state machine decides.
+
+    Each request is for two pools, which it names in any order.
+    """
 
     name: ClassVar[str] = "pool"
 
@@ -84,7 +87,10 @@ class Pools(Semaphores):
 
 
 class Readers(Semaphores):
-    """raftkv.client.recipes.lock: a reader has a small share, and a writer all. Writers acquire twice and release once."""
+    """raftkv.client.recipes.lock: a reader has a small share, and a writer all.
+
+    Writers acquire twice and release once.
+    """
 
     name: ClassVar[str] = "readers"
     clients_min: ClassVar[int] = 3

@@ -1,4 +1,7 @@
-"""The table of workloads, and their selection by names on the command line. A new workload is a file and a line here."""
+"""The table of workloads, and their selection by names on the command line.
+
+A new workload is a file and a line here.
+"""
 
 from typing import Final, Iterable, Sequence
 

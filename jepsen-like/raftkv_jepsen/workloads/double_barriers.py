@@ -1,4 +1,5 @@
-"""Double barriers (raftkv.client.recipes.barrier): in each round no client enters before all have arrived, whatever fails.
+"""Double barriers (raftkv.client.recipes.barrier): in each round no client enters before all have arrived, whatever
+fails.
 
 All clients of the workload take part in each round. When one gives up, the others wait until they give up too, and the
 next round uses another name.

@@ -1,4 +1,5 @@
-"""Locks (raftkv.client.recipes.lock): mutual exclusion for owners that may rely on their lock, and fencing for the others.
+"""Locks (raftkv.client.recipes.lock): mutual exclusion for owners that may rely on their lock, and fencing for the
+others.
 
 On `plain` locks the owners rely on what the library says (`valid_for`), and no two may rely on one lock at the same
 time. On `fenced` locks another client revokes the lease, as after a long pause, and the owner continues with guarded

@@ -1,8 +1,10 @@
-"""Queues and jobs (raftkv.client.recipes): no item is lost or done twice, although workers return items, stop, and lose their sessions.
+"""Queues and jobs (raftkv.client.recipes): no item is lost or done twice, although workers return items, stop, and lose
+their sessions.
 
 Half of the clients put items, half work. A worker acknowledges its item, returns it, or abandons it. After healing the
-rest is worked off, and every acknowledged item must have been acknowledged by exactly one worker. Workers write under the
-guard of their claims, also when they have lost them, and no two may rely on one item at once. Some jobs are cancelled.
+rest is worked off, and every acknowledged item must have been acknowledged by exactly one worker. Workers write under
+the guard of their claims, also when they have lost them, and no two may rely on one item at once. Some jobs are
+cancelled.
 """
 
 import asyncio
@@ -138,7 +140,9 @@ class Queues(Workload):
             await self._walk_away(process)
 
     async def _walk_away(self, process: int) -> None:
-        """Abandons the item as a failed worker would, but faster: its session ends, and the item is given to another worker."""
+        """Abandons the item as a failed worker would, but faster: its session ends, and the item is given to another
+        worker.
+        """
         queue = self._queues.pop(process)
         with suppress(RaftKVError):  # the session expires by itself
             await queue.close()
@@ -172,7 +176,10 @@ class Queues(Workload):
 
 
 class Jobs(Queues):
-    """raftkv.client.recipes.jobs.jobs: items are jobs. Acknowledging completes a job, returning it allows another attempt."""
+    """raftkv.client.recipes.jobs.jobs: items are jobs.
+
+    Acknowledging completes a job, returning it allows another attempt.
+    """
 
     name: ClassVar[str] = "jobs"
 

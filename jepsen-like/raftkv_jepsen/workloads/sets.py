@@ -1,4 +1,7 @@
-"""Sets: every element is a key of its own, and a read is one range. It must have all elements that were added before, and no others."""
+"""Sets: every element is a key of its own, and a read is one range.
+
+It must have all elements that were added before, and no others.
+"""
 
 import random
 from typing import ClassVar, Sequence

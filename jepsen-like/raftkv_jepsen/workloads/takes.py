@@ -1,6 +1,7 @@
 """`take`: clients put numbered keys and take them, several calls at a time. Each key must be returned exactly once.
 
-The answers of one burst of takes are together larger than what one session keeps, so they would push each other out of it.
+The answers of one burst of takes are together larger than what one session keeps, so they would push each other out of
+it.
 """
 
 import asyncio

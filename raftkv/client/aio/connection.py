@@ -1,8 +1,11 @@
-"""Connections on asyncio. MemberConnection connects, greets and logs in; Connection carries calls, and watch.py has the one for watches.
+"""Connections on asyncio.
 
-Connection is the hot path of the asyncio client. All requests of one loop turn leave in one write, with one session acknowledgement in front; one that is alone leaves at once. Answers are matched by id in a dict. A call is
-a slotted object and a future, without a task or a timer. A cancelled call stays in the table until its answer arrives or its attempt ends, because
-only then is its session sequence finished. links.py and dispatcher.py decide where calls go next.
+MemberConnection connects, greets and logs in; Connection carries calls, and watch.py has the one for watches.
+
+Connection is the hot path of the asyncio client. All requests of one loop turn leave in one write, with one session
+acknowledgement in front; one that is alone leaves at once. Answers are matched by id in a dict. A call is a slotted
+object and a future, without a task or a timer. A cancelled call stays in the table until its answer arrives or its
+attempt ends, because only then is its session sequence finished. links.py and dispatcher.py decide where calls go next.
 """
 
 import asyncio
@@ -89,7 +92,10 @@ class MemberConnection(asyncio.Protocol):
         self._reason: RaftKVError | None = None
 
     async def open(self, address: str) -> None:
-        """Connect, exchange greetings, and log in. Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login."""
+        """Connect, exchange greetings, and log in.
+
+        Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login.
+        """
         try:
             async with self._timeout:
                 await self._connect(*split_address(address))
@@ -103,7 +109,10 @@ class MemberConnection(asyncio.Protocol):
             raise
 
     async def _connect(self, host: str, port: int) -> None:
-        """To the first address of the host that accepts it. They share the time, so that one that swallows packets leaves some for the next."""
+        """To the first address of the host that accepts it.
+
+        They share the time, so that one that swallows packets leaves some for the next.
+        """
         loop = asyncio.get_running_loop()
         failure = OSError(f"{host} has no address")
         found = await resolve_async(host, port)
@@ -188,7 +197,9 @@ class Connection(MemberConnection):
         self.waiters: dict[int, AsyncCall] = {}
         """By request id, in the order in which they were sent."""
         self.usable = False
-        """Whether it takes calls: it is greeted, not draining, its write buffer is not full, and it is not suspected to be broken."""
+        """Whether it takes calls: it is greeted, not draining, its write buffer is not full, and it is not suspected to
+        be broken.
+        """
         self.draining = False
         self.timers: list[asyncio.TimerHandle] = []
         """Timers of the link. They are cancelled when the connection closes."""
@@ -203,7 +214,10 @@ class Connection(MemberConnection):
     # Calls out.
 
     def send(self, call: AsyncCall, now: float) -> None:
-        """Send the call, together with the others of this loop turn. A request that cannot be encoded fails its call."""
+        """Send the call, together with the others of this loop turn.
+
+        A request that cannot be encoded fails its call.
+        """
         wire = self.wire
         command = call.command
         retry = call.retry
@@ -234,7 +248,10 @@ class Connection(MemberConnection):
                 self._call_soon(self._flush)
 
     def ping_if_silent(self, since: float) -> None:
-        """Send a ping if nothing was received since then, and the oldest request is older than that. There is at least one request."""
+        """Send a ping if nothing was received since then, and the oldest request is older than that.
+
+        There is at least one request.
+        """
         if max(self.received_at, next(iter(self.waiters.values())).sent_at) <= since:
             self.ping()
 

@@ -1,4 +1,6 @@
-"""One timer for the deadlines of all calls. It wakes at the earliest one or a few times a second, and only while calls are in flight.
+"""One timer for the deadlines of all calls.
+
+It wakes at the earliest one or a few times a second, and only while calls are in flight.
 
 A timer per call would cost as much as the call.
 """
@@ -15,8 +17,8 @@ TICK_S_MIN: Final = 0.001
 class DeadlineTimer:
     """Calls `sweep(now)`, which ends late calls and returns the earliest remaining deadline, or NEVER.
 
-    A wake-up that is late by more than a tick means that the event loop was stalled and has read no answers. Then `on_stall` is called
-    instead, and the sweep follows a tick later.
+    A wake-up that is late by more than a tick means that the event loop was stalled and has read no answers. Then
+    `on_stall` is called instead, and the sweep follows a tick later.
     """
 
     __slots__ = ("_loop", "_on_stall", "_stopped", "_sweep", "_tick_s", "_timer", "at")
@@ -69,7 +71,9 @@ class DeadlineTimer:
 
 
 def split_expired(calls: list[AsyncCall], now: float) -> tuple[list[AsyncCall], list[AsyncCall], float]:
-    """The calls that continue, those whose deadline passed or that were cancelled, and the earliest deadline of the former."""
+    """The calls that continue, those whose deadline passed or that were cancelled, and the earliest deadline of the
+    former.
+    """
     if not calls:
         return calls, [], NEVER
     kept = [call for call in calls if call.deadline > now and not call.future.done()]

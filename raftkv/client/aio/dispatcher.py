@@ -92,7 +92,9 @@ class AsyncNativeDispatcher:
     # New calls.
 
     def submit(self, command: Command, kind: int, timeout_s: float | None) -> asyncio.Future[Answer]:
-        """Start a call. The future ends with the answer or with a RaftKVError; cancelling it does not affect other calls.
+        """Start a call.
+
+        The future ends with the answer or with a RaftKVError; cancelling it does not affect other calls.
 
         Raises InvalidRequest in another event loop than the client's.
         """
@@ -256,7 +258,10 @@ class AsyncNativeDispatcher:
             call.fail(decision.error)
 
     def _is_in_session(self, call: AsyncCall, now: float) -> bool:
-        """Connections are greeted with the current session. A write of an older session is started again in the current one, or ends if it may have happened."""
+        """Connections are greeted with the current session.
+
+        A write of an older session is started again in the current one, or ends if it may have happened.
+        """
         sessions, retry = self._sessions, call.retry
         assert sessions is not None, "a WRITE is a write under a session"
         assert retry is not None, "the slow path has one"
@@ -435,7 +440,8 @@ class AsyncNativeDispatcher:
         waiters = connection.waiters
         if not waiters:
             return NEVER
-        # Each tick, a quarter of an attempt, sends a ping, so a working member has answered something within half an attempt, however slow the calls are.
+        # Each tick, a quarter of an attempt, sends a ping, so a working member has answered something within half an
+        # attempt, however slow the calls are.
         attempt_s = self._options.attempt_timeout_s
         connection.ping_if_silent(now - attempt_s / 8)
         due = [(request_id, call) for request_id, call in waiters.items() if call.attempt_deadline <= now]

@@ -1,4 +1,7 @@
-"""The event loop that an asyncio client belongs to. In any other, its answers would not arrive, and its sockets would be used by two loops at once."""
+"""The event loop that an asyncio client belongs to.
+
+In any other, its answers would not arrive, and its sockets would be used by two loops at once.
+"""
 
 import asyncio
 import os
@@ -19,8 +22,8 @@ def require_loop() -> asyncio.AbstractEventLoop:
     loop = running_loop()
     if loop is None:
         raise RuntimeError(
-            "no running event loop: raftkv.connect is for asyncio. Use raftkv.Client, which needs none; under trio, call it"
-            " in a thread (trio.to_thread.run_sync)"
+            "no running event loop: raftkv.connect is for asyncio. Use raftkv.Client, which needs none; under trio, "
+            "call it in a thread (trio.to_thread.run_sync)"
         )
     return loop
 
@@ -33,8 +36,8 @@ def check_loop(home: object, what: str = "this client") -> None:
     if home is PARENTS or running is None:
         raise InvalidRequest(f"{what} belongs to the event loop of the parent process: make a client in this process")
     raise InvalidRequest(
-        f"{what} belongs to another event loop, that of its first call: make a client in each event loop (each asyncio.run), "
-        "or use raftkv.Client, which all threads can share"
+        f"{what} belongs to another event loop, that of its first call: "
+        "make a client in each event loop (each asyncio.run), or use raftkv.Client, which all threads can share"
     )
 
 
@@ -46,7 +49,8 @@ def is_over(home: object) -> bool:
 def let_go(transport: asyncio.BaseTransport | None) -> None:
     """In a forked child: point the descriptor of a transport to nothing.
 
-    The copy of the parent's event loop may still read, write or close the transport. That must not reach the parent's socket.
+    The copy of the parent's event loop may still read, write or close the transport. That must not reach the parent's
+    socket.
     """
     sock = None if transport is None else transport.get_extra_info("socket")
     if sock is None or sock.fileno() < 0:

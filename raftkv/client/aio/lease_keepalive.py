@@ -1,4 +1,6 @@
-"""Renews the leases of an asyncio client; lease_schedule.py decides when. Kept leases tell their holders about it by `Event`s.
+"""Renews the leases of an asyncio client; lease_schedule.py decides when.
+
+Kept leases tell their holders about it by `Event`s.
 
 It does not wait for answers: a lease is reported at risk, and lost, on time, whether or not a member answers.
 threads/lease_keepalive.py has the same names for threads; both are written by hand.
@@ -52,7 +54,10 @@ class Event(asyncio.Event):
         return fork.generation != self._generation
 
     def check_owner(self, what: str) -> None:
-        """Raise NotHeld in a forked child, and InvalidRequest in another event loop. `what` names what it reports on."""
+        """Raise NotHeld in a forked child, and InvalidRequest in another event loop.
+
+        `what` names what it reports on.
+        """
         if self.is_inherited:
             raise fork.inherited_error(what)
         check_loop(self._home, what)
@@ -100,7 +105,10 @@ class AsyncLeaseRenewer:
             at_exit.discard(self)
 
     def drop(self, lease_id: int) -> None:
-        """Revoke a lease that is not renewed any more, in the background. It expires if that fails. The garbage collector may call it in any thread."""
+        """Revoke a lease that is not renewed any more, in the background.
+
+        It expires if that fails. The garbage collector may call it in any thread.
+        """
         if self._dispatcher.home is not PARENTS:
             self._dropped.add(lease_id)
             with suppress(RuntimeError):  # the event loop is closed
@@ -117,7 +125,10 @@ class AsyncLeaseRenewer:
             asyncio.ensure_future(revoking).add_done_callback(on_done)
 
     async def close(self) -> None:
-        """Stop renewing all leases. Those whose blocks are still active are reported lost, and revoked unless they are shared."""
+        """Stop renewing all leases.
+
+        Those whose blocks are still active are reported lost, and revoked unless they are shared.
+        """
         self._closed = True
         at_exit.discard(self)
         if self._timer is not None:

@@ -1,7 +1,8 @@
-"""The connections to one address on asyncio: opened when needed, checked after a long idle time, replaced after a lifetime.
+"""The connections to one address on asyncio: opened when needed, checked after a long idle time, replaced after a
+lifetime.
 
-At most one connection takes calls; older ones are drained. Calls that arrive while there is none wait in `queue`, and go to the dispatcher with the
-result of connecting. Names are resolved at every connect.
+At most one connection takes calls; older ones are drained. Calls that arrive while there is none wait in `queue`, and
+go to the dispatcher with the result of connecting. Names are resolved at every connect.
 """
 
 import asyncio

@@ -1,7 +1,10 @@
-"""Watches of the asyncio client. All watches of a client share one connection, which moves to another member when its member fails.
+"""Watches of the asyncio client.
 
-When a consumer is slow and its queue is full, its watch is cancelled at the member, and created again when the queue is empty. So it needs
-little memory, and other watches do not wait for it. A silent member is pinged, and left when it does not answer.
+All watches of a client share one connection, which moves to another member when its member fails.
+
+When a consumer is slow and its queue is full, its watch is cancelled at the member, and created again when the queue is
+empty. So it needs little memory, and other watches do not wait for it. A silent member is pinged, and left when it does
+not answer.
 """
 
 import asyncio
@@ -84,7 +87,10 @@ class AsyncWatch:
             loop.call_soon_threadsafe(self._owner.remove, feed)  # any thread can collect garbage
 
     async def started(self) -> None:
-        """Wait until a member serves the watch: all later changes will be received. Raises RaftKVError when no member does within the timeout."""
+        """Wait until a member serves the watch: all later changes will be received.
+
+        Raises RaftKVError when no member does within the timeout.
+        """
         check_loop(self._owner.home, "this watch")
         feed = self._feed
         if feed.closed:
@@ -114,7 +120,10 @@ class AsyncWatch:
         return self._events.popleft()
 
     async def poll(self, timeout: float) -> Event | None:
-        """The next event; None if there is none within `timeout` seconds, or the watch was closed. The watch goes on."""
+        """The next event; None if there is none within `timeout` seconds, or the watch was closed.
+
+        The watch goes on.
+        """
         check_number(timeout)
         with suppress(TimeoutError):
             async with self._owner.time_limit(timeout):
@@ -153,7 +162,10 @@ class AsyncWatch:
 
 
 class Feed:
-    """What a watch has received and its consumer has not read yet. AsyncWatches fills it, and does not know the AsyncWatch."""
+    """What a watch has received and its consumer has not read yet.
+
+    AsyncWatches fills it, and does not know the AsyncWatch.
+    """
 
     def __init__(self, state: WatchState, reconnect_timeout_s: float) -> None:
         self.state = state
@@ -397,7 +409,8 @@ class AsyncWatches(Watches):
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler({"message": "raftkv client: the watches failed", "exception": error})
         elif task.cancelled() and not self._closed:
-            # Not by this client. Most likely asyncio.run ends, which cancels each task once, so a new one would be left over.
+            # Not by this client. Most likely asyncio.run ends, which cancels each task once, so a new one would be left
+            # over.
             self._loop.call_later(RESTART_S, self._restart)
         else:
             self._restart()  # a watch may have been added while the task was ending

@@ -27,8 +27,8 @@ ROUND_PAUSE_S: Final = 0.25
 CLOSE_TIMEOUT_S: Final = 1.0
 # A member that stops answering pings is given up within seconds. The limits below are for one whose disk is stuck.
 STALL_S: Final = 60.0
-# The file of a copy does not grow while it waits for another copy, is synced, or is verified. That may take as long as a
-# very slow disk needs for it.
+# The file of a copy does not grow while it waits for another copy, is synced, or is verified. That may take as long as
+# a very slow disk needs for it.
 SLOWEST_BYTES_PER_S: Final = 5_000_000
 OLDER_MEMBER_TIMEOUT_S: Final = 3600.0  # up to version 0.3.0, a member reports no progress
 
@@ -58,7 +58,10 @@ class Download:
         self._written_bytes = 0
 
     def run(self, addresses: Sequence[str]) -> Mapping[str, Any]:
-        """Ask the members in turn. Within the timeout, ask those again whose refusal may pass, as during an election."""
+        """Ask the members in turn.
+
+        Within the timeout, ask those again whose refusal may pass, as during an election.
+        """
         deadline = monotonic() + self._timeout_s
         errors: dict[str, RaftKVError] = {}
         while True:
@@ -98,7 +101,9 @@ class Download:
                 self._ask(address, [BACKUP_CLOSE, opened["id"]], CLOSE_TIMEOUT_S)
 
     def _current_revision(self, address: str) -> int | RaftKVError:
-        """The revision of a linearizable read. Up to version 0.3.0, a member copies whatever it has, so it must be asked first.
+        """The revision of a linearizable read.
+
+        Up to version 0.3.0, a member copies whatever it has, so it must be asked first.
 
         Raises the error of a member that is not current. A refusal of the read as such is returned: the request for the
         backup will be refused as well, with a message that is about backups.
@@ -166,7 +171,10 @@ def _call(function: Callable[..., object], *arguments: object) -> object:
 
 
 def _error_of_all(errors: Mapping[str, RaftKVError]) -> RaftKVError:
-    """One error with the reason of each member. Its code is that of the first member that had more to say than `unreachable`."""
+    """One error with the reason of each member.
+
+    Its code is that of the first member that had more to say than `unreachable`.
+    """
     chosen = min(errors.values(), key=lambda error: error.code == "unreachable")
     # A member that knows no leader answers `not_leader`, whose text would send the reader to the leader for a backup.
     reasons = {
@@ -189,5 +197,6 @@ def is_of_another_cluster(error: RaftKVError) -> bool:
 def two_clusters_error(reasons: str) -> ClusterMismatch:
     """Only the operator knows which of the two is the current one. Even a stale backup must not be a guess."""
     return ClusterMismatch(
-        f"the endpoints belong to different clusters, so name only members of the one to save (see `raftkv doctor`): {reasons}"
+        "the endpoints belong to different clusters, so name only members of the one to save (see `raftkv doctor`): "
+        f"{reasons}"
     )

@@ -60,8 +60,8 @@ class DoubleBarrier(Participant):
     def leave(self, timeout: float | None = None) -> None:
         """Leave, and wait until all others have left or failed, for `timeout` seconds at most (None: no limit).
 
-        Without `timeout` it waits for the barrier's own `timeout`. Raises NotAcquired when the time is over; this participant has left all the same. Raises NotHeld when it had
-        not entered.
+        Without `timeout` it waits for the barrier's own `timeout`. Raises NotAcquired when the time is over; this
+        participant has left all the same. Raises NotHeld when it had not entered.
         """
         run_or_abandon(self._async._kv, self._async.leave(timeout))
 

@@ -5,7 +5,10 @@ from raftkv.client.recipes.counter import AsyncCounter
 
 
 class Counter(Blocking):
-    """A signed 64-bit number, initially 0; made by `kv.counter(name)`. It is stored in the key `name` as decimal text."""
+    """A signed 64-bit number, initially 0; made by `kv.counter(name)`.
+
+    It is stored in the key `name` as decimal text.
+    """
 
     _recipe = AsyncCounter
     _async: AsyncCounter

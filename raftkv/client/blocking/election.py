@@ -20,7 +20,8 @@ class Election(Held):
     _async: AsyncElection
 
     def campaign(self, value: Bytes | None = None, timeout: float | None = None) -> Revision:
-        """Wait to become the leader, for `timeout` seconds at most (None: no limit), and proclaim `value` (default: HOST:PID).
+        """Wait to become the leader, for `timeout` seconds at most (None: no limit), and proclaim `value` (default:
+        HOST:PID).
 
         Returns the fencing token.
         Raises NotAcquired when the time is over.

@@ -48,7 +48,8 @@ class JobClaim(Hold):
         """Report success. Raises FencingTokenStale when the claim is lost: then the result is discarded.
 
         The result is kept as text: bytes are decoded, other values are stored as JSON. A job for several workers has
-        succeeded when all have completed it. Raises InvalidRequest when the result is too large: then the job has failed.
+        succeeded when all have completed it. Raises InvalidRequest when the result is too large: then the job has
+        failed.
         """
         return run(self._async.complete(result))
 
@@ -111,8 +112,8 @@ class Jobs(WorkQueue):
         """Submit a job. It is queued at once, unless it has to wait for something.
 
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
-        options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an id
-        in `needs` or `follows`.
+        options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an
+        id in `needs` or `follows`.
         """
         return run(
             self._async.submit(
@@ -138,7 +139,9 @@ class Jobs(WorkQueue):
         )
 
     def submit_all(self, jobs: Iterable[NewJob | str]) -> Sequence[Job]:
-        """Submit several jobs, in this order, so that later ones can need earlier ones. A text is a job without options.
+        """Submit several jobs, in this order, so that later ones can need earlier ones.
+
+        A text is a job without options.
 
         Returns them. Raises what `submit` raises. When an option is wrong, nothing is submitted.
         """
@@ -223,7 +226,9 @@ class Jobs(WorkQueue):
         run(self._async.resume())
 
     def workers(self) -> Sequence[Worker]:
-        """The workers of this queue: what they have, what they do, and which are set aside because job after job fails."""
+        """The workers of this queue: what they have, what they do, and which are set aside because job
+        after job fails.
+        """
         return run(self._async.workers())
 
     def reinstate(self, worker: str) -> None:

@@ -57,7 +57,10 @@ class KeptLease:
         draw_id: Callable[[], int] = draw_lease_id,
     ) -> None:
         self.lost = Event()
-        """Set when the lease has expired, or may have: its keys may belong to another client. Never cleared. Always set in forked children."""
+        """Set when the lease has expired, or may have: its keys may belong to another client.
+
+        Never cleared. Always set in forked children.
+        """
         self.at_risk = Event()
         """Set while a renewal is overdue: half of the TTL has passed since the last one. Cleared when one succeeds."""
         self.doubt = self.at_risk
@@ -87,7 +90,10 @@ class KeptLease:
 
     @property
     def valid_for(self) -> float:
-        """The number of seconds from now for which the lease is certain to live; 0 when it is lost. Time for which the machine was suspended counts."""
+        """The number of seconds from now for which the lease is certain to live; 0 when it is lost.
+
+        Time for which the machine was suspended counts.
+        """
         renewal = self._entered()
         return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.valid_until - clock())
 
@@ -126,7 +132,9 @@ class KeptLease:
             self._let_expire()
 
     def _reuse(self) -> None:
-        """Before it is entered, for a holder of one key: take over an idle lease, if there is one, and stay idle at the end."""
+        """Before it is entered, for a holder of one key: take over an idle lease, if there is one, and stay idle at the
+        end.
+        """
         self._client._check_loop()
         by_ttl, kind = self._client._idle_leases, (fork.generation, self._ttl)  # a child leaves its parent's alone
         self._idle = by_ttl.get(kind)
@@ -158,21 +166,28 @@ class KeptLease:
                 may_exist = True  # granted by another client, or by an attempt that was not answered
 
     def _withdraw(self, lease_id: int) -> None:
-        """Revoke a lease that may have been granted although entering failed. That is safe, because its id was drawn here."""
+        """Revoke a lease that may have been granted although entering failed.
+
+        That is safe, because its id was drawn here.
+        """
         try:
             self._client.lease_revoke(lease_id, timeout=WITHDRAW_S)
         except RaftKVError:
             pass  # it was not granted, or it expires by itself
 
     def revoke(self) -> None:
-        """Stop renewing the lease, and end it with its keys unless it is shared. If the cluster is unreachable, it expires by itself.
+        """Stop renewing the lease, and end it with its keys unless it is shared.
+
+        If the cluster is unreachable, it expires by itself.
 
         Raises NotHeld in a forked child: the lease belongs to the parent process.
         """
         self._end()
 
     def _end(self, key: bytes = b"", create_revision: Revision = 0) -> int | None:
-        """As `revoke`. Returns how many keys the lease still had: 0 also if it had ended before. None: this is not known.
+        """As `revoke`.
+
+        Returns how many keys the lease still had: 0 also if it had ended before. None: this is not known.
 
         With its only key, and the revision that has created it, the lease may stay idle.
         """

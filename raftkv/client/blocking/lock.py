@@ -16,7 +16,10 @@ class Lock(Acquirable):
 
     @property
     def at_risk(self) -> "threading.Event":
-        """An event, set while a renewal of the lock's lease is overdue: there still is time to finish. Raises NotHeld."""
+        """An event, set while a renewal of the lock's lease is overdue: there still is time to finish.
+
+        Raises NotHeld.
+        """
         return cast("threading.Event", self._async.at_risk)
 
     doubt = at_risk

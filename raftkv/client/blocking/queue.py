@@ -11,7 +11,8 @@ from raftkv.client.sansio.requests import Bytes
 class Claim(Hold):
     """A claimed item.
 
-    Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another exception.
+    Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another
+    exception.
     """
 
     _async: AsyncClaim

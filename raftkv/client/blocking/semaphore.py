@@ -6,7 +6,10 @@ from raftkv.client.recipes.semaphore import AsyncSemaphore, SemaphoreStatus
 
 
 class Semaphore(Acquirable):
-    """A share of a semaphore; made by `kv.semaphore(name, capacity)`. Tasks or threads can use it together: each gets a share."""
+    """A share of a semaphore; made by `kv.semaphore(name, capacity)`.
+
+    Tasks or threads can use it together: each gets a share.
+    """
 
     _recipe = AsyncSemaphore
     _async: AsyncSemaphore

@@ -121,7 +121,8 @@ class Take:
     @property
     def _left_s(self) -> float:
         left_s = self._ends_at - monotonic()
-        # Only a request with the whole default timeout waits for a cluster that is just starting (Options.awaits_start).
+        # Only a request with the whole default timeout waits for a cluster that is just starting
+        # (Options.awaits_start).
         return self._timeout_s if left_s > 0.99 * self._timeout_s else max(left_s, 0.001)
 
     def _check_deadline(self) -> None:

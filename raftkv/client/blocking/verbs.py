@@ -114,7 +114,9 @@ class Writes:
         return delete_result(self._write(requests.delete(key), timeout)).deleted
 
     def delete_prefix(self, prefix: Bytes, *, batch_keys: int = 0, timeout: float | None = None) -> int:
-        """Delete all keys with a prefix, at one revision. Returns how many were deleted. `batch_keys`: see `delete_range`.
+        """Delete all keys with a prefix, at one revision.
+
+        Returns how many were deleted. `batch_keys`: see `delete_range`.
 
         Raises InvalidRequest for an empty prefix.
         """
@@ -133,8 +135,9 @@ class Writes:
     ) -> DeleteResult:
         """Delete [key, range_end) at one revision; with `prev_kv` the result holds the deleted keys and values.
 
-        The writes of all clients wait for it, which takes seconds for a million keys. With `batch_keys`, more keys than that are deleted in
-        batches, each at a revision of its own, and others are served in between. `timeout` is per batch then, and an error leaves the rest.
+        The writes of all clients wait for it, which takes seconds for a million keys. With `batch_keys`, more keys than
+        that are deleted in batches, each at a revision of its own, and others are served in between. `timeout` is per
+        batch then, and an error leaves the rest.
         """
         if batch_keys < 0:
             raise InvalidRequest("batch_keys must not be negative")
@@ -157,11 +160,14 @@ class Writes:
     def take(
         self, prefix: Bytes, limit: int = 1, *, move_to: Bytes | None = None, timeout: float | None = None
     ) -> list[KeyValue]:
-        """Delete the first keys with a prefix, at most `limit` (up to 1,000), and return them. No other client gets the same ones.
+        """Delete the first keys with a prefix, at most `limit` (up to 1,000), and return them.
 
-        With `move_to`, they get this prefix instead, and are returned as they are there: without a lease, and in place of keys of the same name.
-        Large values are returned in smaller numbers, so only an empty list means that no key is left. The takes of one prefix by one client run one
-        after the other. Raises InvalidRequest. After an error without `may_have_happened`, nothing was taken.
+        No other client gets the same ones.
+
+        With `move_to`, they get this prefix instead, and are returned as they are there: without a lease, and in place
+        of keys of the same name. Large values are returned in smaller numbers, so only an empty list means that no key
+        is left. The takes of one prefix by one client run one after the other. Raises InvalidRequest. After an error
+        without `may_have_happened`, nothing was taken.
         """
         return self._take(requests.take(self._guards, prefix, limit, move_to), timeout, reads_first=True)
 
@@ -205,14 +211,17 @@ class Writes:
         return int(self._write(requests.increment(key, delta, lease), timeout)[2])
 
     def append(self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, timeout: float | None = None) -> int:
-        """Append to a value; a missing key counts as empty. Returns the new length in bytes. `lease` as for `increment`."""
+        """Append to a value; a missing key counts as empty.
+
+        Returns the new length in bytes. `lease` as for `increment`.
+        """
         return int(self._write(requests.append(key, value, lease), timeout)[2])
 
     def guarded(self, key: Bytes, create_revision: Revision) -> "Guarded":
         """These writes, each done only if `key` still exists with this create_revision.
 
-        The pair is a fencing token: a client that has lost a lock can no longer write, however late it notices the loss. A refused write raises
-        FencingTokenStale and has changed nothing. With several guards, all have to hold.
+        The pair is a fencing token: a client that has lost a lock can no longer write, however late it notices the
+        loss. A refused write raises FencingTokenStale and has changed nothing. With several guards, all have to hold.
         """
         return Guarded(self, (as_bytes(key), create_revision))
 
@@ -358,10 +367,12 @@ class Verbs(Writes):
         counted: bool = True,
         timeout: float | None = None,
     ) -> RangeResult:
-        """The keys of [key, range_end) or with `prefix`, at one revision (default: the current one), at most `limit` (0: all).
+        """The keys of [key, range_end) or with `prefix`, at one revision (default: the current one), at most `limit`
+        (0: all).
 
         `counted=False`: keys behind `limit` are not counted, so the result's `count` says nothing about them.
-        Raises Compacted when `revision` is compacted, FutureRevision when it is not reached yet, InvalidRequest for bad arguments.
+        Raises Compacted when `revision` is compacted, FutureRevision when it is not reached yet, InvalidRequest for bad
+        arguments.
         """
         command = requests.range_(
             key,
@@ -401,7 +412,8 @@ class Verbs(Writes):
     def compact(self, revision: Revision, *, timeout: float | None = None) -> Revision:
         """Delete the history before `revision`; reads and watches from it on still work. Returns the store's revision.
 
-        The cluster also compacts by itself. Raises Compacted when this revision is compacted already, FutureRevision when it is not reached yet.
+        The cluster also compacts by itself. Raises Compacted when this revision is compacted already, FutureRevision
+        when it is not reached yet.
         """
         return int(self._write(requests.compact(revision), timeout)[1])
 
@@ -421,12 +433,14 @@ class Verbs(Writes):
         reconnect_timeout: float | None = None,
         patience: float | None = None,
     ) -> "Watch":
-        """Every change of a key, of [key, range_end) or of a prefix, in order, each once, from `start_revision` on (0: from now).
+        """Every change of a key, of [key, range_end) or of a prefix, in order, each once, from `start_revision` on (0:
+        from now).
 
-        When its member fails, the watch continues on another one without gap or duplicate. Iterate over it for events, over `batches()` for whole
-        revisions. `timeout` (seconds) limits only its start. After `reconnect_timeout` seconds without a member that serves it, the watch
-        raises the last error (None: no limit). `patience` is the older name of `reconnect_timeout`.
-        Raises WatchCompacted when the next events are compacted: read the keys again, then watch from the revision of that read.
+        When its member fails, the watch continues on another one without gap or duplicate. Iterate over it for events,
+        over `batches()` for whole revisions. `timeout` (seconds) limits only its start. After `reconnect_timeout`
+        seconds without a member that serves it, the watch raises the last error (None: no limit). `patience` is the
+        older name of `reconnect_timeout`. Raises WatchCompacted when the next events are compacted: read the keys
+        again, then watch from the revision of that read.
         """
         from raftkv.client.sansio.watch_state import WatchState
 
@@ -440,9 +454,12 @@ class Verbs(Writes):
     def wait(
         self, key: Bytes, *, until: Until = "exists", after: Revision = 0, timeout: float | None = None
     ) -> KeyValue | None:
-        """Wait until a key exists, is deleted, was written after revision `after` ("changed"), or either ("differs"). Returns the key at that revision.
+        """Wait until a key exists, is deleted, was written after revision `after` ("changed"), or either ("differs").
 
-        This is one request: the member answers when the condition holds. Raises DeadlineExceeded when it does not within `timeout`.
+        Returns the key at that revision.
+
+        This is one request: the member answers when the condition holds. Raises DeadlineExceeded when it does not
+        within `timeout`.
         """
         return self.wait_for([key], until=until, after=after, timeout=timeout).kvs[0]
 
@@ -463,7 +480,9 @@ class Verbs(Writes):
             raise requests.wait_timeout_error(error, keys, until) from None
 
     def wait_prefix(self, prefix: Bytes, *, after: Revision = 0, timeout: float | None = None) -> KeyValue:
-        """Wait until there is a key with a prefix that was written after revision `after` (0: any key). Returns that key.
+        """Wait until there is a key with a prefix that was written after revision `after` (0: any key).
+
+        Returns that key.
 
         Raises DeadlineExceeded when there is none within `timeout`.
         """
@@ -487,10 +506,11 @@ class Verbs(Writes):
     def lease(self, ttl: float, *, timeout: float | None = None, shared_id: int = 0) -> "KeptLease":
         """A lease that lives as long as its block, however long that is: `with kv.lease(10) as lease:`.
 
-        It is granted on entry, renewed in the background, and revoked on exit, which deletes its keys. `lease.lost` is set when it has or may have
-        expired; `lease.valid_for` is the number of seconds for which it is certain to live. `ttl`: seconds until it expires if this process fails.
-        `timeout`: the deadline of the grant. `shared_id`: the id of a lease that several clients keep alive together. The first one grants it; it
-        expires `ttl` seconds after the last one has stopped.
+        It is granted on entry, renewed in the background, and revoked on exit, which deletes its keys. `lease.lost` is
+        set when it has or may have expired; `lease.valid_for` is the number of seconds for which it is certain to live.
+        `ttl`: seconds until it expires if this process fails. `timeout`: the deadline of the grant. `shared_id`: the id
+        of a lease that several clients keep alive together. The first one grants it; it expires `ttl` seconds after the
+        last one has stopped.
         """
         from raftkv.client.blocking.kept_lease import KeptLease
 
@@ -501,13 +521,16 @@ class Verbs(Writes):
     def lease_grant(self, ttl: float, *, lease_id: int = 0, timeout: float | None = None) -> GrantedLease:
         """Grant a lease that expires after `ttl` seconds unless it is kept alive. Its keys are deleted when it expires.
 
-        A `ttl` below the cluster's minimum (2 s by default) is raised to it, see the result. `lease_id` 0: the cluster chooses one. Raises
-        LeaseExists, TooManyLeases, LeaseTtlTooLarge, or InvalidRequest for 0 or less.
+        A `ttl` below the cluster's minimum (2 s by default) is raised to it, see the result. `lease_id` 0: the cluster
+        chooses one. Raises LeaseExists, TooManyLeases, LeaseTtlTooLarge, or InvalidRequest for 0 or less.
         """
         return granted_lease(self._write(requests.lease_grant(ttl, lease_id), timeout))
 
     def lease_revoke(self, lease_id: LeaseId, *, timeout: float | None = None) -> int:
-        """End a lease and delete its keys, at one revision. Returns the number of deleted keys. Raises LeaseNotFound."""
+        """End a lease and delete its keys, at one revision.
+
+        Returns the number of deleted keys. Raises LeaseNotFound.
+        """
         return int(self._write(requests.lease_revoke(lease_id), timeout)[2])
 
     def lease_keep_alive_once(self, lease_id: LeaseId, *, timeout: float | None = None) -> float:
@@ -525,10 +548,11 @@ class Verbs(Writes):
     # The cluster.
 
     def status(self, *, timeout: float | None = None) -> list[dict[str, Any]]:
-        """The status of every member, from the member itself; `role` is "unreachable" and `errors` says why for those that do not answer.
+        """The status of every member, from the member itself; `role` is "unreachable" and `errors` says why for those
+        that do not answer.
 
-        Never raises for a member that is down. Keys: name, id, endpoint, role, term, leader, commit_index, applied_index, revision,
-        db_size_bytes, version, errors.
+        Never raises for a member that is down. Keys: name, id, endpoint, role, term, leader, commit_index,
+        applied_index, revision, db_size_bytes, version, errors.
         """
         from raftkv.client.sansio.status_collector import StatusCollector
 
@@ -551,8 +575,9 @@ class Verbs(Writes):
         return [member(mapping) for mapping in answer[1]]
 
     def member_add(self, name: str, peer_address: str, *, learner: bool = False, timeout: float | None = None) -> int:
-        """Add a member and return its id; then start it as `name` with `--join`. It gets a vote once it has caught up, unless it is to stay a
-        `learner`. Raises MembershipRefused, MembershipBusy."""
+        """Add a member and return its id; then start it as `name` with `--join`. It gets a vote once it has caught up,
+        unless it is to stay a `learner`. Raises MembershipRefused, MembershipBusy.
+        """
         command = requests.change_members(add=[(name, peer_address, learner)])
         answer = self._control(command, timeout)
         return int(answer[1]["ids"][name])
@@ -566,8 +591,9 @@ class Verbs(Writes):
         force: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Promote learners to voters, demote voters to learners, and remove members, by name and all in one change. `force`: even if the reachable
-        members are no quorum afterwards. Raises MembershipRefused, MembershipBusy."""
+        """Promote learners to voters, demote voters to learners, and remove members, by name and all in one change.
+        `force`: even if the reachable members are no quorum afterwards. Raises MembershipRefused, MembershipBusy.
+        """
         command = requests.change_members((), promote, demote, remove, force)
         self._control(command, timeout)
 
@@ -580,15 +606,21 @@ class Verbs(Writes):
         self.member_change(remove=names, force=force, timeout=timeout)
 
     def move_leader(self, name: str = "", *, timeout: float | None = None) -> Mapping[str, Any]:
-        """Transfer leadership to a member ("": the most suitable one). Returns the new leader {id, name, address}. Raises TransferRefused."""
+        """Transfer leadership to a member ("": the most suitable one).
+
+        Returns the new leader {id, name, address}. Raises TransferRefused.
+        """
         answer = self._control([MOVE_LEADER, name], timeout)
         return cast(Mapping[str, Any], answer[1]["leader"])
 
     def defragment(self, address: str, *, timeout: float | None = None) -> Mapping[str, Any]:
-        """Have the member at `address` rewrite its database file without free pages, while it serves. Simultaneous calls share one run.
+        """Have the member at `address` rewrite its database file without free pages, while it serves.
 
-        Returns before_bytes, after_bytes and seconds. `timeout` is an hour by default. Raises NoSpace when a second copy does not fit on the disk,
-        Overloaded when writes are faster than the copy or a snapshot is being installed; then the database file is unchanged.
+        Simultaneous calls share one run.
+
+        Returns before_bytes, after_bytes and seconds. `timeout` is an hour by default. Raises NoSpace when a second
+        copy does not fit on the disk, Overloaded when writes are faster than the copy or a snapshot is being installed;
+        then the database file is unchanged.
         """
         answer = self._engine.ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
         return cast(Mapping[str, Any], answer[1])
@@ -607,15 +639,15 @@ class Verbs(Writes):
         Together the pieces are a file for `raftkv snapshot restore`. `write` must take each piece whole; with asyncio,
         it and the other functions may be `async`.
 
-        A quorum confirms that the member has every write that was acknowledged before the call. `stale`: for emergencies, ask no
-        quorum, and take what the most advanced of the endpoints has. `restart()` discards what `write` has got; with it, a download
-        that fails begins again at the next endpoint. `progress(step, done_bytes, total_bytes)` is called during the steps "copy"
-        (on the member) and "download". `timeout` (seconds) limits the search for a member; copy and download take as long as
-        they make progress.
+        A quorum confirms that the member has every write that was acknowledged before the call. `stale`: for
+        emergencies, ask no quorum, and take what the most advanced of the endpoints has. `restart()` discards what
+        `write` has got; with it, a download that fails begins again at the next endpoint.
+        `progress(step, done_bytes, total_bytes)` is called during the steps "copy" (on the member) and "download".
+        `timeout` (seconds) limits the search for a member; copy and download take as long as they make progress.
 
-        Returns revision, index, size_bytes, checksum (CRC-32 of all of it), cluster_id, cluster_name, endpoint and stale. Raises
-        NoQuorum, NotLeader or Unreachable if no member is current, DeadlineExceeded if it is stuck, NoSpace if it has no room for
-        the copy, and Corruption if size or checksum do not match.
+        Returns revision, index, size_bytes, checksum (CRC-32 of all of it), cluster_id, cluster_name, endpoint and
+        stale. Raises NoQuorum, NotLeader or Unreachable if no member is current, DeadlineExceeded if it is stuck,
+        NoSpace if it has no room for the copy, and Corruption if size or checksum do not match.
         """
         from raftkv.client.blocking.backup import Download, is_of_another_cluster, two_clusters_error
 
@@ -647,7 +679,10 @@ class Verbs(Writes):
         return auth_requests.auth_status(self._read([AUTH_STATUS, 0], False, timeout))
 
     def user_add(self, name: str, password: str | None, *, timeout: float | None = None) -> None:
-        """Add a user; `password` None: one that can never have a password. Only a hash of the password leaves this process. Raises UserExists."""
+        """Add a user; `password` None: one that can never have a password.
+
+        Only a hash of the password leaves this process. Raises UserExists.
+        """
         password_hash = None if password is None else self._engine.hash(password)
         self._write(auth_requests.user_add(name, password_hash), timeout)
 
@@ -701,8 +736,9 @@ class Verbs(Writes):
         prefix: Bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Permit `kind` on a key, on [key, range_end) or on a prefix. This replaces the kind granted for the same range. Raises RoleNotFound,
-        InvalidRequest."""
+        """Permit `kind` on a key, on [key, range_end) or on a prefix. This replaces the kind granted for the same
+        range. Raises RoleNotFound, InvalidRequest.
+        """
         self._write(auth_requests.grant_permission(role, kind, key, range_end, prefix), timeout)
 
     def role_revoke_permission(

@@ -28,7 +28,10 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
         self._closed = True
 
     def submit(self, command: Command, kind: int, timeout_s: float | None) -> "asyncio.Future[Answer]":
-        """Start a call. The future ends with the answer or with a RaftKVError; cancelling it does not affect other calls."""
+        """Start a call.
+
+        The future ends with the answer or with a RaftKVError; cancelling it does not affect other calls.
+        """
         check_loop(self.home)
         self.check_open()
         task = self.loop.create_task(self._call(command, kind, self._timeout_of(timeout_s)))

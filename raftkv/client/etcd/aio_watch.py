@@ -1,6 +1,7 @@
 """Watches of the asyncio client on etcd. Each is served by a task with its own stream.
 
-When a member fails, the watch continues on another one at the next revision. When its consumer is slow, the stream is not read, and gRPC holds etcd back.
+When a member fails, the watch continues on another one at the next revision. When its consumer is slow, the stream is
+not read, and gRPC holds etcd back.
 """
 
 import asyncio

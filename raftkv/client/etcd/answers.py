@@ -39,7 +39,10 @@ def watch_request(command: Command, watch_id: int = 0) -> Any:
 
 
 def watch_answer(response: Any) -> Answer:
-    """A response of the stream as an answer. Its revision is that of the last event: the header has the store's, which is ahead of a watch that catches up."""
+    """A response of the stream as an answer.
+
+    Its revision is that of the last event: the header has the store's, which is ahead of a watch that catches up.
+    """
     if response.canceled:
         if response.compact_revision:
             details = {"compact_revision": response.compact_revision}
@@ -54,7 +57,9 @@ def watch_answer(response: Any) -> Answer:
 
 
 def _reason(response: Any) -> str:
-    """The text of etcd's refusal without gRPC's prefix: "rpc error: code = PermissionDenied desc = etcdserver: permission denied"."""
+    """The text of etcd's refusal without gRPC's prefix: "rpc error: code = PermissionDenied desc = etcdserver:
+    permission denied".
+    """
     text = str(response.cancel_reason)
     return text.partition(" desc = ")[2] or text
 

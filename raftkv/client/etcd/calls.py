@@ -1,4 +1,6 @@
-"""Each command as a program: reads, leases, members and users are here, writes of keys in writes.py. `program` is the entry point.
+"""Each command as a program: reads, leases, members and users are here, writes of keys in writes.py.
+
+`program` is the entry point.
 
 Commands that etcd cannot execute are refused with the reason. docs/etcd-engine.md has the table.
 """
@@ -49,7 +51,10 @@ from raftkv.wire.protocol import (
     STATUS,
 )
 
-NO_POOLS: Final = "pools are scheduled inside raftkv's own state machine, by its replicated clock: an etcd cluster has neither; use a raftkv cluster"
+NO_POOLS: Final = (
+    "pools are scheduled inside raftkv's own state machine, by its replicated clock: an etcd cluster has neither; "
+    "use a raftkv cluster"
+)
 
 
 def program(sessions: EtcdSessions | None, command: Command, address: str, draw: Callable[[], float]) -> Program:
@@ -110,7 +115,9 @@ def _compact(command: Command) -> Program:
 
 
 def _lease_grant(command: Command) -> Program:
-    """The id is drawn here, so that a second attempt finds the lease of the first one. etcd's TTL is in whole seconds."""
+    """The id is drawn here, so that a second attempt finds the lease of the first one. etcd's TTL is
+    in whole seconds.
+    """
     _, _, wanted, ttl_ms = command
     lease_id = wanted or draw_lease_id()
     request = rpc.LeaseGrantRequest(ID=lease_id, TTL=max(1, -(-ttl_ms // 1000)))
@@ -130,7 +137,10 @@ def _lease_grant(command: Command) -> Program:
 
 
 def _lease_revoke(command: Command) -> Program:
-    """etcd does not say how many keys it deleted. The keys attached to the lease just before are counted, if the user may read them."""
+    """etcd does not say how many keys it deleted.
+
+    The keys attached to the lease just before are counted, if the user may read them.
+    """
     lease_id = command[2]
     try:
         found = yield Rpc(rpcs.LEASE_TTL, rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=True), safe=True)

@@ -1,6 +1,7 @@
 """Carries out the calls of a client on an etcd cluster: retry.py decides, gRPC sends.
 
-It is written once, as coroutines. dispatch.py awaits them. For dispatch_blocking.py they never suspend, because each of its waits blocks.
+It is written once, as coroutines. dispatch.py awaits them. For dispatch_blocking.py they never suspend, because each of
+its waits blocks.
 """
 
 from abc import ABC, abstractmethod
@@ -59,7 +60,10 @@ class BaseEtcdDispatcher(ABC):
         self._channels: dict[str, Any] = {}
         self._closed = False
         self._turns: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
-        """Calls of one client that change the same counter wait for each other. Otherwise all but one would have to start again."""
+        """Calls of one client that change the same counter wait for each other.
+
+        Otherwise all but one would have to start again.
+        """
         after_fork.add(self)
 
     @abstractmethod
@@ -72,7 +76,10 @@ class BaseEtcdDispatcher(ABC):
 
     @abstractmethod
     def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
-        """The responses of a stream of watches, which ends when this is closed. Raises grpc.RpcError, and ClientClosed."""
+        """The responses of a stream of watches, which ends when this is closed.
+
+        Raises grpc.RpcError, and ClientClosed.
+        """
 
     @abstractmethod
     async def _pause(self, seconds: float) -> None: ...

@@ -1,4 +1,7 @@
-"""The endpoint that all calls of one client use: the same member while it answers, then the next one. Shared by all calls and threads."""
+"""The endpoint that all calls of one client use: the same member while it answers, then the next one.
+
+Shared by all calls and threads.
+"""
 
 from typing import Final, Sequence
 
@@ -29,7 +32,9 @@ class EndpointRotation:
             self._position = (self._position + 1) % len(self.addresses)
 
     def pause_s(self, failures: int, drawn: float) -> float:
-        """The pause before the next attempt: none while there are endpoints that were not tried, then longer after each round."""
+        """The pause before the next attempt: none while there are endpoints that were not tried, then longer after each
+        round.
+        """
         rounds = failures // len(self.addresses)
         if not rounds:
             return 0.0

@@ -1,11 +1,14 @@
 """Idempotency keys make it safe to repeat a write on etcd, which has no client sessions of its own.
 
-A client has a lease, its session, and numbered keys attached to it. A write puts one of these keys in its own transaction, on the condition that the key's version is the
-one that the client knows. If an attempt gets no answer, the next one finds the version one higher exactly if the first was done. The key's create or mod revision tells when,
-and the answer is read from history. An attempt that arrives late finds a higher version, or no lease when the session has ended: it does nothing.
+A client has a lease, its session, and numbered keys attached to it. A write puts one of these keys in its own
+transaction, on the condition that the key's version is the one that the client knows. If an attempt gets no answer, the
+next one finds the version one higher exactly if the first was done. The key's create or mod revision tells when, and
+the answer is read from history. An attempt that arrives late finds a higher version, or no lease when the session has
+ended: it does nothing.
 
-When a write is abandoned with an unknown outcome (deadline, cancellation), the client raises the version of its key before its next write, and never uses the key
-again. So an abandoned write is done before the client's later writes, or never, as in a session of raftkv.
+When a write is abandoned with an unknown outcome (deadline, cancellation), the client raises the version of its key
+before its next write, and never uses the key again. So an abandoned write is done before the client's later writes, or
+never, as in a session of raftkv.
 """
 
 import os

@@ -1,7 +1,8 @@
-"""One conditional transaction on etcd, repeated until its outcome is known, with the idempotency keys of idempotency.py.
+"""One conditional transaction on etcd, repeated until its outcome is known, with the idempotency keys of
+idempotency.py.
 
-The outer transaction compares the version of the idempotency key, the guards, and the key that must not have changed. The user's comparisons are in an inner transaction,
-so that one call tells whether the user's conditions or ours failed.
+The outer transaction compares the version of the idempotency key, the guards, and the key that must not have changed.
+The user's comparisons are in an inner transaction, so that one call tells whether the user's conditions or ours failed.
 """
 
 from typing import Any, Final, NamedTuple, Sequence
@@ -69,7 +70,10 @@ class SessionGone(Exception):
 
 
 def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, request: Request) -> Steps:
-    """Applied or Changed. Raises FencingTokenStale, SessionGone, SessionExpired; Uncertain only without an idempotency key."""
+    """Applied or Changed.
+
+    Raises FencingTokenStale, SessionGone, SessionExpired; Uncertain only without an idempotency key.
+    """
     again = False
     while True:
         try:
@@ -107,7 +111,10 @@ def attempt(session: EtcdSession | None, idempotency_key: IdempotencyKey | None,
 
 
 def finish_abandoned(session: EtcdSession) -> Steps:
-    """Make sure that abandoned writes are either applied by now, or never will be. Raises SessionGone, PermissionDenied."""
+    """Make sure that abandoned writes are either applied by now, or never will be.
+
+    Raises SessionGone, PermissionDenied.
+    """
     while idempotency_keys := session.doubtful()[:OPERATIONS_MAX]:
         puts = [
             _put_idempotency_key(session, idempotency_key, _SETTLED, True)[0] for idempotency_key in idempotency_keys
@@ -156,7 +163,9 @@ def _outer(session: EtcdSession | None, idempotency_key: IdempotencyKey | None, 
 def _put_idempotency_key(
     session: EtcdSession | None, idempotency_key: IdempotencyKey | None, value: bytes, is_needed: bool
 ) -> list[Any]:
-    """A branch that changes nothing needs no idempotency key, unless an earlier attempt may still arrive: it must find a higher version."""
+    """A branch that changes nothing needs no idempotency key, unless an earlier attempt may still arrive: it must find
+    a higher version.
+    """
     if idempotency_key is None or session is None or not is_needed:
         return []
     return [rpc.RequestOp(request_put=rpc.PutRequest(key=idempotency_key.key, value=value, lease=session.lease_id))]
@@ -165,8 +174,8 @@ def _put_idempotency_key(
 def _is_plain(idempotency_key: IdempotencyKey | None, request: Request) -> bool:
     """Whether the transaction can be sent as it is, with as many operations as etcd allows.
 
-    One that only reads cannot: up to 3.5.4, etcd executes it within the caller's deadline, and *panics* when that passes. One that contains
-    another transaction goes through the log.
+    One that only reads cannot: up to 3.5.4, etcd executes it within the caller's deadline, and *panics* when that
+    passes. One that contains another transaction goes through the log.
     """
     return idempotency_key is None and not request.guards and request.unchanged is None and _writes(request)
 
@@ -224,7 +233,8 @@ def _session_gone(again: bool) -> Exception:
 
 def _denied(error: PermissionDenied, again: bool) -> PermissionDenied:
     return PermissionDenied(
-        f"{error.message}: the user needs write permission for the key, and for {IDEMPOTENCY_PREFIX.decode()} unless session=False",
+        f"{error.message}: the user needs write permission for the key, "
+        f"and for {IDEMPOTENCY_PREFIX.decode()} unless session=False",
         may_have_happened=again,
     )
 

@@ -1,4 +1,6 @@
-"""Commands as messages of etcd, and its messages as items of answers. raftkv.server.protocols.etcd.translate does the opposite, for the server."""
+"""Commands as messages of etcd, and its messages as items of answers. raftkv.server.protocols.etcd.translate does the
+opposite, for the server.
+"""
 
 from typing import Any, Final, Sequence
 

@@ -1,10 +1,12 @@
-"""One call on an etcd cluster: which attempt comes next, at which endpoint, with which timeout, and what a failure means. SANS-IO.
+"""One call on an etcd cluster: which attempt comes next, at which endpoint, with which timeout, and what a failure
+means. SANS-IO.
 
-EtcdRetry runs a program (rpcs.py). The dispatcher does what `start`, `on_response`, `on_failure` and `on_pause_over` return, until that is Done; errors are
-raised. `may_have_happened` of an error is that of the whole call.
+EtcdRetry runs a program (rpcs.py). The dispatcher does what `start`, `on_response`, `on_failure` and `on_pause_over`
+return, until that is Done; errors are raised. `may_have_happened` of an error is that of the whole call.
 
-`classify` turns etcd's status into an error and an Outcome. As in etcd, `Unavailable` means that another attempt may succeed, and the text tells whether this one was proposed to
-the log. When neither is clear, the write counts as possibly done.
+`classify` turns etcd's status into an error and an Outcome. As in etcd, `Unavailable` means that another attempt may
+succeed, and the text tells whether this one was proposed to the log. When neither is clear, the write counts as
+possibly done.
 """
 
 from enum import Enum
@@ -145,7 +147,8 @@ class WatchRetry:
         else:
             error, outcome = classify(*status_of(cause))
             is_final = outcome is Outcome.FINAL
-        # For an unknown token, as after a restart of the member, etcd 3.5.0 to 3.5.5 answer a watch with `permission denied`.
+        # For an unknown token, as after a restart of the member, etcd 3.5.0 to 3.5.5 answer a watch with
+        # `permission denied`.
         is_stale = error.code in _LOGIN.values() or (error.code in _MAYBE_LOGIN and not self._has_new_login)
         if is_stale and self._rotation.login is not None:
             self._rotation.token, self._has_new_login = "", True

@@ -10,7 +10,10 @@ class Rpc(NamedTuple):
 
     path: str
     request: Any
-    """A message. For a stream (`streams`): the list of all messages to send; the response is the list of all that are received."""
+    """A message.
+
+    For a stream (`streams`): the list of all messages to send; the response is the list of all that are received.
+    """
     safe: bool
     """It may be done twice, so it is always repeated. Otherwise it is repeated only when it was certainly not done."""
     at: str = ""
@@ -57,6 +60,9 @@ LOG_IN: Final = Rpc(AUTHENTICATE, None, safe=True)
 
 
 def log_in() -> Program:
-    """For streams, which the dispatcher opens itself. There is no other call that every user may make in every release of etcd."""
+    """For streams, which the dispatcher opens itself.
+
+    There is no other call that every user may make in every release of etcd.
+    """
     yield LOG_IN
     return [OK]

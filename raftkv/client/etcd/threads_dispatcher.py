@@ -62,11 +62,15 @@ class EtcdDispatcher(BaseEtcdDispatcher):
         """Raise InvalidRequest in a forked child, where gRPC would hang."""
         if self._is_inherited:
             raise InvalidRequest(
-                "this client belongs to the parent process, and gRPC's threads are not in a forked child: make a client in this process"
+                "this client belongs to the parent process, and gRPC's threads are not in a forked child: "
+                "make a client in this process"
             )
 
     def close(self) -> None:
-        """Close all channels. Calls of other threads end with ClientClosed. A second call does nothing, nor does one in a forked child."""
+        """Close all channels.
+
+        Calls of other threads end with ClientClosed. A second call does nothing, nor does one in a forked child.
+        """
         if self._closed or self._is_inherited:
             return
         run(self._end_session())

@@ -1,4 +1,6 @@
-"""Watches of the blocking client on etcd. Each has its own stream, and a thread that reads it, because gRPC has no time limit for one response.
+"""Watches of the blocking client on etcd.
+
+Each has its own stream, and a thread that reads it, because gRPC has no time limit for one response.
 
 That thread is at most one response ahead of the consumer, so gRPC holds etcd back when the consumer is slow.
 """

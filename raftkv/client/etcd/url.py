@@ -1,4 +1,6 @@
-"""Endpoints of an etcd cluster: `etcd://a:2379,b:2379`, or etcds:// with TLS. Parsed without gRPC, so that mistakes are reported before it is imported."""
+"""Endpoints of an etcd cluster: `etcd://a:2379,b:2379`, or etcds:// with TLS. Parsed without gRPC, so that mistakes are
+reported before it is imported.
+"""
 
 from typing import Final, NamedTuple, Sequence
 
@@ -19,7 +21,10 @@ class EtcdTarget(NamedTuple):
 
 
 def parse(endpoints: str | Sequence[str], tls: Tls | None, cluster_name: str | None = None) -> EtcdTarget:
-    """All endpoints have the same scheme; it may be given for the first one only. Raises ConfigError that names the wrong part."""
+    """All endpoints have the same scheme; it may be given for the first one only.
+
+    Raises ConfigError that names the wrong part.
+    """
     if cluster_name is not None:
         raise ConfigError("an etcd cluster has no name that a client could pin: leave cluster_name out")
     addresses: list[str] = []

@@ -1,4 +1,7 @@
-"""The verbs of users and roles as calls of etcd. Names and errors are the same. Passwords are sent as text, and etcd hashes them."""
+"""The verbs of users and roles as calls of etcd.
+
+Names and errors are the same. Passwords are sent as text, and etcd hashes them.
+"""
 
 from typing import Any, Callable, Final
 

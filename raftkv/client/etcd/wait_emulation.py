@@ -1,6 +1,9 @@
-"""`wait` and `wait_for` for etcd, which has no such call: read the keys, and watch them until the condition holds. SANS-IO.
+"""`wait` and `wait_for` for etcd, which has no such call: read the keys, and watch them until the condition holds.
 
-The condition is checked after every revision that changed one of the keys, for all keys at that revision, as raftkv's members do.
+SANS-IO.
+
+The condition is checked after every revision that changed one of the keys, for all keys at that revision, as raftkv's
+members do.
 """
 
 from typing import Any
@@ -26,7 +29,9 @@ class WaitEmulation:
         _, self._condition, self._all, self._keys, self._revision = command
 
     def read_keys(self, revision: Revision = 0) -> Program:
-        """Read all keys at one revision (0: the current one): [OK, revision, key-values]. If it is compacted, at the current one."""
+        """Read all keys at one revision (0: the current one): [OK, revision, key-values]. If it is compacted, at the
+        current one.
+        """
         found: list[KeyValueItems | None] = []
         for key in self._keys:  # not in one transaction: see _is_plain in idempotent_txn.py
             try:

@@ -1,6 +1,7 @@
 """Writes of keys: PUT, DELETE_RANGE, TXN, INCREMENT and APPEND, each of them also under guards.
 
-INCREMENT and APPEND read the value, compute the new one, and write it if the key has not changed. Otherwise they repeat this with the new value, which the refusal contains.
+INCREMENT and APPEND read the value, compute the new one, and write it if the key has not changed. Otherwise they repeat
+this with the new value, which the refusal contains.
 """
 
 import re
@@ -49,7 +50,9 @@ _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
 
 def write(sessions: EtcdSessions | None, command: Command, draw: Callable[[], float]) -> Program:
-    """A write of keys. Without a session, or without room for an idempotency key, it ends at the first attempt without an answer.
+    """A write of keys.
+
+    Without a session, or without room for an idempotency key, it ends at the first attempt without an answer.
 
     With a session, abandoned writes are finished first in any case.
     """

@@ -23,7 +23,10 @@ class Holder(Protocol):
 
 _holders: set[Holder] = set()
 _is_told = False
-"""Whether this process, as a child of multiprocessing, will call `_release`. It ends by os._exit, which skips atexit."""
+"""Whether this process, as a child of multiprocessing, will call `_release`.
+
+It ends by os._exit, which skips atexit.
+"""
 
 
 def add(holder: Holder) -> None:

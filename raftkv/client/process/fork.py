@@ -14,7 +14,10 @@ class Inherited(Protocol):
     """Something that a forked child must not go on using as it is."""
 
     def on_forked(self) -> None:
-        """Runs in the child, which has no other threads yet. It must not wait for a lock: a thread of the parent may have held it."""
+        """Runs in the child, which has no other threads yet.
+
+        It must not wait for a lock: a thread of the parent may have held it.
+        """
         ...
 
 
@@ -23,7 +26,10 @@ after_fork: WeakSet[Inherited] = WeakSet()
 
 
 generation = 0
-"""The number of forks between the first process and this one. Comparing it costs less than a system call for the process id."""
+"""The number of forks between the first process and this one.
+
+Comparing it costs less than a system call for the process id.
+"""
 
 
 def inherited_error(what: str) -> NotHeld:

@@ -71,7 +71,10 @@ _accepting: Final[dict[tuple[str, int], Any]] = {}
 
 
 def note_accepting(host: str, port: int, target: Any) -> None:
-    """This address of the host accepts connections, so it is the first one from now on. Another may swallow packets, which costs time."""
+    """This address of the host accepts connections, so it is the first one from now on.
+
+    Another may swallow packets, which costs time.
+    """
     _accepting[host, port] = target
 
 

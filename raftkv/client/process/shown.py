@@ -1,4 +1,7 @@
-"""What a notebook, a debugger or a log shows for recipes and for what they hold: their `__repr__`. It sends no request."""
+"""What a notebook, a debugger or a log shows for recipes and for what they hold: their `__repr__`.
+
+It sends no request.
+"""
 
 from typing import Any
 

@@ -88,7 +88,10 @@ class AsyncDoubleBarrier(AsyncParticipant):
         self._ready = self._prefix + b"ready"
         self._count = count
         self._former_keys: list[bytes] = []
-        """Keys that a participant may still have, from attempts to enter that an outage has ended. The next attempt takes them over."""
+        """Keys that a participant may still have, from attempts to enter that an outage has ended.
+
+        The next attempt takes them over.
+        """
 
     @own_timeout
     def enter(self, timeout: float | None = None) -> Coroutine[Any, Any, None]:
@@ -123,8 +126,8 @@ class AsyncDoubleBarrier(AsyncParticipant):
     async def leave(self, timeout: float | None = None) -> None:
         """Leave, and wait until all others have left or failed, for `timeout` seconds at most (None: no limit).
 
-        Without `timeout` it waits for the barrier's own `timeout`. Raises NotAcquired when the time is over; this participant has left all the same. Raises NotHeld when it had
-        not entered.
+        Without `timeout` it waits for the barrier's own `timeout`. Raises NotAcquired when the time is over; this
+        participant has left all the same. Raises NotHeld when it had not entered.
         """
         await self._leave_together(*self._held(), Deadline(timeout))
 

@@ -13,7 +13,10 @@ from raftkv.errors import InvalidRequest, NotANumber
 
 
 class AsyncCounter(Remade):
-    """A signed 64-bit number, initially 0; made by `kv.counter(name)`. It is stored in the key `name` as decimal text."""
+    """A signed 64-bit number, initially 0; made by `kv.counter(name)`.
+
+    It is stored in the key `name` as decimal text.
+    """
 
     def __init__(self, kv: ClientOperations, name: Bytes) -> None:
         prefix_of(name)

@@ -44,7 +44,8 @@ class AsyncElection(AsyncHeld):
         self._queue = LockQueue(kv, self._prefix, CANDIDATE)
 
     def campaign(self, value: Bytes | None = None, timeout: float | None = None) -> Coroutine[Any, Any, Revision]:
-        """Wait to become the leader, for `timeout` seconds at most (None: no limit), and proclaim `value` (default: HOST:PID).
+        """Wait to become the leader, for `timeout` seconds at most (None: no limit), and proclaim `value` (default:
+        HOST:PID).
 
         Returns the fencing token.
         Raises NotAcquired when the time is over.

@@ -4,8 +4,8 @@ Each member has a key `NAME/MEMBER` on a lease, so the list contains only member
 whole list after each change. It reads the list at one revision and watches from the next, so it misses nothing in
 between.
 
-Other data and other recipes may have keys below the same name. Members have a lease, whereas data have none. An entry of
-a lock, a semaphore and the like begins with its own lease, and jobs and queues are known by the keys that each has.
+Other data and other recipes may have keys below the same name. Members have a lease, whereas data have none. An entry
+of a lock, a semaphore and the like begins with its own lease, and jobs and queues are known by the keys that each has.
 
 `blocking/group.py` forwards to this file.
 """
@@ -25,7 +25,8 @@ from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest
 
 _QUEUE_TABLES: Final = frozenset({b"a", b"c", b"d", b"f", b"idle", b"j", b"k", b"lookout", b"p", b"t", b"v"})
-"""Below which names jobs and queues have keys with a lease (job_table.py, job_workers.py, queue.py, idle_workers.py)."""
+"""Below which names jobs and queues have keys with a lease (job_table.py, job_workers.py, queue.py, idle_workers.py).
+"""
 
 
 class GroupMember(NamedTuple):

@@ -139,7 +139,10 @@ class AsyncLock(AsyncAcquirable):
 
     @property
     def at_risk(self) -> "asyncio.Event":
-        """An event, set while a renewal of the lock's lease is overdue: there still is time to finish. Raises NotHeld."""
+        """An event, set while a renewal of the lock's lease is overdue: there still is time to finish.
+
+        Raises NotHeld.
+        """
         lease = self._held()[1].lease.kept
         return lease.at_risk if hasattr(lease, "at_risk") else lease.doubt  # a program's own class may be older
 

@@ -1,8 +1,8 @@
 """Pools: counted resources whose use the cluster schedules by weight, across several pools at once.
 
 A request is one command. The replicated state machine decides who is granted, in the same log entry in which capacity
-becomes free (raftkv/server/store/pools/schedule.py), so there is no scheduler process that could fail. Requests and grants
-belong to their owner's lease.
+becomes free (raftkv/server/store/pools/schedule.py), so there is no scheduler process that could fail. Requests and
+grants belong to their owner's lease.
 
 A grant is the key `raftkv.pools/g/ID`, whose create revision is the fencing token. When the cluster ends a grant that
 ran too long, it deletes that key, and then refuses the holder's writes under `guard`. The holder learns of the notice

@@ -6,8 +6,8 @@ acknowledges it: it deletes the item and the claim if the claim is still the one
 lost when a worker fails, and a worker that is too late gets an error instead of acknowledging an item that another
 one works on. Each claim also writes the item, so the item's version counts its claims. An item that was claimed too
 often is moved to `NAME/x/` with the same rest, and `NAME/n/` keeps the number of its claims. idle_workers.py says which
-worker wakes up for a new item, and entry_choice.py which one it claims. Keys with other names are no items: they belong to
-another program, or to a queue below this one.
+worker wakes up for a new item, and entry_choice.py which one it claims. Keys with other names are no items: they belong
+to another program, or to a queue below this one.
 
 `blocking/queue.py` forwards to this file.
 """
@@ -81,7 +81,9 @@ def item_number(name: bytes) -> int:
 
 
 def in_order(items: Sequence[KeyValue], prefix: bytes) -> list[KeyValue]:
-    """The items, with those behind their priority that were claimed often without success: the more often, the later."""
+    """The items, with those behind their priority that were claimed often without success:
+    the more often, the later.
+    """
     start = len(prefix) + 2
     return sorted(items, key=lambda item: (item.key[start : start + 10], claims_too_many(item)))
 
@@ -99,7 +101,8 @@ def _touch(item: bytes) -> Operation:
 class AsyncClaim(AsyncHold):
     """A claimed item.
 
-    Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another exception.
+    Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another
+    exception.
     """
 
     def __init__(self, queue: "AsyncQueue", item: KeyValue, claim: bytes, token: Revision, lease: LeaseHandle) -> None:
@@ -314,14 +317,19 @@ class AsyncQueue(AsyncWorkQueue):
         return AsyncClaim(self, item._replace(value=found.kvs[0].value), claim, done.revision, lease)
 
     async def _delay(self, item: bytes, claim: bytes, seconds: float) -> None:
-        """Keep an item claimed for some seconds, by a lease that nobody renews, unless another worker has claimed it."""
+        """Keep an item claimed for some seconds, by a lease that nobody renews,
+        unless another worker has claimed it.
+        """
         lease = await self.kv.lease_grant(seconds)
         put = Put(claim, "delayed", lease=lease.id)
         if not (await self.kv.txn().if_(exists(item), missing(claim)).then(put).commit()).succeeded:
             await self.kv.lease_revoke(lease.id)
 
     async def _withdraw_claim(self, claim: bytes, claim_id: str | Revision) -> None:
-        """Delete a claim that may exist although the call failed. It would not expire, because its lease is kept alive."""
+        """Delete a claim that may exist although the call failed.
+
+        It would not expire, because its lease is kept alive.
+        """
         ours = Value(claim) == claim_id if isinstance(claim_id, str) else CreateRevision(claim) == claim_id
         try:
             await self.kv.txn().if_(ours).then(Delete(claim), wake_workers(self._prefix)).commit()

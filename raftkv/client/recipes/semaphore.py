@@ -97,7 +97,10 @@ def _entry(kv: KeyValue) -> Entry:
 
 
 class AsyncSemaphore(AsyncAcquirable):
-    """A share of a semaphore; made by `kv.semaphore(name, capacity)`. Tasks or threads can use it together: each gets a share."""
+    """A share of a semaphore; made by `kv.semaphore(name, capacity)`.
+
+    Tasks or threads can use it together: each gets a share.
+    """
 
     def __init__(
         self,

@@ -20,7 +20,10 @@ _NAMES: Final[dict[int, Kind]] = {READ: "read", WRITE: "write", READWRITE: "read
 
 
 class Permission(NamedTuple):
-    """A permission of a role: `kind` on [key, range_end). An empty range_end means the key alone, b"\\0" all keys from it on."""
+    """A permission of a role: `kind` on [key, range_end).
+
+    An empty range_end means the key alone, b"\\0" all keys from it on.
+    """
 
     kind: Kind
     key: bytes

@@ -1,4 +1,6 @@
-"""Debug lines of the logger `raftkv.client`: new and lost connections, retries, and changes of the member that is asked."""
+"""Debug lines of the logger `raftkv.client`: new and lost connections, retries, and changes of the member that is
+asked.
+"""
 
 import sys
 from typing import TYPE_CHECKING, Final
@@ -11,13 +13,16 @@ if TYPE_CHECKING:
 DEBUG: Final = 10  # of `logging`
 
 _logger: "logging.Logger | None" = None
-"""Kept, because getLogger takes a lock of the whole program, which an exception out of a signal handler can leave locked."""
+"""Kept, because getLogger takes a lock of the whole program, which an exception out of a signal handler can leave
+locked.
+"""
 
 
 def debug(text: str, *values: object) -> None:
     """Log one line at debug level. `values` are figures, addresses and errors, never keys, values or passwords.
 
-    `logging` is not imported for it, because the command line would have to wait for that. A program that has not imported it reads no logs.
+    `logging` is not imported for it, because the command line would have to wait for that. A program that has not
+    imported it reads no logs.
     """
     global _logger
     if _logger is None:

@@ -1,4 +1,7 @@
-"""What is wrong with a cluster, from the status of its members, and the repair: for `raftkv doctor` and the console. SANS-IO."""
+"""What is wrong with a cluster, from the status of its members, and the repair: for `raftkv doctor` and the console.
+
+SANS-IO.
+"""
 
 from typing import Any, Container, Mapping, NamedTuple, Sequence
 
@@ -26,18 +29,24 @@ REPAIRS = {
     "disk_stalled": "check the disk of that member; leadership has been transferred",
     "corrupt_alarm": "find the cause, then run `etcdctl alarm disarm`",
     "alarm": "find the cause, then run `etcdctl alarm disarm`",
-    "repairing": "wait: it gets what it lacks from the others; a majority must run, and one member must have a whole store",
+    "repairing": (
+        "wait: it gets what it lacks from the others; a majority must run, and one member must have a whole store"
+    ),
     "second_cluster": ONE_OF_TWO,
     "older_data": (
-        "do not empty or remove a member with the older data: it may have the only copy. If that data is needed: stop the"
-        " members of the younger cluster, and move their data directories aside. If the older cluster has no majority then,"
-        " run `raftkv recover --data-dir DIR` on its stopped member. Start it first, then the others with --join"
+        "do not empty or remove a member with the older data: it may have the only copy. If that data is needed: "
+        "stop the members of the younger cluster, and move their data directories aside. "
+        "If the older cluster has no majority then, run `raftkv recover --data-dir DIR` on its stopped member. "
+        "Start it first, then the others with --join"
     ),
     "founding": (
         "start the members that it waits for. If the cluster has had data, check that their volumes are mounted. If the"
         " cluster is new and a member cannot be started: start the others with --found-without NAME"
     ),
-    "no_connection": "start the members that are missing; the others must reach each other at their announced addresses (advertise_peer), for which their certificates must be valid (docs/tls.md)",
+    "no_connection": (
+        "start the members that are missing; the others must reach each other at their announced addresses "
+        "(advertise_peer), for which their certificates must be valid (docs/tls.md)"
+    ),
 }
 """By the code that an error of the status begins with."""
 
@@ -49,7 +58,9 @@ REPAIRS_WITH_MAJORITY = {
 REPAIRS_WITHOUT_MAJORITY = {"diverged": KEEP_DATA, "duplicate_member": f"stop the second process; {KEEP_DATA}"}
 
 CLIENT_REPAIRS = {
-    "client_connections_max": "close clients of this member, or raise its limit of open files and client_connections_max",
+    "client_connections_max": (
+        "close clients of this member, or raise its limit of open files and client_connections_max"
+    ),
     "short of memory": "raise its memory limit, or spread the clients over all members",
     "the client wants cluster": "correct --endpoints or --cluster-name (RAFTKV_CLUSTER_NAME)",
     "belongs to cluster": "correct --endpoints: they name members of different clusters",
@@ -58,8 +69,12 @@ CLIENT_REPAIRS = {
     "this is the peer port": "correct the port in --endpoints",
     "does it require TLS?": "use https://, with --cacert, --cert and --key as needed; the port must be a client port",
     "a client certificate": "name a certificate with --cert and --key (RAFTKV_CERT, RAFTKV_KEY)",
-    "no TLS: connection closed": "use http:// and no TLS options: the member does not use TLS, or this is not a client port",
-    "no TLS: wrong version": "use http:// and no TLS options: the member does not use TLS, or this is not a client port",
+    "no TLS: connection closed": (
+        "use http:// and no TLS options: the member does not use TLS, or this is not a client port"
+    ),
+    "no TLS: wrong version": (
+        "use http:// and no TLS options: the member does not use TLS, or this is not a client port"
+    ),
     " alert ": "the member refuses this client's certificate: correct or renew --cert and --key",
     "no TLS: certificate has expired": "replace the member's certificate files: it reads the new ones by itself",
     "no TLS: hostname mismatch": "use a name that is in the member's certificate, or renew it with this name",
@@ -73,8 +88,8 @@ CLIENT_REPAIRS = {
 
 
 START_AGAIN = (
-    "start it again. If it is a service: `systemctl start raftkv`; in compose: `docker compose up -d`; in Kubernetes, its pod"
-    " restarts by itself; with raftkv dev, its terminal shows the command"
+    "start it again. If it is a service: `systemctl start raftkv`; in compose: `docker compose up -d`; in Kubernetes, "
+    "its pod restarts by itself; with raftkv dev, its terminal shows the command"
 )
 
 
@@ -111,7 +126,8 @@ def _codes(row: Mapping[str, Any]) -> set[str]:
 
 
 def _has_healthy_majority(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> bool:
-    """Whether a majority of the voters answers with all of its data and a leader, and there is no sign of a second cluster.
+    """Whether a majority of the voters answers with all of its data and a leader, and there is no sign of a second
+    cluster.
 
     Only then can the data of another member be given up.
     """
@@ -152,15 +168,15 @@ def _silent(rows: Sequence[Mapping[str, Any]], members: Sequence[Member], has_ma
             repair = "no member of the cluster has this address: start the member with --join, or correct --endpoints"
         elif row["id"] in never_ran or reason == "no address is known":
             repair = (
-                "it has never run in this cluster: start it. If it is refused, do not empty it: it may have the only copy of"
-                " an older cluster's data, and its log says what to do"
+                "it has never run in this cluster: start it. If it is refused, do not empty it: "
+                "it may have the only copy of an older cluster's data, and its log says what to do"
             )
         else:
             repair = START_AGAIN
             if has_majority and row["id"]:
                 repair += (
-                    f". If its disk is lost: `raftkv member remove {row['name'] or 'NAME'}`, then start it with an empty"
-                    " data directory and --join"
+                    f". If its disk is lost: `raftkv member remove {row['name'] or 'NAME'}`, "
+                    "then start it with an empty data directory and --join"
                 )
             if "timed out" in reason:
                 repair = f"check its machine, network and disk; if the process hangs, {repair}"
@@ -174,7 +190,10 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
         repair = (
             "it joins by itself, once the step that it names is done"
             if has_majority
-            else "if its volume is not mounted, mount it and restart the member. Otherwise it joins once the cluster has a leader"
+            else (
+                "if its volume is not mounted, mount it and restart the member. "
+                "Otherwise it joins once the cluster has a leader"
+            )
         )
     elif DIRECTORY_MOVED in reason:
         repair = "move its directory back, and restart it: nothing is lost then"
@@ -182,10 +201,11 @@ def _standby(subject: str, reason: str, has_majority: bool) -> Finding | None:
         repair = "remove the cause that it names, such as a full disk, and wait until it has saved its data"
     elif DIRECTORY_LOST in reason:
         repair = (
-            "the others have the data. If its directory cannot be put back: stop it, move away what is left, start it with"
-            f" --join, and run `raftkv member remove {subject}`"
+            "the others have the data. If its directory cannot be put back: stop it, move away what is left, "
+            f"start it with --join, and run `raftkv member remove {subject}`"
             if has_majority
-            else "copy each saved backup to a safe place. If no majority has its data directory any more: restore the backup"
+            else "copy each saved backup to a safe place. "
+            "If no majority has its data directory any more: restore the backup"
             " with the highest revision (docs/deployment.md, Restore a backup)"
         )
     else:
@@ -219,8 +239,8 @@ def _quorum(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> lis
         text = f"has no leader: its data is on {names}, and the data directory is empty on {', '.join(emptied)}"
         repair = (
             f"do not empty or remove {names}. Mount the missing volumes, and start the members that are down. Only if a"
-            " majority of the disks is lost for good: stop a member with the data, run `raftkv recover --data-dir DIR` and"
-            " start it again; the empty members then join it"
+            " majority of the disks is lost for good: stop a member with the data, "
+            "run `raftkv recover --data-dir DIR` and start it again; the empty members then join it"
         )
         return [Finding(PROBLEM, "cluster", text, repair)]
     if not voters or present >= needed:
@@ -263,8 +283,8 @@ def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str,
         choices.append(f"run `raftkv recover --data-dir DIR` on {best['name']}, which has an intact store, and {loss}")
     if without_store:
         choices.append(
-            f"delete store/store.lmdb-sums on {max(answering, key=_log_without_store)['name']} and recover that one, which"
-            " keeps its whole log, but gives wrong data where its store is damaged"
+            f"delete store/store.lmdb-sums on {max(answering, key=_log_without_store)['name']} and recover that one, "
+            "which keeps its whole log, but gives wrong data where its store is damaged"
         )
     repair = f"stop all members, save their data directories, and {'; or '.join(choices)}"
     if any(row["role"] == UNREACHABLE for row in rows):
@@ -322,8 +342,8 @@ def _cut_off(answering: Sequence[Mapping[str, Any]], members: Sequence[Member]) 
             PROBLEM,
             row["name"],
             "answers clients, but has no connection to the leader",
-            f"check the network between the members, and that they reach it at {addresses.get(row['id'], 'its peer address')}"
-            " (advertise_peer, initial_cluster)",
+            "check the network between the members, and that they reach it at "
+            f"{addresses.get(row['id'], 'its peer address')} (advertise_peer, initial_cluster)",
         )
         for row in answering
         if _codes(row) & {"no_leader", "no_quorum"}
@@ -367,7 +387,10 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
         found.append(Finding(NOTICE, row["name"], text, repair))
     if damage := row.get("damage_found"):
         text = f"has found damage in its data, the last at {damage[-1].replace('Z ', 'Z: ', 1)}"
-        repair = "it repairs itself; check the disk and the memory of its machine, then delete `damaged` in its data directory"
+        repair = (
+            "it repairs itself; check the disk and the memory of its machine, "
+            "then delete `damaged` in its data directory"
+        )
         found.append(Finding(NOTICE, row["name"], text, repair))
     throttled_percent = row.get("cpu_throttled_percent") or 0
     if throttled_percent >= THROTTLED_PERCENT_MAX:
@@ -388,7 +411,10 @@ def _membership(members: Sequence[Member], answering: Container[int], has_majori
                 repair += f", or run `raftkv member remove {member.name or member.id}`"
             found.append(Finding(NOTICE, name, "was added and has never started", repair))
         elif not member.voter:
-            repair = f"it gets its vote once it has caught up; if it was added with --learner: `raftkv member promote {name}`"
+            repair = (
+                "it gets its vote once it has caught up; if it was added with --learner: "
+                f"`raftkv member promote {name}`"
+            )
             found.append(Finding(NOTICE, name, "has no vote", repair))
     voters = sum(member.voter for member in members)
     if voters < len(members):

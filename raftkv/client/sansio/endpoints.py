@@ -1,8 +1,11 @@
-"""The client's view of the cluster: the addresses of its members, the leader, and which addresses to avoid for a while. SANS-IO.
+"""The client's view of the cluster: the addresses of its members, the leader, and which addresses to avoid for a while.
 
-A member has two kinds of addresses: endpoints that the client was given, and the address that the member advertises. They may differ, for
-example with published container ports. An endpoint whose greeting named the member is preferred to the advertised address. An address that failed
-is tried last for a while, longer each time, but never dropped. retry.py decides what a single call does with this.
+SANS-IO.
+
+A member has two kinds of addresses: endpoints that the client was given, and the address that the member advertises.
+They may differ, for example with published container ports. An endpoint whose greeting named the member is preferred to
+the advertised address. An address that failed is tried last for a while, longer each time, but never dropped. retry.py
+decides what a single call does with this.
 """
 
 from typing import Any, Final, Mapping, NamedTuple, Sequence
@@ -23,7 +26,8 @@ MISMATCH_PENALTY_S: Final = 30.0
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
     """ "a:2379,b:2379", or a sequence of such, as addresses in the given order, each once.
 
-    The default port is 2379. IPv6 addresses are in brackets. The prefix https:// selects TLS (client/tls.py). Raises ConfigError that names the wrong part.
+    The default port is 2379. IPv6 addresses are in brackets. The prefix https:// selects TLS (client/tls.py). Raises
+    ConfigError that names the wrong part.
     """
     addresses = [_normal_address(part.strip()) for part in split_endpoints(endpoints) if part.strip()]
     if not addresses:
@@ -88,7 +92,9 @@ class Peer(NamedTuple):
 
 
 def peer_or_none(mapping: Any) -> Peer | None:
-    """The member that a mapping {id, name, address} describes, or None for anything else: it was sent by a member, and may be malformed."""
+    """The member that a mapping {id, name, address} describes, or None for anything else: it was sent by a member, and
+    may be malformed.
+    """
     if not isinstance(mapping, Mapping):
         return None
     member_id, name, address = mapping.get("id"), mapping.get("name"), mapping.get("address")
@@ -140,7 +146,9 @@ class ClusterView:
     # What members say.
 
     def on_handshake(self, address: str, handshake: Handshake) -> None:
-        """Raises ClusterMismatch when this address belongs to another cluster than the one this client already talks to."""
+        """Raises ClusterMismatch when this address belongs to another cluster than the one this client already talks
+        to.
+        """
         if self._cluster_id and handshake.cluster_id and handshake.cluster_id != self._cluster_id:
             raise ClusterMismatch(
                 f"{address} belongs to cluster {handshake.cluster_name!r} ({handshake.cluster_id:x}), "

@@ -1,9 +1,10 @@
 """When leases are renewed, and when they count as at risk or lost; for both clients. SANS-IO: time is an argument.
 
-All times are readings of the client's own clock, `lease_clock`, in seconds. A lease is certain to live for its TTL from *before* the request that granted or renewed it was sent,
-because the cluster starts counting later. A renewal is planned at about two thirds of the TTL before that end, with jitter, so that
-the renewals of many clients spread (dynamo#4363). When half of the TTL has passed, the lease is at risk: a renewal is overdue. At its end it is lost, whatever
-the cluster answers later, because its keys may belong to another client by then.
+All times are readings of the client's own clock, `lease_clock`, in seconds. A lease is certain to live for its TTL from
+*before* the request that granted or renewed it was sent, because the cluster starts counting later. A renewal is
+planned at about two thirds of the TTL before that end, with jitter, so that the renewals of many clients spread
+(dynamo#4363). When half of the TTL has passed, the lease is at risk: a renewal is overdue. At its end it is lost,
+whatever the cluster answers later, because its keys may belong to another client by then.
 """
 
 from heapq import heappop, heappush
@@ -95,7 +96,10 @@ class Renewal:
             self.on_change()
 
     def is_over(self, now: float) -> bool:
-        """Whether the lease has expired, or may have, even if `update` has not run since. Once it says so, it always does."""
+        """Whether the lease has expired, or may have, even if `update` has not run since.
+
+        Once it says so, it always does.
+        """
         if now >= self.valid_until:
             self._was_over = True  # other threads ask, too, while the one that renews may take an answer for timely
         return self._was_over
@@ -124,8 +128,8 @@ class Renewal:
 class RenewalSchedule:
     """The leases that one client keeps alive.
 
-    They are in heaps by the times at which something is due, so that the cost does not grow with their number. A heap entry whose time
-    is not that of its lease any more is ignored.
+    They are in heaps by the times at which something is due, so that the cost does not grow with their number. A heap
+    entry whose time is not that of its lease any more is ignored.
     """
 
     __slots__ = ("_changes", "_entries", "_planned", "_ready", "_renewals")

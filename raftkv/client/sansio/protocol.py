@@ -1,7 +1,8 @@
 """The protocol state of one connection, for both clients: requests become bytes, and bytes become answers. SANS-IO.
 
-A connection starts with the preface and a HELLO. Requests are numbered here; the driver keeps the table of calls by these ids. When the session's
-acknowledgement has changed, it is sent in front of the next writes. Data that is not of this protocol sets `broken`; the answers before it still count.
+A connection starts with the preface and a HELLO. Requests are numbered here; the driver keeps the table of calls by
+these ids. When the session's acknowledgement has changed, it is sent in front of the next writes. Data that is not of
+this protocol sets `broken`; the answers before it still count.
 """
 
 from typing import Any, Final
@@ -126,7 +127,10 @@ class ClientProtocol:
     # Answers in.
 
     def receive(self, data: bytes) -> list[tuple[int, Answer]]:
-        """The answers that these bytes complete. Sets `handshake` after the greeting, and `broken` when the connection can no longer be used."""
+        """The answers that these bytes complete.
+
+        Sets `handshake` after the greeting, and `broken` when the connection can no longer be used.
+        """
         messages = self.decode(data)
         for position, message in enumerate(messages):
             if (
@@ -165,7 +169,8 @@ class ClientProtocol:
     def refuse(self, message: Any) -> None:
         """The connection cannot be used after this message.
 
-        A member that cannot read a request answers with id 0 and closes the connection. Anything else is not of this protocol.
+        A member that cannot read a request answers with id 0 and closes the connection. Anything else is not of this
+        protocol.
         """
         if type(message) is list and len(message) == 2 and message[0] == 0 and type(message[1]) is list and message[1]:
             self.broken = failure_of(message[1])

@@ -1,7 +1,7 @@
 """The client's verbs as commands: pure functions from arguments to the flat lists of wire/commands.py.
 
-The sequence of a write is 0 here; the session sets it when the write is opened. Pager turns the answer for one page of a range into the request for
-the next one.
+The sequence of a write is 0 here; the session sets it when the write is opened. Pager turns the answer for one page of
+a range into the request for the next one.
 """
 
 from operator import index
@@ -130,7 +130,10 @@ def check_number(seconds: float | None, name: str = "timeout") -> None:
 
 
 def as_integer(number: Any, name: str) -> int:
-    """This argument as an int, also if it is one of numpy, or 4.0. Raises TypeError for no number, and InvalidRequest for 4.5."""
+    """This argument as an int, also if it is one of numpy, or 4.0.
+
+    Raises TypeError for no number, and InvalidRequest for 4.5.
+    """
     try:
         return index(number)
     except TypeError:
@@ -377,8 +380,8 @@ def change_members(
 class Pager:
     """Reads one range page by page at one fixed revision: `command` is the next request until it is None.
 
-    Members limit the size of an answer (limits.range_reply_bytes_max) and set `more`. Only ranges in key order can be continued by key. Others are returned as they
-    arrived, with the member's `more`.
+    Members limit the size of an answer (limits.range_reply_bytes_max) and set `more`. Only ranges in key order can be
+    continued by key. Others are returned as they arrived, with the member's `more`.
     """
 
     __slots__ = ("_count", "_limit", "_more", "_revision", "_taken", "command")
@@ -395,7 +398,9 @@ class Pager:
         self.command: Command | None = command
 
     def feed(self, answer: Answer) -> list[KeyValue]:
-        """Read the answer to `command`, return its key-values, and set `command` to the request for the next page, or None."""
+        """Read the answer to `command`, return its key-values, and set `command` to the request for the next page, or
+        None.
+        """
         command, page = self.command, range_result(answer)
         assert command is not None, "a page was requested"
         if self._count < 0:

@@ -1,10 +1,11 @@
 """Decides where the attempts of one call go, how long they may take, and with which error the call ends. SANS-IO.
 
-A dispatcher reports what becomes of an attempt to `on_*` methods, with the time. Each returns the next Decision: Send, ExtendAttempt, Wait
-or Stop. Both clients and the simulator run this code. The rules:
+A dispatcher reports what becomes of an attempt to `on_*` methods, with the time. Each returns the next Decision: Send,
+ExtendAttempt, Wait or Stop. Both clients and the simulator run this code. The rules:
 - A leader hint or `no_quorum` is followed in the next round trip. During an election the call waits 10 to 50 ms.
 - A member that does not answer is left after one attempt's time.
-- An uncertain write, one that was sent and not answered, is repeated only under a session (dissertation 6.3). Otherwise it ends as OutcomeUnknown.
+- An uncertain write, one that was sent and not answered, is repeated only under a session (dissertation 6.3). Otherwise
+  it ends as OutcomeUnknown.
 - A call without a timeout of its own may take longer while the cluster is just starting (`awaits_start`).
 - PinnedRetry is for calls to one particular member: `status`, `defragment`, `backup`.
 """
@@ -57,7 +58,9 @@ REFUSED_LOGINS: Final = frozenset({"auth_failed", "no_password_user"})
 
 
 class Send(NamedTuple):
-    """Send the command to this address; an answer is due until `attempt_deadline`, a connection until `connect_deadline`."""
+    """Send the command to this address; an answer is due until `attempt_deadline`, a connection until
+    `connect_deadline`.
+    """
 
     address: str
     forward: bool
@@ -87,8 +90,8 @@ class Stop(NamedTuple):
 Decision: TypeAlias = Send | Wait | ExtendAttempt | Stop
 
 
-# Refusals that hold for all attempts of a write. They follow from the request itself, or from applying it, and a repeated write gets the same
-# answer as the first attempt.
+# Refusals that hold for all attempts of a write. They follow from the request itself, or from applying it, and a
+# repeated write gets the same answer as the first attempt.
 _CERTAIN: Final = (InvalidRequest, KeyNotFound, LeaseNotFound, NotANumber, Compacted, FutureRevision)
 
 
@@ -98,7 +101,10 @@ def connection_lost_error(reason: BaseException | str | None) -> RaftKVError:
 
 
 def no_greeting_error(reason: BaseException | None, is_encrypted: bool) -> RaftKVError:
-    """A connection broke before the member's greeting. A port that requires TLS or a client certificate closes it without an answer."""
+    """A connection broke before the member's greeting.
+
+    A port that requires TLS or a client certificate closes it without an answer.
+    """
     if reason is not None and not (is_encrypted and isinstance(reason, ConnectionError)):
         return connection_lost_error(reason)  # with TLS, writing to the closed connection can fail first
     hint = "does it require a client certificate?" if is_encrypted else "does it require TLS? then use https://"
@@ -207,14 +213,17 @@ def _reason(reason: BaseException | str) -> str:
     if (said := getattr(reason, "verify_message", "")) or type(reason).__module__ == "ssl":
         return f"no TLS: {(said or _without_numbers(text)).lower()}"
     if isinstance(reason, OSError):
-        # asyncio adds a prefix, and joins the errors of all addresses of a name ("Multiple exceptions: [Errno 111] ...").
+        # asyncio adds a prefix, and joins the errors of all addresses of a name ("Multiple exceptions: [Errno 111]
+        # ...").
         number = text.partition("[Errno ")[2].partition("]")[0]
         return os.strerror(int(number)).lower() if number.isdecimal() else (reason.strerror or text).lower()
     return text
 
 
 def _without_numbers(text: str) -> str:
-    """The readable part of OpenSSL's text: "[SSL: WRONG_VERSION_NUMBER] wrong version number (_ssl.c:1006)" is "wrong version number"."""
+    """The readable part of OpenSSL's text: "[SSL: WRONG_VERSION_NUMBER] wrong version number (_ssl.c:1006)" is "wrong
+    version number".
+    """
     words = text.rpartition("] ")[2].partition(" (_ssl.c")[0]
     return "connection closed during the handshake" if words.lower().startswith("eof occurred") else words
 
@@ -234,7 +243,10 @@ def default_attempt_timeout_s(timeout_s: float) -> float:
 
 
 def limit_attempt_s(attempt_timeout_s: float, kind: int, timeout_s: float) -> float:
-    """The time for one attempt of a call with this timeout, so that three members can be asked. A LONG_READ may use all of it."""
+    """The time for one attempt of a call with this timeout, so that three members can be asked.
+
+    A LONG_READ may use all of it.
+    """
     return min(attempt_timeout_s, timeout_s if kind == LONG_READ else timeout_s / 3)
 
 
@@ -370,7 +382,10 @@ class Retry:
         return self._after_uncertain(now, error)
 
     def on_silence(self, now: float, *, is_alive: bool) -> Decision:
-        """The attempt's deadline passed. `is_alive`: the member sent something else recently, so it works and the request is slow."""
+        """The attempt's deadline passed.
+
+        `is_alive`: the member sent something else recently, so it works and the request is slow.
+        """
         current = self._current_attempt()
         self.reached = True
         if is_alive and (self._kind == LONG_READ or now < (self._started_at + self.deadline) / 2):
@@ -396,7 +411,10 @@ class Retry:
         return reaction(self, now, error)
 
     def on_stale_login(self, now: float, error: RaftKVError) -> Decision:
-        """The connection's login is no longer valid, and nothing was done. Repeat the attempt on a connection with a new login."""
+        """The connection's login is no longer valid, and nothing was done.
+
+        Repeat the attempt on a connection with a new login.
+        """
         current = self._current_attempt()
         self._record_error(current.address, error)
         self._logins += 1
@@ -515,7 +533,10 @@ class Retry:
         return self._send(now, *target)
 
     def _leader_target(self, now: float) -> tuple[str, bool] | None:
-        """The leader, or a member that may reach it. None when no leader is known, or when this round has tried all of them."""
+        """The leader, or a member that may reach it.
+
+        None when no leader is known, or when this round has tried all of them.
+        """
         cluster_view = self._cluster_view
         leader_id = cluster_view.leader_id
         if leader_id == NO_NODE or self._kind == STALE_READ:
@@ -560,7 +581,10 @@ class Retry:
         return self.current
 
     def _back_off(self, now: float) -> Decision:
-        """Wait 10 to 50 ms, longer after every round in which all members were asked. Wait until the deadline when too little time is left for an attempt."""
+        """Wait 10 to 50 ms, longer after every round in which all members were asked.
+
+        Wait until the deadline when too little time is left for an attempt.
+        """
         if now >= self.deadline:
             return self._expired(now)
         ceiling_s = min(ROUND_BACKOFF_S_MAX, BACKOFF_S_MAX * 2 ** min(max(self._rounds - 1, 0), 8))
@@ -624,7 +648,10 @@ SILENT_ATTEMPTS_MAX: Final = 5
 
 
 class PinnedRetry(Retry):
-    """A call to one particular member. No other member can answer it, so it may use all its time to connect, and reconnects once."""
+    """A call to one particular member.
+
+    No other member can answer it, so it may use all its time to connect, and reconnects once.
+    """
 
     __slots__ = ("_address", "_repeated", "_silences")
 

@@ -1,8 +1,10 @@
-"""The client's part of exactly-once writes: session ids, sequences, the window, and acknowledgements (dissertation 6.3). SANS-IO.
+"""The client's part of exactly-once writes: session ids, sequences, the window, and acknowledgements (dissertation
+6.3). SANS-IO.
 
-A write gets the next sequence when it is opened, and keeps it over all its attempts. It is finished when it has an answer, or will not be sent
-again. The next group of writes acknowledges everything below the lowest unfinished sequence. A session registers itself with its first writes, and only
-once. When the cluster no longer knows it, the outcome of its unfinished writes is unknown, so they end, and later writes use a new session.
+A write gets the next sequence when it is opened, and keeps it over all its attempts. It is finished when it has an
+answer, or will not be sent again. The next group of writes acknowledges everything below the lowest unfinished
+sequence. A session registers itself with its first writes, and only once. When the cluster no longer knows it, the
+outcome of its unfinished writes is unknown, so they end, and later writes use a new session.
 """
 
 from os import urandom
@@ -56,8 +58,8 @@ class ClientSession:
     def open(self, now: float) -> int:
         """The sequence of a new write, or 0 when it has to wait for room or for a new session.
 
-        The cluster keeps the answers of one window of writes only. A session that was idle for half its time to live is replaced: the cluster
-        may drop it soon, and without unfinished writes a new one costs nothing.
+        The cluster keeps the answers of one window of writes only. A session that was idle for half its time to live is
+        replaced: the cluster may drop it soon, and without unfinished writes a new one costs nothing.
         """
         if self.next_sequence - self.ack_below >= self.window or (
             now > self._used_at + self.ttl_s / 2 and self.is_stale(now)
@@ -93,8 +95,8 @@ class ClientSession:
         if self.gone:
             return SessionExpired()
         if not self.registered and now - self._opened_at > self.ttl_s / 2:
-            # The first write may have registered the session, and the session may have expired since. Registering it again could do
-            # the write twice.
+            # The first write may have registered the session, and the session may have expired since. Registering it
+            # again could do the write twice.
             return OutcomeUnknown("the write may have happened: no answer came before its session may have expired")
         return None
 
@@ -104,7 +106,10 @@ def draw_session_id() -> bytes:
 
 
 class ClientSessions:
-    """The current session of one client. A new one replaces it after a long idle time, or when the cluster has dropped it."""
+    """The current session of one client.
+
+    A new one replaces it after a long idle time, or when the cluster has dropped it.
+    """
 
     __slots__ = ("_draw_id", "_ttl_s", "_window", "current")
 
@@ -120,14 +125,19 @@ class ClientSessions:
             self._ttl_s = self.current.ttl_s = ttl_s
 
     def renew_if_stale(self, now: float) -> bool:
-        """Call it before a write is opened. True when the session changed: connections are greeted with its id, so they have to be replaced, too."""
+        """Call it before a write is opened.
+
+        True when the session changed: connections are greeted with its id, so they have to be replaced, too.
+        """
         if not self.current.is_stale(now):
             return False
         self.current = self._begin()
         return True
 
     def renew(self) -> None:
-        """Start a new session in any case, as in a forked child, because the sequences of two processes would collide."""
+        """Start a new session in any case, as in a forked child,
+        because the sequences of two processes would collide.
+        """
         self.current = self._begin()
 
     def expire(self, session: ClientSession) -> None:

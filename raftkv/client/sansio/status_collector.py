@@ -1,7 +1,7 @@
 """Collects the status of all members: which addresses to ask, and one row per member from the replies. SANS-IO.
 
-The client's endpoints are asked first. Their greetings name the members; those that no endpoint led to are asked at their advertised address. A member that
-answered at two addresses has one row.
+The client's endpoints are asked first. Their greetings name the members; those that no endpoint led to are asked at
+their advertised address. A member that answered at two addresses has one row.
 """
 
 from typing import Any, Final, Mapping
@@ -38,7 +38,9 @@ class StatusCollector:
         self._failed: dict[str, RaftKVError] = {}
 
     def next_addresses(self) -> list[str]:
-        """The addresses to ask now: first the endpoints, then the advertised addresses of members that have not answered."""
+        """The addresses to ask now: first the endpoints, then the advertised addresses of members that have not
+        answered.
+        """
         cluster_view = self._cluster_view
         wanted = [address for address in cluster_view.endpoints if address not in self._asked]
         if not wanted:

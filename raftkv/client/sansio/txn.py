@@ -1,9 +1,10 @@
 """Transactions: comparisons, operations, and the builder that both clients return.
 
-    await kv.txn().if_(Value("job") == b"queued", Version("lock") == 0).then(Put("job", "running")).else_(Get("job")).commit()
+    await kv.txn().if_(Value("job") == b"queued", Version("lock") == 0).then(Put("job",
+    "running")).else_(Get("job")).commit()
 
-Comparisons and operations do not belong to a client, so they can be built anywhere and used again. The builder calls the function that sends a command, and
-returns what that returns: a result, or an awaitable.
+Comparisons and operations do not belong to a client, so they can be built anywhere and used again. The builder calls
+the function that sends a command, and returns what that returns: a result, or an awaitable.
 """
 
 from typing import Any, Callable, Final, Generic, TypeAlias, TypeVar

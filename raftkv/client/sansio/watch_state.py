@@ -1,7 +1,8 @@
-"""The state of one watch without its connection: which events were received, the next request, and the choice of a member. SANS-IO; for both clients.
+"""The state of one watch without its connection: which events were received, the next request, and the choice of a
+member. SANS-IO; for both clients.
 
-Members split large revisions into fragments. They are joined here, and a revision is delivered when it is complete. So a watch always continues at the
-start of a revision, on any member, without gap or duplicate.
+Members split large revisions into fragments. They are joined here, and a revision is delivered when it is complete. So
+a watch always continues at the start of a revision, on any member, without gap or duplicate.
 """
 
 from typing import Any, Callable, Final, Literal, NamedTuple
@@ -143,13 +144,17 @@ def _refusal(error: RaftKVError, wanted: Revision) -> RaftKVError:
         return error
     oldest = error.details.get("compact_revision", 0)
     return WatchCompacted(
-        f"the watch needs revision {wanted}, but history starts at {oldest}: read the keys again, then watch from that revision",
+        f"the watch needs revision {wanted}, but history starts at {oldest}: read the keys again, "
+        "then watch from that revision",
         details={**error.details, "wanted_revision": wanted},
     )
 
 
 class MemberSelector:
-    """Chooses the member to watch: the leader first, then the others. After a round in which all have failed it pauses."""
+    """Chooses the member to watch: the leader first, then the others.
+
+    After a round in which all have failed it pauses.
+    """
 
     __slots__ = ("_cluster_view", "_draw", "_mismatches", "_rounds", "_visited")
 
@@ -187,7 +192,10 @@ class MemberSelector:
         self._rounds = 0
 
     def on_failed(self, address: str, now: float, error: RaftKVError) -> RaftKVError | None:
-        """The member did not serve the watches. Returns an error that ends the search: the login is refused, or every endpoint belongs to another cluster."""
+        """The member did not serve the watches.
+
+        Returns an error that ends the search: the login is refused, or every endpoint belongs to another cluster.
+        """
         self._visited.add(address)
         cluster_view = self._cluster_view
         if error.code in REFUSED_LOGINS:

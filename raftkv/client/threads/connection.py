@@ -1,11 +1,12 @@
 """Connections on blocking sockets, and the pool that lends them to calls.
 
-A pool has a few connections per address. One is borrowed for each attempt, checked before it is used again, and replaced after a lifetime. Lifetimes
-are randomised, so that clients that started together do not reconnect together. Every wait has a deadline, as a reading of time.monotonic().
+A pool has a few connections per address. One is borrowed for each attempt, checked before it is used again, and
+replaced after a lifetime. Lifetimes are randomised, so that clients that started together do not reconnect together.
+Every wait has a deadline, as a reading of time.monotonic().
 
-An exception can come out of a signal handler between any two steps, so nothing is counted up and down. Each place for a connection refers to the call that
-uses it, and is free as soon as that call is over, whether the call has given it back or not. A connection knows by itself if an answer is still due
-on it; then it is replaced.
+An exception can come out of a signal handler between any two steps, so nothing is counted up and down. Each place for a
+connection refers to the call that uses it, and is free as soon as that call is over, whether the call has given it back
+or not. A connection knows by itself if an answer is still due on it; then it is replaced.
 """
 
 import socket
@@ -102,7 +103,10 @@ class BlockingConnection:
         *,
         tls: TlsConnector | None = None,
     ) -> "BlockingConnection":
-        """Connect, exchange greetings, and log in, for which `login_deadline` holds. Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login."""
+        """Connect, exchange greetings, and log in, for which `login_deadline` holds.
+
+        Raises Unreachable, ClusterMismatch, ProtocolError, or the error of a refused login.
+        """
         try:
             connection = cls(address, open_socket(address, deadline, tls), wire)
         except (OSError, UnicodeError) as error:
@@ -132,7 +136,10 @@ class BlockingConnection:
             raise
 
     def send(self, command: Command, timeout_s: float, deadline: float) -> int:
-        """Send a request and return its id. Raises OSError when the socket is broken, TimeoutError when the member does not read it."""
+        """Send a request and return its id.
+
+        Raises OSError when the socket is broken, TimeoutError when the member does not read it.
+        """
         request_id, frame = self.wire.request(command, timeout_s)
         self.is_idle = False
         data = self.wire.notice() + frame
@@ -151,7 +158,10 @@ class BlockingConnection:
         return request_id
 
     def receive(self, request_id: int, deadline: float) -> Answer | None:
-        """The answer to a request, or None when it did not arrive in time. Raises OSError or ConnectionLost when the connection broke."""
+        """The answer to a request, or None when it did not arrive in time.
+
+        Raises OSError or ConnectionLost when the connection broke.
+        """
         while True:
             try:
                 answers = self.receive_all(deadline)
@@ -165,7 +175,10 @@ class BlockingConnection:
                 raise ConnectionLost(self.wire.broken)
 
     def receive_all(self, deadline: float) -> list[tuple[int, Answer]]:
-        """The next answers, to any requests. Raises TimeoutError when nothing arrives in time, another OSError or ConnectionLost when the connection broke."""
+        """The next answers, to any requests.
+
+        Raises TimeoutError when nothing arrives in time, another OSError or ConnectionLost when the connection broke.
+        """
         self._socket.settimeout(remaining_s(deadline))
         data = self._socket.recv(READ_BYTES)
         if not data:
@@ -180,10 +193,14 @@ class BlockingConnection:
         self._send(self.wire.ping(max(0.0, deadline - monotonic())), deadline)
 
     def is_open(self) -> bool:
-        """Whether the member has not closed it, as far as the socket knows. Takes two system calls and does not wait."""
+        """Whether the member has not closed it, as far as the socket knows.
+
+        Takes two system calls and does not wait.
+        """
         try:
             self._socket.settimeout(0.0)
-            # On the plain socket, because TLS has no MSG_PEEK. With TLS, a close is announced by data, so unexpected data means closed.
+            # On the plain socket, because TLS has no MSG_PEEK. With TLS, a close is announced by data, so unexpected
+            # data means closed.
             seen = socket.socket.recv(self._socket, 1, socket.MSG_PEEK)
             return bool(seen) and not self._is_encrypted
         except BlockingIOError:
@@ -225,7 +242,10 @@ RECHECK_S: Final = 0.5
 
 
 class Borrower:
-    """A call, as the owner of what it uses. Everything is free again when it sets `is_over`, or when nothing refers to it any more."""
+    """A call, as the owner of what it uses.
+
+    Everything is free again when it sets `is_over`, or when nothing refers to it any more.
+    """
 
     __slots__ = ("__weakref__", "is_over")
 
@@ -315,10 +335,11 @@ class Pool:
         connect_timeout_s: float,
         deadline: float,
     ) -> Place:
-        """A place with a connection that works as far as the client can tell, until `give_back` or the end of the borrower.
+        """A place with a connection that works as far as the client can tell, until `give_back` or the end of the
+        borrower.
 
-        Raises Unreachable, ClusterMismatch or ProtocolError when none can be opened, DeadlineExceeded when all stayed borrowed
-        until the deadline, ClientClosed.
+        Raises Unreachable, ClusterMismatch or ProtocolError when none can be opened, DeadlineExceeded when all stayed
+        borrowed until the deadline, ClientClosed.
         """
         place = self._take(borrower, address, deadline)
         try:
@@ -367,7 +388,10 @@ class Pool:
                     place.connection.interrupt()
 
     def abandon(self) -> None:
-        """In a forked child: close the copies of the parent's sockets. Takes no lock, because a thread of the parent may have held it."""
+        """In a forked child: close the copies of the parent's sockets.
+
+        Takes no lock, because a thread of the parent may have held it.
+        """
         for place in self._all_places():
             if place.connection is not None:
                 place.connection.close()

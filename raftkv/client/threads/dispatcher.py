@@ -356,7 +356,10 @@ class NativeDispatcher:
         begun_at: float,
         attempt_deadline: float,
     ) -> Answer | Decision:
-        """The answer, or the next decision when none arrives. It is called half-way through the attempt, when the member is pinged."""
+        """The answer, or the next decision when none arrives.
+
+        It is called half-way through the attempt, when the member is pinged.
+        """
         middle = (begun_at + attempt_deadline) / 2
         while True:
             if monotonic() < call.deadline:

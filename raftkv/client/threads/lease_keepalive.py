@@ -1,7 +1,9 @@
-"""Renews the leases of a blocking client; lease_schedule.py decides when. Kept leases tell their holders about it by `Event`s.
+"""Renews the leases of a blocking client; lease_schedule.py decides when.
 
-The thread has a connection of its own, so that renewals do not wait behind other calls. Each request ends before the next moment at which a lease has to be reported
-at risk or lost.
+Kept leases tell their holders about it by `Event`s.
+
+The thread has a connection of its own, so that renewals do not wait behind other calls. Each request ends before the
+next moment at which a lease has to be reported at risk or lost.
 """
 
 import os
@@ -67,7 +69,8 @@ class LeaseRenewer:
         self._dispatcher = dispatcher
         self._timeout_s = timeout_s
         self._schedule = RenewalSchedule()
-        # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it, which would end all renewals.
+        # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it, which
+        # would end all renewals.
         self._lock = SignalSafeLock()
         self._changed = threading.Condition(self._lock)
         self._dropped: list[int] = []
@@ -109,7 +112,10 @@ class LeaseRenewer:
             self._lock.release()
 
     def close(self) -> None:
-        """Stop renewing all leases. Those whose blocks are still active are reported lost, and revoked unless they are shared."""
+        """Stop renewing all leases.
+
+        Those whose blocks are still active are reported lost, and revoked unless they are shared.
+        """
         if self.is_of_another_process:
             return
         self.revoke_all(monotonic() + REVOKE_S)

@@ -1,7 +1,9 @@
-"""Watches of the blocking client. Each has a connection of its own, which the iterating thread reads. TCP holds back the member when it is slow.
+"""Watches of the blocking client.
 
-`Watch` is what users see. NativeWatch reads the native protocol; EtcdWatch (client/etcd/threads_watch.py) reads etcd's streams. Both fill `_batches`.
-It imports little, because the command line waits for every import.
+Each has a connection of its own, which the iterating thread reads. TCP holds back the member when it is slow.
+
+`Watch` is what users see. NativeWatch reads the native protocol; EtcdWatch (client/etcd/threads_watch.py) reads etcd's
+streams. Both fill `_batches`. It imports little, because the command line waits for every import.
 """
 
 from abc import ABC, abstractmethod
@@ -76,7 +78,10 @@ class Watch(ABC):
             self._release()
 
     def started(self) -> None:
-        """Wait until a member serves the watch: all later changes will be received. Raises RaftKVError when no member does within the timeout."""
+        """Wait until a member serves the watch: all later changes will be received.
+
+        Raises RaftKVError when no member does within the timeout.
+        """
         self._read_until(lambda: self._state.began, FOR_EVER_S)
 
     def __iter__(self) -> Self:
@@ -88,7 +93,10 @@ class Watch(ABC):
         return event
 
     def poll(self, timeout: float) -> Event | None:
-        """The next event; None if there is none within `timeout` seconds, or the watch was closed. The watch goes on."""
+        """The next event; None if there is none within `timeout` seconds, or the watch was closed.
+
+        The watch goes on.
+        """
         if not self._events:
             check_number(timeout)
             ends_at = self._now() + timeout
@@ -180,7 +188,10 @@ class NativeWatch(Watch):
         after_fork.add(self)
 
     def on_forked(self) -> None:
-        """In a child of os.fork: the socket belongs to the parent. The watch goes on with a connection of its own, from the revision it has reached."""
+        """In a child of os.fork: the socket belongs to the parent.
+
+        The watch goes on with a connection of its own, from the revision it has reached.
+        """
         self._lock = SignalSafeLock()
         self._reading = False
         connection, self._connection = self._connection, None

@@ -1,4 +1,6 @@
-"""Celery on a cluster of raftkv: broker (transport.py), result backend (backend.py) and scheduler (scheduler.py). docs/integrations.md is for users."""
+"""Celery on a cluster of raftkv: broker (transport.py), result backend (backend.py) and scheduler (scheduler.py).
+docs/integrations.md is for users.
+"""
 
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +11,8 @@ if TYPE_CHECKING:
 def guard(task: Any) -> "Guarded":
     """Writes that the cluster refuses with FencingTokenStale once another worker may have got the task.
 
-    For a task with `bind=True` and `acks_late=True`: others are acknowledged before they run. Raises NotHeld outside of a worker.
+    For a task with `bind=True` and `acks_late=True`: others are acknowledged before they run. Raises NotHeld outside of
+    a worker.
     """
     from raftkv.errors import NotHeld
     from raftkv.integrations.celery.address import find

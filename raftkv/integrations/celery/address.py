@@ -1,4 +1,5 @@
-"""Which cluster a URL of Celery means: raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT[/PREFIX], or raftkv+https:// for TLS.
+"""Which cluster a URL of Celery means: raftkv://[USER:PASSWORD@]HOST:PORT,HOST:PORT[/PREFIX], or raftkv+https:// for
+TLS.
 
 What the URL leaves out comes from the variables of the command line. A process has one client for each URL.
 """
@@ -15,7 +16,11 @@ DEFAULT_PREFIX: Final = "celery"
 LEASE_TTL_S: Final = 10.0
 """Until others take over from a failed worker or beat."""
 TIMEOUT_S: Final = 30.0
-"""Of calls. Celery has no retries that are safe for every write, so the client has to outlast an election, or members that are frozen."""
+"""Of calls.
+
+Celery has no retries that are safe for every write, so the client has to outlast an election, or members that are
+frozen.
+"""
 
 
 class Address(NamedTuple):

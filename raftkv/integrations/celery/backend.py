@@ -1,4 +1,7 @@
-"""The results of Celery's tasks. Each is a key that expires by its lease, and a client that asks for one waits at the cluster instead of polling."""
+"""The results of Celery's tasks.
+
+Each is a key that expires by its lease, and a client that asks for one waits at the cluster instead of polling.
+"""
 
 import threading
 from contextlib import suppress

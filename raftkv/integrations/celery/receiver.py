@@ -11,9 +11,9 @@ Keys below the prefix, with QUEUE quoted and ID ordered by priority and time:
 | f/EXCHANGE | the last message of a fanout exchange. Its consumers watch the key |
 | b/EXCHANGE/QUEUE/ROUTING-KEY | a binding. With a lease if the queue ends with its consumer |
 
-`take` moves messages from q/ to u/, guarded by w/LEASE. A message goes back by a transaction of its own inside of a larger one: it moves if it is
-still there, whatever happens to the others.
-"""
+`take` moves messages from q/ to u/, guarded by w/LEASE. A message goes back by a transaction of its own inside of a
+larger one: it moves if it is still there, whatever happens to the others.
+"""  # noqa: E501 (a row of a table cannot be wrapped)
 
 import asyncio
 import re
@@ -88,7 +88,10 @@ class Receiver:
     held_prefix: bytes
 
     def __init__(self, client: "Client", prefix: bytes, ttl_s: float, deliver: Deliver) -> None:
-        """Waits for the lease. `deliver` must be thread-safe. An exception tells it that this connection has ended. Raises RaftKVError."""
+        """Waits for the lease.
+
+        `deliver` must be thread-safe. An exception tells it that this connection has ended. Raises RaftKVError.
+        """
         self.prefix = prefix
         self.deliver = deliver
         self.lease_id = 0
@@ -187,7 +190,9 @@ class Receiver:
             self._begun.set_exception(error)
 
     async def _renew(self) -> None:
-        """Unlike `kv.lease`, this goes on while the cluster has no leader: no lease ends then, and nobody else can take the messages."""
+        """Unlike `kv.lease`, this goes on while the cluster has no leader: no lease ends then, and nobody else can take
+        the messages.
+        """
         while True:
             await asyncio.sleep(self._ttl_s / 4)
             try:
@@ -214,7 +219,8 @@ class Receiver:
         held = None if no_ack else self.held_prefix + name
         command = requests.take(self._alive._guards, self.prefix + b"q/" + name, limit, held)
         try:
-            # A held message needs no read first. If it was so large that its answer is lost, the connection ends and gives it back.
+            # A held message needs no read first. If it was so large that its answer is lost, the connection ends and
+            # gives it back.
             return await self._alive._take(command, OUTAGE_S, reads_first=no_ack)
         except FencingTokenStale:
             raise lost_error() from None
@@ -291,7 +297,10 @@ class Puller:
         self._wake = asyncio.Event()
         self._is_woken = False
         self._backoff_s = 0.0
-        """Grows while other workers are faster. Each new message wakes all of them, and an empty `take` is a write, too."""
+        """Grows while other workers are faster.
+
+        Each new message wakes all of them, and an empty `take` is a write, too.
+        """
         self._task: asyncio.Task[None] | None = None
 
     # In any thread.
@@ -365,7 +374,9 @@ class Puller:
                     await asyncio.sleep(random() * self._backoff_s)
 
     async def _delay_acknowledgements(self) -> None:
-        """If they are all there is to do, they wait a moment: the task's result goes first, and the next message may take them along."""
+        """If they are all there is to do, they wait a moment: the task's result goes first, and the next message may
+        take them along.
+        """
         sources = self._sources.values()
         if self._done and not self._returned and not any(source.may_have_messages for source in sources):
             self._wake.clear()  # a new message sets it. More acknowledgements do not, because `_is_woken` stays
@@ -374,7 +385,10 @@ class Puller:
                     await self._wake.wait()
 
     async def _turn(self) -> bool:
-        """Do what there is to do. The requests are sent together, so that they can share an entry of the log. Returns whether there was anything."""
+        """Do what there is to do.
+
+        The requests are sent together, so that they can share an entry of the log. Returns whether there was anything.
+        """
         requests = [self._settle()] if self._done or self._returned else []
         room = 0 if self._returned else (self._prefetch_count or UNLIMITED) - len(self.held)
         # More takes than the client has lanes would wait for each other. The other queues come first in the next turn.

@@ -19,7 +19,9 @@ logger = get_logger(__name__)
 
 
 class Scheduler(beat.Scheduler):
-    """`celery beat -S raftkv`. The times of the last runs are in the cluster, so another instance goes on where this one has stopped.
+    """`celery beat -S raftkv`.
+
+    The times of the last runs are in the cluster, so another instance goes on where this one has stopped.
 
     It uses the cluster of `broker_url`, or else of `result_backend`, or else of the environment.
     """

@@ -80,7 +80,10 @@ class Write(NamedTuple):
 
 
 class Sender:
-    """Writes in the background, in order, and as many in one transaction as have come since the last one. Thread-safe."""
+    """Writes in the background, in order, and as many in one transaction as have come since the last one.
+
+    Thread-safe.
+    """
 
     def __init__(self, kv: raftkv.Client) -> None:
         self._kv = kv
@@ -197,7 +200,10 @@ class PublishBatch:
 
 
 class Inbox:
-    """What the receiver delivers, for the thread that consumes. Its descriptor is readable while there is something, for Celery's event loop."""
+    """What the receiver delivers, for the thread that consumes.
+
+    Its descriptor is readable while there is something, for Celery's event loop.
+    """
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[Delivery | BaseException] = SimpleQueue()

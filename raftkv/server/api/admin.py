@@ -1,7 +1,9 @@
-"""Requests to one member itself: status, members, leadership, backups, defragmentation. None of them is on the hot path.
+"""Requests to one member itself: status, members, leadership, backups, defragmentation.
 
-Each handler checks the shape of its command and calls `done` once with the answer, now or later. A new request needs a handler and
-a row in HANDLERS.
+None of them is on the hot path.
+
+Each handler checks the shape of its command and calls `done` once with the answer, now or later. A new request needs a
+handler and a row in HANDLERS.
 """
 
 from typing import Callable, Final, NamedTuple, TypeAlias

@@ -1,4 +1,5 @@
-"""What members tell each other for the console: status, disk, clients and recent rates, and when revisions were applied.
+"""What members tell each other for the console: status, disk, clients and recent rates, and when revisions were
+applied.
 
 A member asks through its peer connections, which are trusted, so that this works with any TLS and any users. It asks
 only while somebody looks at the console, and once after its start. A member of an older version refuses the question,

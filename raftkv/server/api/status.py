@@ -133,7 +133,10 @@ class MemberStatusView:
         return self._storage.store.leases
 
     async def list_keys(self, start: bytes) -> tuple[Collection[bytes], bytes | None]:
-        """The next keys from `start` on, in no order, and the key to continue at (None at the end). It takes a few ms."""
+        """The next keys from `start` on, in no order, and the key to continue at (None at the end).
+
+        It takes a few ms.
+        """
         return (await self._readable_store()).list_keys(start, KEYS_LISTED_MAX)
 
     async def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
@@ -211,7 +214,10 @@ class MemberStatusView:
         return "" if self._service.no_store is None else "store"
 
     def space_bytes(self) -> tuple[int, int] | None:
-        """Free space and size of the disk. None if it does not answer: the log reports that, and the rest is needed all the more."""
+        """Free space and size of the disk.
+
+        None if it does not answer: the log reports that, and the rest is needed all the more.
+        """
         try:
             return self._member.directory.space_bytes()
         except OSError:

@@ -242,8 +242,8 @@ def _check_together(values: Mapping[str, Any], given: Mapping[str, _Given]) -> N
     heartbeat_ms, timeout_ms = values["heartbeat_ms"], values["election_timeout_ms"]
     if timeout_ms < HEARTBEATS_PER_ELECTION_TIMEOUT_MIN * heartbeat_ms:
         raise ConfigError(
-            f"{label('election_timeout_ms')}: must be at least {HEARTBEATS_PER_ELECTION_TIMEOUT_MIN} times the heartbeat"
-            f" of {heartbeat_ms} ms, is {timeout_ms}"
+            f"{label('election_timeout_ms')}: must be at least {HEARTBEATS_PER_ELECTION_TIMEOUT_MIN} times the "
+            f"heartbeat of {heartbeat_ms} ms, is {timeout_ms}"
         )
     if values["listen"] == values["listen_peer"]:
         raise ConfigError(f'{label("listen_peer")}: must differ from --listen, is "{values["listen_peer"]}" too')

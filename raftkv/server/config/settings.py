@@ -2,8 +2,8 @@
 
 Flags, environment variables, the file, `--help` and docs/configuration.md (a test compares it) follow from this table.
 A reader gets a typed value from the file, or text from a flag or variable. It raises ValueError with the requirement
-only ("must be a positive integer"); server/config/config.py adds the source of the value. Nothing heavy is imported here,
-because the command line loads this module for its help.
+only ("must be a positive integer"); server/config/config.py adds the source of the value. Nothing heavy is imported
+here, because the command line loads this module for its help.
 """
 
 import re
@@ -267,7 +267,8 @@ _OWN: Final = (
         "advertise_peer",
         read_address,
         None,
-        "address that other members use to reach this one; default: as in initial_cluster, else listen_peer; required when that is a wildcard",
+        "address that other members use to reach this one; default: as in initial_cluster, else listen_peer; "
+        "required when that is a wildcard",
     ),
     Setting(
         "listen_metrics",
@@ -279,25 +280,29 @@ _OWN: Final = (
         "initial_cluster",
         read_members,
         {},
-        "members of a new cluster with their peer addresses; used only with an empty data directory, and not if join finds the cluster",
+        "members of a new cluster with their peer addresses; used only with an empty data directory, "
+        "and not if join finds the cluster",
     ),
     Setting(
         "join",
         read_addresses,
         (),
-        "client addresses of members of the cluster to join; with initial_cluster: to join if the cluster exists already, and a new one is founded only when all its members have answered that they are empty",
+        "client addresses of members of the cluster to join; with initial_cluster: to join if the cluster exists "
+        "already, and a new one is founded only when all its members have answered that they are empty",
     ),
     Setting(
         "found_without",
         read_names,
         (),
-        "members of initial_cluster whose answer is not awaited before a new cluster is founded; only for a first start at which they cannot run",
+        "members of initial_cluster whose answer is not awaited before a new cluster is founded; "
+        "only for a first start at which they cannot run",
     ),
     Setting(
         "join_user",
         read_login,
         None,
-        "user with the role root, to join a cluster with authentication; a flag is visible in the process list, so prefer the file or the environment",
+        "user with the role root, to join a cluster with authentication; a flag is visible in the process list, "
+        "so prefer the file or the environment",
     ),
     Setting("cert_file", read_path, None, "certificate of the client port (PEM); when set, the port accepts only TLS"),
     Setting("key_file", read_path, None, "private key of the client port (PEM)"),
@@ -350,7 +355,8 @@ _OWN: Final = (
         "lease_reads",
         read_switch,
         False,
-        "the leader answers reads from its lease, without a round trip; needs `fast_failover = false` and clocks that run at the same speed",
+        "the leader answers reads from its lease, without a round trip; "
+        "needs `fast_failover = false` and clocks that run at the same speed",
     ),
     Setting(
         "fsync_stall_ms_max", read_count, 2000, "a leader transfers leadership when an fsync takes longer than this"
@@ -383,7 +389,8 @@ _OWN: Final = (
         "allow_insecure_peers",
         read_switch,
         False,
-        "allow authentication although members do not authenticate each other; only for peer ports that only members can reach",
+        "allow authentication although members do not authenticate each other; "
+        "only for peer ports that only members can reach",
     ),
     Setting(
         "self_repair",

@@ -7,8 +7,8 @@ from raftkv.server.transport.peer_tls import PeerTls
 from raftkv.server.transport.tls import TlsContexts, TlsFiles
 
 # ALPN, in order of preference.
-# HTTP pages need HTTP/1.1, so it comes before `h2` for clients that offer both (curl, browsers, Prometheus). gRPC clients
-# offer only `h2`.
+# HTTP pages need HTTP/1.1, so it comes before `h2` for clients that offer both (curl, browsers, Prometheus). gRPC
+# clients offer only `h2`.
 APPLICATION_PROTOCOLS: Final = ("raftkv", "http/1.1", "h2")
 
 

@@ -29,7 +29,10 @@ ALL_KEYS: Final = b"\0", b"\0"  # start and end of the range of all keys
 
 @dataclass(slots=True)
 class RouteCall:
-    """`kv` reads the state that is applied here. That includes all acknowledged writes, unless the call is `is_stale`."""
+    """`kv` reads the state that is applied here.
+
+    That includes all acknowledged writes, unless the call is `is_stale`.
+    """
 
     console: ConsoleState
     caller: Caller

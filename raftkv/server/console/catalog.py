@@ -1,8 +1,8 @@
 """The names of all locks, semaphores, barriers and queues, which the store does not list.
 
 They are found by the shape of their keys: those of locks among the keys of leases, which are in memory, those of queues
-among all keys, and later ones in every change. This is done only while somebody looks at the console. A user who looks too
-early gets what was found so far.
+among all keys, and later ones in every change. This is done only while somebody looks at the console. A user who looks
+too early gets what was found so far.
 """
 
 import asyncio
@@ -30,8 +30,8 @@ PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
 
-# The last part of the key of a holder or a waiter: its lease, a random number, and a mark (client/recipes/base/key_queue.py).
-# In a double barrier the number of participants follows instead.
+# The last part of the key of a holder or a waiter: its lease, a random number, and a mark
+# (client/recipes/base/key_queue.py). In a double barrier the number of participants follows instead.
 _ENTRY: Final = re.compile(rb"([0-9a-f]{1,16})(-[0-9a-f]{8})?(-[rwe]|-\d+)?")
 _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
 # Where a worker of a queue has its keys, which look like those of a lock.

@@ -69,7 +69,8 @@ def _counted(console: ConsoleState, user: str | None) -> Iterator[None]:
     streams = console.streams
     if streams.total() >= STREAMS_MAX or (user is not None and streams[user] >= STREAMS_PER_USER_MAX):
         raise Overloaded(
-            f"a member serves {STREAMS_MAX} event streams at most, and {STREAMS_PER_USER_MAX} for each user: use another member"
+            f"a member serves {STREAMS_MAX} event streams at most, and {STREAMS_PER_USER_MAX} for each user: "
+            "use another member"
         )
     streams[user] += 1
     try:

@@ -103,7 +103,10 @@ async def _count(call: RouteCall, prefix: bytes, *tables: bytes) -> list[int]:
 
 
 async def show_queue(call: RouteCall, queue_id: str) -> Json:
-    """One queue. Of jobs: whether it is paused, and the machines that are set aside because job after job fails there."""
+    """One queue.
+
+    Of jobs: whether it is paused, and the machines that are set aside because job after job fails there.
+    """
     name = _queue_of(queue_id)[1]
     found = await _queue(call, name)
     if found is None:

@@ -1,7 +1,8 @@
 """Locks, semaphores and double barriers: who holds them, since when, and who waits.
 
-An election is a lock whose holder is the leader, and whose owner text is what the leader proclaims. Clients of version 0.1
-do not mark its keys, so theirs is shown as a lock until a leader proclaims something else. A gate barrier is a single key, which nothing distinguishes from others.
+An election is a lock whose holder is the leader, and whose owner text is what the leader proclaims. Clients of version
+0.1 do not mark its keys, so theirs is shown as a lock until a leader proclaims something else. A gate barrier is a
+single key, which nothing distinguishes from others.
 """
 
 import asyncio
@@ -53,7 +54,9 @@ def count_names(call: RouteCall, what: str) -> int | None:
 
 
 async def find_names(call: RouteCall, names: Iterator[Name]) -> tuple[list[Name], Name | None]:
-    """The first names that the user may read and that contain `search`, and the one to continue behind; None at the end."""
+    """The first names that the user may read and that contain `search`, and the one to continue behind; None at the
+    end.
+    """
     search, limit = call.query.get("search", "").encode().lower(), call.limit
     service, deadline = call.console.api.service, time.monotonic() + PAGE_S
     is_open = may_read(service, call.caller, *ALL_KEYS)

@@ -104,7 +104,8 @@ class CpuQuota:
         self._next_at = now()
         self._counts: dict[str, tuple[int, int]] = {}
         self._limiter = LogLimiter(now)
-        # Share of the latest periods (of 100 ms, by default) in which it was stopped. None: there is no quota, or none measured.
+        # Share of the latest periods (of 100 ms, by default) in which it was stopped. None: there is no quota, or none
+        # measured.
         self.throttled_percent: int | None = None
 
     def tick(self) -> None:
@@ -123,8 +124,8 @@ class CpuQuota:
         self.throttled_percent = max(percents, default=None)
         if (self.throttled_percent or 0) >= THROTTLED_PERCENT_MAX and self._limiter.log_once_per(600, "cpu"):
             log.warning(
-                "the CPU quota stopped this member in %d %% of the periods of the last %d s, so requests and heartbeats are"
-                " late: raise it (docker --cpus, CPUQuota=, limits.cpu)",
+                "the CPU quota stopped this member in %d %% of the periods of the last %d s, "
+                "so requests and heartbeats are late: raise it (docker --cpus, CPUQuota=, limits.cpu)",
                 self.throttled_percent,
                 CPU_INTERVAL_SECONDS,
             )

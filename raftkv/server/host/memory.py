@@ -1,7 +1,7 @@
 """Returns freed memory to the system after a crowd of clients or a large write.
 
-glibc keeps what was freed between blocks that are still in use, for ever if nobody asks (malloc_trim). Other C libraries
-return it by themselves, or have no such call.
+glibc keeps what was freed between blocks that are still in use, for ever if nobody asks (malloc_trim). Other C
+libraries return it by themselves, or have no such call.
 """
 
 import ctypes

@@ -1,8 +1,8 @@
 """The memory limit of the control group: buffers that fit it, and a shortage that is noticed before memory runs out.
 
-When it has run out, the kernel ends the process. So buffers get a share of what is there at the start, which stops bursts.
-What grows slowly, such as connections and leases, is watched: close to the limit the member refuses writes and new
-connections, and transfers its leadership.
+When it has run out, the kernel ends the process. So buffers get a share of what is there at the start, which stops
+bursts. What grows slowly, such as connections and leases, is watched: close to the limit the member refuses writes and
+new connections, and transfers its leadership.
 """
 
 import os
@@ -21,7 +21,8 @@ CHECKS_PER_LIMIT: Final = 100
 def with_fitting_buffers(limits: Limits, left_bytes: int) -> Limits:
     """The limits with smaller buffers where these could fill the memory that is left at the start.
 
-    Each gets a share, because they are rarely full at the same time. A request and a message between members always fit.
+    Each gets a share, because they are rarely full at the same time. A request and a message between members always
+    fit.
     """
 
     def share(bytes_max: int, parts: int, bytes_min: int) -> int:
@@ -81,6 +82,7 @@ class MemoryCheck:
         left_bytes = max(0, limit_bytes - self._read_used(self._group.folder))
         if left_bytes < reserve_bytes:
             self.shortage = Overloaded(
-                f"this member is short of memory: {left_bytes // MIB} MiB are left of {limit_bytes // MIB} MiB (the memory limit)"
+                "this member is short of memory: "
+                f"{left_bytes // MIB} MiB are left of {limit_bytes // MIB} MiB (the memory limit)"
             )
         return was_short != (self.shortage is not None)

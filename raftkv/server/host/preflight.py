@@ -118,8 +118,8 @@ def check_open_files(open_files: int | None, limits: Limits) -> Finding:
         return Finding(name, str(open_files))
     fitting = max(0, open_files - RESERVED)
     advice = (
-        f"enough for {fitting} clients, more are refused: raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=, docker"
-        " --ulimit nofile=)"
+        f"enough for {fitting} clients, more are refused: raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=, "
+        "docker --ulimit nofile=)"
     )
     return Finding(name, str(open_files), advice, fatal=fitting == 0)
 
@@ -127,7 +127,10 @@ def check_open_files(open_files: int | None, limits: Limits) -> Finding:
 def check_address_space(address_space_bytes: int | None, can_map: bool, limits: Limits) -> Finding:
     name = "address space"
     needed = limits.map_bytes + _ADDRESS_SPACE_RESERVED_BYTES
-    advice = f"the store reserves {_size(limits.map_bytes)} of address space: allow {_size(needed)} (ulimit -v unlimited, LimitAS=infinity)"
+    advice = (
+        f"the store reserves {_size(limits.map_bytes)} of address space: allow {_size(needed)} (ulimit -v unlimited, "
+        "LimitAS=infinity)"
+    )
     if address_space_bytes is not None and address_space_bytes < needed:
         return Finding(name, _size(address_space_bytes), advice, fatal=True)
     if not can_map:
@@ -140,7 +143,10 @@ def check_disk_free(free_bytes: int, limits: Limits) -> Finding:
     if free_bytes >= max(_DISK_FREE_BYTES_MIN, 2 * limits.wal_segment_bytes):
         return Finding(name, _size(free_bytes))
     # Never fatal: a member with a full disk still serves reads and transfers leadership.
-    advice = f"writes are refused when it is full; the store may grow to {_size(limits.quota_bytes)}, and the log needs additional space"
+    advice = (
+        f"writes are refused when it is full; the store may grow to {_size(limits.quota_bytes)}, "
+        "and the log needs additional space"
+    )
     return Finding(name, _size(free_bytes), advice)
 
 
@@ -151,7 +157,10 @@ def check_fsync(fsync_ms: Sequence[float]) -> Finding:
     figure = f"median {median_ms:.2f} ms, worst {max(fsync_ms):.2f} ms of {len(fsync_ms)}"
     if median_ms <= _FSYNC_MS_MAX:
         return Finding("fdatasync", figure)
-    advice = f"every write waits for it; above {_FSYNC_MS_MAX:.0f} ms the cluster is slow: use a local SSD for the data directory"
+    advice = (
+        f"every write waits for it; above {_FSYNC_MS_MAX:.0f} ms the cluster is slow: "
+        "use a local SSD for the data directory"
+    )
     return Finding("fdatasync", figure, advice)
 
 
@@ -161,9 +170,15 @@ def check_file_system(file_system: str | None) -> Finding:
         return Finding(name, "not known")
     advice = ""
     if file_system in _FORGETFUL:
-        advice = "its content is lost at a restart, and a member that loses its data can lose acknowledged writes of the cluster: use a disk"
+        advice = (
+            "its content is lost at a restart, "
+            "and a member that loses its data can lose acknowledged writes of the cluster: use a disk"
+        )
     elif file_system == "overlay":
-        advice = "this is the container's own layer, which is deleted with the container: mount a volume for the data directory"
+        advice = (
+            "this is the container's own layer, which is deleted with the container: "
+            "mount a volume for the data directory"
+        )
     elif file_system in _NETWORK or file_system.startswith("fuse"):
         advice = "file locks, fsync and memory maps are unreliable over a network or FUSE: use a local disk"
     return Finding(name, file_system, advice)

@@ -1,8 +1,8 @@
 """Asks the kernel for a short time slice, so that a member runs soon after it wakes up on a busy machine.
 
 A write wakes each member several times. While other programs use all processors, each time it would wait until one of
-them has used up its own slice, which is some milliseconds. A thread with a shorter slice may interrupt it (Linux 6.12 and
-later; earlier kernels ignore the request). The share of the processors that a member gets stays the same.
+them has used up its own slice, which is some milliseconds. A thread with a shorter slice may interrupt it (Linux 6.12
+and later; earlier kernels ignore the request). The share of the processors that a member gets stays the same.
 
 There is no setting for it, because it takes no time from other programs. Under another scheduling policy it is not
 requested (`chrt --batch 0 raftkv serve ...`, CPUSchedulingPolicy=batch).
@@ -22,7 +22,10 @@ _ATTRIBUTES: Final = struct.Struct("=IIQiIQQQ")
 
 
 def shorten_time_slice() -> bool:
-    """For this thread, and those that it starts later. False if the kernel or the scheduling policy does not allow it."""
+    """For this thread, and those that it starts later.
+
+    False if the kernel or the scheduling policy does not allow it.
+    """
     numbers = _SYSTEM_CALLS.get(platform.machine())
     if numbers is None or os.sched_getscheduler(0) != os.SCHED_OTHER:
         return False

@@ -1,11 +1,12 @@
 """Whether a member without data may found a cluster. SANS-IO.
 
-An empty data directory does not prove that the cluster is new: disks get lost, and volumes are not mounted. A majority of
-such members could elect a leader and serve an empty store while the member with the data is down. So with `join` set, a
-founding member neither votes nor campaigns until all members of `initial_cluster` have answered that they are empty.
+An empty data directory does not prove that the cluster is new: disks get lost, and volumes are not mounted. A majority
+of such members could elect a leader and serve an empty store while the member with the data is down. So with `join`
+set, a founding member neither votes nor campaigns until all members of `initial_cluster` have answered that they are
+empty.
 
-The answers are the handshakes of the peer connections. These reach every founding member, whatever `join` names, need no
-login, and are the same in all releases. Nothing is saved: after a restart the member asks again.
+The answers are the handshakes of the peer connections. These reach every founding member, whatever `join` names, need
+no login, and are the same in all releases. Nothing is saved: after a restart the member asks again.
 """
 
 import enum
@@ -51,7 +52,8 @@ class Decision(NamedTuple):
 def decide_founding(others: Collection[str], answers: Mapping[str, Answer], without: Collection[str] = ()) -> Decision:
     """What a member without data does, given the current answers by name. A member that does not answer has no entry.
 
-    `others`: the other members of `initial_cluster`. `without`: those whose answer an operator has declared unnecessary.
+    `others`: the other members of `initial_cluster`. `without`: those whose answer an operator has declared
+    unnecessary.
     """
     if witnesses := sorted(name for name, answer in answers.items() if answer is Answer.CLUSTER_EXISTS):
         return Decision(Action.JOIN, tuple(witnesses))
@@ -132,8 +134,8 @@ class FoundingWait:
                 why = "it has data" if name in answers else link.last_error or "no answer yet"
                 parts.append(f"{name} at {link.address} ({why})")
         return (
-            "this member has no data, and founds a cluster only when all members of initial_cluster have answered that they"
-            f" are empty, too. It waits for {', '.join(parts) or 'their answers'}"
+            "this member has no data, and founds a cluster only when all members of initial_cluster have answered "
+            f"that they are empty, too. It waits for {', '.join(parts) or 'their answers'}"
         )
 
     def log_reason(self) -> None:

@@ -4,8 +4,8 @@ One configuration serves all starts. `initial_cluster` says which members found 
 whether it exists already. If it does, the member asks the leader to add it. If no cluster is found, the member starts
 as a founder, and waits for the other founders (founding.py).
 
-A member that has lost its data has forgotten its votes and the entries that it acknowledged. If it went on under its old
-id, it could help to elect a leader that lacks acknowledged writes. Two rules prevent that:
+A member that has lost its data has forgotten its votes and the entries that it acknowledged. If it went on under its
+old id, it could help to elect a leader that lacks acknowledged writes. Two rules prevent that:
 
 - The others know the random incarnation of each member's data directory, and accept no votes and no acknowledgements
   from another one (PeerRegistry). This holds even if an emptied member reaches no other member and starts as a
@@ -145,7 +145,8 @@ async def join(
     """Have this member added to the cluster and save its membership.
 
     Retries until there is an answer. Raises RaftKVError if refused. If the configuration serves other starts, too, this
-    member waits until an operator has removed its predecessor. `on_waiting` gets the reason after each attempt that fails.
+    member waits until an operator has removed its predecessor. `on_waiting` gets the reason after each attempt that
+    fails.
     """
     assert config.join, "there is a member to ask"
     incarnation = _load_joining(directory).get("incarnation")
@@ -283,7 +284,8 @@ async def _ask(address: str, config: DaemonConfig, command: Command | None = Non
                 writer.write(msgpack.packb([request_id, int(ANSWER_SECONDS_MAX * 900), asked]))
                 answer = await _answer(reader, unpacker, request_id)
                 if answer[0] != OK and answer[1] == Unreachable.code:
-                    # Its reason must not become part of this one's, or two members that wait would quote each other forever.
+                    # Its reason must not become part of this one's, or two members that wait would quote each other
+                    # forever.
                     raise ConnectionRefusedError("the process there runs no member at present")
                 if answer[0] != OK and not (asked[0] == AUTHENTICATE and answer[1] == AuthNotEnabled.code):
                     break

@@ -128,8 +128,8 @@ class Leadership:
     ) -> None:
         """Transfer leadership while the disk is full, an fsync is stalled, or memory is short.
 
-        With a full disk or without memory, writes are refused. With a stalled disk, entries are committed by the followers
-        only, and this member cannot vote.
+        With a full disk or without memory, writes are refused. With a stalled disk, entries are committed by the
+        followers only, and this member cannot vote.
         """
         stalled_seconds = oldest_save_seconds if oldest_save_seconds > seconds_max and not is_full else 0.0
         if self.stalled_seconds and not stalled_seconds:
@@ -151,7 +151,10 @@ class Leadership:
             self._on_started()
 
     def check_priorities(self, *, is_healthy: bool) -> None:
-        """Transfer leadership to a caught-up member with a higher priority. Call it after `check_resources`, as often."""
+        """Transfer leadership to a caught-up member with a higher priority.
+
+        Call it after `check_resources`, as often.
+        """
         priorities = {member["id"]: member["priority"] for member in self._members()}
         target = self._leader_priority.transfer_to_preferred(int(self._now() * 1000), priorities, is_healthy=is_healthy)
         if target is not None:

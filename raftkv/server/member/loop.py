@@ -40,8 +40,8 @@ MEMORY_TICKS = 4
 FIRST_ELECTION_CHECK_SECONDS = 0.05  # the first election begins a heartbeat after the first connection
 
 
-# It also advances while the machine is suspended, when CLOCK_MONOTONIC of Linux stands still. So a leader that wakes up knows
-# that its lease for reads has ended, and that nobody could renew the leases of clients.
+# It also advances while the machine is suspended, when CLOCK_MONOTONIC of Linux stands still. So a leader that wakes up
+# knows that its lease for reads has ended, and that nobody could renew the leases of clients.
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -173,7 +173,8 @@ class ReplicaLoop:
         """All messages of one read from a peer's socket."""
         if self._stopped or (self.founding is not None and not self._ends_waiting(self.founding, messages)):
             return
-        # A turn that is scheduled already takes these messages along. Otherwise it follows here, not in the next iteration.
+        # A turn that is scheduled already takes these messages along. Otherwise it follows here, not in the next
+        # iteration.
         run_queue = self._run_queue
         was_idle, run_queue.is_awake = not run_queue.is_awake, True
         try:
@@ -281,7 +282,9 @@ class ReplicaLoop:
         return [f"{fatal.code}: {fatal.message}" for fatal in (fatal,) if fatal is not None] + self.divergence.errors()
 
     def _on_unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Errors in callbacks outside of a turn. asyncio only logs them, but a broken invariant must stop the member."""
+        """Errors in callbacks outside of a turn. asyncio only logs them,
+        but a broken invariant must stop the member.
+        """
         error = fatal_error_of(context)
         if error is not None:
             self.fail(error)
@@ -356,7 +359,8 @@ class ReplicaLoop:
         full: RaftKVError | None = self._waiting_for_space or self._storage.full
         if full is None and not self._journal.has_space:
             full = NoSpace(
-                f"there is no room for the next log file ({self._journal.refusal or 'disk full'}): free space on its disk"
+                f"there is no room for the next log file ({self._journal.refusal or 'disk full'}): "
+                "free space on its disk"
             )
         error = full or self._memory.shortage
         before, self._service.write_block = self._service.write_block, error
@@ -380,7 +384,8 @@ class ReplicaLoop:
         if full:
             names = [str(row["name"]) for row in self._storage.store.members() if row["id"] in full]
             log.error(
-                "the store is over its quota on %s: puts and grants are refused everywhere, reads and deletes go on; delete keys, compact, or raise quota_bytes",
+                "the store is over its quota on %s: puts and grants are refused everywhere, reads and deletes go on; "
+                "delete keys, compact, or raise quota_bytes",
                 ", ".join(names) or full,
             )
         else:

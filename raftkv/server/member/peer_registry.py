@@ -145,7 +145,8 @@ class PeerRegistry:
     def _addresses(self, removed: Collection[NodeId]) -> dict[NodeId, str]:
         """One member per recorded address: two links to one process would displace each other.
 
-        A mistake in initial_cluster, or the predecessor of a member whose disk was replaced, has the address of a member.
+        A mistake in initial_cluster, or the predecessor of a member whose disk was replaced, has the address of a
+        member.
         """
         known = self.known_members()
         _, own_address = known.get(self._membership.node_id, ("", ""))
@@ -156,7 +157,9 @@ class PeerRegistry:
         return {node_id: address for address, node_id in by_address.items()}
 
     def conflicts(self, peers: PeerTransport) -> list[str]:
-        """For the status: a second cluster with the same name, members that run twice, and what keeps them from an election."""
+        """For the status: a second cluster with the same name, members that run twice, and what keeps them from an
+        election.
+        """
         found = [f"duplicate_member: {reason}" for reason in peers.conflicts.copies()]
         store = self._storage.store
         recent = {hello.node_id: hello for hello in peers.conflicts.foreign_members()}
@@ -196,9 +199,10 @@ class PeerRegistry:
             code, message = refusals[0]
             if code == SAME_NAME:
                 message += (
-                    f". This member has its cluster's data up to revision {self._storage.store.revision}, perhaps the only"
-                    " copy: do not delete it. To go on with this data, stop the other members, move their data directories"
-                    f" aside, and run `raftkv recover --data-dir {self._directory}`. To go on with theirs, move this one aside"
+                    f". This member has its cluster's data up to revision {self._storage.store.revision}, "
+                    "perhaps the only copy: do not delete it. To go on with this data, stop the other members, "
+                    f"move their data directories aside, and run `raftkv recover --data-dir {self._directory}`. "
+                    "To go on with theirs, move this one aside"
                 )
             self._on_refused(Refused(code, f"a majority of the cluster refuses this member: {message}"))
 
@@ -209,8 +213,8 @@ def _names(members: Collection[Hello]) -> str:
 
 def _older_data(members: Sequence[Hello]) -> str:
     return (
-        f"The older data is on {_names(members)}: the cluster with id {members[0].cluster_id:x} was there first, and the"
-        " other one was founded later, on empty data directories"
+        f"The older data is on {_names(members)}: the cluster with id {members[0].cluster_id:x} was there first, "
+        "and the other one was founded later, on empty data directories"
     )
 
 

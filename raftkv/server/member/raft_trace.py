@@ -1,4 +1,6 @@
-"""The debug log of consensus: what the core decides (RaftConfig.trace), with the names of members instead of their ids."""
+"""The debug log of consensus: what the core decides (RaftConfig.trace), with the names of members instead
+of their ids.
+"""
 
 import logging
 from typing import Any, Callable, Final, Mapping

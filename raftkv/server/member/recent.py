@@ -1,4 +1,5 @@
-"""The last minutes of one member, in memory: rates and latencies for the console's charts, and when revisions were applied.
+"""The last minutes of one member, in memory: rates and latencies for the console's charts, and when revisions were
+applied.
 
 `tick` reads the counters of the metrics twice a second, so that requests cost nothing more.
 """

@@ -4,8 +4,8 @@ Usually the store is behind the log, and the missing entries are applied again. 
 if the process ended after a received snapshot was installed, but before the log recorded it. Then the log continues
 from the snapshot.
 
-A member whose log is damaged or whose store is lost starts only if it loses nothing, or if another voter can give it what
-it lacks. Otherwise it stops before it has changed anything.
+A member whose log is damaged or whose store is lost starts only if it loses nothing, or if another voter can give it
+what it lacks. Otherwise it stops before it has changed anything.
 """
 
 import logging
@@ -48,8 +48,9 @@ def open_state(
 ) -> tuple[Wal, Recovered, SavedState]:
     """The open log, what it holds, and the state from which the consensus core starts.
 
-    `initial` is used until the log has a configuration. With `store_damage`, `store` is an empty one that stands in for a
-    damaged one. Raises Corruption if the data is damaged and the member cannot or may not repair it, NoSpace, DiskFailure.
+    `initial` is used until the log has a configuration. With `store_damage`, `store` is an empty one that stands in for
+    a damaged one. Raises Corruption if the data is damaged and the member cannot or may not repair it, NoSpace,
+    DiskFailure.
     """
     if not files.damage:
         recovered = contents(files)
@@ -103,8 +104,9 @@ def _open_log(files: LogFiles, recovered: Recovered, configuration: Configuratio
     try:
         if recovered.damage is None and not recovered.configuration and configuration.voters:
             wal.keep_configuration(configuration)
-        # If entries may be lost, the damaged log stays until the core has something to save. That takes a member that has
-        # won a pre-vote without this one. Otherwise the new log is written now: the last frame that was read may not be durable.
+        # If entries may be lost, the damaged log stays until the core has something to save. That takes a member that
+        # has won a pre-vote without this one. Otherwise the new log is written now: the last frame that was read may
+        # not be durable.
         if recovered.damage is not None and damage.loses_nothing(files, recovered.log_start_index):
             wal.sync()
     except Exception:

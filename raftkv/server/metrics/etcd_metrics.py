@@ -1,4 +1,5 @@
-"""etcd's names of metrics, and the metrics that exist only under them, so that dashboards and alert rules for etcd keep working.
+"""etcd's names of metrics, and the metrics that exist only under them, so that dashboards and alert rules for etcd keep
+working.
 
 Names, types and labels are those of etcd 3.5. docs/etcd-compat.md lists the metrics that raftkv cannot provide, and
 their replacements; a test compares the list with a real etcd.
@@ -99,7 +100,10 @@ def add_etcd_metrics(scrape: Scrape, member: Member, view: MemberStatusView, cal
 
 
 def text_of_counters(view: MemberStatusView, calls: CallCounts | None) -> str:
-    """Counters that are formatted here. The library would add _total to the first two, and is too slow for those of gRPC."""
+    """Counters that are formatted here.
+
+    The library would add _total to the first two, and is too slow for those of gRPC.
+    """
     checks = view.health_checks
     text = _family("etcd_server_health_success", "Healthy answers of /health", {"": checks.healthy})
     text += _family("etcd_server_health_failures", "Unhealthy answers of /health", {"": checks.unhealthy})
@@ -107,7 +111,9 @@ def text_of_counters(view: MemberStatusView, calls: CallCounts | None) -> str:
 
 
 def grpc_text(calls: CallCounts) -> str:
-    """The metrics of a gRPC server in Go: a thousand, because all codes of all methods are there, so that ratios can be computed."""
+    """The metrics of a gRPC server in Go: a thousand, because all codes of all methods are there, so that ratios can be
+    computed.
+    """
     started, received, sent, handled = {}, {}, {}, {}
     for path, counts in sorted(calls.methods.items()):
         _, service, method = path.split("/")

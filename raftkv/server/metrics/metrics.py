@@ -108,7 +108,8 @@ def _add_consensus(scrape: Scrape, member: Member, view: MemberStatusView) -> No
     counter("raftkv_leader_changes", "Leader changes seen by this member", counters.leader_changes)
     counter(
         "raftkv_leader_handovers",
-        "Leadership transfers started by this member itself, because of a faulty disk, a member with a higher priority, or a shutdown",
+        "Leadership transfers started by this member itself, because of a faulty disk, "
+        "a member with a higher priority, or a shutdown",
         member.replica_loop.leadership.transfers_started,
     )
     scrape.histogram(
@@ -190,7 +191,8 @@ def _add_disk(scrape: Scrape, member: Member, view: MemberStatusView) -> None:
     )
     scrape.gauge(
         "raftkv_damage_found",
-        "How often this member has found damage in its data, since the folder `damaged` of the data directory was deleted",
+        "How often this member has found damage in its data, "
+        "since the folder `damaged` of the data directory was deleted",
         len(damage_notes.read(member.directory.path)),
     )
     scrape.histogram("raftkv_wal_sync_seconds", "fdatasync of the log", member.counters.sync_seconds)

@@ -2,11 +2,12 @@
 
     RKV1                  the native protocol (wire/protocol.py); the handler gets every byte, the preface too
     GET, POST, ...        HTTP/1.1, once the head of the first request is complete
-    PRI * HTTP/2.0        HTTP/2 for gRPC, the API of etcd; refused with a GOAWAY if a package that it needs is not installed
+    PRI * HTTP/2.0        HTTP/2 for gRPC, the API of etcd; refused with a GOAWAY if a package for it is missing
     anything else         closed
 
-With a certificate the port accepts only TLS, and the first decrypted bytes decide in the same way. ALPN offers the same three.
-The hand-over is transport.set_protocol in the same process: no pipe and no copy, and the handler sees the client's address.
+With a certificate the port accepts only TLS, and the first decrypted bytes decide in the same way. ALPN offers the same
+three. The hand-over is transport.set_protocol in the same process: no pipe and no copy, and the handler sees the
+client's address.
 """
 
 import asyncio
@@ -134,7 +135,10 @@ class ClientPort:
         await self._http_server.finish_requests()
 
     def _stop_accepting(self) -> None:
-        """Close the listening sockets. Connections that wait to be accepted are served, or the kernel would reset them."""
+        """Close the listening sockets.
+
+        Connections that wait to be accepted are served, or the kernel would reset them.
+        """
         if self._server is not None:
             loop = asyncio.get_running_loop()
             waiting = [sock for listening in self._server.sockets for sock in accept_all(listening.fileno())]
@@ -145,7 +149,10 @@ class ClientPort:
                 accepting.add_done_callback(self._accepting.discard)
 
     async def close(self) -> None:
-        """Stop accepting, let HTTP requests finish, then close all connections. Output that clients do not read in time is lost."""
+        """Stop accepting, let HTTP requests finish, then close all connections.
+
+        Output that clients do not read in time is lost.
+        """
         if self._server is not None:
             self._server.close()
         if isinstance(self._factory, TlsHandshakes):
@@ -175,7 +182,8 @@ class ClientPort:
     def admit(self, transport: asyncio.Transport) -> bool:
         """Register a new connection. Returns False when the limit is reached, or memory is short."""
         self.connections_accepted += 1
-        # The port is not told when a connection that it handed over closes, so it removes closed ones from time to time.
+        # The port is not told when a connection that it handed over closes, so it removes closed ones from time to
+        # time.
         if len(self._transports) >= min(self._sweep_at, self._limits.client_connections_max):
             self._sweep()
         if len(self._transports) >= self._limits.client_connections_max or self.shortage() is not None:
@@ -198,8 +206,8 @@ class ClientPort:
     def refusal(self) -> Overloaded:
         """The error for clients that are refused."""
         return self.shortage() or Overloaded(
-            f"this member has {len(self._transports)} client connections, as many as client_connections_max and its open"
-            " files allow: use another member"
+            f"this member has {len(self._transports)} client connections, "
+            "as many as client_connections_max and its open files allow: use another member"
         )
 
     def note_unrecognized(self, why: str, remote: str) -> None:
@@ -240,7 +248,8 @@ class ProtocolDetector(asyncio.Protocol):
         self._is_surplus = False  # above the limit of connections
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # Not checked by type: the transports of uvloop do not derive from asyncio.Transport. Both loops set TCP_NODELAY.
+        # Not checked by type: the transports of uvloop do not derive from asyncio.Transport. Both loops set
+        # TCP_NODELAY.
         stream = cast(asyncio.Transport, transport)
         self._is_surplus = not self._port.admit(stream)
         if self._is_surplus and not self._port.admit_surplus(stream):

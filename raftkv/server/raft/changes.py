@@ -44,7 +44,10 @@ class Change:
 
 
 def next_configuration(now: Configuration, change: Change, name_of: Callable[[NodeId], str] = str) -> Configuration:
-    """What follows on a configuration that is not joint. Raises MembershipRefused for a change that makes no sense on it."""
+    """What follows on a configuration that is not joint.
+
+    Raises MembershipRefused for a change that makes no sense on it.
+    """
     assert not now.voters_outgoing, "a joint configuration is left before the next change (4.3)"
     _check_sense(now, change, name_of)
     voters = (now.voters | change.promote) - change.demote - change.remove
@@ -77,7 +80,8 @@ def _check_sense(now: Configuration, change: Change, name_of: Callable[[NodeId],
 def check(state: "State", change: Change, *, force: bool) -> Configuration:
     """The configuration that this leader may append for the change.
 
-    `force`: even if too few of its members answer for a quorum. Raises NotLeader, also during a transfer, MembershipBusy, and MembershipRefused.
+    `force`: even if too few of its members answer for a quorum. Raises NotLeader, also during a transfer,
+    MembershipBusy, and MembershipRefused.
     """
     if not state.is_leader:
         raise NotLeader

@@ -33,7 +33,10 @@ class RaftConfig:
     limits: Limits = field(default_factory=lambda: DEFAULT_LIMITS)
     name_of: Callable[[NodeId], str] = str  # of a member, for refusals
     trace: Callable[..., None] = no_trace
-    """Called for rare decisions: text for %-formatting, and its values. `peer`, `leader`, `vote` and `voters` are ids of members."""
+    """Called for rare decisions: text for %-formatting, and its values.
+
+    `peer`, `leader`, `vote` and `voters` are ids of members.
+    """
 
     def __post_init__(self) -> None:
         assert self.node_id > 0, "0 means no member"

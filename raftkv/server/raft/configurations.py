@@ -36,7 +36,10 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """Undo encode_configuration. Raises Corruption for bytes that this member does not understand: it must not guess."""
+    """Undo encode_configuration.
+
+    Raises Corruption for bytes that this member does not understand: it must not guess.
+    """
     try:
         version, voters, outgoing, learners, learners_next, auto_leave = msgpack.unpackb(data)
         configuration = Configuration(

@@ -7,8 +7,9 @@ The caller (replica/replica.py) calls `Raft.take_effects()` after a batch of inp
 3. once that save is durable, and not before, sends `send_after_save` and calls `Raft.on_saved(save_id)`,
 4. applies `committed` and answers `reads`.
 
-Saves become durable in the order of their ids. Steps 1, 2 and 4 do not wait for step 3 of this batch or of earlier ones:
-an entry committed by others may be applied before it is durable here (the store's own commit waits for the journal).
+Saves become durable in the order of their ids. Steps 1, 2 and 4 do not wait for step 3 of this batch or of earlier
+ones: an entry committed by others may be applied before it is durable here (the store's own commit waits for the
+journal).
 """
 
 from dataclasses import dataclass, field

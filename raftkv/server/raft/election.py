@@ -29,7 +29,10 @@ FROM_LEADERS: Final = frozenset({AppendEntries, Heartbeat, InstallSnapshot})
 
 
 def check_term(state: State, message: Message) -> bool:
-    """Compare a message's term with this member's, and enter a newer one (3.3). False: the message is not processed further."""
+    """Compare a message's term with this member's, and enter a newer one (3.3).
+
+    False: the message is not processed further.
+    """
     if message.term == state.term:
         return True
     return _check_newer_term(state, message) if message.term > state.term else _answer_older_term(state, message)
@@ -65,8 +68,8 @@ def _answer_older_term(state: State, message: Message) -> bool:
     source = message.source
     kind = type(message)
     if kind in FROM_LEADERS:
-        # Needed if this member's term is ahead of a working leader: with check-quorum its vote requests are ignored, so only this
-        # answer makes the leader step down and lets the cluster agree on a term.
+        # Needed if this member's term is ahead of a working leader: with check-quorum its vote requests are ignored, so
+        # only this answer makes the leader step down and lets the cluster agree on a term.
         state.trace("rejected a message of %(peer)s: its term is older than %(term)d", peer=source, term=state.term)
         state.answer(AppendEntriesResponse(state.term, state.node_id, source, 0, rejected=True))
     elif isinstance(message, RequestVote):
@@ -98,7 +101,10 @@ def begin_shutdown(state: State) -> None:
 
 
 def campaign(state: State, *, transfer: bool = False) -> None:
-    """Start an election, with a pre-vote if configured. A transfer skips the pre-vote, because the leader asked for it (3.10)."""
+    """Start an election, with a pre-vote if configured.
+
+    A transfer skips the pre-vote, because the leader asked for it (3.10).
+    """
     assert not state.is_leader, "a leader does not start an election (3.4)"
     if state.config.pre_vote and not transfer:
         _start_pre_vote(state)
@@ -119,7 +125,8 @@ def _start_election(state: State, *, transfer: bool) -> None:
     state.become_candidate()
     log = state.log
     for voter in _other_voters(state):
-        # Sent only once the own vote is durable: after a restart this member must not vote for another one in this term (3.8).
+        # Sent only once the own vote is durable: after a restart this member must not vote for another one in this term
+        # (3.8).
         state.effects.send_after_save.append(
             RequestVote(state.term, state.node_id, voter, log.last_index, log.last_term, transfer=transfer)
         )
@@ -142,15 +149,16 @@ def _other_voters(state: State) -> list[NodeId]:
 def on_request_vote(state: State, message: RequestVote) -> None:
     """Grant at most one vote per term, and only to a log that is as complete as the own (3.4, 3.6.1).
 
-    Learners vote when asked: they may have been promoted without knowing it yet. A member whose log was damaged does not
-    vote, because it cannot tell which logs are as complete as the own one was.
+    Learners vote when asked: they may have been promoted without knowing it yet. A member whose log was damaged does
+    not vote, because it cannot tell which logs are as complete as the own one was.
     """
     source = message.source
     is_free = state.vote == source or (state.vote == NO_NODE and state.leader == NO_NODE)
     is_ahead = message.pre_vote and message.term > state.term
     is_up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
     if state.is_timeout_shortened and message.pre_vote:
-        # Another voter has its turn after the reset. If it can win, wait a turn longer; if not, this member's turn comes sooner.
+        # Another voter has its turn after the reset. If it can win, wait a turn longer; if not, this member's turn
+        # comes sooner.
         state.election_timeout += state.config.heartbeat_ticks if is_up_to_date else -state.config.heartbeat_ticks
     if not (is_free or is_ahead) or not is_up_to_date or state.lacks_before:
         _refuse_vote(state, message)
@@ -166,8 +174,8 @@ def on_request_vote(state: State, message: RequestVote) -> None:
 
 def _refuse_vote(state: State, message: RequestVote) -> None:
     state.trace(
-        "refused a %(kind)s to %(peer)s for term %(asked)d, last entry %(asked_end)s: this member is in term %(term)d with vote"
-        " %(vote)s, leader %(leader)s, last entry %(end)s",
+        "refused a %(kind)s to %(peer)s for term %(asked)d, last entry %(asked_end)s: "
+        "this member is in term %(term)d with vote %(vote)s, leader %(leader)s, last entry %(end)s",
         kind=_kind(message),
         peer=message.source,
         asked=message.term,

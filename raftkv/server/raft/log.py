@@ -189,7 +189,10 @@ class RaftLog:
         self._saves.append(PendingSave(save_id, self.journaled_index, term, vote))
 
     def save_finished(self, save_id: int) -> PendingSave | None:
-        """The journal reports a save; the saves before it are durable too. Returns the last of them, None if none ran."""
+        """The journal reports a save; the saves before it are durable too.
+
+        Returns the last of them, None if none ran.
+        """
         last: PendingSave | None = None
         while self._saves and self._saves[0].save_id <= save_id:
             last = self._saves.popleft()

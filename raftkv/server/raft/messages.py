@@ -1,8 +1,8 @@
 """Messages between members, log entries and configurations: plain slotted records without behaviour.
 
 Every message carries term, source and target, as in figure 3.1 of the Raft dissertation. Encoding lives in
-transport/frames.py; nothing here knows about bytes on a wire. Slotted but not frozen: a frozen dataclass costs four times
-as much to build, and these are built for every batch. Do not change a message after it was made.
+transport/frames.py; nothing here knows about bytes on a wire. Slotted but not frozen: a frozen dataclass costs four
+times as much to build, and these are built for every batch. Do not change a message after it was made.
 """
 
 from dataclasses import dataclass, field
@@ -18,7 +18,10 @@ ENTRY_CONFIGURATION = 2  # an encoded Configuration (chapter 4); takes effect wh
 
 @dataclass(slots=True)
 class Entry:
-    """One entry of the replicated log. `data` is encoded once, by the proposer, and reused for the WAL and every follower."""
+    """One entry of the replicated log.
+
+    `data` is encoded once, by the proposer, and reused for the WAL and every follower.
+    """
 
     index: Index
     term: Term
@@ -28,7 +31,10 @@ class Entry:
 
 @dataclass(slots=True)
 class HardState:
-    """What must be durable before a vote or an acknowledgement leaves (3.3, figure 3.1). `commit` is a hint, see 3.8."""
+    """What must be durable before a vote or an acknowledgement leaves (3.3, figure 3.1).
+
+    `commit` is a hint, see 3.8.
+    """
 
     term: Term = 0
     vote: NodeId = NO_NODE
@@ -43,8 +49,9 @@ NO_SNAPSHOT = 0
 class Configuration:
     """The members that count, as of one entry of the log.
 
-    `voters_outgoing` is empty unless the configuration is joint (4.3): then both majorities are needed. Learners receive
-    entries and never vote (4.2.1). `learners_next` are outgoing voters that become learners when the joint one is left.
+    `voters_outgoing` is empty unless the configuration is joint (4.3): then both majorities are needed. Learners
+    receive entries and never vote (4.2.1). `learners_next` are outgoing voters that become learners when the joint one
+    is left.
     """
 
     voters: frozenset[NodeId]
@@ -60,7 +67,9 @@ class Configuration:
 
 @dataclass(slots=True)
 class SnapshotMeta:
-    """Names one snapshot: the state up to and including `index` (chapter 5), its configuration, and its bytes' checksum."""
+    """Names one snapshot: the state up to and including `index` (chapter 5), its configuration, and its bytes'
+    checksum.
+    """
 
     index: Index
     term: Term
@@ -72,7 +81,10 @@ class SnapshotMeta:
 
 @dataclass(slots=True)
 class RequestVote:
-    """3.4. `pre_vote`: only asks whether an election could be won (9.6). `transfer`: the leader asked for the election (3.10)."""
+    """3.4.
+
+    `pre_vote`: only asks whether an election could be won (9.6). `transfer`: the leader asked for the election (3.10).
+    """
 
     term: Term
     source: NodeId
@@ -96,7 +108,10 @@ class RequestVoteResponse:
 
 @dataclass(slots=True)
 class AppendEntries:
-    """3.5. Carries entries, probes where the logs agree, or announces a commit index. Heartbeat shows that the leader runs."""
+    """3.5.
+
+    Carries entries, probes where the logs agree, or announces a commit index. Heartbeat shows that the leader runs.
+    """
 
     term: Term
     source: NodeId
@@ -109,7 +124,10 @@ class AppendEntries:
 
 @dataclass(slots=True)
 class AppendEntriesResponse:
-    """Sent once the entries are durable. Rejected: `hint_index`/`hint_term` let the leader skip a whole term at a time (3.5)."""
+    """Sent once the entries are durable.
+
+    Rejected: `hint_index`/`hint_term` let the leader skip a whole term at a time (3.5).
+    """
 
     term: Term
     source: NodeId
@@ -170,10 +188,12 @@ class InstallSnapshot:
 
 @dataclass(slots=True)
 class InstallSnapshotResponse:
-    """`next_offset`: what the receiver has without gaps. `installed`: the state is durable and in use (or was not needed).
+    """`next_offset`: what the receiver has without gaps.
 
-    With NO_SNAPSHOT the sender has lost its store and asks for a snapshot; `next_offset` is the lowest index that it can
-    use. Leaders of version 0.1.0 ignore that.
+    `installed`: the state is durable and in use (or was not needed).
+
+    With NO_SNAPSHOT the sender has lost its store and asks for a snapshot; `next_offset` is the lowest index that it
+    can use. Leaders of version 0.1.0 ignore that.
     """
 
     term: Term
@@ -195,7 +215,10 @@ class TimeoutNow:
 
 @dataclass(slots=True)
 class ReadIndex:
-    """A follower asks the leader for an index that is safe to read at (6.4). `context` is never used twice by its sender."""
+    """A follower asks the leader for an index that is safe to read at (6.4).
+
+    `context` is never used twice by its sender.
+    """
 
     term: Term
     source: NodeId

@@ -129,7 +129,10 @@ class Raft(State):
         reads.register(self, context)
 
     def transfer_leadership(self, target: NodeId | None = None, avoid: Collection[NodeId] = ()) -> None:
-        """Hand leadership to `target` (None: the most caught-up voter that is not in `avoid`). Raises TransferRefused."""
+        """Hand leadership to `target` (None: the most caught-up voter that is not in `avoid`).
+
+        Raises TransferRefused.
+        """
         transfer.start(self, target, avoid)
 
     def on_saved(self, save_id: int) -> None:
@@ -167,7 +170,9 @@ class Raft(State):
         self.stopping.discard(peer)
 
     def begin_shutdown(self) -> None:
-        """This member stops soon: it starts no election any more, but votes, and finishes an election that has begun."""
+        """This member stops soon: it starts no election any more, but votes,
+        and finishes an election that has begun.
+        """
         election.begin_shutdown(self)
 
     def compact(self, index: Index) -> None:
@@ -183,7 +188,9 @@ class Raft(State):
         snapshot.withdraw(self)
 
     def on_chunk_stored(self, message: InstallSnapshot, next_offset: int) -> None:
-        """A chunk out of `received_chunks` was stored (or dropped); bytes before `next_offset` are here without gaps."""
+        """A chunk out of `received_chunks` was stored (or dropped);
+        bytes before `next_offset` are here without gaps.
+        """
         snapshot.on_chunk_stored(self, message, next_offset)
 
     def on_snapshot_installed(self, meta: SnapshotMeta, ok: bool) -> None:
@@ -260,7 +267,8 @@ class Raft(State):
             self._shown = shown
             effects.role_change = RoleChange(*shown)
             self.trace(
-                "%(role)s in term %(term)d: vote %(vote)s, last entry %(end)s, commit index %(commit)d, voters %(voters)s",
+                "%(role)s in term %(term)d: vote %(vote)s, last entry %(end)s, commit index %(commit)d, "
+                "voters %(voters)s",
                 role=self.shown_role,
                 term=self.term,
                 vote=self.vote,

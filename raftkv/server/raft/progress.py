@@ -154,7 +154,9 @@ class Progress:
         return self.state == PROBE and self.match_index == 0
 
     def is_stale_rejection(self, previous_index: Index) -> bool:
-        """Whether a rejection answers a message from before the last change of state: doubled or reordered on its way."""
+        """Whether a rejection answers a message from before the last change of state:
+        doubled or reordered on its way.
+        """
         if self.state == REPLICATE:
             return previous_index <= self.match_index
         return self.state == SNAPSHOT or previous_index != self.next_index - 1

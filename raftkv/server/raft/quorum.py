@@ -29,7 +29,9 @@ def majority_value(voters: Collection[NodeId], acked: Mapping[NodeId, int]) -> i
 
 
 def joint_value(configuration: Configuration, acked: Mapping[NodeId, int]) -> int:
-    """The largest value that a quorum of the configuration has reached: a log index, a read round or the end of a lease."""
+    """The largest value that a quorum of the configuration has reached: a log index, a read round or the end of a
+    lease.
+    """
     assert configuration.voters, "a configuration without voters decides nothing (4.3)"
     value = majority_value(configuration.voters, acked)
     if not configuration.voters_outgoing:

@@ -97,7 +97,9 @@ def _serve(state: "State", reader: Reader) -> None:
 
 
 def on_read_index_response(state: "State", message: ReadIndexResponse) -> None:
-    """The leader's answer to what this member asked; it counts once, and only if this member asked the current leader."""
+    """The leader's answer to what this member asked; it counts once, and only if this member asked
+    the current leader.
+    """
     _, contexts = state.reads.asked.pop(message.context, (0, ()))
     state.has_effects = True
     if message.index > 0:
@@ -183,7 +185,9 @@ def _deliver(state: "State", index: Index, readers: Iterable[Reader]) -> None:
 
 
 def tick_follower(state: "State") -> None:
-    """ReadIndex messages may be lost: after an election timeout the read fails, and the caller retries with a new context."""
+    """ReadIndex messages may be lost: after an election timeout the read fails, and the caller retries with a new
+    context.
+    """
     reads = state.reads
     timeout_ticks = state.config.election_timeout_ticks
     while reads.asked:
@@ -209,7 +213,9 @@ def has_lease(state: "State") -> bool:
 
 
 def _extend_lease(state: "State", progress: Progress, message: HeartbeatResponse) -> None:
-    """The promise began when the follower got the round, so after it was sent; a slow clock shortens what it is worth."""
+    """The promise began when the follower got the round, so after it was sent;
+    a slow clock shortens what it is worth.
+    """
     reads = state.reads
     sent_ms = next((sent_ms for number, sent_ms in reads.sent_at if number == message.read_round), None)
     if sent_ms is None or reads.is_lease_barred(state.term):

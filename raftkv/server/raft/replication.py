@@ -38,7 +38,9 @@ def append(state: State, kind: int, data: bytes) -> Entry:
 
 
 def flush(state: State) -> None:
-    """Send what has come together: one AppendEntries per follower and batch, more only when it exceeds a message's size."""
+    """Send what has come together: one AppendEntries per follower and batch, more only when it exceeds a message's
+    size.
+    """
     assert state.is_leader, "only a leader sends entries (3.5)"
     last_index = state.log.last_index
     for progress in state.progress.values():
@@ -121,8 +123,8 @@ def on_append_entries_response(state: State, message: AppendEntriesResponse) -> 
         _on_rejected(state, progress, message)
         return
     if message.match_index > state.log.last_index:
-        # A follower of version 0.3.0 or older acknowledges all that it has committed, without comparing it. Its log is of
-        # another history than this one (`_check_committed`), so it counts for nothing.
+        # A follower of version 0.3.0 or older acknowledges all that it has committed, without comparing it. Its log is
+        # of another history than this one (`_check_committed`), so it counts for nothing.
         text = "ignored %(peer)s: it has committed entry %(index)d, which the log of this leader does not have"
         state.trace(text, peer=message.source, index=message.match_index)
         return
@@ -174,7 +176,9 @@ def maybe_commit(state: State) -> None:
 
 
 def _on_committed(state: State) -> None:
-    """The configuration is committed: leave a joint one, and step down if this leader is no voter in it (4.2.2, 4.3)."""
+    """The configuration is committed: leave a joint one, and step down if this leader is no voter in
+    it (4.2.2, 4.3).
+    """
     configuration = state.configuration
     if state.configuration_index > state.commit_index:
         return
@@ -256,17 +260,17 @@ def on_append_entries(state: State, message: AppendEntries) -> None:
 def _check_committed(state: State, leader: NodeId, index: Index, term: Term) -> None:
     """Raises Corruption if the leader's entry differs from the one that this member has committed at that index.
 
-    Raft excludes that (3.6.3), unless a voter has lost acknowledged entries without noticing it. This member may then have the
-    only copy of them. It stops before a snapshot of the leader can replace its data.
+    Raft excludes that (3.6.3), unless a voter has lost acknowledged entries without noticing it. This member may then
+    have the only copy of them. It stops before a snapshot of the leader can replace its data.
     """
     log = state.log
     if term == log.term_of(index) if index >= log.start_index else term <= log.term_of(log.start_index):
         return
     raise Corruption(
-        f"the leader {state.config.name_of(leader)} lacks entries that this member has committed: its entry {index} has another"
-        " term. A member that elected it has lost the end of its log, or was started from an older copy. Do not delete this"
-        " data directory: it may have the only copy of acknowledged writes. To read them, run `raftkv recover` on a copy of it,"
-        " away from this cluster"
+        f"the leader {state.config.name_of(leader)} lacks entries that this member has committed: "
+        f"its entry {index} has another term. A member that elected it has lost the end of its log, "
+        "or was started from an older copy. Do not delete this data directory: it may have the only copy of "
+        "acknowledged writes. To read them, run `raftkv recover` on a copy of it, away from this cluster"
     )
 
 
@@ -297,8 +301,8 @@ def _reject(state: State, message: AppendEntries) -> None:
     hint_index = max(hint_index, state.commit_index)
     assert hint_index >= log.start_index, "what is compacted is committed, and so agrees (5.1)"
     state.trace(
-        "rejected entries of %(peer)s in term %(term)d: no match for the one before them, index %(index)d; last entry here %(end)s,"
-        " the logs may agree up to %(hint)s",
+        "rejected entries of %(peer)s in term %(term)d: no match for the one before them, index %(index)d; "
+        "last entry here %(end)s, the logs may agree up to %(hint)s",
         peer=message.source,
         term=state.term,
         index=message.previous_index,

@@ -46,7 +46,10 @@ def compact(state: "State", index: Index) -> None:
 
 
 def _needed_after(state: "State") -> Index:
-    """Followers that get, or just got, a snapshot need the entries after this index. The last index if there are none."""
+    """Followers that get, or just got, a snapshot need the entries after this index.
+
+    The last index if there are none.
+    """
     after = state.log.last_index
     if state.offered_snapshot is not None and is_in_use(state):
         after = state.offered_snapshot.index
@@ -75,7 +78,9 @@ def offer(state: "State", meta: SnapshotMeta) -> None:
 
 
 def withdraw(state: "State") -> None:
-    """The caller has no snapshot (any more, or could not make one); what still needs one asks again at the next tick."""
+    """The caller has no snapshot (any more, or could not make one); what still needs one asks again at
+    the next tick.
+    """
     state.offered_snapshot = None
     state.snapshot_wanted = False
     for progress in state.progress.values():
@@ -133,7 +138,9 @@ def _request_chunks(state: "State", progress: Progress, transfer: SnapshotTransf
 
 
 def _rewind(state: "State", progress: Progress, transfer: SnapshotTransfer) -> None:
-    """Ask again for what is not acknowledged; for the last chunk if all is, because only `installed` ends the transfer."""
+    """Ask again for what is not acknowledged; for the last chunk if all is,
+    because only `installed` ends the transfer.
+    """
     last_chunk_offset = max(0, transfer.snapshot.size_bytes - 1)
     transfer.requested_offset = min(transfer.acked_offset, last_chunk_offset)
     transfer.active_tick = state.ticks
@@ -188,7 +195,9 @@ def _on_store_lost(state: "State", progress: Progress, index_min: Index) -> None
 
 
 def _on_refused(state: "State", transfer: SnapshotTransfer) -> None:
-    """Damaged once, the network may be the reason; damaged twice, the snapshot itself is suspected, and a new one is made."""
+    """Damaged once, the network may be the reason; damaged twice, the snapshot itself is suspected, and a new one is
+    made.
+    """
     transfer.refusals += 1
     if transfer.refusals >= REFUSALS_MAX:
         _want_snapshot(state)
@@ -260,7 +269,8 @@ def on_install_snapshot(state: "State", message: InstallSnapshot) -> None:
         state.effects.received_chunks.append(message)
         state.has_effects = True
         return
-    # A log that holds the snapshot's last entry holds everything that it covers (3.5, Log Matching), and that is committed.
+    # A log that holds the snapshot's last entry holds everything that it covers (3.5, Log Matching), and that is
+    # committed.
     state.commit_to(meta.index)
     state.answer(_installed(state, message.source, meta), meta.index)
 

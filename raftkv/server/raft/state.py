@@ -109,13 +109,14 @@ class State:
         self.is_leader = False
         self.leader: NodeId = NO_NODE
         self._leader_seen: tuple[Term, NodeId] = (0, NO_NODE)
-        # A promise not to vote must hold after a restart, or the lease would not (6.4.1): as if a leader had just sent a message.
+        # A promise not to vote must hold after a restart, or the lease would not (6.4.1): as if a leader had just sent
+        # a message.
         self.contact_tick = 0 if self.promise_ms else NEVER
         self.received_tick: dict[NodeId, int] = {}
         # A connection that was opened or reset has shortened the running election timeout.
         self.is_timeout_shortened = False
-        # The last pre-vote request that was ignored because of contact with a leader, and its tick. If the leader has failed, the
-        # candidate may only have noticed it earlier than this member.
+        # The last pre-vote request that was ignored because of contact with a leader, and its tick. If the leader has
+        # failed, the candidate may only have noticed it earlier than this member.
         self.early_pre_vote: tuple[RequestVote, int] | None = None
         self._reset_election_timer()
         if config.fast_failover and self.configuration.voters | self.configuration.voters_outgoing == {self.node_id}:
@@ -129,7 +130,8 @@ class State:
         self.reads = ReadRounds()
         self.offered_snapshot: SnapshotMeta | None = None
         self.snapshot_wanted = False
-        # Digests of the store, only passed on: what a leader announces with heartbeats, and what a follower reports once.
+        # Digests of the store, only passed on: what a leader announces with heartbeats, and what a follower reports
+        # once.
         self.digest_agreed = self.digest_report = NO_DIGEST
         self.unhealthy = False
         self.is_stopping = False
@@ -153,15 +155,16 @@ class State:
             self.has_effects = True
         # The saved commit index is a hint (3.8): a torn tail may have taken the entries that it counted.
         self.commit_index: Index = max(saved.applied_index, min(saved.hard_state.commit, self.log.last_index))
-        # The log was damaged: this member may lack entries that it acknowledged, and its vote could elect a leader without
-        # them (3.6.1). But it has entered a term that it had never taken part in, and votes for nobody until it has an entry
-        # of that term or a later one. The leader of such a term was elected without this member's vote, so by others that
-        # hold every committed entry (3.6.3). Its first entry follows all of them, and what this log holds before that
-        # entry is the same (3.5). Acknowledgements need no rule: a leader counts only those of entries of its own term.
+        # The log was damaged: this member may lack entries that it acknowledged, and its vote could elect a leader
+        # without them (3.6.1). But it has entered a term that it had never taken part in, and votes for nobody until it
+        # has an entry of that term or a later one. The leader of such a term was elected without this member's vote, so
+        # by others that hold every committed entry (3.6.3). Its first entry follows all of them, and what this log
+        # holds before that entry is the same (3.5). Acknowledgements need no rule: a leader counts only those of
+        # entries of its own term.
         self.lacks_before: Term = saved.lacks_before if self.log.last_term < saved.lacks_before else 0
         assert self.term >= self.lacks_before, "a damaged member has left the terms that it took part in (3.4)"
-        # Term, vote and log are whole without the store. So this member votes, and counts for commits. Nothing is given out
-        # until a snapshot is installed.
+        # Term, vote and log are whole without the store. So this member votes, and counts for commits. Nothing is given
+        # out until a snapshot is installed.
         self.lacks_store = saved.lacks_store
         self.delivered_index: Index = self.commit_index if saved.lacks_store else saved.applied_index
         if self.delivered_index < self.commit_index:
@@ -205,7 +208,9 @@ class State:
         return any(self.node_id in known.voters | known.voters_outgoing for known in possible)
 
     def note_durable(self) -> None:
-        """The log has grown on the disk: it may hold again all that this member had acknowledged (see `_restart_from`)."""
+        """The log has grown on the disk: it may hold again all that this member had
+        acknowledged (see `_restart_from`).
+        """
         log = self.log
         # While a snapshot that has replaced the log is not saved, nothing of the new log is durable.
         if log.durable_index >= log.start_index and log.term_of(log.durable_index) >= self.lacks_before:
@@ -308,7 +313,9 @@ class State:
         return has_quorum(self.configuration, present)
 
     def present_members(self) -> set[NodeId]:
-        """This member, and those that answered it (the leader) or sent it a message within the minimum election timeout."""
+        """This member, and those that answered it (the leader) or sent it a message within the minimum election
+        timeout.
+        """
         since = self.ticks - self.config.election_timeout_ticks
         if self.is_leader:
             present = {peer for peer, progress in self.progress.items() if progress.answered_tick > since}
@@ -346,7 +353,8 @@ class State:
         self.has_effects = True
 
     def answer(self, message: Message, durable_to: Index = 0) -> None:
-        """Send as soon as everything that the message claims is durable: the term, the vote, the log up to `durable_to`.
+        """Send as soon as everything that the message claims is durable: the term, the vote, the log up to
+        `durable_to`.
 
         No answer overtakes the save of the hard state that it was given under (3.8).
         """

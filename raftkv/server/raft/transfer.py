@@ -107,8 +107,8 @@ def _most_caught_up_voter(state: "State", avoid: Collection[NodeId]) -> NodeId:
     }
     best = max(ranks.values())
     equal = sorted(node_id for node_id, rank in ranks.items() if rank == best)
-    # In an idle cluster all are equal. Members are often restarted in the order of their names: the smallest id would be
-    # the next one to stop, each time.
+    # In an idle cluster all are equal. Members are often restarted in the order of their names: the smallest id would
+    # be the next one to stop, each time.
     return equal[(state.term - 1) % len(equal)]
 
 

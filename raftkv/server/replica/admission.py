@@ -1,7 +1,7 @@
 """How many requests may be in progress on a member.
 
-What has just arrived is counted, so a limit is never exceeded. A group is refused whole. A client that sends more at once
-than the limit still gets its requests through, because it repeats each of them after a time of its own.
+What has just arrived is counted, so a limit is never exceeded. A group is refused whole. A client that sends more at
+once than the limit still gets its requests through, because it repeats each of them after a time of its own.
 """
 
 from raftkv.common.limits import Limits

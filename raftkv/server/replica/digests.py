@@ -150,7 +150,10 @@ class Digests:
             self.mismatches.pop(node_id, None)
 
     def _find_agreement(self, node_id: NodeId, configuration: Configuration) -> tuple[Index, int] | None:
-        """An agreement newer than the announced one. Only voters count; in a joint configuration both majorities (4.3)."""
+        """An agreement newer than the announced one.
+
+        Only voters count; in a joint configuration both majorities (4.3).
+        """
         announced_index = 0 if self._announced is None else self._announced[0]
         indexes = {index for reports in self._reports.values() for index in reports if index > announced_index}
         for index in sorted(indexes, reverse=True):

@@ -59,7 +59,10 @@ class Forwarding:
         return len(self._waiting)
 
     def send(self, group: Group, leader: NodeId, now_ms: Milliseconds) -> None:
-        """Send the group to `leader`. It ends with the leader's answer, at its deadline, or shortly after a change of leader."""
+        """Send the group to `leader`.
+
+        It ends with the leader's answer, at its deadline, or shortly after a change of leader.
+        """
         timeout_ms = max(1, group.deadline_ms - now_ms)
         payload = msgpack.packb([timeout_ms, group.size_bytes, group.items()])
         refusal = refusal_of_writes(

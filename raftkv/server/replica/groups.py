@@ -1,8 +1,8 @@
 """Groups of client requests: what the protocol handlers pass to Service, and how they get the answers.
 
 A group holds the writes, the reads or the lease requests of one connection that arrived together. The group, not the
-request, is the unit at every step: one object, one callback, one write to the socket. Its commands are the decoded lists
-that the client sent (wire/commands.py).
+request, is the unit at every step: one object, one callback, one write to the socket. Its commands are the decoded
+lists that the client sent (wire/commands.py).
 """
 
 from typing import Final, Protocol, Sequence
@@ -19,11 +19,17 @@ NEVER_MS: Final = 1 << 62  # the deadline of a group without one
 
 
 class ResponseSink(Protocol):
-    """Receives the answers of a group. Every command is answered once; a failure is an answer, too (wire/commands.py)."""
+    """Receives the answers of a group.
+
+    Every command is answered once; a failure is an answer, too (wire/commands.py).
+    """
 
     @property
     def takes_answers(self) -> bool | None:
-        """False while the client does not read its answers: its reads wait. None once it is gone: they are not carried out."""
+        """False while the client does not read its answers: its reads wait.
+
+        None once it is gone: they are not carried out.
+        """
         ...
 
     def on_answers(self, group: "Group", answers: Sequence[Answer]) -> None:
@@ -41,11 +47,16 @@ class _Nobody:
 
 
 NOBODY: Final = _Nobody()
-"""The sink of a group that has ended, or that is still gathered: a connection that refers to itself would stay in memory."""
+"""The sink of a group that has ended, or that is still gathered: a connection that refers to itself would stay in
+memory.
+"""
 
 
 class Group:
-    """Requests of one connection that arrived together. `request_ids` are those of the sink, aligned with `commands`."""
+    """Requests of one connection that arrived together.
+
+    `request_ids` are those of the sink, aligned with `commands`.
+    """
 
     __slots__ = (
         "ack_below",

@@ -1,4 +1,5 @@
-"""When a leader transfers leadership by itself: for lack of a good disk or of memory, or to a voter with a higher priority.
+"""When a leader transfers leadership by itself: for lack of a good disk or of memory, or to a voter with a higher
+priority.
 
 Time and the state of the disk are arguments, so that the simulator runs the same code as the daemon.
 """
@@ -16,7 +17,8 @@ ALL_TRIED_PAUSE_MS: Final = 30_000  # after all voters were tried: one may have 
 
 
 class UnhealthyLeaderPolicy:
-    """Transfers leadership away from a member that lacks disk space or memory, has a stalled disk, or can make no snapshot.
+    """Transfers leadership away from a member that lacks disk space or memory, has a stalled disk, or can make no
+    snapshot.
 
     Without a snapshot no write is refused, but the followers that need it may be missing from the majority, so that
     nothing is committed. One attempt is not enough: the target may have the same problem and transfer back, the
@@ -173,7 +175,9 @@ class LeaderPriorityPolicy:
         self._pause_ms = min(2 * self._pause_ms, PAUSE_MS_MAX)
 
     def _best_target(self, now_ms: Milliseconds, priorities: Mapping[NodeId, int]) -> NodeId | None:
-        """The voter with the highest priority above this member's that is able to lead; the smaller id if there are several."""
+        """The voter with the highest priority above this member's that is able to lead; the smaller id if there are
+        several.
+        """
         raft = self._raft
         own = priorities.get(raft.node_id, 0)
         able = [

@@ -1,4 +1,6 @@
-"""Groups that wait for a leader. Clients of etcd expect a member to wait; raftkv's own clients try another member at once.
+"""Groups that wait for a leader.
+
+Clients of etcd expect a member to wait; raftkv's own clients try another member at once.
 
 A group is submitted again only if it surely had no effect, or if a second execution does no harm.
 """

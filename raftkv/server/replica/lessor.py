@@ -4,13 +4,14 @@ The store (store/leases/leases.py) replicates for each lease its TTL and the tim
 deadline itself is only in the leader's memory, on its monotonic clock. So keep-alives write nothing to the log, and no
 lease expires without a leader. Two rules keep leases correct when the leader changes:
 
-- A lease that was not renewed for half of its remaining time, or for CHECKPOINT_INTERVAL_MS, is checkpointed: the log then
-  says how much is left. So a lease that is not renewed ends even if leaders change often, and one that measures hours is
-  late by minutes. Clients renew at a third of the TTL, which causes no checkpoint of the usual short leases.
+- A lease that was not renewed for half of its remaining time, or for CHECKPOINT_INTERVAL_MS, is checkpointed: the log
+  then says how much is left. So a lease that is not renewed ends even if leaders change often, and one that measures
+  hours is late by minutes. Clients renew at a third of the TTL, which causes no checkpoint of the usual short leases.
 - A keep-alive of a lease that has a checkpoint, or for which one is proposed, is answered only after the log gives it
   the full TTL again.
 
-Requests are answered, and leases end, only after a ReadIndex round (reads.py), so a deposed leader does neither (etcd#15247).
+Requests are answered, and leases end, only after a ReadIndex round (reads.py), so a deposed leader does neither
+(etcd#15247).
 """
 
 from itertools import islice
@@ -162,8 +163,8 @@ class Lessor:
     def _answer(self, group: Group) -> None:
         """Answer a confirmed group, or let it wait.
 
-        It waits for one of three things: the first entry of this term to be applied, the end of an entry that is applied in
-        parts, or a proposal about one of its leases. `step` tries again after each of them.
+        It waits for one of three things: the first entry of this term to be applied, the end of an entry that is
+        applied in parts, or a proposal about one of its leases. `step` tries again after each of them.
         """
         store = self._state_machine.store
         answers: list[Answer] = []
@@ -293,8 +294,8 @@ class Lessor:
     def step(self, now_ms: Milliseconds) -> None:
         """Answer the requests that have waited, and propose what is due."""
         self._now_ms = now_ms
-        # Not only when a proposal has ended: a lease may have been revoked meanwhile, and then none follows. But while one
-        # is pending, its leases would only wait again.
+        # Not only when a proposal has ended: a lease may have been revoked meanwhile, and then none follows. But while
+        # one is pending, its leases would only wait again.
         if self._waiting and self.can_propose:
             for group in self._take_waiting():
                 self._answer(group)
@@ -336,7 +337,10 @@ class Lessor:
     # ResponseSink.
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
-        """The command was applied, or refused, or its outcome is unknown. Leases that it did not delete stay in `_expired`."""
+        """The command was applied, or refused, or its outcome is unknown.
+
+        Leases that it did not delete stay in `_expired`.
+        """
         if group.commands[0][0] == KEEP_ALIVE:
             self._awaits_round = False
             return

@@ -1,10 +1,12 @@
 """The state "no store": the member runs, but its store does not hold the cluster's data yet. Sans-IO.
 
-Such a store is empty, or holds an early state of the log. It lacks keys, members and users, so nothing may be answered from it,
-and no permission may be checked against it. A member can only start in this state: once it has left it, it never returns.
+Such a store is empty, or holds an early state of the log. It lacks keys, members and users, so nothing may be answered
+from it, and no permission may be checked against it. A member can only start in this state: once it has left it, it
+never returns.
 
-Service.refusal_without_store gives the error. Each protocol asks for it before it dispatches a request, and lists the few
-requests that need no store: server/protocols/native/connection.py, server/protocols/etcd/server.py and server/protocols/http/server.py.
+Service.refusal_without_store gives the error. Each protocol asks for it before it dispatches a request, and lists the
+few requests that need no store: server/protocols/native/connection.py, server/protocols/etcd/server.py and
+server/protocols/http/server.py.
 """
 
 from enum import Enum

@@ -1,7 +1,7 @@
 """What a replica needs from its owner, as Protocols: a journal, a network, a state machine.
 
-The daemon provides the WAL thread, the peer connections and the LMDB store (server/member/loop.py); the simulator provides its
-own. No call blocks: slow work is reported later through a method of Replica.
+The daemon provides the WAL thread, the peer connections and the LMDB store (server/member/loop.py); the simulator
+provides its own. No call blocks: slow work is reported later through a method of Replica.
 """
 
 from typing import Callable, Protocol, Sequence
@@ -30,7 +30,10 @@ class Journal(Protocol):
 
 
 class Network(Protocol):
-    """Sends messages, which may be lost, delayed, duplicated or reordered. Each call is a complete batch and is sent at once."""
+    """Sends messages, which may be lost, delayed, duplicated or reordered.
+
+    Each call is a complete batch and is sent at once.
+    """
 
     def send(self, messages: Sequence[Message]) -> None: ...
 
@@ -41,7 +44,9 @@ class SnapshotReader(Protocol):
     meta: SnapshotMeta
 
     def fetch(self, offset: int, size_max: int, deliver: Callable[[bytes], None]) -> None:
-        """Read up to `size_max` bytes and call `deliver` with them, at once or in a later turn of the loop, in order."""
+        """Read up to `size_max` bytes and call `deliver` with them, at once or in a later turn of the
+        loop, in order.
+        """
         ...
 
     def close(self) -> None: ...
@@ -67,13 +72,20 @@ class StateMachine(Protocol):
     # Snapshots. Every call returns at once; the result is reported through Replica.
 
     def begin_snapshot(self, configuration: Configuration) -> None:
-        """Make a snapshot of the durable state; reported by `Replica.on_snapshot_made(reader)`, with None if it failed."""
+        """Make a snapshot of the durable state; reported by `Replica.on_snapshot_made(reader)`,
+        with None if it failed.
+        """
         ...
 
     def receive_chunk(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
-        """Store a chunk of an incoming snapshot and return the next offset wanted. Chunks at other offsets are ignored."""
+        """Store a chunk of an incoming snapshot and return the next offset wanted.
+
+        Chunks at other offsets are ignored.
+        """
         ...
 
     def begin_install(self, meta: SnapshotMeta) -> None:
-        """All chunks are stored: verify the snapshot and replace the store; see `Replica.on_snapshot_installed(meta, ok)`."""
+        """All chunks are stored: verify the snapshot and replace the store; see
+        `Replica.on_snapshot_installed(meta, ok)`.
+        """
         ...

@@ -1,8 +1,8 @@
 """Linearizable reads: `PendingReads` has them confirmed by ReadIndex (dissertation 6.4), `ReadExecutor` answers them
 from the store. Requests about leases wait in the same queue, and lessor.py answers them.
 
-Requests that arrive during a ReadIndex round share the next one. So at any load at most one confirmation is in flight, and
-its cost is shared by all that waited for it.
+Requests that arrive during a ReadIndex round share the next one. So at any load at most one confirmation is in flight,
+and its cost is shared by all that waited for it.
 """
 
 import heapq
@@ -69,15 +69,18 @@ class PendingReads:
         return self._context
 
     def on_confirmed(self, context: int, index: Index) -> bool:
-        """The groups of the round can be answered once `index` is applied. An answer to an older context is ignored (False)."""
+        """The groups of the round can be answered once `index` is applied.
+
+        An answer to an older context is ignored (False).
+        """
         if context != self._context:
             return False
         self._context = 0
         self._order += 1
         groups, self._in_round = self._in_round, []
         if self.lease_commands:
-            # Keep-alives need no entry but those of earlier terms, and must get through while apply is held up. LEASE_TTL
-            # lists the keys of the lease, which another member may have shown already.
+            # Keep-alives need no entry but those of earlier terms, and must get through while apply is held up.
+            # LEASE_TTL lists the keys of the lease, which another member may have shown already.
             keep_alives = _take(groups, _only_renews)
             heapq.heappush(self._confirmed, (-1, self._order, keep_alives))
         heapq.heappush(self._confirmed, (index, self._order, groups))
@@ -101,7 +104,9 @@ class PendingReads:
         self._refuse(groups, error)
 
     def retry_round(self, now_ms: Milliseconds, after_ms: Milliseconds) -> None:
-        """After `after_ms` without an answer, a message was lost: move the reads to the next round, with a new context."""
+        """After `after_ms` without an answer, a message was lost: move the reads to the next round,
+        with a new context.
+        """
         if self._context and now_ms - self.round_since_ms >= after_ms:
             self._context = 0
             self.rounds_slow += 1
@@ -187,13 +192,13 @@ class _Unfinished:
 class ReadExecutor:
     """Answers read groups in portions, so that a large group neither blocks the event loop nor fills the memory.
 
-    A portion takes some milliseconds and makes about a megabyte of answers. The rest of the group waits. Each turn of the
-    loop answers one more portion, of one client after the other, so short reads pass long ones. A client that does not
-    read its answers gets no further ones. A range is answered as of the revision at which it started, however many portions it takes. While a
-    large entry is applied, all groups wait.
+    A portion takes some milliseconds and makes about a megabyte of answers. The rest of the group waits. Each turn of
+    the loop answers one more portion, of one client after the other, so short reads pass long ones. A client that does
+    not read its answers gets no further ones. A range is answered as of the revision at which it started, however many
+    portions it takes. While a large entry is applied, all groups wait.
 
-    While `has_room` returns False, reads with large answers are held back. How large an answer is shows only when it has
-    been read, so it is dropped and read again later.
+    While `has_room` returns False, reads with large answers are held back. How large an answer is shows only when it
+    has been read, so it is dropped and read again later.
     """
 
     __slots__ = ("_read_in_part", "_state_machine", "_waiting", "has_room", "pending_commands")

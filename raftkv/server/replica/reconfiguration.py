@@ -254,7 +254,8 @@ class Reconfiguration:
         if record["incarnation"] in (None, new_member.incarnation):
             return record
         raise MembershipRefused(
-            f"there is a member {new_member.name!r} already; if its disk was replaced, remove it first, or take another name"
+            f"there is a member {new_member.name!r} already; if its disk was replaced, remove it first, "
+            "or take another name"
         )
 
     # Steps.

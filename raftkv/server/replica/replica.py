@@ -1,8 +1,9 @@
-"""One turn of a member: the steps that have work (`RunQueue`), then what the consensus core asks for (`Effects`, etcd's Ready).
+"""One turn of a member: the steps that have work (`RunQueue`), then what the consensus core asks for (`Effects`, etcd's
+Ready).
 
-Effects are executed in the order that Raft's safety needs: send, save, send what had to wait for the save, apply, answer
-(raft/effects.py). Slow work is behind a port (ports.py) and reports back, so this file runs unchanged in the daemon's event
-loop and in the simulator. Client requests are handled in service.py.
+Effects are executed in the order that Raft's safety needs: send, save, send what had to wait for the save, apply,
+answer (raft/effects.py). Slow work is behind a port (ports.py) and reports back, so this file runs unchanged in the
+daemon's event loop and in the simulator. Client requests are handled in service.py.
 """
 
 from collections import deque
@@ -37,8 +38,8 @@ class RunQueue:
     What creates work for a step, or removes what held the step up, schedules it. Nobody is asked whether there is work.
     `Replica.turn` carries out the scheduled steps in this order:
 
-        LEASES      propose checkpoints of leases, ask for a round to end some: before the writes, because these commands go
-                    to the front of their queue
+        LEASES      propose checkpoints of leases, ask for a round to end some: before the writes, because these
+                    commands go to the front of their queue
         WRITES      propose what is queued as log entries
         READ_ROUNDS start a ReadIndex round, and answer the reads and requests about leases whose index is applied
         PORTIONS    go on with reads that have large answers
@@ -226,7 +227,10 @@ class Replica:
             self._sync()  # last: it makes all of this durable at once, while the followers save the same entries
 
     def compare_digests(self) -> None:
-        """Once per tick, before `Raft.tick`: report and compare digests. Raises Diverged: then this member must stop at once."""
+        """Once per tick, before `Raft.tick`: report and compare digests.
+
+        Raises Diverged: then this member must stop at once.
+        """
         raft, digests = self.raft, self.digests
         if raft.is_leader:
             agreed = digests.agreed_digest(raft.term, raft.node_id, raft.configuration)
@@ -315,10 +319,11 @@ class Replica:
         self._journal.sync()
 
     def _may_defer_apply(self, effects: Effects) -> bool:
-        """A follower that gets one small entry after the other applies them together, if no client of it waits for them.
+        """A follower that gets one small entry after the other applies them together, if no client of it waits for
+        them.
 
-        One by one they take longer, and take the processor just when the leader needs it for its answer. They are applied
-        with the next tick or request, or with the message that commits the last one and brings no new entry.
+        One by one they take longer, and take the processor just when the leader needs it for its answer. They are
+        applied with the next tick or request, or with the message that commits the last one and brings no new entry.
         """
         return (
             len(effects.entries) == len(effects.committed) == 1
@@ -330,8 +335,9 @@ class Replica:
     def _apply_backlog(self) -> None:
         """Apply committed entries, until the budget of the turn is used up.
 
-        Three things stop it earlier. A snapshot is being installed, or the store has no room until a commit has ended: both ends schedule
-        all steps. Or a large entry is applied in parts: it goes on in the next turn, so that heartbeats are sent and read meanwhile.
+        Three things stop it earlier. A snapshot is being installed, or the store has no room until a commit has ended:
+        both ends schedule all steps. Or a large entry is applied in parts: it goes on in the next turn, so that
+        heartbeats are sent and read meanwhile.
         """
         if self._installing is not None:
             return

@@ -7,7 +7,8 @@ A put takes these steps:
 4. `on_applied` passes the answers on to the group's `ResponseSink`.
 
 Linearizable reads and requests about leases wait for a ReadIndex round (reads.py).
-`forward` asks the leader for clients that cannot be redirected (forwarding.py). Members' own writes: system_proposals.py.
+`forward` asks the leader for clients that cannot be redirected (forwarding.py). Members' own writes:
+system_proposals.py.
 """
 
 from typing import Any, Callable, Final, Mapping, NamedTuple, Sequence
@@ -104,7 +105,9 @@ class Redirects:
         return ShuttingDown(details={"leader": self.leader(), "members": self.members()})
 
     def not_leader_error(self) -> RaftKVError:
-        """NotLeader with the leader and the members, or NoQuorum if this member knows no leader and reaches no majority."""
+        """NotLeader with the leader and the members, or NoQuorum if this member knows no leader and reaches no
+        majority.
+        """
         if self._raft.leader == NO_NODE and not self._raft.has_quorum_contact():
             return self.no_quorum()
         return NotLeader(details={"leader": self.leader(), "members": self.members()})
@@ -170,20 +173,21 @@ class _Confirmation:
 
 LEADER = "leader"
 NO_WHOLE_STORE = (
-    "no member that runs has a whole store: start the others, or restore a backup; this member has the log, and its damaged"
-    " store is kept"
+    "no member that runs has a whole store: start the others, or restore a backup; this member has the log, "
+    "and its damaged store is kept"
 )
 LACKS_ENTRIES = (
-    "the log of this member was damaged, and may lack acknowledged writes: it does not vote until a leader that a majority of"
-    " the others has elected sends them"
+    "the log of this member was damaged, and may lack acknowledged writes: "
+    "it does not vote until a leader that a majority of the others has elected sends them"
 )
 
-# While this many of its entries are not applied yet, the leader queues writes for the next entry: one entry of 256 requests
-# costs a quarter of four entries of 64. Two, so that the leader's disk and the followers work at the same time.
+# While this many of its entries are not applied yet, the leader queues writes for the next entry: one entry of 256
+# requests costs a quarter of four entries of 64. Two, so that the leader's disk and the followers work at the same
+# time.
 ENTRIES_IN_FLIGHT_MAX = 2
 SWEEP_INTERVAL_MS = 500
-# Without a tick for this long, a member was paused. Clients renew a lease when a third of its TTL has passed, so a shorter
-# pause leaves them more than a third even of the shortest TTL.
+# Without a tick for this long, a member was paused. Clients renew a lease when a third of its TTL has passed, so a
+# shorter pause leaves them more than a third even of the shortest TTL.
 PAUSE_MS_MIN = 500
 OLD_LEADER_GRACE_DIVISOR = 4  # of an election timeout: how long answers of the previous leader are still awaited
 READ_ROUND_TIMEOUT_MS = 500  # or the election timeout, if that is longer
@@ -191,7 +195,10 @@ BACKUP_CONFIRMATION_MS_MAX = 10_000  # a member that is further behind leaves th
 
 
 class Service:
-    """The request handling of one member. Each command passed to `submit_*` or `forward` gets exactly one answer or error."""
+    """The request handling of one member.
+
+    Each command passed to `submit_*` or `forward` gets exactly one answer or error.
+    """
 
     def __init__(
         self,
@@ -275,7 +282,8 @@ class Service:
         """Queue the group for the next log entry, or refuse it."""
         refusal = self._refusal_of_writes(group)
         if refusal is None and group.caller.user is None and self._state_machine.store.auth.enabled:
-            # Apply would refuse it as well, but clients that are not logged in must not fill the log. Members need no login.
+            # Apply would refuse it as well, but clients that are not logged in must not fill the log. Members need no
+            # login.
             refusal = None if group.commands[0][0] in SYSTEM_WRITES else UserEmpty()
         if refusal is None:
             refusal = self._version_gate.refusal(group.commands)
@@ -463,8 +471,8 @@ class Service:
     def _on_pause(self, now_ms: Milliseconds) -> None:
         """Time has passed, but there was no tick.
 
-        The process was stopped by a signal, the machine was suspended, or the loop was blocked. The first call afterwards
-        comes here before anything is done with the time, be it a tick or a turn.
+        The process was stopped by a signal, the machine was suspended, or the loop was blocked. The first call
+        afterwards comes here before anything is done with the time, be it a tick or a turn.
         """
         pause_ms = now_ms - self.now_ms
         if self._clock_base_ms is not None:

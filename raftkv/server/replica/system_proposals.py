@@ -154,7 +154,9 @@ class SystemProposals:
         self.is_due = True
 
     def _propose_unless_repeated(self, command: Command, now_ms: Milliseconds) -> None:
-        """Do not repeat a command that is in the log already: a member that applies slowly would fill the log with it."""
+        """Do not repeat a command that is in the log already: a member that applies slowly would fill the
+        log with it.
+        """
         if not (self._last_succeeded and command == self._last_command and now_ms < self._last_proposed_ms + REPEAT_MS):
             self._propose(command, now_ms)
 

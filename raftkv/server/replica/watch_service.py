@@ -27,7 +27,10 @@ BARRIER_INTERVAL_MS: Final = 5_000
 
 
 class Batch(Protocol):
-    """Events delivered together, shared by all watchers of the same range. Handlers cache their encoded form in `encoded`."""
+    """Events delivered together, shared by all watchers of the same range.
+
+    Handlers cache their encoded form in `encoded`.
+    """
 
     more: bool
     """Further events of the last revision follow."""
@@ -118,7 +121,8 @@ class WatchService:
                 done.answer(
                     failure(
                         Overloaded(
-                            f"this member has reached its limit of {self._waits_max} waits (waits_max): use another member"
+                            f"this member has reached its limit of {self._waits_max} waits (waits_max): "
+                            "use another member"
                         )
                     )
                 )

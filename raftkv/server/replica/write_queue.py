@@ -187,7 +187,10 @@ class ProposedWrites:
             self.pending_commands += len(group.commands)
 
     def on_applied(self, index: Index, term: Term, answers: Sequence[Sequence[Answer]], now_ms: Milliseconds) -> None:
-        """The entry at `index` was applied. Its groups get their answers if `term` is the term in which they were proposed."""
+        """The entry at `index` was applied.
+
+        Its groups get their answers if `term` is the term in which they were proposed.
+        """
         waiting = self.by_index.pop(index, None)
         if waiting is None:
             return

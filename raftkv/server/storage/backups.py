@@ -1,9 +1,9 @@
 """Backups: a copy of the store that a client downloads in pieces.
 
 All applied entries are committed first, so a backup has everything that this member had applied when it was opened.
-Whether that is enough is decided before (Service.confirm_backup). The file is unlinked before the download begins, so it
-disappears when it is closed, also after a crash. A backup that its client does not ask for any more is closed, and its
-copy is stopped.
+Whether that is enough is decided before (Service.confirm_backup). The file is unlinked before the download begins, so
+it disappears when it is closed, also after a crash. A backup that its client does not ask for any more is closed, and
+its copy is stopped.
 """
 
 import asyncio
@@ -42,7 +42,10 @@ Done = Callable[[Answer], None]
 
 
 class _Copy:
-    """One copy of the store. Snapshots and defragmentation copy in the same thread, and stopping this one must not hit them."""
+    """One copy of the store.
+
+    Snapshots and defragmentation copy in the same thread, and stopping this one must not hit them.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -145,7 +148,9 @@ class Backups:
             self._open[backup_id].is_disconnected = is_disconnected
 
     def wait(self, backup_id: int, done: Done) -> None:
-        """Answer once the copy has ended, or with its progress after PROGRESS_SECONDS (wire/protocol.py, BACKUP_WAIT)."""
+        """Answer once the copy has ended,
+        or with its progress after PROGRESS_SECONDS (wire/protocol.py, BACKUP_WAIT).
+        """
         backup = self._find(backup_id, done)
         if backup is None:
             return

@@ -1,11 +1,13 @@
-"""Compares the content of the store with that of the other members, piece by piece: a page can be wrong and have its checksum.
+"""Compares the content of the store with that of the other members, piece by piece: a page can be wrong and have its
+checksum.
 
 It gets the checksum when it is written. What memory or a bug had changed before is found here; the running digests
-(replica/digests.py) show it only when a write depends on it. Each member asks the others, and stops if a quorum of them has
-the same other content. A small store is compared in minutes, one of a gigabyte in hours.
+(replica/digests.py) show it only when a write depends on it. Each member asks the others, and stops if a quorum of them
+has the same other content. A small store is compared in minutes, one of a gigabyte in hours.
 
-Clients can write faster than members compare. So keys and history have a walk each, and a round through the keys passes over
-those that were created during it. Of a history that is compacted before the walk has reached it, only samples are compared.
+Clients can write faster than members compare. So keys and history have a walk each, and a round through the keys passes
+over those that were created during it. Of a history that is compacted before the walk has reached it, only samples are
+compared.
 """
 
 import asyncio
@@ -47,7 +49,10 @@ class _Walk:
 
 
 class Comparison:
-    """Used by the event loop only. `ask`: the piece of another member; None if it has an older version or does not answer."""
+    """Used by the event loop only.
+
+    `ask`: the piece of another member; None if it has an older version or does not answer.
+    """
 
     def __init__(
         self,
@@ -105,7 +110,10 @@ class Comparison:
             await self._compare(self._history, revision)
 
     async def _pass_new_keys(self, revision: Revision) -> None:
-        """Leave them to the next round. Otherwise this one would never get past a queue that grows faster than it is compared."""
+        """Leave them to the next round.
+
+        Otherwise this one would never get past a queue that grows faster than it is compared.
+        """
         walk = self._keys
         if walk.place == walk.first:
             self._round_revision = revision

@@ -1,4 +1,5 @@
-"""The file `damaged/found`: all damage that a member has found in its data, one line each, until an operator deletes it.
+"""The file `damaged/found`: all damage that a member has found in its data, one line each, until an operator deletes
+it.
 
 Damage that was repaired is worth knowing, too: a disk or memory that has returned wrong data will do so again.
 """

@@ -106,15 +106,15 @@ class DataDirectory:
         """Check that the directory belongs to the configured member. Raises WrongDataDirectory."""
         if (stored.cluster_name, stored.name) != (cluster_name, name):
             raise WrongDataDirectory(
-                f"the data directory {self.path} belongs to member {stored.name!r} of cluster {stored.cluster_name!r}, not to"
-                f" member {name!r} of cluster {cluster_name!r}: start it with --name {stored.name} --cluster-name"
-                f" {stored.cluster_name}, or choose another --data-dir"
+                f"the data directory {self.path} belongs to member {stored.name!r} of cluster "
+                f"{stored.cluster_name!r}, not to member {name!r} of cluster {cluster_name!r}: start it with --name "
+                f"{stored.name} --cluster-name {stored.cluster_name}, or choose another --data-dir"
             )
         if node_id is not None and stored.node_id != node_id:
             raise WrongDataDirectory(
-                f"the data directory {self.path} belongs to node id {stored.node_id:x} (member {stored.name!r} of cluster"
-                f" {stored.cluster_name!r}), not to node id {node_id:x}: the member was removed and added again, so delete"
-                f" the directory or choose another --data-dir"
+                f"the data directory {self.path} belongs to node id {stored.node_id:x} (member {stored.name!r} of "
+                f"cluster {stored.cluster_name!r}), not to node id {node_id:x}: "
+                "the member was removed and added again, so delete the directory or choose another --data-dir"
             )
 
     def check_parts(self, membership: Membership, log: Identity | None, store_cluster_id: int) -> None:
@@ -166,7 +166,8 @@ class DataDirectory:
             holder = os.pread(descriptor, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(descriptor)
             raise DataDirectoryInUse(
-                f"the data directory {self.path} is in use by process {holder}: stop that one, or choose another --data-dir",
+                f"the data directory {self.path} is in use by process {holder}: stop that one, "
+                "or choose another --data-dir",
                 details={"path": str(self.path), "pid": holder},
             ) from error
         except OSError:

@@ -1,8 +1,8 @@
 """Online defragmentation: copies the store, lets the copy catch up from the log, and switches to it.
 
 LMDB reuses free pages but never shrinks its file. So a thread makes a compact copy of the committed store, which then
-applies newer log entries in short steps. The log keeps these entries (`StoreDriver.hold_index`), so after a crash at any
-moment the old or the new file is complete together with the log. The steps:
+applies newer log entries in short steps. The log keeps these entries (`StoreDriver.hold_index`), so after a crash at
+any moment the old or the new file is complete together with the log. The steps:
 
     copy -> catch up -> rename the copy to the store's name, durably -> catch up -> switch within one loop iteration
 
@@ -274,8 +274,8 @@ class Defragmentation:
         held_bytes, bytes_max = self._raft.log.held_bytes, self._limits.log_held_bytes_max
         if held_bytes > bytes_max and self._abort_reason is None:
             self._abort_reason = Overloaded(
-                f"writes arrived faster than the copy was made: the log holds {held_bytes} bytes for it, log_held_bytes_max"
-                f" allows {bytes_max}; try again when there is less load"
+                f"writes arrived faster than the copy was made: the log holds {held_bytes} bytes for it, "
+                f"log_held_bytes_max allows {bytes_max}; try again when there is less load"
             )
 
     def _check(self) -> None:

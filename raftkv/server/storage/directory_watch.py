@@ -1,8 +1,9 @@
 """Notices that the files of a running member were deleted, moved or replaced.
 
 Open files keep working without their path, so such a member would acknowledge writes that its next start does not find.
-The journal therefore looks up the newest file of the log after every sync, before the sync counts, which costs one `stat`.
-The other files are looked up twice a second. Only a missing or different file counts: an error of the disk proves nothing.
+The journal therefore looks up the newest file of the log after every sync, before the sync counts, which costs one
+`stat`. The other files are looked up twice a second. Only a missing or different file counts: an error of the disk
+proves nothing.
 """
 
 import os
@@ -24,9 +25,9 @@ _FileId: TypeAlias = tuple[int, int]  # device and inode
 class DirectoryWatch:
     """The checks raise DiskFailure, and `loss` keeps the first finding.
 
-    `count_segments` says how many files the log has. `store_version` returns an object that stays the same for as long as
-    the member uses the same file as its store, None while the member itself replaces that file, and NO_STORE
-    while the file is damaged and not in use.
+    `count_segments` says how many files the log has. `store_version` returns an object that stays the same for as long
+    as the member uses the same file as its store, None while the member itself replaces that file, and NO_STORE while
+    the file is damaged and not in use.
     """
 
     def __init__(

@@ -57,8 +57,8 @@ def check_no_foreign_content(path: Path) -> None:
     if rescued := [entry for entry in entries if _matches(entry, (f"{RESCUED_PREFIX}*.rkv",))]:
         raise ConfigError(
             f"the files of the member in {path} were deleted while it ran, and it saved its data in {rescued[-1]}; if a"
-            " majority of the cluster still has its data, move this file away, otherwise restore it with `raftkv snapshot"
-            " restore --replace`"
+            " majority of the cluster still has its data, move this file away, "
+            "otherwise restore it with `raftkv snapshot restore --replace`"
         )
     foreign = [entry for entry in entries if not _matches(entry, _OWN) and not _is_harmless(entry, DEPTH_MAX)]
     if etcd := next(filter(None, map(_etcd_data_in, foreign)), None):
@@ -84,7 +84,9 @@ def _matches(entry: Path, patterns: tuple[str, ...]) -> bool:
 
 
 def _is_harmless(entry: Path, depth: int) -> bool:
-    """A folder is harmless if all in it is, such as one with certificates. etcd's own never is, even without its files."""
+    """A folder is harmless if all in it is, such as one with certificates. etcd's own never is,
+    even without its files.
+    """
     if _matches(entry, _HARMLESS):
         return True
     try:

@@ -38,7 +38,8 @@ SLOW_SYNC_SECONDS = 0.010  # the longest acceptable block of the loop: such a sy
 STALLED_SYNC_SECONDS = 0.100  # delays a heartbeat: the disk must then be fast for longer
 QUICK_SYNCS_MIN = 128  # fast syncs in a row before the loop takes over
 QUICK_SYNCS_MAX = 16_384  # the same after repeated stalls
-# A reading of ProcessorWait before each sync would cost 4 % of a single put. An older one excuses up to this much of a slow sync.
+# A reading of ProcessorWait before each sync would cost 4 % of a single put. An older one excuses up to this much of a
+# slow sync.
 WAIT_READING_SECONDS = 0.005
 SERIES_MAX = 4  # so many series of fast syncs count, and so many slow syncs in a row may block the loop
 
@@ -149,7 +150,8 @@ class WalJournal:
         self.on_saved: Callable[[int], None] = _unset
         self.on_space: Callable[[NoSpace | None], None] = _unset  # an error: the disk is full; None: it has room again
         self.on_failed: Callable[[BaseException], None] = _unset
-        # Raises if the log's files are not in their place (directory_watch.py). Called by whichever thread uses the WAL.
+        # Raises if the log's files are not in their place (directory_watch.py). Called by whichever thread uses the
+        # WAL.
         self.check_files: Callable[[], None] = lambda: None
         self._checked = ("", 0, 0)  # path, device and inode of the newest file at the last check
         self._check_at = 0.0  # by perf_counter
@@ -324,7 +326,8 @@ class WalJournal:
         if since and since != self._reported_held_since and seconds > self._stall_seconds_max:
             self._reported_held_since = since
             log.error(
-                "an fsync of the log has not returned for %.1f s (limit %.1f s) and blocks this member; the others will elect a new leader",
+                "an fsync of the log has not returned for %.1f s (limit %.1f s) and blocks this member; "
+                "the others will elect a new leader",
                 seconds,
                 self._stall_seconds_max,
             )

@@ -1,7 +1,7 @@
 """The small JSON files of a data directory, written durably. A bit that flips in one is flipped back.
 
-Behind the JSON is its CRC-32 as 32 spaces and tabs, which the parsers of all versions skip. A file without it, or that a
-person has edited, is read as it is.
+Behind the JSON is its CRC-32 as 32 spaces and tabs, which the parsers of all versions skip. A file without it, or that
+a person has edited, is read as it is.
 """
 
 import contextlib
@@ -47,7 +47,10 @@ def write(path: Path, content: object) -> None:
 
 
 def flip_back(path: Path) -> bool:
-    """Write the file again if a bit of it has flipped. No other process writes it. Raises OSError if it cannot be read."""
+    """Write the file again if a bit of it has flipped.
+
+    No other process writes it. Raises OSError if it cannot be read.
+    """
     data = path.read_bytes()
     text = _repaired(data)
     if text == data or text + _checksum(text) == data:

@@ -1,8 +1,8 @@
 """Forced recovery and restore: makes a new cluster of one member from a survivor's data directory or from a backup.
 
 The survivor's whole log is applied, including entries that it does not know to be committed: some of them may have been
-acknowledged to clients. Entries that only the lost members had are lost. When the log is damaged, the store alone can be
-used (`keep_log`). The new data is built inside of the old directory and takes the place of the old data at the end
+acknowledged to clients. Entries that only the lost members had are lost. When the log is damaged, the store alone can
+be used (`keep_log`). The new data is built inside of the old directory and takes the place of the old data at the end
 (replacement.py), which is kept unchanged.
 """
 
@@ -54,7 +54,8 @@ OTHER_SOURCES: Final = "use another member, or restore a backup"
 class Survivor:
     """Summary of a data directory for the operator. `members`: names and client addresses of the others.
 
-    `has_data` is False if the member has never received the data of a cluster, or has it only in a log that is left out.
+    `has_data` is False if the member has never received the data of a cluster, or has it only in a log that is left
+    out.
     """
 
     membership: Membership
@@ -111,7 +112,10 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
 
 
 def _open_store(directory: DataDirectory, limits: Limits) -> Store:
-    """The store of a stopped member. If it has none, an empty one in memory, so that no file is created. Raises Corruption."""
+    """The store of a stopped member.
+
+    If it has none, an empty one in memory, so that no file is created. Raises Corruption.
+    """
     if not directory.store_file.exists():
         return Store.open(MemoryKeyspace(), limits)
     # LMDB reads page by page, without read-ahead. From the disk that takes thirty times as long as this pass, which
@@ -135,8 +139,8 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
 def recover(path: Path, limits: Limits, *, keep_users: bool = True, keep_log: bool = True) -> Recovery:
     """Turn a data directory into that of the only member of a new cluster. The old data is kept.
 
-    Without `keep_users` the new cluster has no users and roles, and authentication is off. Without `keep_log` it has what
-    the store has: the log is not read.
+    Without `keep_users` the new cluster has no users and roles, and authentication is off. Without `keep_log` it has
+    what the store has: the log is not read.
 
     Raises ConfigError, DataDirectoryInUse, Corruption, NoSpace, DiskFailure; the directory is unchanged then.
     """
@@ -299,8 +303,8 @@ def restore(
 ) -> Recovery:
     """Create a data directory from a backup, for a new cluster of one member. `cluster_name` None: as in the backup.
 
-    With `replaces` the directory may have data, which is kept. Raises Corruption for a damaged backup, ConfigError for a
-    directory that is not empty, NoSpace.
+    With `replaces` the directory may have data, which is kept. Raises Corruption for a damaged backup, ConfigError for
+    a directory that is not empty, NoSpace.
     """
     if path.exists() and not replaces and not _has_no_member(path):
         raise ConfigError(f"{path} is not empty: choose another --data-dir, or keep its data aside with --replace")

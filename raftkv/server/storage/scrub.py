@@ -1,7 +1,7 @@
 """The scrub: a thread that compares the store's pages with their checksums, again and again.
 
-A disk may return damaged data at any time, so the check at the start is not enough. The thread uses at most a hundredth of a
-core, and of the disk's time a tenth. A small store is read once a second, one of a gigabyte in some minutes.
+A disk may return damaged data at any time, so the check at the start is not enough. The thread uses at most a hundredth
+of a core, and of the disk's time a tenth. A small store is read once a second, one of a gigabyte in some minutes.
 """
 
 import asyncio
@@ -20,7 +20,10 @@ ROUND_SECONDS_MIN: Final = 1.0
 
 
 class Scrub:
-    """Runs until `close`, or until it finds damage. `completed_at`: when it had last read everything, by time.monotonic."""
+    """Runs until `close`, or until it finds damage.
+
+    `completed_at`: when it had last read everything, by time.monotonic.
+    """
 
     def __init__(
         self,

@@ -9,8 +9,8 @@
 | more of the log | goes on with what remains (server/member/startup.py, wal/damage.py) |
 | more of member.json or peers.json | stops: only a person can say who it is, and whom it knows |
 
-All errors about the store end in `repair`, from the start and from the running member. Files that were replaced are kept
-for an investigation, in the folder `damaged` of the data directory, until there are newer ones or space is short.
+All errors about the store end in `repair`, from the start and from the running member. Files that were replaced are
+kept for an investigation, in the folder `damaged` of the data directory, until there are newer ones or space is short.
 """
 
 import contextlib
@@ -139,8 +139,8 @@ def report_log(path: Path, recovered: Recovered) -> None:
         note(path, found)
     if recovered.lacks_before:
         log.error(
-            "%s. This member keeps what comes before, up to entry %d, and does not vote until it has what follows. The damaged"
-            " files stay as they are until the other members hold an election",
+            "%s. This member keeps what comes before, up to entry %d, and does not vote until it has what follows. "
+            "The damaged files stay as they are until the other members hold an election",
             *(found, recovered.last_index),
         )
     else:
@@ -173,7 +173,10 @@ def free_space(path: Path) -> None:
 
 
 def _count_attempt(path: Path) -> Path:
-    """Returns the folder for an investigation. A full disk loses the count: it must not keep a store from being replaced."""
+    """Returns the folder for an investigation.
+
+    A full disk loses the count: it must not keep a store from being replaced.
+    """
     folder = path / FOLDER
     folder.mkdir(mode=0o700, exist_ok=True)
     with contextlib.suppress(OSError):

@@ -58,7 +58,10 @@ class StoreDriver:
         timings: Timings,
         put_aside: Callable[[], None] | None = None,
     ) -> None:
-        """With `put_aside`, `store_file` is damaged and is not opened. That function moves it away for the first snapshot."""
+        """With `put_aside`, `store_file` is damaged and is not opened.
+
+        That function moves it away for the first snapshot.
+        """
         self._put_aside = put_aside
         self._loop = loop
         self._store_path = store_file
@@ -316,7 +319,10 @@ class StoreDriver:
         self.on_snapshot_installed(meta, True)
 
     def put_damaged_store_aside(self) -> None:
-        """Call it in the thread for snapshots, once a leader sends one. Does nothing without a damaged store. Raises OSError."""
+        """Call it in the thread for snapshots, once a leader sends one.
+
+        Does nothing without a damaged store. Raises OSError.
+        """
         if self._put_aside is not None:
             self._put_aside()
             self._put_aside = None
@@ -333,7 +339,9 @@ class StoreDriver:
                 await asyncio.sleep(COMMIT_RETRY_SECONDS)
 
     def cause_of(self, error: BaseException) -> BaseException:
-        """Why this member has stopped. A damaged page can break any invariant, so it is looked for, for seconds per GiB.
+        """Why this member has stopped.
+
+        A damaged page can break any invariant, so it is looked for, for seconds per GiB.
 
         Nothing writes to the store afterwards.
         """

@@ -65,6 +65,7 @@ def check_alarms(command: Command, cluster: Cluster) -> None:
         )
     if (names := cluster.alarm_names(CORRUPT)) and modifies_data(command):
         raise CorruptAlarm(
-            f"there is a CORRUPT alarm for {', '.join(names)}: writes are refused until it is cleared; `raftkv doctor` says what to do",
+            f"there is a CORRUPT alarm for {', '.join(names)}: writes are refused until it is cleared; "
+            "`raftkv doctor` says what to do",
             details={"members": names},
         )

@@ -139,7 +139,8 @@ def _open_session(state: State, session_id: Any, register: bool, ack_below: Any,
             raise SessionExpired()
         if len(state.sessions) >= settings.sessions_max:
             raise TooManySessions(
-                f"the limit of {settings.sessions_max} sessions is reached (sessions_max): use fewer clients; unused sessions expire"
+                f"the limit of {settings.sessions_max} sessions is reached (sessions_max): use fewer clients; "
+                "unused sessions expire"
             )
         session = state.sessions.create(session_id, user)
     elif session.user != user:
@@ -272,7 +273,8 @@ def _unknown_operation(operation: int) -> RaftKVError:
     if operation in READS:
         return InvalidRequest(f"operation {operation} is not a write")
     return Corruption(
-        f"the log holds operation {operation}, which this version of raftkv does not know: upgrade this member; its data is intact"
+        f"the log holds operation {operation}, which this version of raftkv does not know: upgrade this member; "
+        "its data is intact"
     )
 
 
@@ -330,7 +332,8 @@ def _append(state: State, command: Command) -> Answer:
     value = tail if old is None else value_of(old) + tail
     if len(value) > settings.value_bytes_max:
         raise ValueTooLarge(
-            f"the value would have {len(value)} bytes, at most {settings.value_bytes_max} are accepted (value_bytes_max)"
+            f"the value would have {len(value)} bytes, "
+            f"at most {settings.value_bytes_max} are accepted (value_bytes_max)"
         )
     mvcc.put_over(old, key, value, _lease_after(mvcc, old, command))
     return [OK, mvcc.finish(), len(value)]

@@ -3,11 +3,11 @@
     the store's file, whole pages | magic (8 bytes) | size of the store's file (8) | SHA-256 of the store's file (32)
 
 The trailer comes last, so a truncated file has none. LMDB ignores what follows its last page, so it can open the backup
-as it is. A snapshot saved by an etcd client (raftkv/server/protocols/etcd/translate/snapshots.py) differs in two ways: zeros before the trailer
-pad the file to a multiple of 512 bytes, and the SHA-256 of everything follows the trailer.
+as it is. A snapshot saved by an etcd client (raftkv/server/protocols/etcd/translate/snapshots.py) differs in two ways:
+zeros before the trailer pad the file to a multiple of 512 bytes, and the SHA-256 of everything follows the trailer.
 
-Up to version 0.3.0, the client's `backup()` wrote no trailer. Such a file is accepted if it has exactly the pages that it
-announces, and all of them can be read.
+Up to version 0.3.0, the client's `backup()` wrote no trailer. Such a file is accepted if it has exactly the pages that
+it announces, and all of them can be read.
 """
 
 import contextlib
@@ -105,7 +105,10 @@ class BackupWriter:
 
 
 def delete_abandoned(partial: str) -> bool:
-    """Delete a PATH.part, if there is one. Returns False if it stays, because a process still writes it. Raises OSError."""
+    """Delete a PATH.part, if there is one.
+
+    Returns False if it stays, because a process still writes it. Raises OSError.
+    """
     with contextlib.suppress(FileNotFoundError):
         # One of another user cannot be opened, but the owner of the folder may delete it.
         with contextlib.suppress(PermissionError), open(partial, "r+b") as file:
@@ -127,7 +130,10 @@ def _try_lock(file: BinaryIO) -> bool:
 
 
 def verify(path: str) -> tuple[int, str]:
-    """Size and SHA-256 of the store's file in a backup. Raises Corruption, OSError, and Unsupported for a file of etcd."""
+    """Size and SHA-256 of the store's file in a backup.
+
+    Raises Corruption, OSError, and Unsupported for a file of etcd.
+    """
     with open(path, "rb") as file:
         total_bytes = os.fstat(file.fileno()).st_size
         end = _read_trailer(file, total_bytes)

@@ -77,7 +77,10 @@ class Store:
         self.applied_term: Term = stored.applied_term  # of the last applied entry
         self._durable_applied_index: Index = stored.applied_index
         self.digest = stored.digest
-        """A checksum over all changes so far. Two members with the same applied index and different digests have diverged."""
+        """A checksum over all changes so far.
+
+        Two members with the same applied index and different digests have diverged.
+        """
         self._job: CommitJob | None = None  # returned by start_commit and not finished yet
         self._retired: deque[Overlay] = deque()  # committed; their memory is released in steps
         self._steps: Steps[list[list[Answer]]] | None = None  # of an entry that is applied in part
@@ -113,7 +116,9 @@ class Store:
     # Replacing another store.
 
     def replace(self, other: "Store") -> None:
-        """Take over from `other`, which has applied the same entries. Watches, waits and ranges continue without interruption.
+        """Take over from `other`, which has applied the same entries.
+
+        Watches, waits and ranges continue without interruption.
 
         Afterwards `other` may only be closed and released.
         """
@@ -289,7 +294,8 @@ class Store:
             state.change_cluster()
         elif entry.kind != ENTRY_NOOP:
             raise Corruption(
-                f"log entry {entry.index} has kind {entry.kind}, which this version does not support: upgrade this member"
+                f"log entry {entry.index} has kind {entry.kind}, which this version does not support: "
+                "upgrade this member"
             )
         yield from self._finish_entry(entry)
         if len(self._mvcc.active.unsorted) >= _UNSORTED_MAX:
@@ -335,7 +341,8 @@ class Store:
     def read_gets(self, commands: Sequence[Command], bytes_max: int) -> tuple[list[Answer], int]:
         """Answer the GETs at the start of `commands`, until their size reaches `bytes_max`.
 
-        Returns the answers and that size. It stops at any other command, and at a key that is not valid: `read` says why.
+        Returns the answers and that size. It stops at any other command, and at a key that is not valid: `read` says
+        why.
         """
         mvcc = self._mvcc
         answers: list[Answer] = []
@@ -381,7 +388,8 @@ class Store:
     def range_cursor(self, command: Command) -> Cursor:
         """Start a RANGE or READ_TXN. Call `step` between other work until it returns True, then `answer()`.
 
-        Raises the same errors as `read`. The cursor survives commits and `replace`, but not the installation of a snapshot.
+        Raises the same errors as `read`. The cursor survives commits and `replace`, but not the installation of a
+        snapshot.
         """
         validate(command, self._limits)
         reply_bytes_max = self._state.cluster.settings.range_reply_bytes_max

@@ -1,8 +1,8 @@
 """Finds the one flipped bit behind a wrong CRC-32: the difference between the two checksums names it.
 
 CRC-32 is linear: a flipped bit changes the checksum by a value that depends only on its distance from the end. So the
-difference is followed backwards through the data until it is the value of a single bit. Other damage looks like a flipped
-bit, too, once in 2**32 for each bit of the data.
+difference is followed backwards through the data until it is the value of a single bit. Other damage looks like a
+flipped bit, too, once in 2**32 for each bit of the data.
 """
 
 from typing import Final

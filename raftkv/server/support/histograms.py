@@ -51,7 +51,10 @@ class Histogram:
 
 
 class RecentMaximum:
-    """The largest value of this minute and the last one. A scrape changes nothing, so any number of programs can scrape."""
+    """The largest value of this minute and the last one.
+
+    A scrape changes nothing, so any number of programs can scrape.
+    """
 
     __slots__ = ("_clock", "_last", "_minute", "_this")
 

@@ -7,8 +7,8 @@ from typing import Final
 
 # A member alone cannot know whether its data directory holds the last copy.
 REPLACE_MEMBER: Final = (
-    "keep this data directory unless `raftkv doctor` finds a healthy majority of other members; if it does, replace this"
-    " member: run `raftkv member remove NAME`, delete its data directory and start it with --join"
+    "keep this data directory unless `raftkv doctor` finds a healthy majority of other members; if it does, "
+    "replace this member: run `raftkv member remove NAME`, delete its data directory and start it with --join"
 )
 
 DISK_FULL: Final = "the disk is full: free space on it"
@@ -22,8 +22,8 @@ def with_repair(error: Exception) -> str:
     text = str(error)
     if os.strerror(errno.EROFS) in text:
         return (
-            f"{text}: under systemd, name the directory in ReadWritePaths= of the unit. If it is there, see `dmesg` for the cause,"
-            " check and remount the file system, then start the member again"
+            f"{text}: under systemd, name the directory in ReadWritePaths= of the unit. If it is there, "
+            "see `dmesg` for the cause, check and remount the file system, then start the member again"
         )
     if os.strerror(errno.EACCES) in text or os.strerror(errno.EPERM) in text:
         user = user_name(os.geteuid())

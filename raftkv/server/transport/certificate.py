@@ -29,7 +29,8 @@ def not_after(pem: str) -> float | None:
 def _not_after(der: bytes) -> float:
     """The field notAfter of a certificate:
 
-    Certificate { tbsCertificate { [0] version, serialNumber, signature, issuer, validity { notBefore, notAfter } ... } }
+    Certificate { tbsCertificate { [0] version, serialNumber, signature, issuer, validity { notBefore, notAfter } ... }
+    }
     """
     at = _enter(der, _enter(der, 0))
     if der[at] == _VERSION:

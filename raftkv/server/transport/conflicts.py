@@ -89,8 +89,8 @@ class Conflicts:
         displaced, displaced_at = self._displaced.get(node_id, (None, 0.0))
         if displaced == origin and self._now() - displaced_at < RETURN_SECONDS:
             reason = (
-                f"member {hello.name!r} runs twice, at {origin} and at {connected}, with copies of one data directory: stop"
-                " the second one and delete its copy"
+                f"member {hello.name!r} runs twice, at {origin} and at {connected}, "
+                "with copies of one data directory: stop the second one and delete its copy"
             )
             self._copies[node_id], self._refused_at[node_id] = (connected, reason), self._now()
             logger.error("%s", reason)
@@ -98,14 +98,17 @@ class Conflicts:
         return None
 
     def _note_turn(self, hello: Hello, origin: Origin) -> None:
-        """Two copies on one machine with one configuration have the same origin. So neither is refused, and both are reported."""
+        """Two copies on one machine with one configuration have the same origin.
+
+        So neither is refused, and both are reported.
+        """
         now, node_id = self._now(), hello.node_id
         turns = [at for at in self._turns.get(node_id, ()) if now - at < TURNS_SECONDS] + [now]
         self._turns[node_id] = turns
         if len(turns) >= TURNS_MAX:
             reason = (
-                f"member {hello.name!r} runs twice at {origin.host}, with copies of one data directory: stop the second one and"
-                " delete its copy"
+                f"member {hello.name!r} runs twice at {origin.host}, with copies of one data directory: "
+                "stop the second one and delete its copy"
             )
             if node_id not in self._twins:
                 logger.error("%s", reason)

@@ -60,7 +60,8 @@ class Refusal:
 class Goodbye:
     """The sender stops, or closes the connection on purpose: the receiver must not treat its end as a crash.
 
-    A member that stops sends it first and continues to answer. Older members only note it for the end of the connection.
+    A member that stops sends it first and continues to answer. Older members only note it for the end of the
+    connection.
     """
 
     source: NodeId
@@ -215,7 +216,10 @@ def encode_frame(messages: Sequence[PeerMessage], entries: PackedEntries | None 
 
 
 def frames_of(packed: list[bytes], frame_bytes_max: int) -> list[bytes]:
-    """Encoded messages in as few frames as the limit allows, in order. Each must be FRAME_OVERHEAD_BYTES smaller than that."""
+    """Encoded messages in as few frames as the limit allows, in order.
+
+    Each must be FRAME_OVERHEAD_BYTES smaller than that.
+    """
     frames: list[bytes] = []
     parts: list[bytes] = []
     part_bytes = FRAME_OVERHEAD_BYTES

@@ -18,7 +18,8 @@ FOUNDED: Final = "founded"  # as UNKNOWN, to a member that is about to found a c
 SAME_NAME: Final = "same_name"  # a member of another cluster with the same name
 MISMATCH: Final = "mismatch"  # anything else, such as the protocol, the cluster's name or a certificate
 
-# Release 0.1.0 sends no code, and looks for these words in the message: for the first two, at its end. So messages keep them.
+# Release 0.1.0 sends no code, and looks for these words in the message: for the first two, at its end. So messages keep
+# them.
 WORDS: Final = {
     REMOVED: "was removed from the cluster",
     FOUNDED: "The cluster exists already, and new members need --join",
@@ -53,8 +54,8 @@ def read_refusal(frame: Refusal) -> Refused:
     return Refused(SAME_NAME if WORDS[SAME_NAME] in message else MISMATCH, message)
 
 
-# The owner's check of a Hello, especially id and incarnation; None accepts it. It raises RaftKVError if it cannot tell now:
-# the connection is closed then, and the peer tries again.
+# The owner's check of a Hello, especially id and incarnation; None accepts it. It raises RaftKVError if it cannot tell
+# now: the connection is closed then, and the peer tries again.
 CheckMember: TypeAlias = Callable[[Hello], Refused | None]
 
 

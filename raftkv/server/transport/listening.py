@@ -11,7 +11,10 @@ from raftkv.server.transport.addresses import LISTENING_SOCKET, join_address, sp
 async def listen(
     factory: Callable[[], asyncio.Protocol], address: str, backlog: int, sock: socket.socket | None = None
 ) -> tuple[asyncio.Server, str]:
-    """Listen on HOST:PORT, or on `sock`. Port 0 takes a free one. Returns the bound address, too. Raises OSError or ConfigError."""
+    """Listen on HOST:PORT, or on `sock`.
+
+    Port 0 takes a free one. Returns the bound address, too. Raises OSError or ConfigError.
+    """
     host, port = split_address(address)
     sock = sock or bind_all_addresses(host, port)
     loop = asyncio.get_running_loop()
@@ -23,7 +26,9 @@ async def listen(
 
 
 def bind_all_addresses(host: str, port: int) -> socket.socket | None:
-    """A socket for the wildcards "::" and "*", which takes IPv4 as well as IPv6. None for any other host. Raises OSError.
+    """A socket for the wildcards "::" and "*", which takes IPv4 as well as IPv6.
+
+    None for any other host. Raises OSError.
 
     asyncio would open an IPv6 socket without IPv4, unlike other servers. Where there is no IPv6, "*" means IPv4.
     """

@@ -1,14 +1,15 @@
 """The peer transport: one outgoing link per member, and the listener for their connections (listener.py).
 
-The owner (server/member/loop.py) gets batches of messages, and events of connections. It is never called back from within its own
-calls. Messages of one loop iteration share one frame and one write per peer, and log entries are encoded once for all peers.
+The owner (server/member/loop.py) gets batches of messages, and events of connections. It is never called back from
+within its own calls. Messages of one loop iteration share one frame and one write per peer, and log entries are encoded
+once for all peers.
 
-After the handshake a connection carries messages in one direction only, like etcd's streams; the peer answers through its
-own link. So a link reads only a Hello, a Refusal or a Goodbye. Sending never blocks. Messages that cannot be sent, or whose
-connection is lost, are dropped and reported: Raft tolerates loss, and the core decides what to send again.
+After the handshake a connection carries messages in one direction only, like etcd's streams; the peer answers through
+its own link. So a link reads only a Hello, a Refusal or a Goodbye. Sending never blocks. Messages that cannot be sent,
+or whose connection is lost, are dropped and reported: Raft tolerates loss, and the core decides what to send again.
 
-If the peer accepts no data, because the network drops packets or its process is suspended, the connection is aborted; the
-next connection attempt shows whether the peer is reachable.
+If the peer accepts no data, because the network drops packets or its process is suspended, the connection is aborted;
+the next connection attempt shows whether the peer is reachable.
 """
 
 import asyncio

@@ -1,4 +1,5 @@
-"""TLS for both ports: certificates that are reloaded when their files change, and the handshakes of incoming connections.
+"""TLS for both ports: certificates that are reloaded when their files change, and the handshakes of incoming
+connections.
 
 New connections use the new certificates, open ones keep theirs. If a new file cannot be used, this is logged once and
 the previous certificates stay in use. A connection's protocol object is created after its TLS handshake.
@@ -92,8 +93,8 @@ class TlsContexts:
         try:
             self._server, self._client = self._load()
         except ConfigError as error:
-            # The files are replaced one after the other, so certificate and key may not match for a moment. Or the key gets its
-            # owner a moment later, which changes no time stamp. So try again until they can be used.
+            # The files are replaced one after the other, so certificate and key may not match for a moment. Or the key
+            # gets its owner a moment later, which changes no time stamp. So try again until they can be used.
             if stamp != self._failed_stamp:
                 self._failed_stamp = stamp
                 self.reloads_failed += 1
@@ -150,7 +151,8 @@ def _load_own(context: ssl.SSLContext, files: TlsFiles) -> None:
         context.load_cert_chain(files.cert_file, files.key_file, password="")
     except (ssl.SSLError, OSError) as error:
         raise ConfigError(
-            f"{files.cert_file} and {files.key_file} are not a certificate and its private key: {describe_tls_error(error)}"
+            f"{files.cert_file} and {files.key_file} are not a certificate and its private key: "
+            f"{describe_tls_error(error)}"
         ) from error
 
 
@@ -247,9 +249,12 @@ def abort_handshake(sock: socket.socket) -> None:
 
 
 class TlsHandshakes:
-    """The protocol factory of a port with TLS, for asyncio's server. `make` creates a connection's protocol after its handshake.
+    """The protocol factory of a port with TLS, for asyncio's server.
 
-    With `ssl=` instead, asyncio would use one context for ever, start any number of handshakes, and report none that fails.
+    `make` creates a connection's protocol after its handshake.
+
+    With `ssl=` instead, asyncio would use one context for ever, start any number of handshakes, and report none that
+    fails.
     """
 
     def __init__(
@@ -306,7 +311,8 @@ class TlsHandshakes:
         self._aborted.discard(task)
 
     async def _encrypt(self, sock: socket.socket, host: str) -> None:
-        # The event loop closes its socket when a handshake fails, and the alert that tells the client why would be lost.
+        # The event loop closes its socket when a handshake fails, and the alert that tells the client why would be
+        # lost.
         for_alert = sock.dup()
         try:
             await asyncio.get_running_loop().connect_accepted_socket(

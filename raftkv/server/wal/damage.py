@@ -3,8 +3,8 @@
 The store holds the effect of all entries up to that one, so the log is needed only behind it. There are three cases:
 
 - The frames behind the last damage have all later entries. Nothing is lost, and the member votes as before.
-- They do not, but the last term is known. The member may have acknowledged entries that it does not have any more. It gets
-  a mark (mark.py), in a term that it has never taken part in.
+- They do not, but the last term is known. The member may have acknowledged entries that it does not have any more. It
+  gets a mark (mark.py), in a term that it has never taken part in.
 - The last term and vote are not known. The member could vote twice in a term, so it must not take part.
 
 What remains becomes a new log, which begins behind the store (`Wal.replace_damaged`).
@@ -36,7 +36,8 @@ def last_vote(files: LogFiles) -> Vote:
 def loses_nothing(files: LogFiles, applied_index: Index) -> bool:
     """Whether the frames behind the last damage have all entries that are still needed."""
     *earlier, last = files.replay.stretches
-    # Frames that end before the store, or in an earlier term than others, may be left over from an older copy of the log.
+    # Frames that end before the store, or in an earlier term than others, may be left over from an older copy of the
+    # log.
     is_outdated = last.state.last_index < applied_index or (
         last.knows_vote and any(stretch.state.term > last.state.term for stretch in earlier)
     )
@@ -46,7 +47,8 @@ def loses_nothing(files: LogFiles, applied_index: Index) -> bool:
 def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_term: Term) -> Recovered:
     """The new log. Its term and vote are right only if `knows_last_vote`."""
     is_complete = loses_nothing(files, applied_index)
-    # An earlier stretch is the log as it once was. That is a valid log, so its entries are as good as those from a leader.
+    # An earlier stretch is the log as it once was. That is a valid log, so its entries are as good as those from a
+    # leader.
     usable = [stretch for stretch in files.replay.stretches if _continues(stretch, applied_index)]
     kept = usable[-1] if usable else Stretch(base=0)
     start_index, start_term = applied_index, applied_term
@@ -63,8 +65,8 @@ def remains(files: LogFiles, identity: Identity, applied_index: Index, applied_t
     )
     add_side_files(recovered, files)
     if not is_complete:
-        # An earlier start may have set the mark for the same damage. The member has not taken part in that term unless it has
-        # saved the term, so the mark stays the same however often it starts.
+        # An earlier start may have set the mark for the same damage. The member has not taken part in that term unless
+        # it has saved the term, so the mark stays the same however often it starts.
         set_mark(recovered, max(voted.term + 1, recovered.last_term + 1, files.mark))
     return recovered
 

@@ -1,8 +1,8 @@
 """The file port of the write-ahead log: what it asks of a disk, and the real one.
 
-Everything that raftkv.server.wal does to files goes through `Disk` and `File`, so that the simulator can plug in a disk that
-loses, tears and refuses (fakedisk.py). Both raise plain OSError; what an error means for the log is decided in wal.py.
-Nothing here knows about frames, records or segments.
+Everything that raftkv.server.wal does to files goes through `Disk` and `File`, so that the simulator can plug in a disk
+that loses, tears and refuses (fakedisk.py). Both raise plain OSError; what an error means for the log is decided in
+wal.py. Nothing here knows about frames, records or segments.
 """
 
 import builtins
@@ -26,7 +26,10 @@ class File(Protocol):
         ...
 
     def pwritev(self, buffers: Sequence[bytes], offset: int) -> int:
-        """Write all of `buffers`, one after the other, at `offset`; returns their bytes. After an error any part may be there."""
+        """Write all of `buffers`, one after the other, at `offset`; returns their bytes.
+
+        After an error any part may be there.
+        """
         ...
 
     def fdatasync(self) -> None:

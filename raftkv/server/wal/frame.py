@@ -1,17 +1,18 @@
 """The log's format on disk: records, and the frame around those of one sync. Sans-IO; never change or reuse a number.
 
-A record is a kind byte and fixed fields, then what they announce; all little-endian. Kind 0 is padding and ends the frame.
-A frame has one checksum, chained to the frame before it, and is good as a whole or not at all. A long one ends with a
-second checksum of another kind, which says whether a bit that was flipped back is the only damage (flipped_bit.py).
+A record is a kind byte and fixed fields, then what they announce; all little-endian. Kind 0 is padding and ends the
+frame. A frame has one checksum, chained to the frame before it, and is good as a whole or not at all. A long one ends
+with a second checksum of another kind, which says whether a bit that was flipped back is the only damage
+(flipped_bit.py).
 
 The frame is the unit of recovery because the sync is the unit of durability: a disk may persist the sectors of an
 unfinished sync in any order, and a frame is only begun once the sync of the one before it has returned. Hence the rule
 for a bad frame:
 
-- if a later frame follows it, the bad frame had been acknowledged, and this is corruption. Each frame contains its offset
-  and number, so later ones are found even if the bad one's length is wrong or zero;
-- if none follows, and sectors of it are missing, it is the last sync, which was not finished and not acknowledged: it is
-  cut. What is missing reads as zeros, because nothing was there before;
+- if a later frame follows it, the bad frame had been acknowledged, and this is corruption. Each frame contains its
+  offset and number, so later ones are found even if the bad one's length is wrong or zero;
+- if none follows, and sectors of it are missing, it is the last sync, which was not finished and not acknowledged: it
+  is cut. What is missing reads as zeros, because nothing was there before;
 - if none follows, and nothing is missing, it was written whole and is damaged. It may have been acknowledged.
 """
 
@@ -59,7 +60,10 @@ class Identity:
     incarnation: int
 
     def __str__(self) -> str:
-        return f"member {self.name!r} of cluster {self.cluster_name!r} (id {self.node_id:x}, incarnation {self.incarnation:x})"
+        return (
+            f"member {self.name!r} of cluster {self.cluster_name!r} (id {self.node_id:x}, "
+            f"incarnation {self.incarnation:x})"
+        )
 
 
 @dataclass(slots=True)
@@ -81,7 +85,8 @@ class LogState:
 class SegmentHeader:
     """The first record of a segment. `state` is that of the log before this segment's own records.
 
-    It is repeated when the log is closed, so that the state is known without the frames before. Older versions ignore it there.
+    It is repeated when the log is closed, so that the state is known without the frames before. Older versions ignore
+    it there.
     """
 
     identity: Identity
@@ -144,7 +149,10 @@ def encode_hard_state(term: Term, vote: NodeId, commit: Index) -> bytes:
 
 
 def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
-    """The pieces of one record. Asserts that the indexes have no gap: a hole in a log is found when written, not when read."""
+    """The pieces of one record.
+
+    Asserts that the indexes have no gap: a hole in a log is found when written, not when read.
+    """
     if len(entries) == 1:
         entry = entries[0]
         data = entry.data
@@ -257,8 +265,9 @@ HEADER_BYTES: Final = 32
 BODY_BYTES_MAX: Final = 2**32 - ALIGNMENT
 LONG_BYTES: Final = 16 * 1024
 
-# Frames start at multiples of 8 bytes. Magic, length of the body, batch (one more than the frame before), offset in the file,
-# seed (the checksum of the frame before); then the checksum: CRC-32 of these 28 bytes and the body, started from the seed.
+# Frames start at multiples of 8 bytes. Magic, length of the body, batch (one more than the frame before), offset in the
+# file, seed (the checksum of the frame before); then the checksum: CRC-32 of these 28 bytes and the body, started from
+# the seed.
 _PREFIX = struct.Struct("<4sIQQI")
 _CHECKSUM = struct.Struct("<I")
 _PLACE = struct.Struct("<QQ")  # batch and offset, 8 bytes behind the start
@@ -304,7 +313,10 @@ def encode(records: Sequence[bytes], *, batch: int, offset: int, seed: int) -> t
 
 
 def decode(data: memoryview, offset: int) -> Frame | None:
-    """The frame at `offset`, or None when there is no good one. Whether it continues a chain is for the caller to check."""
+    """The frame at `offset`, or None when there is no good one.
+
+    Whether it continues a chain is for the caller to check.
+    """
     if offset + HEADER_BYTES > len(data):
         return None
     magic, length, batch, place, seed = _PREFIX.unpack_from(data, offset)

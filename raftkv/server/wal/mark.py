@@ -1,10 +1,10 @@
 """The mark of a member that may lack entries that it has acknowledged, because its log was damaged.
 
-The mark is a term, `lacks_before`. The member neither votes nor starts elections until its log has an entry of that term
-or a later one (raft/state.py). Then the mark is deleted.
+The mark is a term, `lacks_before`. The member neither votes nor starts elections until its log has an entry of that
+term or a later one (raft/state.py). Then the mark is deleted.
 
-The mark is an empty file with the term in its name, and it is named like a segment with the highest possible number. So no
-version can overlook it: older ones miss the segments in between. Version 0.1.0 stops at that, and 0.3.0 takes it for
+The mark is an empty file with the term in its name, and it is named like a segment with the highest possible number. So
+no version can overlook it: older ones miss the segments in between. Version 0.1.0 stops at that, and 0.3.0 takes it for
 damage and gives up its vote, too.
 """
 

@@ -1,7 +1,7 @@
 """The next segment's file, made ahead, so that a change of segment does not wait and a full disk is noticed early.
 
-Its blocks are reserved and read as zeros. It has a temporary name until its first frame is durable (segment.py). After a
-crash it is deleted.
+Its blocks are reserved and read as zeros. It has a temporary name until its first frame is durable (segment.py). After
+a crash it is deleted.
 """
 
 import errno

@@ -2,9 +2,9 @@
 
 `read_log` changes nothing, so the caller can still decide to stop. `recover` prepares an intact log for writing.
 
-What a process reads after a crash of the process may only be in the page cache, and after a failed fsync the cache calls
-clean what never reached the disk. So the last frame, the only one whose sync may not have returned, is written again from
-what was read, together with the zeros over the torn tail, and synced before the log is used.
+What a process reads after a crash of the process may only be in the page cache, and after a failed fsync the cache
+calls clean what never reached the disk. So the last frame, the only one whose sync may not have returned, is written
+again from what was read, together with the zeros over the torn tail, and synced before the log is used.
 """
 
 from dataclasses import dataclass, field
@@ -109,13 +109,17 @@ def _recorded_newest(disk: Disk, directory: str) -> int:
     """The number in the file `newest`; 0 if it has none."""
     if NEWEST_NAME not in disk.list(directory):
         return 0
-    # The number stands there twice, so that a flipped bit is not taken for a lost segment. Older versions wrote it once.
+    # The number stands there twice, so that a flipped bit is not taken for a lost segment. Older versions wrote it
+    # once.
     newest, *copies = _read(disk, join(directory, NEWEST_NAME)).split(b"\n")
     return int(newest) if newest.isdigit() and copies in ([], [newest]) else 0
 
 
 def read_log(disk: Disk, directory: str) -> LogFiles:
-    """Read everything, and change nothing. Raises OSError, and Corruption if there is no log that this version understands."""
+    """Read everything, and change nothing.
+
+    Raises OSError, and Corruption if there is no log that this version understands.
+    """
     names = list_segments(disk, directory)
     if not names:
         raise corruption(directory, 0, "it holds no log file")

@@ -1,11 +1,12 @@
 """Replay: from the bytes of the segments, oldest first, to the log that they describe. Sans-IO.
 
-Later records win: entries replace the suffix that they overlap, a snapshot replaces everything. Only the last segment may
-end in a torn frame (see frame.py for the rule).
+Later records win: entries replace the suffix that they overlap, a snapshot replaces everything. Only the last segment
+may end in a torn frame (see frame.py for the rule).
 
-Damage is a bad frame anywhere else, a broken chain, or a missing segment. It does not end the replay, because the frames
-behind it may hold all that is still needed. It ends one stretch of frames, and the next good frame begins another.
-damage.py decides what the stretches are worth. Intact frames that make no sense to this version raise Corruption.
+Damage is a bad frame anywhere else, a broken chain, or a missing segment. It does not end the replay, because the
+frames behind it may hold all that is still needed. It ends one stretch of frames, and the next good frame begins
+another. damage.py decides what the stretches are worth. Intact frames that make no sense to this version raise
+Corruption.
 """
 
 from dataclasses import dataclass, field
@@ -39,7 +40,10 @@ class SegmentEnd:
 
 @dataclass(slots=True)
 class Stretch:
-    """What an unbroken chain of frames says about the log at the time of its last frame. An intact log is one stretch."""
+    """What an unbroken chain of frames says about the log at the time of its last frame.
+
+    An intact log is one stretch.
+    """
 
     state: LogState = field(default_factory=LogState)
     entries: list[Entry] = field(default_factory=list)
@@ -111,7 +115,10 @@ class Replay:
             end.last_frame_offset, end.offset = end.offset, found.end
 
     def _check_header(self, path: str, first: frame.Frame) -> Corruption | None:
-        """The damage if this is not the first frame of the segment. A header that is right begins a stretch if it has to."""
+        """The damage if this is not the first frame of the segment.
+
+        A header that is right begins a stretch if it has to.
+        """
         segment = self.segments[-1]
         try:
             header = next(decode_records(first.body))
@@ -152,7 +159,9 @@ class Replay:
         return self._later_frame(data, offset) is None and frame.was_cut_off(data, offset, self._sector_bytes)
 
     def _later_frame(self, data: bytes, offset: int) -> int | None:
-        """The bad frame at `offset` would be batch + 1, so what proves that it had been acknowledged is batch + 2 or later."""
+        """The bad frame at `offset` would be batch + 1, so what proves that it had been acknowledged is batch + 2 or
+        later.
+        """
         return frame.find_later(data, offset + frame.ALIGNMENT, self.batch + 2)
 
     def _skip_bad_frame(self, path: str, end: SegmentEnd, is_last: bool) -> bool:
@@ -179,9 +188,10 @@ class Replay:
         whole = flipped_bit.repaired(memoryview(data), offset)
         if whole is None or frame.link_of(whole) != (self.batch + 1, self.seed):
             return
-        # One bit makes the frame good. If a sector that reads as zeros would have that bit, then this is exactly what a torn
-        # write leaves. Otherwise the bit has flipped in a frame that has zeros of its own, or the checksum fits by chance:
-        # in one torn frame of 32,000 with 16 KiB, and less often in shorter ones. These two cannot be told apart.
+        # One bit makes the frame good. If a sector that reads as zeros would have that bit, then this is exactly what a
+        # torn write leaves. Otherwise the bit has flipped in a frame that has zeros of its own, or the checksum fits by
+        # chance: in one torn frame of 32,000 with 16 KiB, and less often in shorter ones. These two cannot be told
+        # apart.
         if not frame.lacks_only_sectors(data, offset, whole, self._sector_bytes):
             self.interrupt(corruption(path, offset, "its last frame may be damaged, or a write that was not finished"))
 

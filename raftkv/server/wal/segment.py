@@ -23,7 +23,8 @@ PROBE_NAME: Final = "probe.tmp"  # made and deleted at once, to learn whether th
 NEWEST_NAME: Final = "newest"  # holds the number of the newest segment, so that it is noticed when that one is missing
 DAMAGED_SUFFIX: Final = ".damaged"  # of the segments of a damaged log, once a new log has taken its place
 
-# The end of every segment is kept for log start marks: with the disk full, compaction must still be able to say what may go.
+# The end of every segment is kept for log start marks: with the disk full, compaction must still be able to say what
+# may go.
 RESERVE_BYTES: Final = 16 * padded(MARK_BYTES)
 
 ADVICE: Final = f"do not edit or remove it by hand, and {REPLACE_MEMBER}"
@@ -54,6 +55,9 @@ def parse_name(name: str) -> tuple[int, Index] | None:
 
 
 def corruption(path: str, offset: int, what: str) -> Corruption:
-    """The one message about damage: which file, where, and what to do. The detail `found` is the message without the advice."""
+    """The one message about damage: which file, where, and what to do.
+
+    The detail `found` is the message without the advice.
+    """
     found = f"the log file {path} is damaged at byte {offset} ({what})"
     return Corruption(f"{found}; {ADVICE}", details={"file": path, "offset": offset, "advice": ADVICE, "found": found})

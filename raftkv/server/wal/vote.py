@@ -1,11 +1,11 @@
 """The file `vote`: a second copy of term and vote, and of the configuration, for a member whose other data is damaged.
 
-A member votes once in a term (3.4). If its log is damaged, its last vote may be in the damaged part. So each new term or
-vote is written here first, before the frame of the log. If only one of the two reaches the disk, the vote was not given
-yet, and counts as given. The file has the same content twice, in sectors of their own.
+A member votes once in a term (3.4). If its log is damaged, its last vote may be in the damaged part. So each new term
+or vote is written here first, before the frame of the log. If only one of the two reaches the disk, the vote was not
+given yet, and counts as given. The file has the same content twice, in sectors of their own.
 
-`configuration`: the one before the first entry of the log. The store has it, too, but it may be damaged, and a member that
-counts votes by an outdated configuration could win an election beside another leader (4.1).
+`configuration`: the one before the first entry of the log. The store has it, too, but it may be damaged, and a member
+that counts votes by an outdated configuration could win an election beside another leader (4.1).
 
 Version 0.1.0 does not update this file, so it is outdated after a rollback. The empty file `vote-is-current.tmp` proves
 that it is not: every older version deletes the files with this suffix, durably, before it writes to the log.
@@ -80,7 +80,10 @@ def _decode_configuration(file: File, offset: int) -> bytes:
 
 
 def write(file: File, vote: Vote) -> None:
-    """Replace all but the configuration durably: both copies at once, because a sector is written or not. Raises OSError."""
+    """Replace all but the configuration durably: both copies at once, because a sector is written or not.
+
+    Raises OSError.
+    """
     fields = _VOTE.pack(_MAGIC, vote.term, vote.vote, vote.lacks_before, 0)[:_CHECKED]
     for offset in _OFFSETS:
         file.pwritev((fields, crc32(fields).to_bytes(4, "little")), offset)

@@ -36,9 +36,9 @@ from raftkv.server.wal.recovery import (
 from raftkv.server.wal.segment import DAMAGED_SUFFIX, NEXT_NAME, RESERVE_BYTES, Segment, segment_name
 from raftkv.server.wal.vote import Vote
 
-# ext4 and XFS need a journal commit for each sync into blocks that were only reserved, which takes half as long again. So
-# a frame of some size writes zeros ahead of itself for those that follow. They read as zeros in any case. Smaller frames
-# share a block, and larger ones would only double what is written.
+# ext4 and XFS need a journal commit for each sync into blocks that were only reserved, which takes half as long again.
+# So a frame of some size writes zeros ahead of itself for those that follow. They read as zeros in any case. Smaller
+# frames share a block, and larger ones would only double what is written.
 ZEROED_AHEAD_BYTES: Final = 256 * KIB
 _ZEROS: Final = bytes(ZEROED_AHEAD_BYTES)
 _AHEAD_OF_FRAME_BYTES: Final = range(4 * KIB, 64 * KIB)
@@ -172,7 +172,10 @@ class Wal:
 
     @classmethod
     def resume(cls, files: LogFiles, limits: Limits) -> tuple["Wal", Recovered]:
-        """An intact log and what it holds. Whose it is, the caller compares. Raises Corruption, NoSpace, DiskFailure."""
+        """An intact log and what it holds.
+
+        Whose it is, the caller compares. Raises Corruption, NoSpace, DiskFailure.
+        """
         recovered = contents(files)
         try:
             wal = cls(files.disk, files.directory, recovered.identity, limits, recover(files))
@@ -367,7 +370,10 @@ class Wal:
                 self._vote_file.close()
 
     def keep_configuration(self, configuration: Configuration) -> None:
-        """The one of the store, for a log that was compacted by a version without a current copy. Raises NoSpace, DiskFailure."""
+        """The one of the store, for a log that was compacted by a version without a current copy.
+
+        Raises NoSpace, DiskFailure.
+        """
         self._configurations.insert(0, (self._synced.start_index, encode_configuration(configuration)))
         self._copy_configuration(self._synced.start_index)
 
@@ -390,7 +396,10 @@ class Wal:
         self._vote = new
 
     def _copy_configuration(self, start_index: Index) -> None:
-        """Before its entry is compacted. One that is newer than the log's beginning does no harm: the log has its entry."""
+        """Before its entry is compacted.
+
+        One that is newer than the log's beginning does no harm: the log has its entry.
+        """
         known = self._configurations
         while len(known) > 1 and known[1][0] <= start_index:
             del known[0]
@@ -467,7 +476,8 @@ class Wal:
         if file is None:
             self._refused = True
             raise NoSpace(
-                f"there is no room for the next log file in {self._directory} ({self._next.refusal}): free space on its disk"
+                f"there is no room for the next log file in {self._directory} ({self._next.refusal}): "
+                "free space on its disk"
             )
         encoded = frame.encode_segment(SegmentHeader(self._identity, sequence, size_bytes, state))
         header, body, checksum = frame.encode(
@@ -504,7 +514,10 @@ class Wal:
         return written
 
     def _prepare(self, size_bytes: int = 0) -> None:
-        """Have the next file ready, of the usual size or a larger one that is needed. With a full disk there is none after."""
+        """Have the next file ready, of the usual size or a larger one that is needed.
+
+        With a full disk there is none after.
+        """
         try:
             self._next.prepare(max(self._segment_bytes, size_bytes))
         except OSError as error:
@@ -535,7 +548,9 @@ class Wal:
         self._pending.state.start_index, self._pending.state.start_term = start.index, start.term
 
     def _delete_obsolete(self) -> None:
-        """Delete the segments up to the first that is still needed, each durably before the next: no holes after a crash."""
+        """Delete the segments up to the first that is still needed, each durably before the next: no holes after a
+        crash.
+        """
         deleted = False
         while self._closed and self._closed[0].last_index <= self._synced.start_index:
             path = join(self._directory, self._closed[0].name)

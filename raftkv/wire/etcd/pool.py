@@ -1,7 +1,7 @@
 """The descriptor pool of these messages, apart from protobuf's default one.
 
-The clients of etcd on PyPI register the same names (`etcdserverpb.PutRequest`) in the default pool, and a second registration there
-fails at import. With a pool of its own, raftkv and such a client can live in one process.
+The clients of etcd on PyPI register the same names (`etcdserverpb.PutRequest`) in the default pool, and a second
+registration there fails at import. With a pool of its own, raftkv and such a client can live in one process.
 """
 
 from typing import Any

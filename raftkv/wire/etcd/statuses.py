@@ -1,8 +1,8 @@
 """A gRPC status for every error of raftkv: the number and the text, which clients of etcd compare letter by letter.
 
-Two rules of etcd's clients decide. They may repeat a call that ended with `Unavailable`, so no permanent refusal has that status. They never
-repeat a call with one of the `request timed out` texts, so a write with an unknown outcome gets one of them. A test compares this table
-with all error codes.
+Two rules of etcd's clients decide. They may repeat a call that ended with `Unavailable`, so no permanent refusal has
+that status. They never repeat a call with one of the `request timed out` texts, so a write with an unknown outcome gets
+one of them. A test compares this table with all error codes.
 """
 
 from typing import Final, NamedTuple
@@ -134,7 +134,10 @@ _NUMBERS: Final[dict[str, int]] = {
 
 
 def status_of(error: RaftKVError) -> Status:
-    """The status for an error. If neither the error nor a parent class has a row here, it is `Unknown` with the text of the error."""
+    """The status for an error.
+
+    If neither the error nor a parent class has a row here, it is `Unknown` with the text of the error.
+    """
     if error.may_have_happened and error.code == "no_quorum":
         return _OUTCOME_UNKNOWN
     for cls in type(error).__mro__:

@@ -1,4 +1,7 @@
-"""The version of etcd that raftkv reports: the newest whose API it has. Clients choose their requests by it, and new ones can refuse older servers."""
+"""The version of etcd that raftkv reports: the newest whose API it has.
+
+Clients choose their requests by it, and new ones can refuse older servers.
+"""
 
 from typing import Final
 

@@ -1,7 +1,8 @@
 """The server side of one HTTP/2 connection: bytes in, calls of a listener, bytes out. Time is an argument.
 
-The peer is limited in everything that costs work: streams, sizes of frames and header blocks, and the rate of frames that request nothing
-(resets, pings, settings, empty frames; CVE-2023-44487 and similar attacks). Over a limit, the connection ends with a GOAWAY.
+The peer is limited in everything that costs work: streams, sizes of frames and header blocks, and the rate of frames
+that request nothing (resets, pings, settings, empty frames; CVE-2023-44487 and similar attacks). Over a limit, the
+connection ends with a GOAWAY.
 """
 
 from typing import Any, Callable, Final, Generic, Protocol, TypeVar
@@ -58,7 +59,9 @@ class Listener(Protocol):
         ...
 
     def on_reset(self, stream: Stream) -> None:
-        """The stream ended before its response: the client reset it, violated the protocol, or the connection is lost."""
+        """The stream ended before its response: the client reset it, violated the protocol,
+        or the connection is lost.
+        """
         ...
 
     def on_writable(self, stream: Stream) -> None:
@@ -116,7 +119,10 @@ class Connection(Generic[Head]):
         return self.sender.data_to_send()
 
     def receive(self, data: bytes, now_ms: Milliseconds) -> None:
-        """Process received bytes. If `has_failed` is set after that, write `data_to_send` once more and close the transport."""
+        """Process received bytes.
+
+        If `has_failed` is set after that, write `data_to_send` once more and close the transport.
+        """
         if self.has_failed:
             return
         if self.is_suspended:
@@ -339,7 +345,10 @@ class Connection(Generic[Head]):
         self._listener.on_data(stream, b"")
 
     def _on_closed_stream(self, stream_id: int) -> None:
-        """Ignore a frame that was sent before the client knew that the stream had ended. Raises Http2Error if the stream never existed."""
+        """Ignore a frame that was sent before the client knew that the stream had ended.
+
+        Raises Http2Error if the stream never existed.
+        """
         if not stream_id or stream_id > self.last_stream_id:
             raise Http2Error(frames.PROTOCOL_ERROR, f"stream {stream_id} was never opened")
 

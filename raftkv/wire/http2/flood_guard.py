@@ -1,8 +1,9 @@
-"""Limits frames that request nothing: pings, settings, window updates, resets, empty frames (CVE-2023-44487 and similar attacks).
+"""Limits frames that request nothing: pings, settings, window updates, resets, empty frames (CVE-2023-44487 and similar
+attacks).
 
-Each of them costs work, so a peer has an allowance per time. Frames that accompany real requests must stay free, however many there are:
-Go's gRPC pings with each round trip that brings data, and other clients update a window for each message. So requests and responses
-*earn* frames.
+Each of them costs work, so a peer has an allowance per time. Frames that accompany real requests must stay free,
+however many there are: Go's gRPC pings with each round trip that brings data, and other clients update a window for
+each message. So requests and responses *earn* frames.
 """
 
 from typing import Final
@@ -49,7 +50,10 @@ class TokenBucket:
 
 
 class PingRule:
-    """Limits pings while nothing else is sent. Pings beside responses are free, because clients measure the round trip with them."""
+    """Limits pings while nothing else is sent.
+
+    Pings beside responses are free, because clients measure the round trip with them.
+    """
 
     def __init__(self, interval_ms_min: Milliseconds = PING_INTERVAL_MS_MIN) -> None:
         self._interval_ms_min = interval_ms_min

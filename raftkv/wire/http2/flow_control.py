@@ -1,4 +1,7 @@
-"""Output of an HTTP/2 connection within the windows and frame sizes of the peer (RFC 9113, 6.9). Data that does not fit is queued per stream."""
+"""Output of an HTTP/2 connection within the windows and frame sizes of the peer (RFC 9113, 6.9).
+
+Data that does not fit is queued per stream.
+"""
 
 from collections import OrderedDict, deque
 from typing import Callable, Final
@@ -29,8 +32,8 @@ class Sender:
         self._ready: list[bytes] = []
         self._window_left = WINDOW_BYTES_DEFAULT  # of the connection's window
         self._queued: dict[int, Stream] = {}
-        # The queued streams that have a window of their own and wait only for that of the connection. Kept apart, so that a window
-        # update of one byte does not visit all streams.
+        # The queued streams that have a window of their own and wait only for that of the connection. Kept apart, so
+        # that a window update of one byte does not visit all streams.
         self._waiting: OrderedDict[int, Stream] = OrderedDict()
         self._frames_after: dict[int, bytes] = {}
         self.queued_bytes = 0
@@ -83,7 +86,8 @@ class Sender:
         self._ready.append(frame(HEADERS, flags, stream.id, block))
 
     def close_header_table(self) -> None:
-        """The peer has reduced its header table: the next header block must say that ours is small enough (RFC 9113, 4.3.1).
+        """The peer has reduced its header table: the next header block must say that ours is small enough (RFC 9113,
+        4.3.1).
 
         It says 0, because our blocks do not use the table. Then no later reduction needs an answer.
         """
@@ -131,7 +135,10 @@ class Sender:
             self._frames_after.pop(stream.id, None)
 
     def discard_all(self) -> None:
-        """The connection is over. Its objects refer to each other, so the memory would wait for the garbage collector."""
+        """The connection is over.
+
+        Its objects refer to each other, so the memory would wait for the garbage collector.
+        """
         for stream in list(self._queued.values()):
             self.discard(stream)
 

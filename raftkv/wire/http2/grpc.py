@@ -95,7 +95,9 @@ class MessageReader:
     __slots__ = ("_bytes_max", "_incomplete", "_may_inflate")
 
     def __init__(self, bytes_max: int, *, may_inflate: Callable[[int], bool] | None = None) -> None:
-        """`may_inflate`: whether a message may be decompressed to so many bytes; None if compression is not announced."""
+        """`may_inflate`: whether a message may be decompressed to so many bytes;
+        None if compression is not announced.
+        """
         self._bytes_max = bytes_max
         self._may_inflate = may_inflate
         self._incomplete = bytearray()
@@ -145,7 +147,10 @@ class MessageReader:
             raise MessageError(Failure(RESOURCE_EXHAUSTED, text))
 
     def _inflated(self, data: bytes) -> bytes:
-        """Decompress a message, up to the size in its trailer (RFC 1952). The size is charged first: a kilobyte can expand to a gigabyte."""
+        """Decompress a message, up to the size in its trailer (RFC 1952).
+
+        The size is charged first: a kilobyte can expand to a gigabyte.
+        """
         claimed_bytes = int.from_bytes(data[-4:], "little")
         self._check_size(claimed_bytes)
         if self._may_inflate is None or not self._may_inflate(claimed_bytes):

@@ -1,9 +1,9 @@
 """Header blocks (HPACK, RFC 7541): the decoder with its cache, and the encoder.
 
-A gRPC client sends the same fields with each request, so its header blocks are the same few bytes of table indexes. Decoded blocks are
-cached until the table changes. The decoder is our own, because `hpack` takes 40 us for a block that is not cached, such as one with a new
-deadline for each request; its static table and its Huffman decoder are used. Written blocks do not use the
-dynamic table, so they are constants and depend on no state of the peer.
+A gRPC client sends the same fields with each request, so its header blocks are the same few bytes of table indexes.
+Decoded blocks are cached until the table changes. The decoder is our own, because `hpack` takes 40 us for a block that
+is not cached, such as one with a new deadline for each request; its static table and its Huffman decoder are used.
+Written blocks do not use the dynamic table, so they are constants and depend on no state of the peer.
 """
 
 from collections import deque
@@ -32,7 +32,10 @@ class HeaderListTooLarge(HeaderError):
 
 
 class HeaderDecoder(Generic[Head]):
-    """Decodes the header blocks of one connection. The result of `interpret` is cached and shared, so it must not be changed."""
+    """Decodes the header blocks of one connection.
+
+    The result of `interpret` is cached and shared, so it must not be changed.
+    """
 
     def __init__(self, interpret: Callable[[list[Field]], Head], list_bytes_max: int) -> None:
         self._interpret = interpret

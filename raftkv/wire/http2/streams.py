@@ -14,7 +14,8 @@ class Stream:
     context: Any = None
     end_stream_received: bool = False  # the client sends nothing more
     is_done: bool = False  # the response is complete, or the stream was reset
-    # The send window minus the initial window, which the client can change for all streams at once. Negative after data was sent.
+    # The send window minus the initial window, which the client can change for all streams at once. Negative after data
+    # was sent.
     send_extra: int = 0
     queue: deque[memoryview] | None = None  # data that waits for the window
     queued_bytes: int = 0

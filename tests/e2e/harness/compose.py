@@ -48,7 +48,10 @@ class ComposeCluster:
         return run([*command[:at], *file, *command[at:]], environment, seconds_max)
 
     def type(self, line: str, given: str = "") -> str:
-        """What a terminal shows after this line, typed beside the compose file; `given` is typed afterwards. Raises CalledProcessError."""
+        """What a terminal shows after this line, typed beside the compose file; `given` is typed afterwards.
+
+        Raises CalledProcessError.
+        """
         compose = " ".join(self.engine.compose_command())
         # Debian's compose is no plugin of `docker`.
         plugin = (

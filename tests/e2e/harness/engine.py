@@ -1,8 +1,9 @@
 """A Docker engine for the tests: the one that is there, or one of their own that leaves nothing behind.
 
-An engine of our own lives in a network namespace, with data, sockets and pid file in one temporary directory: its bridges,
-address translation and published ports never touch the machine's network, and the ports of the compose file are always
-free in it. Installing packages and starting a daemon is not something a test does unasked: RAFTKV_E2E_ENGINE=1 asks for it.
+An engine of our own lives in a network namespace, with data, sockets and pid file in one temporary directory: its
+bridges, address translation and published ports never touch the machine's network, and the ports of the compose file
+are always free in it. Installing packages and starting a daemon is not something a test does unasked:
+RAFTKV_E2E_ENGINE=1 asks for it.
 """
 
 import contextlib
@@ -134,7 +135,8 @@ def _private_engine() -> Iterator[Engine]:
 
 
 def _start_daemon(engine: Engine, directory: Path) -> "subprocess.Popen[bytes]":
-    # The engine chooses how it stores layers: overlays where they work, else copies, which take a minute instead of a second. No default bridge: builds run without a network, which is what they promise.
+    # The engine chooses how it stores layers: overlays where they work, else copies, which take a minute instead of a
+    # second. No default bridge: builds run without a network, which is what they promise.
     command = [
         "dockerd",
         f"--data-root={directory}/data",

@@ -31,8 +31,8 @@ def make_context(project: Path, directory: Path) -> None:
     """A build context in `directory`: the project's own files and, under dist/wheels, everything that pip will need."""
     if sys.version_info[:2] != SUITE_PYTHON and BASE_IMAGE not in os.environ:
         raise EngineUnavailable(
-            f"the local base image has Python {SUITE_PYTHON[0]}.{SUITE_PYTHON[1]}, wheels made by this one would not fit: "
-            f"name an image in {BASE_IMAGE}"
+            f"the local base image has Python {SUITE_PYTHON[0]}.{SUITE_PYTHON[1]}, "
+            f"wheels made by this one would not fit: name an image in {BASE_IMAGE}"
         )
     for name in CONTEXT:
         source = project / name

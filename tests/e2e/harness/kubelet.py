@@ -1,7 +1,7 @@
 """Runs the pods of a real API server as containers of the tests' Docker engine.
 
-Not a real kubelet, because that one changes settings of the machine's kernel. The API server passes `kubectl exec` and `kubectl cp` to
-kubelets, so here a shell function takes both.
+Not a real kubelet, because that one changes settings of the machine's kernel. The API server passes `kubectl exec` and
+`kubectl cp` to kubelets, so here a shell function takes both.
 """
 
 import itertools
@@ -18,7 +18,8 @@ from .engine import Engine
 
 NODE = "here"
 POLL_SECONDS = 0.5
-# `kubectl exec POD -- COMMAND` and `kubectl cp FILE POD:FOLDER/FILE`, as kubectl does it: with the tar of the container.
+# `kubectl exec POD -- COMMAND` and `kubectl cp FILE POD:FOLDER/FILE`, as kubectl does it: with the tar of the
+# container.
 SHELL = """kubectl() { case "$1" in
 exec) pod=$2; shift 3; docker exec -i PREFIX$pod "$@";;
 cp) tar -cf - "$2" | docker exec -i PREFIX${3%%:*} tar -xf - -C "$(dirname "${3#*:}")";;

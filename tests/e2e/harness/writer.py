@@ -1,4 +1,5 @@
-"""A client that writes numbered keys and prints what came of each; runs outside or inside a container, until it is killed.
+"""A client that writes numbered keys and prints what came of each; runs outside or inside a container, until it is
+killed.
 
 Arguments: endpoints, prefix. One line per write: `ok NUMBER`, or `unknown NUMBER CODE` when it may have happened, or
 `failed NUMBER CODE` when it surely has not.

@@ -88,7 +88,9 @@ class Writing:
         self._process.stdout.close()
 
     def wait_more(self, count: int = 20, deadline_s: float = 20.0) -> float:
-        """Until `count` more writes are acknowledged; the longest pause in seconds between acknowledgements meanwhile."""
+        """Until `count` more writes are acknowledged;
+        the longest pause in seconds between acknowledgements meanwhile.
+        """
         first = len(self.acknowledged)
         begin = time.monotonic()
         wait_until(

@@ -1,4 +1,5 @@
-"""What users of `aetcd` do, against a real server: `python python_aetcd.py check HOST:PORT`, or `write HOST:PORT PREFIX`.
+"""What users of `aetcd` do, against a real server: `python python_aetcd.py check HOST:PORT`, or
+`write HOST:PORT PREFIX`.
 
 Runs in a virtual environment of its own; it ends with 0 only when everything came out as the library promises.
 """

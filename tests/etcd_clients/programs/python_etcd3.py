@@ -1,4 +1,5 @@
-"""What users of python `etcd3` do, against a real server: `python python_etcd3.py check HOST:PORT`, or `write HOST:PORT PREFIX`.
+"""What users of python `etcd3` do, against a real server: `python python_etcd3.py check HOST:PORT`, or
+`write HOST:PORT PREFIX`.
 
 Runs in a virtual environment of its own; it ends with 0 only when everything came out as the library promises.
 """

@@ -1,4 +1,5 @@
-"""What users of `etcd3gw` do, over the JSON gateway of a real server: `python python_etcd3gw.py check HOST:PORT`, or `write HOST:PORT PREFIX`.
+"""What users of `etcd3gw` do, over the JSON gateway of a real server: `python python_etcd3gw.py check HOST:PORT`, or
+`write HOST:PORT PREFIX`.
 
 Runs in a virtual environment of its own; it ends with 0 only when everything came out as the library promises.
 """

@@ -1,6 +1,8 @@
-"""What users of Rust's `etcd-client` do, through its Python wrapper: `python python_rust.py check HOST:PORT,...`, or `write HOST:PORT,... PREFIX`.
+"""What users of Rust's `etcd-client` do, through its Python wrapper: `python python_rust.py check HOST:PORT,...`, or
+`write HOST:PORT,... PREFIX`.
 
-Its lock is the server's own (v3lock), with a lease that it keeps; the wrapper does not say what a granted lease is called. It ends with 0 only when everything came out as the library promises.
+Its lock is the server's own (v3lock), with a lease that it keeps; the wrapper does not say what a granted lease is
+called. It ends with 0 only when everything came out as the library promises.
 """
 
 import asyncio

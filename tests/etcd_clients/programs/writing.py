@@ -1,7 +1,7 @@
 """What the programs share: `raised`, and a writer that goes on whatever happens.
 
-It prints `acknowledged KEY` or `failed KEY ERROR` for each key, until its standard input ends. Each key is written once and never again, so
-that what was acknowledged can be looked for.
+It prints `acknowledged KEY` or `failed KEY ERROR` for each key, until its standard input ends. Each key is written once
+and never again, so that what was acknowledged can be looked for.
 """
 
 import itertools

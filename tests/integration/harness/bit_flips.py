@@ -198,7 +198,10 @@ def text_since(node: Node, log_start: int) -> str:
 
 @dataclass
 class Trials:
-    """Rounds on one cluster: damage, what the member does about it, and everything checked. `seconds`: until it was ready."""
+    """Rounds on one cluster: damage, what the member does about it, and everything checked.
+
+    `seconds`: until it was ready.
+    """
 
     cluster: Cluster
     load: Load

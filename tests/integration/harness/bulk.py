@@ -7,7 +7,10 @@ from raftkv_jepsen.machines.node import Node
 
 
 def put_all(node: Node, items, *, burst: int = 50) -> int:
-    """Puts keys and values through the leader `node` and returns the last revision. A burst that arrives at once is one entry of the log."""
+    """Puts keys and values through the leader `node` and returns the last revision.
+
+    A burst that arrives at once is one entry of the log.
+    """
     revision, items = 0, iter(items)
     with node.connect(timeout_s=20) as connection:
         while puts := [[commands.PUT, 0, key, value, 0, 0] for key, value in islice(items, burst)]:

@@ -1,4 +1,6 @@
-"""What happens to a cluster while a recipe is at work: leaders killed, stopped and cut off, clients cut off from them, and all brought back."""
+"""What happens to a cluster while a recipe is at work: leaders killed, stopped and cut off, clients cut off from them,
+and all brought back.
+"""
 
 import asyncio
 from typing import Sequence
@@ -75,7 +77,9 @@ class LeaderCutOff(LeaderFault):
 
 
 class ClientsCutOff(LeaderCutOff):
-    """The members see each other, the clients do not see the leader: what they send vanishes, and others have to pass it on."""
+    """The members see each other, the clients do not see the leader: what they send vanishes, and others have to pass
+    it on.
+    """
 
     async def begin(self) -> None:
         self.leader = await self.find()

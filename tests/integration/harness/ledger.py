@@ -1,8 +1,8 @@
 """What was asked of the cluster and what came of it, and the check of one against the other.
 
-Three shapes of write find three kinds of fault: a key written once (lost, doubled or invented writes), a counter (a retry
-that applies twice), and a key written over and over (a lost overwrite). An outcome is acknowledged, refused (surely not
-done) or unknown (done once or never); nothing may be both.
+Three shapes of write find three kinds of fault: a key written once (lost, doubled or invented writes), a counter (a
+retry that applies twice), and a key written over and over (a lost overwrite). An outcome is acknowledged, refused
+(surely not done) or unknown (done once or never); nothing may be both.
 """
 
 import threading

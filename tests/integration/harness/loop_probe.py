@@ -1,4 +1,6 @@
-"""How long a member works without looking at its connections, in CPU time of its own: on a busy machine a clock would measure the others."""
+"""How long a member works without looking at its connections, in CPU time of its own: on a busy machine a clock would
+measure the others.
+"""
 
 import threading
 from pathlib import Path

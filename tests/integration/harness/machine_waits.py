@@ -1,4 +1,6 @@
-"""How long programs waited for a processor or the disk, so that a test can tell a pause of the product from one of a busy machine."""
+"""How long programs waited for a processor or the disk, so that a test can tell a pause of the product from one of a
+busy machine.
+"""
 
 import os
 import tempfile
@@ -12,7 +14,10 @@ QUICK_SYNC_S = 0.02
 
 
 class MachineWaits:
-    """Samples the waiting time of all threads of some processes, and how long the disk takes to sync a small file. A context manager."""
+    """Samples the waiting time of all threads of some processes, and how long the disk takes to sync a small file.
+
+    A context manager.
+    """
 
     def __init__(self, pids: Iterable[int]) -> None:
         self._folders = [Path(f"/proc/{pid}/task") for pid in pids]
@@ -51,7 +56,10 @@ class MachineWaits:
                     self._syncs.append((began_s, time.monotonic()))
 
     def between(self, since_s: float, until_s: float) -> float:
-        """The seconds in which a thread waited, or the disk was slow. Threads that waited at once count once, up to a sample too much."""
+        """The seconds in which a thread waited, or the disk was slow.
+
+        Threads that waited at once count once, up to a sample too much.
+        """
         first = max((number for number, (at, _) in enumerate(self._samples) if at <= since_s), default=0)
         total_ns = 0
         for (_, before), (at, after) in zip(self._samples[first:], self._samples[first + 1 :], strict=False):

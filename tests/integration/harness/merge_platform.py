@@ -21,7 +21,8 @@ EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "merge_platform"
 WORKER_TTL_S = 3
 
 MERGE = """#!/bin/sh
-# merge.sh SHORTEST LONGEST MODEL RESULT. Every tenth merge goes wrong, in one of three ways, and its next attempt does not.
+# merge.sh SHORTEST LONGEST MODEL RESULT. Every tenth merge goes wrong, in one of three ways,
+# and its next attempt does not.
 say() { echo "$@" "$(date +%s)" >> events; }
 exec 9> "$MACHINE.lock"
 flock --nonblock 9 || say two "$MACHINE" "$3"

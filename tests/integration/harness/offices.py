@@ -1,7 +1,7 @@
 """Terms and hand-overs on a machine that may stop any process for most of a second.
 
-Then there is now and then an election that no test has ordered, which is no fault but changes what may be expected of times; and whoever is handed
-the office may let it pass.
+Then there is now and then an election that no test has ordered, which is no fault but changes what may be expected of
+times; and whoever is handed the office may let it pass.
 """
 
 import raftkv
@@ -12,11 +12,16 @@ from raftkv_jepsen.machines.waiting import wait_until
 LEADER_DEADLINE_S = 15.0
 MOVE_DEADLINE_S = 30.0
 TOO_SLOW = ("leadership was not transferred", "has not answered for")
-"""In refusals of a hand-over whose target stands still, the second one while it still does: nothing has changed, and it may be asked for again."""
+"""In refusals of a hand-over whose target stands still, the second one while it still does: nothing has changed, and it
+may be asked for again.
+"""
 
 
 def leading_term(cluster: Cluster) -> int:
-    """The newest leader's, once there is one. Another one than before: all leases have got their time again, from that office on."""
+    """The newest leader's, once there is one.
+
+    Another one than before: all leases have got their time again, from that office on.
+    """
 
     def newest() -> int:
         return max((int(each["term"]) for each in cluster.statuses().values() if each["role"] == "leader"), default=0)

@@ -1,4 +1,6 @@
-"""An etcd cluster where the recipes' tests expect one of raftkv: its endpoints say etcd://, and everything else is the client's business."""
+"""An etcd cluster where the recipes' tests expect one of raftkv: its endpoints say etcd://, and everything else is the
+client's business.
+"""
 
 from typing import Sequence
 

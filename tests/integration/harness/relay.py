@@ -1,7 +1,8 @@
 """How gRPC reaches members in network namespaces.
 
-The threads of gRPC belong to the process. If other tests have used it, they are in the machine's own namespace, where the address of a
-member may be that of another machine. A Unix socket is the same in all namespaces, so a relay behind it connects to the member instead.
+The threads of gRPC belong to the process. If other tests have used it, they are in the machine's own namespace, where
+the address of a member may be that of another machine. A Unix socket is the same in all namespaces, so a relay behind
+it connects to the member instead.
 """
 
 import contextlib

@@ -1,7 +1,9 @@
-"""Clients of each protocol that write, watch, wait for a lock and renew a lease, over and over, and note when each succeeded.
+"""Clients of each protocol that write, watch, wait for a lock and renew a lease, over and over, and note when each
+succeeded.
 
-They do what a careful program does with etcd. A connection that is refused, and a stream or a wait that ends as unavailable, is tried
-again at once at the next member. Everything else is an error: a request that was sent and got no answer, or any other status.
+They do what a careful program does with etcd. A connection that is refused, and a stream or a wait that ends as
+unavailable, is tried again at once at the next member. Everything else is an error: a request that was sent and got no
+answer, or any other status.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""A worker under torchrun: meets the others, works in small steps, and in its first life one of them dies. Started by the tests."""
+"""A worker under torchrun: meets the others, works in small steps, and in its first life one of them dies.
+
+Started by the tests.
+"""
 
 import os
 import sys

@@ -1,4 +1,6 @@
-"""Trains on data that workers load while the store is open. Started by the tests: `loader.py ENDPOINTS RUN fork|spawn [TTL_S]`.
+"""Trains on data that workers load while the store is open.
+
+Started by the tests: `loader.py ENDPOINTS RUN fork|spawn [TTL_S]`.
 
 Forked workers use the store of the trainer, spawned ones open it again. They read and count for longer than the round's
 lease lives without renewal.

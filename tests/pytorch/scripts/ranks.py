@@ -1,4 +1,5 @@
-"""Ranks of a small job on one host: a group, an all_reduce, a group of some, a step of DDP. Each prints `rank R of W: SUM`; started by the tests:
+"""Ranks of a small job on one host: a group, an all_reduce, a group of some, a step of DDP. Each prints
+`rank R of W: SUM`; started by the tests:
 
     ranks.py INIT_METHOD RANKS WORLD_SIZE
 
@@ -42,7 +43,8 @@ def main(place: int, init_method: str, ranks: list[int], world_size: int) -> Non
     sys.stdout.write(f"rank {rank} of {world_size}: {total.item():g}\n")  # in one piece: others write to the same file
     sys.stdout.flush()
     dist.destroy_process_group()
-    # A thread of gloo's may still let go of a tensor, and torch aborts when the interpreter ends meanwhile (pytorch#190489), with any store.
+    # A thread of gloo's may still let go of a tensor, and torch aborts when the interpreter ends meanwhile
+    # (pytorch#190489), with any store.
     os._exit(0)
 
 

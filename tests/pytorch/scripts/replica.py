@@ -1,7 +1,8 @@
 """A replica of a torchft job, of one rank: `replica.py NAME LOG SECONDS_PER_STEP GLOO_TIMEOUT_S`.
 
-It prints `pid P`, and writes a line for each committed step: time, quorum, step, number of participants, and the weight after the step. Each
-step adds random numbers to the weight, so two replicas have the same one only if they have taken all steps together.
+It prints `pid P`, and writes a line for each committed step: time, quorum, step, number of participants, and the weight
+after the step. Each step adds random numbers to the weight, so two replicas have the same one only if they have taken
+all steps together.
 """
 
 import os

@@ -1,4 +1,7 @@
-"""Workers of torch's RPC, each of which calls the next one. Started by the tests: `rpc_workers.py INIT_METHOD COUNT`."""
+"""Workers of torch's RPC, each of which calls the next one.
+
+Started by the tests: `rpc_workers.py INIT_METHOD COUNT`.
+"""
 
 import os
 import sys

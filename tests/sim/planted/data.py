@@ -1,4 +1,5 @@
-"""Bugs of watches, waits, transactions and compaction: store/watch/delivery.py and its neighbours, and the client's side.
+"""Bugs of watches, waits, transactions and compaction: store/watch/delivery.py and its neighbours, and the client's
+side.
 
 Their worlds use all of it.
 """

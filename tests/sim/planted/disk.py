@@ -1,4 +1,6 @@
-"""Bugs of the log on the disk and of restarts: wal/, raft/state.py where it restarts, replica/replica.py where it compacts."""
+"""Bugs of the log on the disk and of restarts: wal/, raft/state.py where it restarts, replica/replica.py where it
+compacts.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace

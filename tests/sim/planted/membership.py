@@ -1,5 +1,5 @@
-"""Bugs of configurations and of changes of the membership (chapter 4), and of majorities in general: raft/configurations.py
-and its users.
+"""Bugs of configurations and of changes of the membership (chapter 4), and of majorities in general:
+raft/configurations.py and its users.
 """
 
 from collections.abc import Iterator

@@ -137,7 +137,9 @@ class Stage:
         return index
 
     def increment(self, node_id: NodeId, *, sequence: int, register: bool, answered: bool | None) -> None:
-        """A client's session adds one to a counter; it hears of it, does not, or (None) sends once more what it sent already."""
+        """A client's session adds one to a counter; it hears of it, does not, or (None) sends once more what it sent
+        already.
+        """
         process, history = self.process(node_id), self.world.history
         if answered is not None:
             operation, floor = history.invoke(CLIENT_PLACES, INCREMENT, "n0.0", 1, self.world.now_us)
@@ -151,7 +153,10 @@ class Stage:
             history.refuse(operation, "connection_lost", may_have_happened=True, now_us=self.world.now_us)
 
     def read(self, node_id: NodeId) -> bool:
-        """Ask the member for the key. True when it was answered by the end of the turn: then the checks have seen it."""
+        """Ask the member for the key.
+
+        True when it was answered by the end of the turn: then the checks have seen it.
+        """
         process = self.process(node_id)
         asker = _Asker(self.world, process)
         process.service.submit_reads(Group(asker, [1], [[GET, 0, b"key"]], deadline_ms=1 << 60))

@@ -36,14 +36,16 @@ def figure_3_7(stage: Stage) -> None:
     old = stage.write(1, b"old")
     term = stage.process(1).raft.term
     stage.wait("S2 has the entry", lambda: stage.holds(2, old, term))
-    # (b) S1 fails. S5 is elected by S3 and S4, has another entry at the index, and fails before any other member has it.
+    # (b) S1 fails. S5 is elected by S3 and S4, has another entry at the index, and fails before any other member has
+    # it.
     stage.stop(1)
     stage.lose(lambda message: message.source == 5 and type(message) is AppendEntries)
     stage.elect(5)
     newer = stage.process(5).raft.term
     stage.wait("S5 has another entry there", lambda: stage.holds(5, old, newer))
     stage.stop(5)
-    # (c) S1 is back and leads. Its old entry reaches S3, and with that a majority; the one of its own term reaches no other member.
+    # (c) S1 is back and leads. Its old entry reaches S3, and with that a majority; the one of its own term reaches no
+    # other member.
     stage.start(1)
     stage.rest()
     stage.lose(lambda message: _shortened(message, newer))
@@ -427,7 +429,10 @@ def torn_by_one_bit(stage: Stage) -> None:
 
 
 def store_lost_after_a_change(stage: Stage) -> None:
-    """4.1: two of five members are cut off. One has lost its store, and its log begins behind the change from three to five."""
+    """4.1: two of five members are cut off.
+
+    One has lost its store, and its log begins behind the change from three to five.
+    """
     stage.open(3, spares=2, limits=NOTHING_RETAINED)
     stage.elect(1)
     stage.rest()

@@ -28,7 +28,8 @@ def takes_share_a_session() -> Iterator[None]:
 
 @bug(
     "take without a guard",
-    "a take relies on its read although other clients have removed those keys, and gets a value too large for its session",
+    "a take relies on its read although other clients have removed those keys, "
+    "and gets a value too large for its session",
     BREAKS,
     knobs=KNOBS,
     limits=LIMITS,

@@ -1,4 +1,7 @@
-"""Bugs of the leader's write queue: replica/write_queue.py. Their worlds have more writes than the cluster can commit."""
+"""Bugs of the leader's write queue: replica/write_queue.py.
+
+Their worlds have more writes than the cluster can commit.
+"""
 
 from collections.abc import Iterator
 
@@ -11,7 +14,8 @@ from .registry import bug, swapped
 
 @bug(
     "first come, first served",
-    "writes whose time is nearly over are proposed before those that have some left, so that all are committed too late",
+    "writes whose time is nearly over are proposed before those that have some left, "
+    "so that all are committed too late",
     "overload does not make all writes fail",
     knobs={
         "members": 3,

@@ -1,4 +1,6 @@
-"""The plans and results of `raftkv bench`, and errors of its worker processes. tests/integration runs it against a cluster."""
+"""The plans and results of `raftkv bench`, and errors of its worker processes. tests/integration runs it against a
+cluster.
+"""
 
 import json
 import math

@@ -63,7 +63,8 @@ def test_a_healthy_cluster_has_no_findings():
         (
             [row(1, lacks="entries", last_index=7), row(2, lacks="store", last_index=9), row(3, **SILENT)],
             MEMBERS,
-            "n1 has a part of its log, and does not vote, up to entry 7; n2 has its whole log, but no store, up to entry 9",
+            "n1 has a part of its log, and does not vote, up to entry 7; n2 has its whole log, but no store, "
+            "up to entry 9",
             "start the members that are missing",
         ),
         (

@@ -1,4 +1,7 @@
-"""Starts, supervises and stops members. They are stand-ins that only answer /readyz; tests/integration uses real ones."""
+"""Starts, supervises and stops members.
+
+They are stand-ins that only answer /readyz; tests/integration uses real ones.
+"""
 
 import os
 import signal
@@ -138,11 +141,15 @@ def test_a_member_that_ignores_sigterm_is_killed(tmp_path):
         assert process.returncode == -signal.SIGKILL
 
 
-CHILD = "from raftkv_cli import parent_death; parent_death.end_with_parent(); print('held', flush=True); import signal; signal.pause()"
+CHILD = (
+    "from raftkv_cli import parent_death; parent_death.end_with_parent(); print('held', flush=True); import signal; "
+    "signal.pause()"
+)
 PARENT = """
 import subprocess, sys, os
 from raftkv_cli import parent_death
-child = subprocess.Popen([sys.executable, "-c", sys.argv[1]], env={**os.environ, **parent_death.environment()}, stdout=subprocess.PIPE)
+child = subprocess.Popen([sys.executable, "-c", sys.argv[1]], env={**os.environ, **parent_death.environment()},
+                         stdout=subprocess.PIPE)
 child.stdout.readline()
 print(child.pid, flush=True)
 sys.stdin.readline()

@@ -1,4 +1,6 @@
-"""The main job's judgement: planted losses, damage and double applications must be found, or its OK would mean nothing."""
+"""The main job's judgement: planted losses, damage and double applications must be found,
+or its OK would mean nothing.
+"""
 
 from typing import Any
 

@@ -1,4 +1,6 @@
-"""Both clients behind the same interface: a test that asks for `kv` runs once on the asyncio client and once on the blocking one."""
+"""Both clients behind the same interface: a test that asks for `kv` runs once on the asyncio client and once on the
+blocking one.
+"""
 
 import asyncio
 from typing import Any, AsyncIterator, Callable, Iterator

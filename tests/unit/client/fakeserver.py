@@ -1,7 +1,8 @@
-"""A scripted cluster that speaks the client protocol on real sockets, in a thread of its own so that both clients can be tested.
+"""A scripted cluster that speaks the client protocol on real sockets, in a thread of its own so that both clients can
+be tested.
 
-Each member answers correctly by default. A test sets `mode` for good, or appends to `script` what becomes of the next requests
-(everything after the greeting), one item each:
+Each member answers correctly by default. A test sets `mode` for good, or appends to `script` what becomes of the next
+requests (everything after the greeting), one item each:
 
     "serve"        answer as a member in order does
     "hang"         take the request and never answer it
@@ -387,7 +388,8 @@ class FakeMember:
 
     async def _stop(self) -> None:
         if self._server is not None:
-            # asyncio drops a connection without closing it when its server is closed between the accept and the next turns.
+            # asyncio drops a connection without closing it when its server is closed between the accept and the next
+            # turns.
             for listening in self._server.sockets:
                 asyncio.get_running_loop().remove_reader(listening.fileno())
             for _ in range(ACCEPT_TURNS):

@@ -1,4 +1,7 @@
-"""Which member a backup comes from, and how long the client waits for it. The members are scripted, the time is virtual."""
+"""Which member a backup comes from, and how long the client waits for it.
+
+The members are scripted, the time is virtual.
+"""
 
 from hashlib import sha256
 from zlib import crc32
@@ -29,7 +32,10 @@ REVISION = 22
 
 
 class Member:
-    """Without `reports` it is one of version 0.3.0, which copies whatever it has. `errors`: by operation, for its next requests."""
+    """Without `reports` it is one of version 0.3.0, which copies whatever it has.
+
+    `errors`: by operation, for its next requests.
+    """
 
     def __init__(self, *, reports=(), errors=None, **made):
         self.made = {"id": 1, "size_bytes": len(DATA), "checksum": crc32(DATA), "revision": REVISION, "cluster_id": 5}

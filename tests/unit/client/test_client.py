@@ -1,4 +1,6 @@
-"""What only the asyncio client does: one connection for all, one write per loop turn, cancellation, deadlines, lifetimes."""
+"""What only the asyncio client does: one connection for all, one write per loop turn, cancellation, deadlines,
+lifetimes.
+"""
 
 import asyncio
 from contextlib import AsyncExitStack

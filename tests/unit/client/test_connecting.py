@@ -1,4 +1,6 @@
-"""A resolver that does not answer: calls keep to their timeout, other members are asked meanwhile, and the program ends at once."""
+"""A resolver that does not answer: calls keep to their timeout, other members are asked meanwhile, and the program ends
+at once.
+"""
 
 import asyncio
 import socket

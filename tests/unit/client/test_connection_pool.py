@@ -1,4 +1,6 @@
-"""The blocking pool: reuse, validation, lifetimes, exhaustion, and borrowers that end without giving back what they borrowed."""
+"""The blocking pool: reuse, validation, lifetimes, exhaustion, and borrowers that end without giving back what they
+borrowed.
+"""
 
 import threading
 import time

@@ -1,4 +1,7 @@
-"""An asyncio client belongs to one event loop of one process. Others are refused before anything is sent, and disturb nothing."""
+"""An asyncio client belongs to one event loop of one process.
+
+Others are refused before anything is sent, and disturb nothing.
+"""
 
 import asyncio
 import gc
@@ -102,7 +105,10 @@ def test_a_client_without_calls_belongs_to_no_loop(cluster):
 
 @pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_a_forked_child_does_not_disturb_the_calls_of_its_parent(cluster, first, loop_factory):
-    """It awaits the parent's client, uses it in another loop, and leaves the blocks. It must not suspend: its copy of the running loop shares the parent's wake-ups."""
+    """It awaits the parent's client, uses it in another loop, and leaves the blocks.
+
+    It must not suspend: its copy of the running loop shares the parent's wake-ups.
+    """
 
     async def be_child(kv, lease):
         assert "parent process" in await outcome(CALLS["put"], kv)

@@ -1,4 +1,7 @@
-"""A write whose answer is lost is done once, wherever the connection breaks. Without a session it ends as OutcomeUnknown."""
+"""A write whose answer is lost is done once, wherever the connection breaks.
+
+Without a session it ends as OutcomeUnknown.
+"""
 
 import asyncio
 from time import monotonic

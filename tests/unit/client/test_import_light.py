@@ -73,7 +73,8 @@ def test_connecting_imports_nothing_heavy(closed_address):
     modules = loaded_by(
         f"""
 import functools, socket, raftkv
-socket.getaddrinfo = functools.partial(socket.getaddrinfo, family=socket.AF_INET)  # the test holds the port of this family only
+# The test holds the port of this family only.
+socket.getaddrinfo = functools.partial(socket.getaddrinfo, family=socket.AF_INET)
 with raftkv.Client({address!r}, timeout=0.05) as kv:
     try:
         kv.get('k')

@@ -1,6 +1,8 @@
-"""An exception out of a signal handler can end a call of the blocking client anywhere: an alarm, a time limit, Ctrl-C. The client stays whole.
+"""An exception out of a signal handler can end a call of the blocking client anywhere: an alarm, a time limit, Ctrl-C.
+The client stays whole.
 
-Each test raises KeyboardInterrupt at the first place where that can happen, then at the second, and so on, until a call gets through.
+Each test raises KeyboardInterrupt at the first place where that can happen, then at the second, and so on, until a call
+gets through.
 """
 
 import dis
@@ -25,7 +27,10 @@ pytestmark = pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning
 
 
 class AtSignalChecks:
-    """Raises where CPython runs signal handlers: when a function begins, and when a C function has returned. In functions of the standard library, too."""
+    """Raises where CPython runs signal handlers: when a function begins, and when a C function has returned.
+
+    In functions of the standard library, too.
+    """
 
     keeps_tracebacks = True
 
@@ -46,7 +51,10 @@ class AtSignalChecks:
 
 
 class AtLines:
-    """Raises before each line of the client. That is more than signal handlers can do: between some lines only the destructors of a call's objects help."""
+    """Raises before each line of the client.
+
+    That is more than signal handlers can do: between some lines only the destructors of a call's objects help.
+    """
 
     keeps_tracebacks = False
 
@@ -69,7 +77,10 @@ class AtLines:
         return self
 
     def is_end_of_block(self, frame):
-        """Whether the block of a `with` has ended and __exit__ comes next. An exception here would leave every lock of every program locked."""
+        """Whether the block of a `with` has ended and __exit__ comes next.
+
+        An exception here would leave every lock of every program locked.
+        """
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
         return line.lstrip().startswith("with ") and dis.opname[frame.f_code.co_code[frame.f_lasti]] == "LOAD_CONST"
 
@@ -99,7 +110,9 @@ def interrupt(kind, place, call, kept):
 
 
 def open_client(cluster):
-    """With room for one connection and one write, so that the next call fails if anything of the last one stays in use."""
+    """With room for one connection and one write, so that the next call fails if anything of the last one
+    stays in use.
+    """
     kv = raftkv.Client(cluster.endpoints, connections_max=1, timeout=5.0)
     kv._engine._dispatcher._sessions.current.window = 1
     return kv
@@ -215,7 +228,8 @@ def test_what_an_interrupted_program_held_is_not_kept_alive(cluster, kept, holde
             except AssertionError:
                 continue  # the exception ended a generator, whose destructor only reports it
             if kv._engine._renewer._schedule.unshared_ids():
-                # By its lines: on a busy machine, a call has more places than the last one, and the same line comes again.
+                # By its lines: on a busy machine, a call has more places than the last one, and the same line comes
+                # again.
                 stays.add(tuple(frame.lineno for frame in traceback.extract_tb(kept[-1].__traceback__)[2:-1]))
                 for renewal in list(kv._engine._renewer._schedule._renewals.values()):
                     kv._engine._renewer.remove(renewal)

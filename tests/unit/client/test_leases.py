@@ -356,7 +356,9 @@ async def test_a_grant_that_is_cancelled_is_withdrawn(cluster, first):
 
 
 def test_a_grant_that_is_done_after_it_was_withdrawn_is_refused(cluster, first, monkeypatch):
-    """On another connection the withdrawal may overtake it: the session has gone on, and takes nothing older any more."""
+    """On another connection the withdrawal may overtake it: the session has gone on,
+    and takes nothing older any more.
+    """
     receive = BlockingConnection.receive
 
     def interrupted(self: BlockingConnection, request_id: int, deadline: float) -> Any:

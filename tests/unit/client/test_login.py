@@ -1,4 +1,6 @@
-"""Clients with a user: each connection logs in, again when the login is no longer valid, and passwords go to no other server."""
+"""Clients with a user: each connection logs in, again when the login is no longer valid, and passwords go to no other
+server.
+"""
 
 import asyncio
 from typing import Any

@@ -81,7 +81,9 @@ async def test_after_no_quorum_another_member_is_asked_at_once(kv, cluster, firs
 
 @pytest.fixture
 def long_pauses(monkeypatch):
-    """The last attempt starts half a second before a call of 1.2 s ends, so a stall shorter than that does not end it."""
+    """The last attempt starts half a second before a call of 1.2 s ends, so a stall shorter than that does
+    not end it.
+    """
     for module in ("aio", "threads"):
         monkeypatch.setattr(f"raftkv.client.{module}.dispatcher.draw", lambda: 1.0)
 

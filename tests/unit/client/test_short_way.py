@@ -1,4 +1,6 @@
-"""The way of a request from the program to the socket and back stays short: so many Python calls, in so many files, while the leader works."""
+"""The way of a request from the program to the socket and back stays short: so many Python calls, in so many files,
+while the leader works.
+"""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,6 @@
-"""`take` returns every key that it takes, although its answer is lost: for both clients, on members that fail as the test wishes."""
+"""`take` returns every key that it takes, although its answer is lost: for both clients, on members that fail as the
+test wishes.
+"""
 
 import asyncio
 
@@ -32,7 +34,10 @@ def fill(cluster, sizes, prefix=b"in/"):
 
 
 def lose_first_answers(cluster, *, has_take=True):
-    """Each write is applied, and its connection breaks. Only its repetition is answered. Returns the growing set of these writes."""
+    """Each write is applied, and its connection breaks.
+
+    Only its repetition is answered. Returns the growing set of these writes.
+    """
     seen = set()
 
     def losing(member, serve):

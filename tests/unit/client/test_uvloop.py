@@ -1,4 +1,6 @@
-"""The asyncio client on uvloop, whose transports are no asyncio.Transport and whose clock stands still within a turn."""
+"""The asyncio client on uvloop, whose transports are no asyncio.Transport and whose clock stands still
+within a turn.
+"""
 
 import asyncio
 

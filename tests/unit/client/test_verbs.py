@@ -178,7 +178,9 @@ async def test_the_verbs_of_the_cluster(kv, cluster):
 
 
 async def test_a_defragmentation_may_take_long_at_one_member(kv, cluster, closed_address):
-    """Long after the time of an attempt, while the member shows that it lives; asked of the one that was named, which does not lead."""
+    """Long after the time of an attempt, while the member shows that it lives; asked of the one that was named, which
+    does not lead.
+    """
     member = cluster.members[1]
     member.script.append("slow")
     threading.Timer(2.5, member.release).start()

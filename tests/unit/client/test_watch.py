@@ -1,4 +1,6 @@
-"""Watches and waits of both clients against scripted members: in order, once, across lost, silent and unwilling members."""
+"""Watches and waits of both clients against scripted members: in order, once, across lost, silent and unwilling
+members.
+"""
 
 import asyncio
 import gc

@@ -1,4 +1,6 @@
-"""Histories for the checkers: written by hand in one line each, or recorded from a simulated store that may return stale data."""
+"""Histories for the checkers: written by hand in one line each, or recorded from a simulated store that may return
+stale data.
+"""
 
 import random
 from typing import Any
@@ -54,7 +56,8 @@ def recorded(
 ) -> list[Operation]:
     """A history of `processes` clients on a correct store; with `stale_share` some reads answer from an older state.
 
-    An operation takes effect at a moment between its ends. An open one takes effect with a probability of one half, perhaps much later.
+    An operation takes effect at a moment between its ends. An open one takes effect with a probability of one half,
+    perhaps much later.
     """
     states: dict[str, list[Any]] = {f"k{number}": [model.initial] for number in range(keys)}
     operations, late = [], []

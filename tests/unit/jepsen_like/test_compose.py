@@ -1,4 +1,6 @@
-"""Compose nodes without Docker: the second compose file, the clean-up after killed runs, the errors without an engine."""
+"""Compose nodes without Docker: the second compose file, the clean-up after killed runs,
+the errors without an engine.
+"""
 
 import os
 import subprocess
@@ -112,7 +114,9 @@ def test_this_checkout_is_built_unless_an_image_is_named(docker, composed, monke
 def test_only_objects_of_ended_runs_on_this_host_are_removed(docker):
     dead, alive = "4194999", str(os.getpid())  # above the kernel's largest process id
     docker.answers = {
-        f"ps --all --filter label={compose.HOST_LABEL}={compose.this_host()}": f"old\t{dead}\nold\t{dead}\nmine\t{alive}",
+        (
+            f"ps --all --filter label={compose.HOST_LABEL}={compose.this_host()}"
+        ): f"old\t{dead}\nold\t{dead}\nmine\t{alive}",
         "ps --all --quiet --filter label=com.docker.compose.project=old": "a b",
         "volume ls": "v",
     }

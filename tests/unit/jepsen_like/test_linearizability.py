@@ -1,4 +1,6 @@
-"""The linearizability checker: known histories, brute force on all small ones, and thousands of operations in seconds."""
+"""The linearizability checker: known histories, brute force on all small ones,
+and thousands of operations in seconds.
+"""
 
 import itertools
 import random
@@ -22,7 +24,8 @@ GOOD = {
     "concurrent write seen early": [write(1, 0, 10), read(1, 1, 2)],
     "concurrent write seen late": [write(1, 0, 10), read(None, 1, 2), read(1, 3, 4)],
     "two concurrent writes, either last": [write(1, 0, 10), write(2, 0, 10), read(1, 11, 12)],
-    "open write seen much later": [write(1, 0, 1), write(2, 2, None), read(1, 3, 4), read(2, 100, 101), read(2, 102, 103)],
+    "open write seen much later": [write(1, 0, 1), write(2, 2, None), read(1, 3, 4),
+                                   read(2, 100, 101), read(2, 102, 103)],
     "open write never seen": [write(1, 0, 1), write(2, 2, None), read(1, 3, 4), read(1, 100, 101)],
     "open compare-and-set": [write(1, 0, 1), cas(1, 2, None, 2, None), read(1, 3, 4), read(2, 5, 6)],
     "same open write twice, seen twice": [
@@ -72,7 +75,8 @@ def test_the_evidence_ends_with_the_impossible_operation():
 
 def test_keys_are_checked_separately():
     history = [operation("write", 1, at=(0, 1), key="a"), operation("write", 2, at=(2, 3), key="b"),
-               operation("read", None, 1, at=(4, 5), key="a"), operation("read", None, None, at=(4, 5), key="b")]  # fmt: skip
+               operation("read", None, 1, at=(4, 5), key="a"),
+               operation("read", None, None, at=(4, 5), key="b")]  # fmt: skip
     verdict = check_linearizable(history, REGISTER)
     assert verdict.word == INVALID
     assert verdict.findings[0].startswith("b: ")

@@ -1,4 +1,6 @@
-"""The nemesis without a cluster: different nodes for simultaneous faults, healing in reverse order, and reports of failures."""
+"""The nemesis without a cluster: different nodes for simultaneous faults, healing in reverse order, and reports of
+failures.
+"""
 
 import random
 from pathlib import Path

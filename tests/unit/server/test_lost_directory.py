@@ -1,4 +1,6 @@
-"""A member whose files are deleted, moved or replaced acknowledges nothing more, and keeps the data that it has open."""
+"""A member whose files are deleted, moved or replaced acknowledges nothing more,
+and keeps the data that it has open.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,6 @@
-"""The leader's upkeep of jobs, while every worker is busy: on a store in this process, with the internal client of a member."""
+"""The leader's upkeep of jobs, while every worker is busy: on a store in this process, with the internal client of a
+member.
+"""
 
 import asyncio
 import random

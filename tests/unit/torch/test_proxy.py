@@ -1,4 +1,6 @@
-"""The proxy answers TCPStore's wire protocol, however the network splits the bytes. tests/pytorch uses torch and a cluster."""
+"""The proxy answers TCPStore's wire protocol, however the network splits the bytes. tests/pytorch uses torch and a
+cluster.
+"""
 
 import asyncio
 import socket

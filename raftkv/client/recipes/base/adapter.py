@@ -71,7 +71,10 @@ def run_or_abandon(kv: ClientOperations, coroutine: Coroutine[Any, Any, T]) -> T
 
 
 def iterate(items: AsyncIterator[T]) -> Iterator[T]:
-    """Iterate over an asynchronous iterator of a recipe on SyncAdapter. Each step blocks until the next item is there."""
+    """Iterate over an asynchronous iterator of a recipe on SyncAdapter.
+
+    Each step blocks until the next item is there.
+    """
     stream: Any = items
     try:
         while True:
@@ -84,7 +87,10 @@ def iterate(items: AsyncIterator[T]) -> Iterator[T]:
 
 
 class BlockingHold:
-    """The base of what a recipe of the blocking client gives: a claim, for example. Its methods run those of the asyncio one to their end."""
+    """The base of what a recipe of the blocking client gives: a claim, for example.
+
+    Its methods run those of the asyncio one to their end.
+    """
 
     _recipe: Callable[..., Any]
 
@@ -155,8 +161,8 @@ def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str)
 class LeaseHandle:
     """A kept lease of either client, as recipes use it. A recipe ends its own lease, and leaves the caller's alone.
 
-    The caller's may be of a class of the program, which has only `id`, `lost` and `valid_for`. `what`: whose lease it is,
-    for errors.
+    The caller's may be of a class of the program, which has only `id`, `lost` and `valid_for`. `what`: whose lease it
+    is, for errors.
     """
 
     def __init__(self, kv: ClientOperations, lease: "AsyncKeptLease", what: str, *, is_own: bool) -> None:
@@ -196,7 +202,10 @@ class LeaseHandle:
             raise inherited_error(self.what)
 
     def check_owner(self) -> None:
-        """As `check_process`, before an object forgets what it holds. Raises InvalidRequest in another event loop than the client's."""
+        """As `check_process`, before an object forgets what it holds.
+
+        Raises InvalidRequest in another event loop than the client's.
+        """
         self.check_process()
         self.kv._check_loop()
 

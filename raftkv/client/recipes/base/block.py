@@ -20,7 +20,10 @@ H = TypeVar("H", bound=Holding)
 
 
 class Block(Coroutine[Any, Any, H], Generic[H]):
-    """The call of a method with `begins_block`. It stays a coroutine, because programs pass it to asyncio.create_task."""
+    """The call of a method with `begins_block`.
+
+    It stays a coroutine, because programs pass it to asyncio.create_task.
+    """
 
     def __init__(self, coroutine: Coroutine[Any, Any, H]) -> None:
         self._coroutine = coroutine

@@ -24,7 +24,10 @@ CHECK_TIMEOUT_S: Final = 1.0
 
 
 class ClaimWatch:
-    """Watches the keys of one claim, which have these create revisions. The claim is lost when one of them is deleted."""
+    """Watches the keys of one claim, which have these create revisions.
+
+    The claim is lost when one of them is deleted.
+    """
 
     def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision]) -> None:
         self._kv = lease.kv

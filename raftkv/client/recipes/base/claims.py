@@ -1,4 +1,6 @@
-"""What queues and jobs have in common: the lease of a worker, its wait for work, and its claims. Grants of a pool are held as claims are.
+"""What queues and jobs have in common: the lease of a worker, its wait for work, and its claims.
+
+Grants of a pool are held as claims are.
 
 `blocking/claims.py` forwards to this file.
 """

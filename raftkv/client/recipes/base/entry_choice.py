@@ -1,9 +1,9 @@
 """Which entry of a queue a worker claims next, for jobs and for items: the first one, unless workers compete.
 
-A worker reads the beginning of the queue, and claims one entry after the other from what it has read. When another worker
-was faster, it chooses at random from then on, among the first `spread` entries of one priority: among four times as many
-after each lost race, and among a little fewer after each claim. So a few workers claim nearly in order, and one alone does
-so strictly.
+A worker reads the beginning of the queue, and claims one entry after the other from what it has read. When another
+worker was faster, it chooses at random from then on, among the first `spread` entries of one priority: among four times
+as many after each lost race, and among a little fewer after each claim. So a few workers claim nearly in order, and one
+alone does so strictly.
 
 What was read holds until the next entry is queued, which may come before all others. Each client that queues an entry
 writes the wake-up key (idle_workers.py), and a worker claims on the condition that this key is unchanged.

@@ -110,7 +110,10 @@ class Place:
         return bool(self.token) and not done.succeeded
 
     async def leave_lost(self) -> None:
-        """As `leave`, after the owner has lost it. The cluster may still have the key: then the owner would wait for itself."""
+        """As `leave`, after the owner has lost it.
+
+        The cluster may still have the key: then the owner would wait for itself.
+        """
         if self.lease.is_own:
             with suppress(RaftKVError):  # it has ended, or it expires
                 await self.lease.kv.lease_revoke(self.lease.id)
@@ -120,7 +123,8 @@ class Place:
 def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
     """Raise the error of a failed acquisition, which has surely not happened.
 
-    If the outcome of a request is unknown, that is Unreachable: a key that was written after all is deleted with its lease.
+    If the outcome of a request is unknown, that is Unreachable: a key that was written after all is deleted with its
+    lease.
     """
     if not error.may_have_happened:
         raise error
@@ -160,14 +164,20 @@ class Holdings:
         return None if held is None or held.lease.is_inherited else held
 
     def take_lost(self, owner: object) -> Place | None:
-        """Forget what this owner has lost, so that it can acquire again. Within a `with` block it stays, because the end of the block reports the loss."""
+        """Forget what this owner has lost, so that it can acquire again.
+
+        Within a `with` block it stays, because the end of the block reports the loss.
+        """
         held = self.of(owner)
         if held is None or owner in self._blocks or not held.lease.lost.is_set():
             return None
         return self._held.pop(owner, None)
 
     def find(self) -> tuple[object, Place] | None:
-        """The caller and what it holds. If it has never tried to acquire anything: the only owner, and what that holds."""
+        """The caller and what it holds.
+
+        If it has never tried to acquire anything: the only owner, and what that holds.
+        """
         caller = self.caller_id()
         held = self._held.get(caller)
         if held is not None:

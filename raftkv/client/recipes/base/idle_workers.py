@@ -64,7 +64,9 @@ class IdleWorker:
         return bool(self._key)
 
     def presence(self, revision: Revision) -> list[Operation]:
-        """The operations by which this worker counts as one (worker_counts) from now on, whatever it does until `leave`."""
+        """The operations by which this worker counts as one (worker_counts) from now on, whatever it does until
+        `leave`.
+        """
         if self._key:
             return []
         self._key = self._new_key(revision)

@@ -1,7 +1,7 @@
 """Ranges inside of transactions, page by page.
 
-A member cuts a large answer (limits.range_reply_bytes_max) and sets `more`. The client reads on by itself for `range`, but
-not within a transaction. These ranges do not count the keys behind the limit either, which would read all of them.
+A member cuts a large answer (limits.range_reply_bytes_max) and sets `more`. The client reads on by itself for `range`,
+but not within a transaction. These ranges do not count the keys behind the limit either, which would read all of them.
 """
 
 from typing import AsyncIterator, Final

@@ -42,7 +42,9 @@ def is_success(error: BaseException | None) -> bool:
 
 
 def is_interrupt(error: BaseException | None) -> bool:
-    """Whether the work was ended from outside, by Ctrl-C, a signal or a cancelled task, which is no fault of the work."""
+    """Whether the work was ended from outside, by Ctrl-C, a signal or a cancelled task,
+    which is no fault of the work.
+    """
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_interrupt, error.exceptions))
     if error is None:

@@ -1,7 +1,8 @@
 """How a worker reads the queue of jobs. entry_choice.py says which job it claims next.
 
-The request that ends a job also reads the next one. So a worker needs two requests for each job, and reads the queue only now
-and then. A job for several workers is not left out: a worker joins it as soon as there is no other job before it.
+The request that ends a job also reads the next one. So a worker needs two requests for each job, and reads the queue
+only now and then. A job for several workers is not left out: a worker joins it as soon as there is no other job before
+it.
 """
 
 import sys

@@ -60,7 +60,10 @@ IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
     "retry": lambda job: job.state in job_model.RETRIED and not job.every,
     "remove": lambda job: job.has_ended,
 }
-"""Which jobs an action on all changes. A recurring one was cancelled on purpose, so only `retry` of its id starts it again."""
+"""Which jobs an action on all changes.
+
+A recurring one was cancelled on purpose, so only `retry` of its id starts it again.
+"""
 
 
 class AsyncJobClaim(AsyncHold):
@@ -99,7 +102,8 @@ class AsyncJobClaim(AsyncHold):
         """Report success. Raises FencingTokenStale when the claim is lost: then the result is discarded.
 
         The result is kept as text: bytes are decoded, other values are stored as JSON. A job for several workers has
-        succeeded when all have completed it. Raises InvalidRequest when the result is too large: then the job has failed.
+        succeeded when all have completed it. Raises InvalidRequest when the result is too large: then the job has
+        failed.
         """
         return await self._end(lambda known: self._jobs._complete(self.id, self.token, result, known))
 
@@ -155,8 +159,8 @@ class AsyncJobClaim(AsyncHold):
                 raise
         finally:
             if self._is_open and not self._lease.is_inherited:
-                # The program was interrupted, or nobody knows whether the report has arrived. In both cases the job must
-                # not stay with a worker that does not work on it.
+                # The program was interrupted, or nobody knows whether the report has arrived. In both cases the job
+                # must not stay with a worker that does not work on it.
                 self._close()
                 await self._withdraw()
 
@@ -234,8 +238,8 @@ class AsyncJobs(AsyncWorkQueue):
         """Submit a job. It is queued at once, unless it has to wait for something.
 
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
-        options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an id
-        in `needs` or `follows`.
+        options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an
+        id in `needs` or `follows`.
         """
         job = NewJob(
             payload,
@@ -260,7 +264,9 @@ class AsyncJobs(AsyncWorkQueue):
         return (await self.submit_all([job]))[0]
 
     async def submit_all(self, jobs: Iterable[NewJob | str]) -> Sequence[Job]:
-        """Submit several jobs, in this order, so that later ones can need earlier ones. A text is a job without options.
+        """Submit several jobs, in this order, so that later ones can need earlier ones.
+
+        A text is a job without options.
 
         Returns them. Raises what `submit` raises. When an option is wrong, nothing is submitted.
         """
@@ -432,7 +438,9 @@ class AsyncJobs(AsyncWorkQueue):
         await self.kv.txn().then(Delete(self._table.paused_key), wake_workers(self._prefix)).commit()
 
     async def workers(self) -> Sequence[Worker]:
-        """The workers of this queue: what they have, what they do, and which are set aside because job after job fails."""
+        """The workers of this queue: what they have, what they do, and which are set aside because job
+        after job fails.
+        """
         return await self._workers.list()
 
     async def reinstate(self, worker: str) -> None:

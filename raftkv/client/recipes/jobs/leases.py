@@ -1,18 +1,20 @@
 """The leases that a job queue grants for itself: those of time limits and delays, and those that remove ended jobs.
 
-The upkeep revokes such leases and attaches keys to them, often with more rights than the user who has written the queue's keys.
-A key must therefore prove that its lease is the queue's. Neither a number in a value nor the attachment of the key is proof: any
-user can write any number, and can attach a key to the lease of another user while that lease is empty.
+The upkeep revokes such leases and attaches keys to them, often with more rights than the user who has written the
+queue's keys. A key must therefore prove that its lease is the queue's. Neither a number in a value nor the attachment
+of the key is proof: any user can write any number, and can attach a key to the lease of another user while that lease
+is empty.
 
-So the id of such a lease is a hash of the key that is attached to it and of the key's random value. A user cannot choose a key
-and a value that lead to the id of somebody else's lease.
+So the id of such a lease is a hash of the key that is attached to it and of the key's random value. A user cannot
+choose a key and a value that lead to the id of somebody else's lease.
 
 | key | is |
 |---|---|
 | `k/SECONDS/raftkv.lease` | attached to the lease for the keys that are kept for so many seconds from now |
 | `k/SECONDS/raftkv.window` | that lease has at least SECONDS left. The key is on a short lease of its own |
 
-Clients up to version 0.3.0 write the id of their lease into `k/SECONDS`. This version neither uses nor changes that key.
+Clients up to version 0.3.0 write the id of their lease into `k/SECONDS`. This version neither uses nor changes that
+key.
 """
 
 from contextlib import suppress

@@ -4,8 +4,8 @@ docs/recipes.md has the table of all state changes. The document is JSON, so tha
 are wall-clock times of the clients that wrote them, for display only: no decision depends on them.
 
 Clients of version 0.1 refuse a document with fields that they do not know. So the fields in LATER_FIELDS are stored,
-where a job uses them, as JSON in labels, which those clients keep as they are. A client that knows a label drops the fields in
-it that it does not know, so each later release needs a label of its own for its new fields.
+where a job uses them, as JSON in labels, which those clients keep as they are. A client that knows a label drops the
+fields in it that it does not know, so each later release needs a label of its own for its new fields.
 """
 
 import json
@@ -330,7 +330,10 @@ def time_in(seconds: float) -> float:
 
 
 def machine_of(worker: str) -> str:
-    """The machine of a worker by its name, which is HOST:PID by default. A name without a number is that of a machine."""
+    """The machine of a worker by its name, which is HOST:PID by default.
+
+    A name without a number is that of a machine.
+    """
     host, colon, number = worker.rpartition(":")
     return host if colon and number.isdigit() else worker
 

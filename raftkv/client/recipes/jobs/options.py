@@ -16,18 +16,19 @@ from raftkv.errors import InvalidRequest
 class NewJob:
     """A job to submit. All times are in seconds, and 0 is none.
 
-    `job_id`: submitting the same job with the same id again returns the existing one. `priority`: jobs with a larger one are
-    claimed first. `attempts`: the most that it can have. `workers`: how many work on it at once. `labels`: to find it by.
+    `job_id`: submitting the same job with the same id again returns the existing one. `priority`: jobs with a larger
+    one are claimed first. `attempts`: the most that it can have. `workers`: how many work on it at once. `labels`: to
+    find it by.
 
     When it starts. `hold`: it waits for `release`. `after`: it waits for so long. `needs`: it waits until the jobs with
     these ids have succeeded. `follows`: it waits until these have ended, also without success. `every`: it does not run
-    itself, but so often a new job is made of it, unless the last one has not ended yet. `resources`: what its worker must
-    have, such as `{"gpu": "a100", "mem_gb": 40}`: the same text, or at least the number.
+    itself, but so often a new job is made of it, unless the last one has not ended yet. `resources`: what its worker
+    must have, such as `{"gpu": "a100", "mem_gb": 40}`: the same text, or at least the number.
 
     When it ends. `run_limit`: the longest time of an attempt. `retry_timed_out`: another attempt follows one that took
     longer, if one is left. `progress_limit`: an attempt has failed when its worker reports no progress for so long.
-    `pause`: the time between a failed attempt and the next one, doubled each time. `keep`: it is removed so long after it
-    has succeeded or was cancelled, `keep_failed`: after it has failed or timed out.
+    `pause`: the time between a failed attempt and the next one, doubled each time. `keep`: it is removed so long after
+    it has succeeded or was cancelled, `keep_failed`: after it has failed or timed out.
     """
 
     payload: str
@@ -80,8 +81,8 @@ class NewJob:
         size, limit = len(job.pack()), job_model.DOCUMENT_BYTES_MAX - job_model.RESERVED_BYTES
         if size > limit:
             raise InvalidRequest(
-                f"the job has {size} bytes, and the limit is {limit}: store its data under a key of its own, and submit the "
-                f"name of the key"
+                f"the job has {size} bytes, and the limit is {limit}: store its data under a key of its own, "
+                "and submit the name of the key"
             )
         return job
 

@@ -77,7 +77,10 @@ def _why_queued(job: Job, before: int, workers: Workers) -> str:
     if workers.total < job.workers:
         return f"{place}, but it needs {job.workers} workers at once, and there {_are(workers.total)}."
     if workers.joined:
-        return f"{place}: {workers.joined} of its {job.workers} workers {_have(workers.joined)} come, and it waits for the others."
+        return (
+            f"{place}: {workers.joined} of its {job.workers} workers {_have(workers.joined)} come, "
+            "and it waits for the others."
+        )
     if workers.busy >= workers.total:
         return (
             f"{place}, and all {workers.total} workers are busy."

@@ -1,8 +1,10 @@
-"""What workers have and jobs ask for: names with a number, of which a worker must have at least as much, or with a text.
+"""What workers have and jobs ask for: names with a number, of which a worker must have at least as much, or with a
+text.
 
-The index of queued jobs has no room for resources: its value is the number of workers, which clients of version 0.1 read. So
-jobs with resources have a number of workers above DEMAND. Those clients never find so many, and leave the job to others. What
-is above DEMAND tells jobs with different resources apart, so that a worker reads one job of each kind to know them all.
+The index of queued jobs has no room for resources: its value is the number of workers, which clients of version 0.1
+read. So jobs with resources have a number of workers above DEMAND. Those clients never find so many, and leave the job
+to others. What is above DEMAND tells jobs with different resources apart, so that a worker reads one job of each kind
+to know them all.
 """
 
 import json

@@ -14,7 +14,7 @@
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, job_upkeep.py, job_leases.py and job_workers.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs.
-"""
+"""  # noqa: E501 (a row of a table cannot be wrapped)
 
 import re
 from dataclasses import replace
@@ -220,7 +220,8 @@ class JobTable:
         superfluous = await self._timers_of(old, new)
         claims_unchanged, ends_of_claims = await self._end_claims(old, new, claims)
         added, dropped = self._waits(old, new)
-        # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is harmless.
+        # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is
+        # harmless.
         await self._commit_all(added[WAITS_AT_ONCE:])
         while True:
             timers = {key: await grant_for(self.kv, key, time_s) for key, time_s in self._new_timers(old, new).items()}
@@ -323,7 +324,10 @@ class JobTable:
             await self.kv.txn().then(*operations[first : first + WAITS_AT_ONCE]).commit()
 
     def index(self, old: Job | None, new: Job, timers: Mapping[bytes, OwnLease]) -> Sequence[Operation]:
-        """What a change does to the other keys of the job, but for `_waits` and `_end_claims`. `timers`: the new ones, by key."""
+        """What a change does to the other keys of the job, but for `_waits` and `_end_claims`.
+
+        `timers`: the new ones, by key.
+        """
         operations: list[Operation] = [timer.put for timer in timers.values()]
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
@@ -370,7 +374,8 @@ class JobTable:
         runs = [list(run) for are_claims, run in groupby(found.kvs, self._is_claim) if are_claims]
         if all(len(run) == 1 for run in runs):
             return [], [Delete(run[0].key) for run in runs]
-        # A job can have more workers than a transaction has operations. No other key may get into these ranges meanwhile.
+        # A job can have more workers than a transaction has operations. No other key may get into these ranges
+        # meanwhile.
         no_new_key = CreateRevision(prefix, prefix=True) < found.revision + 1
         return [no_new_key], [Delete(run[0].key, run[-1].key + b"\0") for run in runs]
 

@@ -1,13 +1,13 @@
-"""What has to be done in a job queue although no client asks for it: the attempts of lost workers end, and jobs whose time
-has come are queued.
+"""What has to be done in a job queue although no client asks for it: the attempts of lost workers end, and jobs whose
+time has come are queued.
 
-The leader does it (server/upkeep.py): the end of a lease tells it which job to `settle`. Workers do it beside their work, too,
-one of them every few seconds, because the cluster may be one of etcd, or have a leader of version 0.1. `NAME/tended`
-has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only causes an additional upkeep.
-What has to be done is decided by keys alone.
+The leader does it (server/upkeep.py): the end of a lease tells it which job to `settle`. Workers do it beside their
+work, too, one of them every few seconds, because the cluster may be one of etcd, or have a leader of version 0.1.
+`NAME/tended` has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only causes an
+additional upkeep. What has to be done is decided by keys alone.
 
-Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys that
-belong to them (job_table.py).
+Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys
+that belong to them (job_table.py).
 """
 
 import json
@@ -120,7 +120,10 @@ class Upkeep:
         return done.revision if done.succeeded else 0
 
     async def look_at_all(self) -> Sequence[str]:
-        """Do everything that is due in this queue, whatever its size. Returns the ids of the jobs whose attempts ended."""
+        """Do everything that is due in this queue, whatever its size.
+
+        Returns the ids of the jobs whose attempts ended.
+        """
         await self.queue_due()
         ended = await self.end_lost()
         cursor = await self._tell_some("")
@@ -243,7 +246,10 @@ class Upkeep:
         return await self._table.write(job, job.without_wait(NO_WORKER, "start time reached", starts=0.0))
 
     async def _repeat(self, job: Job) -> Job | None:
-        """Make the next job of one with `every`, unless the last one has not ended yet. None if it has changed meanwhile."""
+        """Make the next job of one with `every`, unless the last one has not ended yet.
+
+        None if it has changed meanwhile.
+        """
         table = self._table
         last = (await table.find_all([job_model.run_id(job)]))[0] if job.runs else None
         if last is not None and not last.has_ended:

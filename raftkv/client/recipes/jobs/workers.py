@@ -7,7 +7,7 @@
 | `a/MACHINE` | the machine is set aside: it claims no job while there is another one. On a lease that is never renewed |
 
 All this is advice: a job is never kept from the only worker that can do it.
-"""
+"""  # noqa: E501 (a row of a table cannot be wrapped)
 
 import builtins
 import json
@@ -121,7 +121,8 @@ class WorkerTable:
         """Whether a job that has failed on this worker's machine should be left to another one."""
         if job.workers > 1 or machine_of(worker) not in job.failed_on:
             return False
-        # The clock that counts is that of the client that has queued the job. A wrong one only changes how long it is left.
+        # The clock that counts is that of the client that has queued the job. A wrong one only changes how long it is
+        # left.
         if not job.history or not 0 <= time() - job.history[-1]["when"] < ELSEWHERE_S:
             return False
         return any(

@@ -77,7 +77,8 @@ class Round(Remade):
                 await lease.end()
                 raise
             mine = RoundIncarnation(lease, token, self.kv.guarded(self._name, token))
-            # Tasks and threads share this object. If two enter at once, both use the first lease, which `leave` revokes.
+            # Tasks and threads share this object. If two enter at once, both use the first lease, which `leave`
+            # revokes.
             incarnation = self._incarnation.setdefault(os.getpid(), mine)
             if incarnation is not mine:
                 await lease.end()
@@ -113,8 +114,8 @@ class Round(Remade):
     async def _resume(self, lost: RoundIncarnation) -> RoundIncarnation:
         """The incarnation whose lease this client could not renew in time: on a new lease, unless it has ended.
 
-        It can outlive an outage that was longer than the ttl. Other participants may have renewed the lease, and nothing
-        expires while the cluster has no leader.
+        It can outlive an outage that was longer than the ttl. Other participants may have renewed the lease, and
+        nothing expires while the cluster has no leader.
         """
         if not await self._goes_on(lost):
             return lost

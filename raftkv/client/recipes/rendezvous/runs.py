@@ -68,7 +68,9 @@ class RendezvousRun(NamedTuple):
     round: int
     """Of torchft: the number of the last quorum."""
     state: str
-    """waiting, running, ended, closed, open (a store), or gone: no participant keeps it alive, so its keys are deleted soon."""
+    """waiting, running, ended, closed, open (a store), or gone: no participant keeps it alive, so its keys are deleted
+    soon.
+    """
     size_min: int
     """How many participants it needs; 0: unknown."""
     size_max: int
@@ -136,7 +138,10 @@ class TorchrunRecord(NamedTuple):
 
 
 async def list_runs(kv: ClientOperations, prefix: str = "", *, limit: int = 0, after: str = "") -> list[RendezvousRun]:
-    """The runs whose ids start with `prefix`, in the order of their ids; `limit` 0: all. `after`: only ids after this one."""
+    """The runs whose ids start with `prefix`, in the order of their ids; `limit` 0: all.
+
+    `after`: only ids after this one.
+    """
     wanted = [one for one in await find_runs(kv, prefix) if one.run > after]
     return [await read_run(kv, one) for one in wanted[: limit or None]]
 

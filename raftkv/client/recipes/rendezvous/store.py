@@ -6,8 +6,8 @@ and no rank's host is special. A wait is one request that the cluster answers, w
 
 Below the prefix: `k/KEY` are values, `q/KEY/NUMBER` the items of queues, `e/KEY` the bounds of a queue (it exists
 while the queue is not empty, because only then does a queue count as an existing key), `b/KEY` barriers, and `life`
-marks the round's incarnation (rendezvous_round.py), and `ranks` names the participants, if they have ranks. `w/KEY` is the lock that decides which blocked client of a proxy
-gets the next item of a queue.
+marks the round's incarnation (rendezvous_round.py), and `ranks` names the participants, if they have ranks. `w/KEY` is
+the lock that decides which blocked client of a proxy gets the next item of a queue.
 
 `blocking/rendezvous.py` forwards to this file.
 """
@@ -267,7 +267,8 @@ class AsyncStore(Remade):
             return
         if await self._wait([opened], deadline) is None:
             raise DeadlineExceeded(
-                f"timed out at barrier {as_bytes(key)!r}: this rank was number {arrived} of {world_size} to arrive, and the others did not arrive in time"
+                f"timed out at barrier {as_bytes(key)!r}: this rank was number {arrived} of {world_size} to arrive, "
+                "and the others did not arrive in time"
             )
 
     def prefixed(self, prefix: Bytes) -> "AsyncStore":

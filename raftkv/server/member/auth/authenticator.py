@@ -91,7 +91,8 @@ class Authenticator:
         """Start reading issued tokens from the log."""
         if self._holder.store.auth.enabled and not (self._allow_insecure_peers or self.peers_are_secure()):
             log.warning(
-                "authentication is enabled, but members do not authenticate each other: configure mutual TLS on the peer port (docs/auth.md)"
+                "authentication is enabled, but members do not authenticate each other: "
+                "configure mutual TLS on the peer port (docs/auth.md)"
             )
         self._refresh()
 
@@ -237,8 +238,8 @@ class Authenticator:
         """Raises InsecurePeers if anyone could write through the peer port; then authentication cannot be enabled."""
         if not (self._allow_insecure_peers or self.peers_are_secure()):
             raise InsecurePeers(
-                "members do not authenticate each other, so anyone who reaches a peer port could write anything: configure"
-                " mutual TLS, or set allow_insecure_peers if only members can reach the peer ports"
+                "members do not authenticate each other, so anyone who reaches a peer port could write anything: "
+                "configure mutual TLS, or set allow_insecure_peers if only members can reach the peer ports"
             )
 
     async def _catch_up(self) -> None:

@@ -31,7 +31,10 @@ class AnswerHolder:
 
 
 class ListTurn:
-    """Held by the call whose long list is being built. The turn ends when nobody refers to it, however the call ends."""
+    """Held by the call whose long list is being built.
+
+    The turn ends when nobody refers to it, however the call ends.
+    """
 
     __slots__ = ("__weakref__", "built_bytes")
 
@@ -44,8 +47,8 @@ class AnswerBudget:
 
     - While it is used up, reads with large answers wait (replica/reads.py), and small reads go on.
     - Lists of several pages are built one after the other, so that none waits for memory that another one holds. They
-      leave a quarter of the budget to shorter answers. A list that can never fit is refused, and a long one also when the
-      whole member is short of memory.
+      leave a quarter of the budget to shorter answers. A list that can never fit is refused, and a long one also when
+      the whole member is short of memory.
     - A client that reads less than a MiB in ten seconds is disconnected if others wait for its memory.
     """
 

@@ -1,7 +1,7 @@
 """A native request that has arrived in part.
 
-Its bytes are kept as they came until it is complete. Decoded, an item of one byte can take 64 bytes of memory, and the client may
-not even have logged in.
+Its bytes are kept as they came until it is complete. Decoded, an item of one byte can take 64 bytes of memory, and the
+client may not even have logged in.
 """
 
 from typing import Final
@@ -52,7 +52,10 @@ class RequestPart:
         self._position = 0  # of the next item, perhaps behind the received bytes
 
     def add(self, data: bytes | bytearray) -> bool:
-        """Whether the request is complete now. More may follow it in `data`. Raises RequestTooLarge or ProtocolError."""
+        """Whether the request is complete now.
+
+        More may follow it in `data`. Raises RequestTooLarge or ProtocolError.
+        """
         self.data += data
         received, position, items_left = self.data, self._position, self._items_left
         size = len(received)

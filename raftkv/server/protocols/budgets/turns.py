@@ -1,7 +1,8 @@
 """Shares the event loop among connections that send many requests at once.
 
-One read of a socket can bring tens of thousands of requests. A connection carries them out for `SLICE_S`, then waits for its next turn.
-In each turn of the event loop one waiting connection continues, so that everybody else waits for one slice at most.
+One read of a socket can bring tens of thousands of requests. A connection carries them out for `SLICE_S`, then waits
+for its next turn. In each turn of the event loop one waiting connection continues, so that everybody else waits for one
+slice at most.
 """
 
 import asyncio

@@ -1,6 +1,7 @@
 """The etcd v3 API of a member, shared by gRPC and the JSON gateway.
 
-The protocol handler finds a path in PROCEDURES (services.py). A Method (raftkv/server/protocols/etcd/translate/methods.py) is one command and goes to the
-CommandBatcher, which submits the commands of one read of the socket as groups. Anything else is a Procedure: the protocol handler
-opens it and passes messages in both directions.
+The protocol handler finds a path in PROCEDURES (services.py). A Method
+(raftkv/server/protocols/etcd/translate/methods.py) is one command and goes to the CommandBatcher, which submits the
+commands of one read of the socket as groups. Anything else is a Procedure: the protocol handler opens it and passes
+messages in both directions.
 """

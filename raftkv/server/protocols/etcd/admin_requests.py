@@ -1,4 +1,6 @@
-"""Requests that handlers of the etcd API make besides single commands: admin requests, membership changes, barriers, retries."""
+"""Requests that handlers of the etcd API make besides single commands: admin requests, membership changes, barriers,
+retries.
+"""
 
 import asyncio
 from typing import Any, Final, Mapping
@@ -60,10 +62,12 @@ async def retry_until_known(server: EtcdServer, command: Command, caller: Caller
 async def change_members(
     server: EtcdServer, call: RpcCall, mapping: Mapping[str, Any], done_if: type[RaftKVError]
 ) -> Mapping[str, Any] | None:
-    """Have the leader change the membership. A leader that is to be removed first transfers leadership, and the next one is asked.
+    """Have the leader change the membership.
 
-    The request is repeated while its outcome is unknown. The error `done_if` then means that an earlier attempt succeeded, and the
-    result is None. Raises RaftKVError.
+    A leader that is to be removed first transfers leadership, and the next one is asked.
+
+    The request is repeated while its outcome is unknown. The error `done_if` then means that an earlier attempt
+    succeeded, and the result is None. Raises RaftKVError.
     """
     loop = asyncio.get_running_loop()
     ends = loop.time() + server.api.timeout_ms(call.timeout_ms) / 1000

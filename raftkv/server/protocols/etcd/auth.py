@@ -1,4 +1,6 @@
-"""etcd's Auth service: the four calls that are more than a single command. The others are in raftkv/server/protocols/etcd/translate/auth.py.
+"""etcd's Auth service: the four calls that are more than a single command.
+
+The others are in raftkv/server/protocols/etcd/translate/auth.py.
 
 Permission is checked before a password is hashed, because hashing is expensive on purpose.
 """

@@ -1,7 +1,8 @@
 """etcd's Cluster service. The leader carries out changes, whichever member receives the request.
 
-raftkv has one peer address per member and adds members by name. etcd adds a member by its peer URL and learns the name when it starts.
-So a member that was added through this service has no name until then. As in etcd, headers have no revision.
+raftkv has one peer address per member and adds members by name. etcd adds a member by its peer URL and learns the name
+when it starts. So a member that was added through this service has no name until then. As in etcd, headers have no
+revision.
 """
 
 from typing import Any, Final, Iterable, Mapping, Sequence
@@ -25,7 +26,9 @@ _PORT_MAX: Final = 65_535
 
 
 def peer_address(peer_urls: Sequence[str]) -> str | None:
-    """HOST:PORT from the peer URL of a member; None if it is invalid, or not exactly one. etcd accepts several, raftkv does not."""
+    """HOST:PORT from the peer URL of a member; None if it is invalid, or not exactly one. etcd accepts several, raftkv
+    does not.
+    """
     if len(peer_urls) != 1:
         return None
     try:

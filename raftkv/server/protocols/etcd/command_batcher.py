@@ -1,8 +1,9 @@
-"""Batches the calls of the etcd API that are one command (raftkv/server/protocols/etcd/translate/methods.py): each `flush` submits one group per kind.
+"""Batches the calls of the etcd API that are one command (raftkv/server/protocols/etcd/translate/methods.py): each
+`flush` submits one group per kind.
 
-Every gRPC connection has a CommandBatcher; the JSON gateway has one for all connections. Reads are answered by this member. Writes and
-leader-only lease requests are forwarded to the leader, because clients of etcd do not follow redirects. A long range is read in pages
-and encoded in several turns of the event loop.
+Every gRPC connection has a CommandBatcher; the JSON gateway has one for all connections. Reads are answered by this
+member. Writes and leader-only lease requests are forwarded to the leader, because clients of etcd do not follow
+redirects. A long range is read in pages and encoded in several turns of the event loop.
 """
 
 import asyncio
@@ -108,7 +109,10 @@ class CommandBatcher:
     def submit(
         self, tag: int, method: Method, request: Any, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0
     ) -> None:
-        """Add one call to the next `flush`; an invalid one fails at once. `timeout_ms`: the client's own timeout, 0 if it has none."""
+        """Add one call to the next `flush`; an invalid one fails at once.
+
+        `timeout_ms`: the client's own timeout, 0 if it has none.
+        """
         command = method.command(request)
         operation = command[0]
         if not (operation == GET and 0 < len(command[2]) <= self._key_bytes_max) and not is_plain_put(
@@ -236,7 +240,10 @@ class CommandBatcher:
     # Long ranges.
 
     def _start_page(self, tag: int, call: _Pending, command: Command, answer: Answer) -> bool:
-        """Encode the page in later turns of the event loop, then read the next. Returns False if this short page is the whole range."""
+        """Encode the page in later turns of the event loop, then read the next.
+
+        Returns False if this short page is the whole range.
+        """
         try:
             following = next_page(command, answer)
         except RaftKVError as error:

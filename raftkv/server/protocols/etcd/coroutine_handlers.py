@@ -1,7 +1,7 @@
 """Procedures written as coroutines, for everything that is not on the hot path: `unary` and `server_streaming`.
 
-The coroutine is cancelled when the call is over. The call ends when the coroutine returns or raises: a RaftKVError with its status, an
-RpcError with the status it carries, any other exception as an internal error that is also logged.
+The coroutine is cancelled when the call is over. The call ends when the coroutine returns or raises: a RaftKVError with
+its status, an RpcError with the status it carries, any other exception as an internal error that is also logged.
 """
 
 import asyncio
@@ -26,7 +26,10 @@ def unary(answer: Unary) -> Callable[[EtcdServer, RpcCall], RpcHandler]:
 
 
 def server_streaming(stream: ServerStreaming) -> Callable[[EtcdServer, RpcCall], RpcHandler]:
-    """The `open` of a Procedure with one request and any number of responses. The generator pauses while the client does not read."""
+    """The `open` of a Procedure with one request and any number of responses.
+
+    The generator pauses while the client does not read.
+    """
 
     async def run(server: EtcdServer, call: RpcCall, request: Any, writable: asyncio.Event) -> None:
         # The generator releases its resources when the call ends.

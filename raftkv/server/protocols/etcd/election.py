@@ -90,14 +90,17 @@ async def observe(
         except WatchInterrupted as interrupted:
             if isinstance(interrupted.error, ShuttingDown | PermissionDenied):
                 raise RpcError(*recipe_status(interrupted.error)) from None
-            # `retry_until_known` raises if there is no leader for too long. Values that were compacted meanwhile are skipped.
+            # `retry_until_known` raises if there is no leader for too long. Values that were compacted meanwhile are
+            # skipped.
             await asyncio.sleep(RETRY_INTERVAL_S)
 
 
 async def _leader_values(
     server: EtcdServer, call: RpcCall, name: bytes
 ) -> AsyncGenerator[tuple[KeyValueItems, Revision], None]:
-    """The key-values of the current leader, or of the next one, until its key is deleted; each with a revision for the header."""
+    """The key-values of the current leader, or of the next one, until its key is deleted; each with a revision for the
+    header.
+    """
     prefix = recipes.prefix_of(name)
     answer = await retry_until_known(server, recipes.oldest_command(name), call.caller)
     revision: Revision = answer[1]

@@ -68,7 +68,10 @@ class RpcHandler(Protocol):
         ...
 
     def on_abort(self) -> None:
-        """The call is over without `end`: cancelled, past its deadline, or the connection is lost. Called once; release everything."""
+        """The call is over without `end`: cancelled, past its deadline, or the connection is lost.
+
+        Called once; release everything.
+        """
         ...
 
 

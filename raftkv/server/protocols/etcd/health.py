@@ -1,4 +1,6 @@
-"""gRPC's health service. The status is SERVING until the member shuts down, even without a leader, because a restart would not help then.
+"""gRPC's health service.
+
+The status is SERVING until the member shuts down, even without a leader, because a restart would not help then.
 
 Whether clients should be sent to this member is the answer of /readyz.
 """

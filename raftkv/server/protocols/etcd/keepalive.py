@@ -1,10 +1,11 @@
 """LeaseKeepAlive: a stream for any number of leases. Each request has one response, in the order of the requests.
 
-The response for a lease that does not exist has TTL 0, and the stream goes on. The stream ends with an error only if no leader answers
-in time. Requests that arrived before the client stopped sending are still answered.
+The response for a lease that does not exist has TTL 0, and the stream goes on. The stream ends with an error only if no
+leader answers in time. Requests that arrived before the client stopped sending are still answered.
 
-The requests of all streams within one turn of the event loop are one request to the leader: a client renews a lease about three times per
-TTL, and a member may have ten thousand leases. Renewing a lease twice does no harm, so a request whose answer was lost is sent again.
+The requests of all streams within one turn of the event loop are one request to the leader: a client renews a lease
+about three times per TTL, and a member may have ten thousand leases. Renewing a lease twice does no harm, so a request
+whose answer was lost is sent again.
 """
 
 import asyncio

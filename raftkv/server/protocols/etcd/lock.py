@@ -1,8 +1,10 @@
-"""etcd's Lock service, and the queue that it shares with elections: the member enters it for its client, waits, and leaves.
+"""etcd's Lock service, and the queue that it shares with elections: the member enters it for its client, waits, and
+leaves.
 
-The wait survives a change of leader: idempotent commands are repeated, and watches start again at the revision they had reached. It
-ends only if no leader is found for as long as a request may take. Then, and if the client cancels the call, the queue entry is deleted
-in the background, so that an abandoned entry does not block the queue. If that fails too, the entry ends with its lease.
+The wait survives a change of leader: idempotent commands are repeated, and watches start again at the revision they had
+reached. It ends only if no leader is found for as long as a request may take. Then, and if the client cancels the call,
+the queue entry is deleted in the background, so that an abandoned entry does not block the queue. If that fails too,
+the entry ends with its lease.
 """
 
 import asyncio
@@ -171,7 +173,9 @@ async def _leave(server: EtcdServer, entry: QueueEntry) -> None:
 
 
 async def _delete_any(server: EtcdServer, caller: Caller, name: bytes, lease: int) -> None:
-    """Delete the entry of this lease, at whatever revision it was created. No other client has an entry with this lease.
+    """Delete the entry of this lease, at whatever revision it was created.
+
+    No other client has an entry with this lease.
 
     It is unknown whether the user was permitted to enter. So the user's permission is needed, but not a current login.
     """

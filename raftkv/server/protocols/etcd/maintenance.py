@@ -1,4 +1,6 @@
-"""etcd's Maintenance service: status, alarms, downgrades, hashes, leadership transfer, defragmentation, and a backup as a stream."""
+"""etcd's Maintenance service: status, alarms, downgrades, hashes, leadership transfer, defragmentation, and a backup as
+a stream.
+"""
 
 import re
 from typing import AsyncGenerator, Final
@@ -60,7 +62,10 @@ def alarm_text(number: int, kind: int) -> str:
 
 
 def downgrade_refusal(version: str) -> Status | None:
-    """Why the cluster cannot be downgraded to this version; None if it can. The target must be one minor version lower."""
+    """Why the cluster cannot be downgraded to this version; None if it can.
+
+    The target must be one minor version lower.
+    """
     if (found := _VERSION.match(version)) is None:
         return WRONG_FORMAT
     major, minor = map(int, CLUSTER_VERSION.split(".")[:2])
@@ -164,7 +169,10 @@ async def move_leader(server: EtcdServer, call: RpcCall, request: rpc.MoveLeader
 async def snapshot(
     server: EtcdServer, call: RpcCall, request: rpc.SnapshotRequest
 ) -> AsyncGenerator[rpc.SnapshotResponse, None]:
-    """Stream a backup, once a quorum has confirmed that this member is current. Reading pauses while the client does not read."""
+    """Stream a backup, once a quorum has confirmed that this member is current.
+
+    Reading pauses while the client does not read.
+    """
     authorize(server, [BACKUP_OPEN], call.caller)
     await barrier(server, call.timeout_ms)  # it waits out an election, during which BACKUP_OPEN would be refused
     _, made = await admin_request(server, [BACKUP_OPEN], call.caller, is_long=True)

@@ -1,6 +1,7 @@
 """Counts the items of a request of etcd's API before it is decoded.
 
-A request of two megabytes can consist of a million empty messages. To decode them takes 100 MB of memory, and in JSON several seconds.
+A request of two megabytes can consist of a million empty messages. To decode them takes 100 MB of memory, and in JSON
+several seconds.
 """
 
 from typing import Any, Final, Mapping
@@ -25,7 +26,9 @@ def message_bytes_max(limits: Limits) -> int:
 
 
 def check_items(data: bytes, request_type: Any, limits: Limits) -> None:
-    """Raises TooManyOperations or RequestTooLarge for an encoded protobuf message with more items than any valid one."""
+    """Raises TooManyOperations or RequestTooLarge for an encoded protobuf message with more items than
+    any valid one.
+    """
     if len(data) > SMALL_BYTES and _has_more(data, request_type.DESCRIPTOR, request_items_max(limits)):
         raise _refusal(request_type)
 
@@ -41,7 +44,9 @@ def _refusal(request_type: Any) -> RaftKVError:
 
 
 def _table(descriptor: Any) -> dict[int, Any]:
-    """What the fields with a length contain, by their number: a message, numbers (an empty mapping), or None for bytes and text."""
+    """What the fields with a length contain, by their number: a message, numbers (an empty mapping), or None for bytes
+    and text.
+    """
     table = _tables.get(descriptor.full_name)
     if table is None:
         table = _tables[descriptor.full_name] = {}

@@ -1,4 +1,7 @@
-"""KV.RangeStream, new in etcd 3.7: a range in parts, so that neither side holds all of it. The last part has the header and the count."""
+"""KV.RangeStream, new in etcd 3.7: a range in parts, so that neither side holds all of it.
+
+The last part has the header and the count.
+"""
 
 import asyncio
 from typing import AsyncGenerator, Final

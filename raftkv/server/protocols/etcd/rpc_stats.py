@@ -1,7 +1,8 @@
 """Counters of the calls of the etcd API, read by a scrape of /metrics (server/metrics/metrics.py).
 
-The protocol handlers increment them directly. Calls are counted as in etcd: the first message counts as well, and `handled` has the status
-that the client received, or CANCELED or DEADLINE_EXCEEDED if the call was over before a response.
+The protocol handlers increment them directly. Calls are counted as in etcd: the first message counts as well, and
+`handled` has the status that the client received, or CANCELED or DEADLINE_EXCEEDED if the call was over before a
+response.
 """
 
 from dataclasses import dataclass, field
@@ -36,7 +37,10 @@ class CallCounts:
         self.requests: dict[tuple[bool, str], int] = {}
 
     def of(self, path: str) -> MethodCounts:
-        """The counters of one method, for the caller to increment. Only for existing methods, so that the number of metrics is limited."""
+        """The counters of one method, for the caller to increment.
+
+        Only for existing methods, so that the number of metrics is limited.
+        """
         counts = self.methods.get(path)
         if counts is None:
             counts = self.methods[path] = MethodCounts()

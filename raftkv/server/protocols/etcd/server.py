@@ -60,7 +60,9 @@ class EtcdServer:
         return status_of(error)
 
     def refusal(self, metadata: Mapping[str, str]) -> Status | None:
-        """The error of a call that requires a leader (metadata `hasleader`) while this member knows none; otherwise None."""
+        """The error of a call that requires a leader (metadata `hasleader`) while this member knows none; otherwise
+        None.
+        """
         if requires_leader(metadata) and not self.api.view.knows_leader:
             return status_of(NotLeader())
         return None
@@ -68,7 +70,9 @@ class EtcdServer:
     def authenticate(
         self, metadata: Mapping[str, str], certificate_name: str, found: OnCaller, deadline: float = 0.0
     ) -> None:
-        """Find the user of a call, by its token or its certificate. `found` is called once, usually before this returns.
+        """Find the user of a call, by its token or its certificate.
+
+        `found` is called once, usually before this returns.
 
         Every call of gRPC and of the JSON gateway starts here, except gRPC's health checks. So this is where a member
         without a store refuses them (replica/no_store.py).

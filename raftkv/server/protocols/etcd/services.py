@@ -1,7 +1,7 @@
 """All methods of the etcd API, by their path in gRPC and by their path in the JSON gateway.
 
-A Method is a single command and goes to a CommandBatcher; a Procedure is opened. The .proto files say which messages it has,
-and which side streams.
+A Method is a single command and goes to a CommandBatcher; a Procedure is opened. The .proto files say which messages it
+has, and which side streams.
 """
 
 from functools import partial

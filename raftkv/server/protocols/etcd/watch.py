@@ -1,11 +1,13 @@
-"""Watch: a stream for any number of watches. The RpcHandler of its call, and a sink of the watch hub (store/watch/delivery.py).
+"""Watch: a stream for any number of watches.
 
-Watches start in the order of their requests, because clients expect the responses in that order. A live watch gets one response per
-revision; a watch that reads history gets many revisions in one. No revision is split over responses, unless the client accepts
-fragments. Events are encoded once for all watchers that get the same batch.
+The RpcHandler of its call, and a sink of the watch hub (store/watch/delivery.py).
 
-If the member cannot deliver events any more, because it has no leader, is behind or shuts down, the stream ends with `Unavailable`.
-Clients then continue on another member, from the last revision they saw.
+Watches start in the order of their requests, because clients expect the responses in that order. A live watch gets one
+response per revision; a watch that reads history gets many revisions in one. No revision is split over responses,
+unless the client accepts fragments. Events are encoded once for all watchers that get the same batch.
+
+If the member cannot deliver events any more, because it has no leader, is behind or shuts down, the stream ends with
+`Unavailable`. Clients then continue on another member, from the last revision they saw.
 """
 
 import asyncio
@@ -37,8 +39,8 @@ _EVENTS_TAG: Final = b"\x5a"  # field 11, with a length
 
 
 class Encoded(NamedTuple):
-    """An encoded batch. `responses`: complete except for the watch id, which is put in front of the bytes, as protobuf allows;
-    `revisions`: the single events, for responses that must be split.
+    """An encoded batch. `responses`: complete except for the watch id, which is put in front of the bytes, as protobuf
+    allows; `revisions`: the single events, for responses that must be split.
     """
 
     responses: list[bytes]
@@ -304,7 +306,9 @@ class WatchStream:
                 self._call.reply(self._response(watch.watch_id, canceled=True, cancel_reason=status.text))
 
     def _status_of(self, error: RaftKVError) -> Status:
-        """Go's and Java's clients never reopen a stream that ended with `no leader`, so only those that asked for it get that text."""
+        """Go's and Java's clients never reopen a stream that ended with `no leader`, so only those that asked for it
+        get that text.
+        """
         status = status_of(error)
         if status == status_of(NotLeader()) and not requires_leader(self._call.metadata):
             return status_of(DeadlineExceeded())
@@ -375,7 +379,10 @@ class WatchStream:
         raise AssertionError("the hub is not asked for periodic progress: this stream has its own interval")
 
     def _request_progress(self) -> None:
-        """Respond when all earlier watches have started and are up to date. A stream without watches gets no response."""
+        """Respond when all earlier watches have started and are up to date.
+
+        A stream without watches gets no response.
+        """
         if self._opening or not self._progress_requests or self._progress_is_asked:
             return
         count, self._progress_requests = self._progress_requests, 0

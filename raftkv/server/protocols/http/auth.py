@@ -13,7 +13,8 @@ from raftkv.server.replica.service import Service
 from raftkv.wire.commands import Command
 from raftkv.wire.identity import ANONYMOUS, Caller
 
-# (command, Authorization header, name in the client certificate or "") -> None if the request is allowed, otherwise the error.
+# (command, Authorization header, name in the client certificate or "") -> None if the request is allowed, otherwise the
+# error.
 Authorizer: TypeAlias = Callable[[Command, str | None, str], Awaitable[RaftKVError | None]]
 
 
@@ -33,7 +34,10 @@ def make_authorizer(authenticator: Authenticator, service: Service) -> Authorize
 
 
 async def caller_of(authenticator: Authenticator, authorization: str | None, certificate_name: str = "") -> Caller:
-    """The user of an Authorization header, else of the certificate. Raises RaftKVError if password or token is refused."""
+    """The user of an Authorization header, else of the certificate.
+
+    Raises RaftKVError if password or token is refused.
+    """
     if authorization is None:
         return authenticator.caller_of_certificate(certificate_name)
     scheme, _, rest = authorization.strip().partition(" ")

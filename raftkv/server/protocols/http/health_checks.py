@@ -8,8 +8,9 @@
 | /health | as etcd: {"health":"true","reason":""}, or 503 with "false" and the reason |
 | /version | the version of etcd that it emulates, and its own |
 
-`?verbose` lists the checks, and `?exclude=NAME` (repeatable) leaves a check out. For /health, `exclude` names an alarm, and
-`?serializable=true` checks only what this member can answer alone. The texts are etcd's, because scripts look for them.
+`?verbose` lists the checks, and `?exclude=NAME` (repeatable) leaves a check out. For /health, `exclude` names an alarm,
+and `?serializable=true` checks only what this member can answer alone. The texts are etcd's, because scripts look for
+them.
 """
 
 import json

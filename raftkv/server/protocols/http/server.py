@@ -10,8 +10,8 @@
 | /console/..., /api/v1/... | the files of the console and its JSON routes (server/console) |
 | /v3/... | the JSON gateway of the etcd API |
 
-Errors are JSON, never a traceback. A POST must have the content type application/json, so that a web page of another origin cannot
-send one without the browser asking first.
+Errors are JSON, never a traceback. A POST must have the content type application/json, so that a web page of another
+origin cannot send one without the browser asking first.
 """
 
 import asyncio
@@ -304,7 +304,9 @@ def _escape(value: Any) -> str:
 
 
 class _Connection(web.RequestHandler, BufferingConnection):
-    """aiohttp's handler, but malformed requests get a JSON error and no line in the log, and what arrives is counted."""
+    """aiohttp's handler, but malformed requests get a JSON error and no line in the log,
+    and what arrives is counted.
+    """
 
     received: ReceivedBytes
     used_at = 0.0  # loop time of the last response; infinite during a request
@@ -343,7 +345,9 @@ class _Connection(web.RequestHandler, BufferingConnection):
         super().connection_lost(exc)
 
     def close(self) -> None:
-        """End the connection after its current request. aiohttp would leave it open without one, and never answer the next."""
+        """End the connection after its current request. aiohttp would leave it open without one, and never answer the
+        next.
+        """
         is_idle = self._waiter is not None and not self._waiter.done()
         super().close()
         if is_idle:
@@ -387,8 +391,8 @@ class HttpServer(web.Server):
     async def finish_requests(self) -> None:
         """Close all connections, each after its request, as far as these end soon.
 
-        A response can say that it is the last one, an idle connection cannot: what its client is just sending would be lost. So a
-        connection that was in use a moment ago stays open for one more request.
+        A response can say that it is the last one, an idle connection cannot: what its client is just sending would be
+        lost. So a connection that was in use a moment ago stays open for one more request.
         """
         loop = asyncio.get_running_loop()
         ends = loop.time() + FINISH_S_MAX

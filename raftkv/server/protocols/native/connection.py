@@ -1,7 +1,8 @@
 """The native protocol on the client port: msgpack frames (wire/protocol.py). This is the hot path of the daemon.
 
-The writes of one read of the socket become one group, and so do its reads. The responses to one log entry, or to one round of
-ReadIndex, leave in one write. Reading from the socket pauses while too many requests of the connection are in flight.
+The writes of one read of the socket become one group, and so do its reads. The responses to one log entry, or to one
+round of ReadIndex, leave in one write. Reading from the socket pauses while too many requests of the connection are in
+flight.
 """
 
 import asyncio
@@ -77,7 +78,10 @@ def check_lease_request(command: Any, limits: Limits) -> None:
 
 
 def _columns(messages: list[Any]) -> tuple[Sequence[int], Sequence[int], Sequence[Any]]:
-    """Request ids, timeouts and commands. Empty if a message is not a request: check_request says what is wrong with it."""
+    """Request ids, timeouts and commands.
+
+    Empty if a message is not a request: check_request says what is wrong with it.
+    """
     try:
         request_ids, timeouts_ms, commands = zip(*messages, strict=True)
     except (ValueError, TypeError):
@@ -398,7 +402,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         refusal = self._service.refusal_without_store()
         assert refusal is not None, "this member has no store"
         if operation == AUTHENTICATE:
-            # The client keeps the connection, to ask for the status. It must not act as the user of its certificate later.
+            # The client keeps the connection, to ask for the status. It must not act as the user of its certificate
+            # later.
             self._caller = ANONYMOUS
         self._answer_now(request_id, failure(refusal))
 
@@ -662,7 +667,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._transport.abort()
 
     def _refuse_connection(self, error: RaftKVError) -> None:
-        # Requests before the malformed frame are still carried out, but the connection may be closed before their responses.
+        # Requests before the malformed frame are still carried out, but the connection may be closed before their
+        # responses.
         self._release()
         self._submit()
         self._answer_now(0, failure(error))

@@ -1,7 +1,7 @@
 """Watches and waits of one native connection.
 
-The id of the WATCH_CREATE identifies the watch: its events are sent as answers to that id. Events for many watchers are packed once.
-While a client does not read its events, the hub pushes none to it, and later reads them from history.
+The id of the WATCH_CREATE identifies the watch: its events are sent as answers to that id. Events for many watchers are
+packed once. While a client does not read its events, the hub pushes none to it, and later reads them from history.
 """
 
 import asyncio

@@ -177,7 +177,9 @@ def _range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _txn(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """All branches are checked, including nested ones: the one that is taken reveals something about the compared keys."""
+    """All branches are checked, including nested ones: the one that is taken reveals something about
+    the compared keys.
+    """
     _, _, compares, success, failure = command
     for compare in compares:
         _require(grants.read.covers(compare[2], compare[4]))

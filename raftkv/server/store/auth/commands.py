@@ -173,7 +173,8 @@ def _grant_permission(state: "State", command: Command) -> Answer:
             return _done(state, role_key(role))
     if len(permissions) >= state.cluster.settings.role_permissions_max:
         raise AuthFull(
-            f"role {role!r} has reached the limit of {state.cluster.settings.role_permissions_max} permissions (role_permissions_max)"
+            f"role {role!r} has reached the limit of "
+            f"{state.cluster.settings.role_permissions_max} permissions (role_permissions_max)"
         )
     insort(permissions, (kind, key, range_end), key=lambda granted: granted[1])
     return _done(state, role_key(role))

@@ -186,7 +186,8 @@ def _load_record(auth: Auth, key: bytes, record: Any) -> None:
         version, *state = record
         if version != FORMAT_VERSION:
             raise Unsupported(
-                f"users and roles have format {version}, but this version supports only {FORMAT_VERSION}: upgrade this member"
+                f"users and roles have format {version}, but this version supports only {FORMAT_VERSION}: "
+                "upgrade this member"
             )
         auth.enabled, auth.revision, auth.since = state
     elif key.startswith(USER_PREFIX):

@@ -1,7 +1,8 @@
 """The storage interface of the store: a few ordered tables of bytes, changed by atomic, durable commits.
 
-Implemented by lmdb_keyspace.py on disk, and by memory_keyspace.py for the simulator and tests. Reads see the state as of
-the last `renew`, so a commit in another thread does not affect them. One thread commits; one other thread reads and renews.
+Implemented by lmdb_keyspace.py on disk, and by memory_keyspace.py for the simulator and tests. Reads see the state as
+of the last `renew`, so a commit in another thread does not affect them. One thread commits; one other thread reads and
+renews.
 
 | table | key | value |
 |---|---|---|
@@ -13,7 +14,7 @@ the last `renew`, so a commit in another thread does not affect them. One thread
 | LEASES | lease id, or lease id + user key | the lease; empty: the key is attached to the lease (leases/leases.py) |
 
 Compaction (mvcc/compaction.py) removes superseded events from LOG, then their pointers from PAST.
-"""
+"""  # noqa: E501 (a row of a table cannot be wrapped)
 
 from dataclasses import dataclass, field
 from typing import Final, Iterable, Protocol, Sequence, TypeAlias

@@ -1,8 +1,9 @@
 """The formats of LMDB's files, and the engine of py-lmdb that opens each.
 
-A store has the format of LMDB 0.9, because lmdb_pages.py reads its pages. py-lmdb 3 also has the engine of LMDB 1.0, and
-version 0.1.0 made its files with whichever was the default. Such a file can be read, and is converted before it is written
-(lmdb_keyspace.py). A file in any other format is refused as Unsupported and not as Corruption, so nothing repairs it.
+A store has the format of LMDB 0.9, because lmdb_pages.py reads its pages. py-lmdb 3 also has the engine of LMDB 1.0,
+and version 0.1.0 made its files with whichever was the default. Such a file can be read, and is converted before it is
+written (lmdb_keyspace.py). A file in any other format is refused as Unsupported and not as Corruption, so nothing
+repairs it.
 """
 
 import os
@@ -31,7 +32,10 @@ _MAGIC_AND_VERSION: Final = struct.Struct("<II")
 
 
 def format_of(path: str) -> Format:
-    """The format of a file. That of a store if the file is missing, empty or damaged: opening it shows which. Raises OSError."""
+    """The format of a file.
+
+    That of a store if the file is missing, empty or damaged: opening it shows which. Raises OSError.
+    """
     try:
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -60,9 +64,9 @@ def engine_options(path: str, file_format: Format) -> dict[str, Any]:
     """The arguments with which `lmdb.open` uses the engine of a format, whatever its default is. Raises Unsupported."""
     if file_format not in _ENGINES:
         raise Unsupported(
-            f"{path} has a format of LMDB that this version of raftkv does not know (data version {file_format.version},"
-            f" page headers of {file_format.header_bytes} bytes). The file is unchanged: use the version of raftkv that wrote"
-            f" it, on the same kind of machine"
+            f"{path} has a format of LMDB that this version of raftkv does not know (data version "
+            f"{file_format.version}, page headers of {file_format.header_bytes} bytes). The file is unchanged: "
+            "use the version of raftkv that wrote it, on the same kind of machine"
         )
     major, minor = engine = _ENGINES[file_format]
     try:

@@ -1,12 +1,12 @@
 """The page format of LMDB 0.9: which pages belong to the trees of a store file, and which of them a commit has changed.
 
-LMDB has no checksums, so page_sums.py keeps them, and must know what each commit has written. Pages are never changed in
-place: a commit writes the path from each changed leaf up to the root to free pages. So two successive states of a tree
-share whole subtrees, and what differs is found without looking at these.
+LMDB has no checksums, so page_sums.py keeps them, and must know what each commit has written. Pages are never changed
+in place: a commit writes the path from each changed leaf up to the root to free pages. So two successive states of a
+tree share whole subtrees, and what differs is found without looking at these.
 
-The file begins with two meta pages, one for every other commit. They lead to the tree of free pages and to the main tree,
-whose records are the tables' names and trees. All leaves of a tree are at the same depth. Values that are too large for a
-leaf are in pages of their own.
+The file begins with two meta pages, one for every other commit. They lead to the tree of free pages and to the main
+tree, whose records are the tables' names and trees. All leaves of a tree are at the same depth. Values that are too
+large for a leaf are in pages of their own.
 """
 
 import struct
@@ -19,8 +19,8 @@ MAGIC: Final = 0xBEEFC0DE
 # LMDB takes that of the machine on which it makes a file.
 PAGE_SIZES: Final = (4096, 8192, 16384, 32768, 65536)
 
-# Page: number, padding, flags, end of the pointers, start of the nodes. Meta: magic, version, address, size of the map, two
-# trees, last page, transaction. Tree: padding, flags, depth, branch, leaf and overflow pages, entries, root.
+# Page: number, padding, flags, end of the pointers, start of the nodes. Meta: magic, version, address, size of the map,
+# two trees, last page, transaction. Tree: padding, flags, depth, branch, leaf and overflow pages, entries, root.
 _PAGE: Final = struct.Struct("<QHHHH")
 _META: Final = struct.Struct("<II16x48s48sQQ")
 _TREE: Final = struct.Struct("<IHHQQQQQ")
@@ -39,7 +39,10 @@ ReadPage: TypeAlias = Callable[[int], bytes | memoryview]  # from the number of 
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """A root page and the number of levels below it, itself included. `large`: it may have values in pages of their own."""
+    """A root page and the number of levels below it, itself included.
+
+    `large`: it may have values in pages of their own.
+    """
 
     root: int = 0
     depth: int = 0
@@ -71,7 +74,10 @@ def read_meta(page: bytes) -> Meta | None:
 
 
 def all_trees(meta: Meta, read: ReadPage) -> Trees:
-    """The trees of a state by name. The two without a name in the file are called `free` and `main`, with a zero byte."""
+    """The trees of a state by name.
+
+    The two without a name in the file are called `free` and `main`, with a zero byte.
+    """
     trees = {b"\0free": meta.free, b"\0main": meta.main}
     level = {meta.main.root} if meta.main.depth else set()
     for _ in range(meta.main.depth - 1):
@@ -99,7 +105,10 @@ def changed_pages(old: Trees, new: Trees, read: ReadPage) -> tuple[set[int], set
 
 
 def _compare(old: Tree, new: Tree, read: ReadPage, gone: set[int], added: set[int]) -> None:
-    """Level by level from the top. The levels are counted from the leaves, because a new root may be above the old one."""
+    """Level by level from the top.
+
+    The levels are counted from the leaves, because a new root may be above the old one.
+    """
     only_old: set[int] = set()
     only_new: set[int] = set()
     for height in range(max(old.depth, new.depth), 0, -1):

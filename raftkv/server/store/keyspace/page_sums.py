@@ -1,13 +1,14 @@
 """Checksums of all pages of the store's file, because LMDB has none: a damaged page is noticed instead of served.
 
-They are in a file beside the store, `store.lmdb-sums`: a sequence of frames, one per commit, each with the two meta pages,
-the pages that the commit replaced, and the new ones with their checksums. The file is written again when it has grown.
+They are in a file beside the store, `store.lmdb-sums`: a sequence of frames, one per commit, each with the two meta
+pages, the pages that the commit replaced, and the new ones with their checksums. The file is written again when it has
+grown.
 
 When the store is opened, its meta pages say how it relates to the last frame:
 
 - They are the same: all pages must have their checksums.
-- One of them is the next commit's: the process ended between the commit and the frame. The pages of the state before are
-  all still there and are checked; those of that commit get their checksums now.
+- One of them is the next commit's: the process ended between the commit and the frame. The pages of the state before
+  are all still there and are checked; those of that commit get their checksums now.
 - Neither is known: the file is another one, or was used by a version without checksums. All pages get them now.
 - Anything else is damage.
 
@@ -94,7 +95,10 @@ class PageSums:
             self.file = -1
 
     def set_path(self, path: str | None) -> None:
-        """The open file was renamed. None: another store has taken its path, so its checksums are not saved any more."""
+        """The open file was renamed.
+
+        None: another store has taken its path, so its checksums are not saved any more.
+        """
         with self._lock:
             old_path, self._saved_path = self._saved_path, None if path is None else path + SUMS_SUFFIX
             if path is not None:
@@ -142,8 +146,8 @@ class PageSums:
 
         def read(number: int) -> bytes:
             data = self._read(number, 1)
-            # A commit may replace the page at any moment. It fills `_replaced` before it clears `_sums`, so in this order one
-            # of the two has the checksum. LMDB does not use the page again while it is read.
+            # A commit may replace the page at any moment. It fills `_replaced` before it clears `_sums`, so in this
+            # order one of the two has the checksum. LMDB does not use the page again while it is read.
             if (zlib.crc32(data) or 1) != (self._sums[number] or self._replaced.get(number)):
                 raise self.damage(number)
             return data
@@ -175,8 +179,9 @@ class PageSums:
             return
         repaired = self._repaired_pages()
         if repaired and metas != self._metas:
-            # The commit after the last frame may have copied the damage into new pages, which have no checksums yet. So it is
-            # undone, and first: once the bit is back, nothing shows that it had flipped. The log still has its entries.
+            # The commit after the last frame may have copied the damage into new pages, which have no checksums yet. So
+            # it is undone, and first: once the bit is back, nothing shows that it had flipped. The log still has its
+            # entries.
             for page, known in enumerate(self._metas):
                 self._write(known, page)
             metas = self._metas

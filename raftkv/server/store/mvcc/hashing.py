@@ -40,7 +40,8 @@ EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
 PAGE_BYTES: Final = 512 * 1024
 PIECE_BYTES: Final = 64 * 1024
-# What may have been written after the revision of a piece, if keys were deleted: reading it takes some ten milliseconds.
+# What may have been written after the revision of a piece, if keys were deleted: reading it takes some ten
+# milliseconds.
 LATER_EVENTS_MAX: Final = 32 * 1024
 LATER_BYTES_MAX: Final = 32 * 1024 * 1024
 _KEYS, _EVENTS = b"k", b"e"  # the first byte of a place
@@ -106,9 +107,10 @@ class ContentHash:
 def hash_piece(mvcc: Mvcc, revision: Revision, place: bytes) -> tuple[int, bytes]:
     """The checksum of the piece that begins at a place, and the place of the next one. Both are equal for equal data.
 
-    The pieces from FIRST_KEYS on have the keys at the revision, those from FIRST_EVENTS on the events up to it. The last piece
-    of each kind leads to the first of the other. Members of different versions compare both results, so neither may change.
-    Raises Compacted (`after_compaction` has the next place), FutureRevision, and Overloaded (a newer revision is quicker).
+    The pieces from FIRST_KEYS on have the keys at the revision, those from FIRST_EVENTS on the events up to it. The
+    last piece of each kind leads to the first of the other. Members of different versions compare both results, so
+    neither may change. Raises Compacted (`after_compaction` has the next place), FutureRevision, and Overloaded (a
+    newer revision is quicker).
     """
     check_revision(mvcc, revision)
     kind, start = place[:1] or _KEYS, place[1:]
@@ -150,7 +152,9 @@ def _deleted_after(mvcc: Mvcc, revision: Revision) -> list[bytes]:
 
 
 def behind_new_keys(mvcc: Mvcc, revision: Revision, place: bytes, created_after: Revision) -> tuple[bytes, bool]:
-    """Pass the keys at a place that were created after a revision. Returns the place behind them, and whether more follow.
+    """Pass the keys at a place that were created after a revision.
+
+    Returns the place behind them, and whether more follow.
 
     One call takes a few milliseconds. Raises Compacted, FutureRevision.
     """

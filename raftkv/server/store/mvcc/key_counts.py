@@ -1,8 +1,8 @@
 """How many keys a large range has, without walking it each time.
 
 The key space is divided into blocks. The number of keys in a block is unknown until a count needs it; from then on each
-created or deleted key changes it. Every bound that was asked for starts a block, so a repeated count only adds up numbers.
-This is a cache in the memory of one member: nothing replicated depends on it.
+created or deleted key changes it. Every bound that was asked for starts a block, so a repeated count only adds up
+numbers. This is a cache in the memory of one member: nothing replicated depends on it.
 """
 
 from bisect import bisect_left, bisect_right

@@ -373,7 +373,9 @@ class Mvcc:
         return self._event_at(version_index.newest_pointer(item, revision))
 
     def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
-        """The last events of a key that are not compacted, newest first: revision and record, which is None for a deletion."""
+        """The last events of a key that are not compacted, newest first: revision and record, which is None for a
+        deletion.
+        """
         newest = self.get(key)
         found: list[tuple[Revision, bytes | None]] = [] if newest is None else [(revision_of(newest), newest)]
         for pointer in self._pointers(key):

@@ -268,7 +268,8 @@ class RangeCursor:
         revision, wanted, covered = None if self._live else self._revision, window, window
         records, self._next = mvcc.scan(self._next, self._end, revision, window)
         while self._next is not None and len(records) < wanted and covered < items_max:
-            # Keys that were just deleted, as at the beginning of a queue: read on in growing pieces, not in many short steps.
+            # Keys that were just deleted, as at the beginning of a queue: read on in growing pieces, not in many short
+            # steps.
             window = min(2 * window, items_max - covered)
             covered += window
             following, self._next = mvcc.scan(self._next, self._end, revision, window)

@@ -169,7 +169,8 @@ def _request_of(state: "State", command: Command) -> Request:
         for resource, amount in amounts.items():
             if amount > pool.capacity.get(resource, 0):
                 raise DemandTooLarge(
-                    f"pool {name!r} has {pool.capacity.get(resource, 0)} of {resource} in total, but {amount} were requested"
+                    f"pool {name!r} has {pool.capacity.get(resource, 0)} of {resource} in total, "
+                    f"but {amount} were requested"
                 )
             if amount > quota.get(resource, amount):
                 raise DemandTooLarge(

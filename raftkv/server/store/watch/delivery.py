@@ -152,7 +152,8 @@ class WatchHub:
             raise InvalidRequest("the range of the watch is empty")
         if len(self.watchers) >= self._limits.watchers_max:
             raise Overloaded(
-                f"this member has reached its limit of {self._limits.watchers_max} watches (watchers_max): use another member"
+                f"this member has reached its limit of {self._limits.watchers_max} watches (watchers_max): "
+                "use another member"
             )
         watched = self._index.get_or_create(key, end)
         watcher = Watcher(watched, sink, tag, flags, user, auth_revision, self._access.generation)

@@ -1,8 +1,8 @@
 """Finds the watched ranges that contain a key, without checking every watcher.
 
 Watchers of the same range share a WatchedRange. A watched single key costs one look-up, and prefixes cost one look-up
-per length in use. All other ranges are in an interval tree. With ten thousand of these, an event costs some microseconds,
-and so does a range that comes or goes.
+per length in use. All other ranges are in an interval tree. With ten thousand of these, an event costs some
+microseconds, and so does a range that comes or goes.
 """
 
 from random import Random
@@ -120,7 +120,8 @@ def _kind_of(start: bytes, end: bytes | None) -> tuple[int, bytes]:
     return _OTHER, b""
 
 
-# The interval tree is a treap: ordered by the start of the ranges, and a heap by random priorities, which keeps it balanced.
+# The interval tree is a treap: ordered by the start of the ranges, and a heap by random priorities, which keeps it
+# balanced.
 
 
 class _Node:

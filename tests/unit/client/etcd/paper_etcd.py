@@ -1,6 +1,8 @@
-"""An etcd without a network: programs of raftkv.client.etcd run against raftkv's own etcd API in this process, over a connection that loses messages.
+"""An etcd without a network: programs of raftkv.client.etcd run against raftkv's own etcd API in this process, over a
+connection that loses messages.
 
-What gets lost is drawn: the request, the answer, or the request arrives later, when its client has long tried again. Time is a number.
+What gets lost is drawn: the request, the answer, or the request arrives later, when its client has long tried again.
+Time is a number.
 """
 
 import random

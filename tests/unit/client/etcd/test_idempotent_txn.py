@@ -1,4 +1,6 @@
-"""Writes on etcd are done once, whatever the line loses and however late it delivers: drawn stories, several clients at a time."""
+"""Writes on etcd are done once, whatever the line loses and however late it delivers: drawn stories, several clients at
+a time.
+"""
 
 from typing import Any
 
@@ -41,7 +43,9 @@ def value_of(etcd: PaperEtcd, key: bytes) -> bytes | None:
 
 
 def story(seed: int, *, expiries: float = 0.0) -> tuple[PaperEtcd, dict[str, list[tuple[int, Any]]]]:
-    """Every client increments, appends its own letters, and claims keys, while late requests arrive; what became of each call."""
+    """Every client increments, appends its own letters, and claims keys, while late requests arrive; what became of
+    each call.
+    """
     etcd = PaperEtcd(seed)
     clients = [PaperClient(etcd) for _ in range(CLIENTS)]
     ended: dict[str, list[tuple[int, Any]]] = {"add": [], "append": [], "claim": []}
@@ -184,7 +188,9 @@ def test_a_take_returns_its_keys_although_its_answer_is_lost(move_to, is_compact
 
 
 def test_a_late_attempt_cannot_apply_a_refused_write() -> None:
-    """The condition did not hold when it was asked again; it holds when the first attempt arrives, and that one must not count any more."""
+    """The condition did not hold when it was asked again; it holds when the first attempt arrives, and that one must
+    not count any more.
+    """
     client = quiet()
     client.run(requests.put("k", "a"))
     client.run(requests.put("k", "c"))
@@ -331,7 +337,9 @@ def test_a_write_without_an_idempotency_key_also_follows_abandoned_ones() -> Non
 
 
 def takes_it_for_a_read(request: Any) -> bool:
-    """etcd's rule: such a transaction is answered in its caller's time, and up to 3.5.4 the member panics when that is over."""
+    """etcd's rule: such a transaction is answered in its caller's time, and up to 3.5.4 the member panics when that is
+    over.
+    """
     return all(one.HasField("request_range") for one in (*request.success, *request.failure))
 
 

@@ -1,4 +1,6 @@
-"""A queue item that the program has claimed and dropped is free for other workers, and no claim leaves a lease behind."""
+"""A queue item that the program has claimed and dropped is free for other workers,
+and no claim leaves a lease behind.
+"""
 
 import gc
 

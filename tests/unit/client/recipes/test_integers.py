@@ -1,4 +1,6 @@
-"""What has to be an integer is one before anything is stored: 4.0 counts as 4, and other numbers and texts are refused by name."""
+"""What has to be an integer is one before anything is stored: 4.0 counts as 4, and other numbers and texts are refused
+by name.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""The queue of a lock, from the keys that a range returns: the holders, the waiters, and the entry that each waits for."""
+"""The queue of a lock, from the keys that a range returns: the holders, the waiters,
+and the entry that each waits for.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Recipes with more participants than one reply holds: results stay whole and right when members cut their replies early."""
+"""Recipes with more participants than one reply holds: results stay whole and right when members cut their replies
+early.
+"""
 
 import asyncio
 from random import Random

@@ -1,4 +1,7 @@
-"""`take`, `wait_prefix` and `poll`, on the cluster in memory. The store's model (tests/properties) holds the rules of TAKE."""
+"""`take`, `wait_prefix` and `poll`, on the cluster in memory.
+
+The store's model (tests/properties) holds the rules of TAKE.
+"""
 
 import asyncio
 

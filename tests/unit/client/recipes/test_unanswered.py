@@ -1,7 +1,8 @@
-"""Answers that do not come: a claim that was made without its maker's knowledge is not kept alive by the session that it hangs on.
+"""Answers that do not come: a claim that was made without its maker's knowledge is not kept alive by the session that
+it hangs on.
 
-The write is done and its answer lost, or the waiter is cancelled in that moment, while its session lives on for good. The next one has to get what
-it had all the same, without waiting for anybody's TTL.
+The write is done and its answer lost, or the waiter is cancelled in that moment, while its session lives on for good.
+The next one has to get what it had all the same, without waiting for anybody's TTL.
 """
 
 import asyncio
@@ -71,7 +72,9 @@ async def test_a_job(kv, error):
 
 @lost_answers
 async def test_one_of_a_gang(cluster, kv, error):
-    """The job has started with a worker that did not get the answer: the others lose their claims, and it starts again."""
+    """The job has started with a worker that did not get the answer: the others lose their claims,
+    and it starts again.
+    """
     async with cluster.connect().jobs("x") as first, kv.jobs("x", ttl=LONG_S) as second:
         await first.submit("x", job_id="a", workers=2)
         waiting = asyncio.create_task(first.claim(SOON_S))

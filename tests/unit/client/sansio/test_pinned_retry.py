@@ -38,7 +38,10 @@ def test_a_pinned_call_asks_one_member_only():
 
 
 def test_a_pinned_call_may_use_its_attempt_to_connect():
-    """Other calls keep half of it for another member. Here, a member with a slow greeting would be reported as unreachable."""
+    """Other calls keep half of it for another member.
+
+    Here, a member with a slow greeting would be reported as unreachable.
+    """
     send = direct().start(100.0)
     assert type(send) is Send
     assert send.connect_deadline == send.attempt_deadline == 101.0

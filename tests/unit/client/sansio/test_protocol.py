@@ -1,4 +1,6 @@
-"""The protocol of one connection without a socket: greeting, notices, answers split anywhere, and bytes that are none."""
+"""The protocol of one connection without a socket: greeting, notices, answers split anywhere,
+and bytes that are none.
+"""
 
 import msgpack
 import pytest

@@ -1,4 +1,6 @@
-"""One call's decisions, with the time and the jitter given: every error, for reads and writes, with and without a session."""
+"""One call's decisions, with the time and the jitter given: every error, for reads and writes, with and without a
+session.
+"""
 
 from typing import Any
 

@@ -239,7 +239,8 @@ def test_a_bad_flag(tmp_path: Path, name: str, value: str, why: str) -> None:
         ("limits = 3", "FILE: limits must be a table, [limits]"),
         (
             "[limits]\nkey_bytes_max = 1.5",
-            "limits.key_bytes_max (from FILE): must be a positive number of bytes, like 1048576, 64KiB, 1MiB or 8GiB, is 1.5",
+            "limits.key_bytes_max (from FILE): must be a positive number of bytes, like 1048576, 64KiB, 1MiB or 8GiB, "
+            "is 1.5",
         ),
         (
             '[limits]\nvalue_bytes_max = "64MiB"',

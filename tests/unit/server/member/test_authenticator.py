@@ -352,7 +352,10 @@ async def test_a_token_that_is_applied_twice_keeps_its_deadline(server: Logins) 
 
 
 async def test_a_lookup_waits_for_a_token_that_is_not_applied_yet(server: Logins) -> None:
-    """A token names the log index at which it was issued. Before a member has applied it, it cannot know whether the token is valid."""
+    """A token names the log index at which it was issued.
+
+    Before a member has applied it, it cannot know whether the token is valid.
+    """
     token = f"{draw_token()}.{server.store.applied_index + 1}"
     found: list[Caller | RaftKVError] = []
     arrived = asyncio.Event()

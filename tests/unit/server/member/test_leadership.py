@@ -121,7 +121,8 @@ def test_refusals_contain_names_instead_of_ids():
         bench.solo.raft.propose(1, b"%d" % number)
     bench.transfer(3)
     assert bench.refusal() == (
-        "member n3 is 3 entries behind, at most 2 may be left (transfer_lag_entries_max): try again when it has caught up"
+        "member n3 is 3 entries behind, at most 2 may be left (transfer_lag_entries_max): "
+        "try again when it has caught up"
     )
     assert bench.pumps == 0, "nothing changed"
 
@@ -234,7 +235,9 @@ async def test_a_shutdown_does_not_wait_after_a_fatal_error():
 
 
 async def test_a_candidate_that_stops_transfers_once_it_is_elected():
-    """Others may have voted for it already: without a transfer they would wait an election timeout for the next leader."""
+    """Others may have voted for it already: without a transfer they would wait an election timeout for
+    the next leader.
+    """
     solo = Solo(terms=[1])
     solo.step(solo.heartbeat(1))
     solo.step(TimeoutNow(1, 2, 1))

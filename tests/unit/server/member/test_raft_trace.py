@@ -1,4 +1,6 @@
-"""An operator who follows an election, rejected entries or a snapshot in the debug log finds the figures that explain them."""
+"""An operator who follows an election, rejected entries or a snapshot in the debug log finds the figures that explain
+them.
+"""
 
 import logging
 

@@ -1,4 +1,6 @@
-"""Metrics: every figure under its name, etcd's names with etcd's types, and a scrape that Prometheus' own parser reads."""
+"""Metrics: every figure under its name, etcd's names with etcd's types,
+and a scrape that Prometheus' own parser reads.
+"""
 
 import asyncio
 import random

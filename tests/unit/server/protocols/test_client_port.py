@@ -240,7 +240,10 @@ def test_first_bytes_that_come_one_by_one(run: Run) -> None:
 def test_pages_beyond_health_need_a_login(run: Run, path: str, method: str, command: list[Any]) -> None:
     async def scenario() -> None:
         async with opened() as rig:
-            extra = "Connection: close\r\nAuthorization: Basic YQ==\r\nContent-Type: application/json\r\nContent-Length: 2\r\n"
+            extra = (
+                "Connection: close\r\nAuthorization: Basic YQ==\r\nContent-Type: application/json\r\nContent-Length: "
+                "2\r\n"
+            )
             for refusal, expected in ((UserEmpty(), 401), (PermissionDenied(), 403)):
                 rig.refusal = refusal
                 status, headers, body = parts(await rig.ask(request(path, method, extra, "{}")))

@@ -1,7 +1,9 @@
-"""A cluster in memory: real cores on a fake wire, with disks that lose what was not saved and a state machine that is a list.
+"""A cluster in memory: real cores on a fake wire, with disks that lose what was not saved and a state machine that is a
+list.
 
-Nothing happens by itself: a test ticks, delivers, saves, cuts links and crashes members. Every application is compared with what
-any member ever applied at that index, every election with the leaders of its term, so each story checks safety on its way.
+Nothing happens by itself: a test ticks, delivers, saves, cuts links and crashes members. Every application is compared
+with what any member ever applied at that index, every election with the leaders of its term, so each story checks
+safety on its way.
 """
 
 import copy

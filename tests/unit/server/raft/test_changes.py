@@ -43,7 +43,9 @@ def test_one_vote_goes_in_one_step_and_more_go_through_a_joint_configuration(
 
 
 def test_majorities_before_and_after_every_step_overlap() -> None:
-    """Every change of up to five members: a single step, or both halves of a joint one, share a member with what was before."""
+    """Every change of up to five members: a single step, or both halves of a joint one, share a member with what was
+    before.
+    """
     kinds = ("promote", "demote", "remove", "learn", "")
     for chosen in itertools.product(kinds, repeat=5):
         lists = {kind: frozenset(i for i, k in enumerate(chosen, 1) if k == kind) for kind in kinds if kind}

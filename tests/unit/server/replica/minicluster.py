@@ -1,4 +1,6 @@
-"""Three members in one process: the real Raft, Replica, Service and Store on a journal, a network and a clock that the test turns by hand."""
+"""Three members in one process: the real Raft, Replica, Service and Store on a journal, a network and a clock that the
+test turns by hand.
+"""
 
 from collections import deque
 from collections.abc import Sequence

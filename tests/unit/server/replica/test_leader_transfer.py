@@ -1,4 +1,6 @@
-"""When a leader transfers leadership: because its disk is full or stalled, or because another voter has a higher priority."""
+"""When a leader transfers leadership: because its disk is full or stalled, or because another voter has a higher
+priority.
+"""
 
 import itertools
 
@@ -153,7 +155,10 @@ SECOND = {2: 5}
 
 
 class LeaderWithPeers:
-    """Member 1 leads; 2 and 3 answer and acknowledge all, unless the test says otherwise. A tick is 25 ms, a look 20 of them."""
+    """Member 1 leads; 2 and 3 answer and acknowledge all, unless the test says otherwise.
+
+    A tick is 25 ms, a look 20 of them.
+    """
 
     def __init__(self, **settings: object) -> None:
         self.solo = Solo(**settings)

@@ -1,4 +1,6 @@
-"""Leases under a leader, over real consensus: renewing alive beside the log, ended through it, never shorter than what was answered."""
+"""Leases under a leader, over real consensus: renewing alive beside the log, ended through it, never shorter than what
+was answered.
+"""
 
 from typing import Any
 

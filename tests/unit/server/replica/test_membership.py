@@ -1,4 +1,6 @@
-"""Membership as use-cases, on three members in one process: records, learners, promotion, hand-over, refusals, lost offices."""
+"""Membership as use-cases, on three members in one process: records, learners, promotion, hand-over, refusals, lost
+offices.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -119,7 +121,10 @@ def test_a_leader_whose_transfer_fails_stays_and_reports_it():
 
 
 def test_a_tick_between_the_loss_of_leadership_and_its_report_refuses_nothing():
-    """The core steps down at once but reports it at the end of the turn. A tick in between sees no transfer any more."""
+    """The core steps down at once but reports it at the end of the turn.
+
+    A tick in between sees no transfer any more.
+    """
     cluster = MiniCluster()
     leader = led(cluster)
     answers: list[Answer] = []

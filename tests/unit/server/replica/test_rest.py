@@ -1,7 +1,7 @@
 """A member that says it has no work has none: nothing waits in a queue that nobody looks at.
 
-`MiniCluster` turns a member only if it got something or says that it has work, and then asserts that a further turn would
-change nothing. Here it does so after random requests of all kinds and the events that delay them.
+`MiniCluster` turns a member only if it got something or says that it has work, and then asserts that a further turn
+would change nothing. Here it does so after random requests of all kinds and the events that delay them.
 """
 
 from random import Random

@@ -234,7 +234,9 @@ def test_a_forward_that_reaches_no_leader_is_refused_and_not_passed_on() -> None
 
 
 def test_a_forward_that_was_not_sent_was_certainly_not_executed():
-    """A link that broke with its leader: to wait for an answer, and then for an unknown outcome, would be for nothing."""
+    """A link that broke with its leader: to wait for an answer, and then for an unknown outcome,
+    would be for nothing.
+    """
     bench, sink = Bench(), ResponseRecorder()
     bench.follow(2)
     bench.forwarder.has_way = False

@@ -1,4 +1,6 @@
-"""Members of several versions: what not all of them know does not get into the log, and who meets it all the same stops."""
+"""Members of several versions: what not all of them know does not get into the log, and who meets it all the same
+stops.
+"""
 
 import pytest
 

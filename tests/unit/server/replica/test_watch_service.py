@@ -109,7 +109,9 @@ def test_after_a_snapshot_a_watch_continues_from_history():
 
 
 def test_a_member_that_applies_nothing_ends_its_watches_and_waits():
-    """Its store takes no more, for a full disk perhaps: it hears the leader, and would keep its watches waiting for ever."""
+    """Its store takes no more, for a full disk perhaps: it hears the leader, and would keep its watches waiting for
+    ever.
+    """
     cluster = MiniCluster()
     leader = cluster.elect()
     cluster.pass_time(500)

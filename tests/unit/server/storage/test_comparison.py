@@ -1,4 +1,6 @@
-"""Members compare their content: the one that differs from a quorum stops, and nobody else, whatever is written meanwhile."""
+"""Members compare their content: the one that differs from a quorum stops, and nobody else, whatever is written
+meanwhile.
+"""
 
 import random
 from types import SimpleNamespace
@@ -135,7 +137,10 @@ LOADS = {
 @pytest.mark.parametrize("key", [b"a", b"z"], ids=["before the load", "behind the load"])
 @pytest.mark.parametrize("load", LOADS)
 def test_keys_are_compared_again_at_any_write_rate(run: Run, load: str, key: bytes) -> None:
-    """The key is changed after it could be compared once. All stores commit between the choice of a revision and its comparison."""
+    """The key is changed after it could be compared once.
+
+    All stores commit between the choice of a revision and its comparison.
+    """
 
     async def scenario() -> None:
         members = Members(3)

@@ -1,4 +1,6 @@
-"""Defragmentation on real LMDB files: the file shrinks, the data is unchanged, and it can be interrupted at any moment."""
+"""Defragmentation on real LMDB files: the file shrinks, the data is unchanged,
+and it can be interrupted at any moment.
+"""
 
 import asyncio
 import errno

@@ -40,7 +40,10 @@ async def test_closing_does_not_wait_for_a_copy(rig: Rig, monkeypatch: pytest.Mo
 async def test_closing_while_a_snapshot_is_installed(
     rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """The old store is closed, and the new one may not have its name yet. Nothing is left to commit, and the next start finds one of them."""
+    """The old store is closed, and the new one may not have its name yet.
+
+    Nothing is left to commit, and the next start finds one of them.
+    """
     await rig.commit()
     meta = meta_of(snapshot.write(rig.storage.store.keyspace, str(tmp_path / "snapshot")))
     content = content_of(str(tmp_path / "snapshot"))

@@ -1,7 +1,7 @@
 """Random stories of users, compared with a simple model that has no cache and checks key by key.
 
-Each story runs on two stores: one in memory, and one on LMDB that is committed and reopened now and then. All answers and
-the digests must agree.
+Each story runs on two stores: one in memory, and one on LMDB that is committed and reopened now and then. All answers
+and the digests must agree.
 """
 
 from pathlib import Path

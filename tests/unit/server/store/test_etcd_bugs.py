@@ -1,4 +1,5 @@
-"""The 13 consistency bugs that etcd's robustness tests list, and its four advisories of 2026 on permissions: none is here.
+"""The 13 consistency bugs that etcd's robustness tests list, and its four advisories of 2026 on permissions: none is
+here.
 
 Those that need failing processes are also what tests/integration and the simulator look for, with random faults.
 """

@@ -1,4 +1,6 @@
-"""Pools with machines: which one a request gets, what waits for which, and that pools without machines stay as they were."""
+"""Pools with machines: which one a request gets, what waits for which, and that pools without machines stay as they
+were.
+"""
 
 import json
 from typing import Any

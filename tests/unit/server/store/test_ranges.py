@@ -30,7 +30,9 @@ from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, p
 
 @pytest.fixture
 def driver() -> Driver:
-    """Keys a to f; values fall as keys rise, mods are 2 to 7 in the order c, a, b, f, e, d; a second version of b is at 8."""
+    """Keys a to f; values fall as keys rise, mods are 2 to 7 in the order c, a, b, f, e, d; a second version of b is at
+    8.
+    """
     made = Driver(MemoryKeyspace())
     for key in b"cabfed":
         made.apply(put(bytes((key,)), bytes((200 - key,))))
@@ -284,7 +286,10 @@ def test_uncounted_pages_read_only_the_keys_that_they_return(
 @pytest.mark.parametrize("flags", [0, UNCOUNTED])
 @pytest.mark.parametrize("committed", [False, True])
 def test_the_beginning_of_a_queue_is_one_step_away(flags: int, committed: bool) -> None:
-    """The first entries of a queue were just deleted. A step per page of them would take a turn of the event loop each."""
+    """The first entries of a queue were just deleted.
+
+    A step per page of them would take a turn of the event loop each.
+    """
     driver = Driver(MemoryKeyspace())
     driver.apply(*(put(b"%04d" % number) for number in range(1_200)))
     if committed:

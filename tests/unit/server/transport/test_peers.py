@@ -378,7 +378,9 @@ def test_an_unknown_cluster_id_matches_every_cluster(run: Run) -> None:
 
 
 def test_a_refusal_is_forgotten_when_the_cluster_id_becomes_known(run: Run) -> None:
-    """A majority of refusals stops a member, and with the cluster id the peer may accept it, or say that it was removed."""
+    """A majority of refusals stops a member, and with the cluster id the peer may accept it, or say that it was
+    removed.
+    """
 
     async def scenario() -> None:
         one, two = Member(1, cluster_id=0), Member(2)

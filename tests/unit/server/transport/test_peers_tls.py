@@ -161,7 +161,10 @@ def test_a_broken_connection_is_a_reset_and_a_goodbye_is_not(run: Run, authority
 
 
 def test_a_killed_process_is_a_reset_although_tls_was_not_closed(run: Run, authority: Authority) -> None:
-    """The kernel closes a killed leader's connections without a TLS close alert. Failover must not wait for a timeout."""
+    """The kernel closes a killed leader's connections without a TLS close alert.
+
+    Failover must not wait for a timeout.
+    """
 
     async def scenario() -> None:
         async with two(authority.tls("127.0.0.1"), authority.tls("127.0.0.1", "n2")) as (one, other):

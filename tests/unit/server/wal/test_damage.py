@@ -1,4 +1,6 @@
-"""A start with a damaged log: what it costs, what is written when, and what a crash or an older version does in between."""
+"""A start with a damaged log: what it costs, what is written when, and what a crash or an older version does in
+between.
+"""
 
 from dataclasses import replace
 from random import Random
@@ -247,7 +249,10 @@ def test_the_last_member_of_a_shrunk_cluster_does_not_wait_for_a_store():
 
 
 def test_the_configuration_of_the_copy_is_not_used_after_an_older_version_has_run():
-    """That version may have compacted a change away. A member that counts votes by the old one could lead beside another."""
+    """That version may have compacted a change away.
+
+    A member that counts votes by the old one could lead beside another.
+    """
     disk = written_log()
     start(disk, 20)[0].compact(20, TERM)
     assert start(disk, 0)[1].configuration == THREE

@@ -1,4 +1,6 @@
-"""A client made of the `h2` library at the other end of a server connection of ours, and a listener that records its calls."""
+"""A client made of the `h2` library at the other end of a server connection of ours, and a listener that records its
+calls.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -307,7 +307,9 @@ def test_pings_are_answered_and_only_too_many_in_silence_are_too_many() -> None:
 
 
 def test_pings_beside_a_long_answer_are_none_too_many() -> None:
-    """Go's client pings with each window update, to measure the round trip, while the whole response is already queued."""
+    """Go's client pings with each window update, to measure the round trip,
+    while the whole response is already queued.
+    """
     pair = Pair()
     pair.credit = False
     stream_id = pair.request(b"q")

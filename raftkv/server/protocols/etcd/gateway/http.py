@@ -61,7 +61,10 @@ def error_response(status: Status) -> web.Response:
 
 
 def refusal_status(error: RaftKVError) -> Status:
-    """For a request that was not read. The gateway of etcd has no limit for many of them, so the text is ours and names it."""
+    """For a request that was not read.
+
+    The gateway of etcd has no limit for many of them, so the text is ours and names it.
+    """
     return Status(RESOURCE_EXHAUSTED, error.message) if isinstance(error, Overloaded) else status_of(error)
 
 

@@ -1,4 +1,6 @@
-"""The body of a large HTTP response: handed to the connection in pieces, each once its client has read the one before."""
+"""The body of a large HTTP response: handed to the connection in pieces, each once its client has read
+the one before.
+"""
 
 from collections import deque
 from typing import Final, Sequence

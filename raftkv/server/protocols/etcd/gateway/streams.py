@@ -1,8 +1,10 @@
-"""Streams of etcd's JSON gateway. Each response is one line in an HTTP chunk of its own, sent at once; the request body holds any number of JSON objects.
+"""Streams of etcd's JSON gateway.
 
-The end of the body only ends the client's messages: a watch continues until the client closes the connection. An error in the body
-before the first message fails the call; a later one ends the client's messages, as in etcd. The same streams are offered as WebSockets,
-one message per frame.
+Each response is one line in an HTTP chunk of its own, sent at once; the request body holds any number of JSON objects.
+
+The end of the body only ends the client's messages: a watch continues until the client closes the connection. An error
+in the body before the first message fails the call; a later one ends the client's messages, as in etcd. The same
+streams are offered as WebSockets, one message per frame.
 """
 
 import asyncio

@@ -1,10 +1,11 @@
 """One gRPC connection of an etcd client: every HTTP/2 stream becomes a call of the etcd API.
 
-A call that is a single command goes to the CommandBatcher: the commands of one read of the socket become one group, and the
-responses of one log entry leave in one write. Any other call opens its Procedure (server/protocols/etcd/server.py).
+A call that is a single command goes to the CommandBatcher: the commands of one read of the socket become one group, and
+the responses of one log entry leave in one write. Any other call opens its Procedure (server/protocols/etcd/server.py).
 
-No call starts before its caller is authenticated. Bytes that wait for that, or for the rest of their message, are counted and
-limited. Reading from the socket pauses while too many requests are in flight. The framing is in raftkv/wire/http2.
+No call starts before its caller is authenticated. Bytes that wait for that, or for the rest of their message, are
+counted and limited. Reading from the socket pauses while too many requests are in flight. The framing is in
+raftkv/wire/http2.
 """
 
 import asyncio
@@ -297,7 +298,10 @@ def is_stream(procedure: Method | Procedure) -> bool:
 
 
 class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
-    """One connection, from its HTTP/2 preface on. Also the Listener of its HTTP/2 streams and the ResponseWriter of its batcher."""
+    """One connection, from its HTTP/2 preface on.
+
+    Also the Listener of its HTTP/2 streams and the ResponseWriter of its batcher.
+    """
 
     def __init__(self, grpc_server: "GrpcServer") -> None:
         server = self.server = grpc_server.server
@@ -448,7 +452,9 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
 
     @property
     def takes_answers(self) -> bool:
-        """False while responses would only queue up, in the transport or for lack of the client's flow-control window."""
+        """False while responses would only queue up, in the transport or for lack of the
+        client's flow-control window.
+        """
         return (
             self._transport_takes and self._sender.queued_bytes <= self._limits.connection_write_buffer_bytes_max
         ) or self._transport is None

@@ -1,4 +1,6 @@
-"""All gRPC connections of a member: the factory for the client port, the shutdown, and the checks that concern them all."""
+"""All gRPC connections of a member: the factory for the client port, the shutdown, and the checks that concern them
+all.
+"""
 
 import asyncio
 from typing import Final
@@ -29,7 +31,8 @@ class GrpcServer:
         buffer_budget: BufferBudget | None = None,
         turns: RequestTurns | None = None,
     ) -> None:
-        """`leader_wait_ms`: after so long without a leader, calls that require one end. etcd waits three election timeouts.
+        """`leader_wait_ms`: after so long without a leader, calls that require one end. etcd waits three election
+        timeouts.
 
         `buffer_budget` and `turns`: of all connections of the member, if other protocols share them.
         """
@@ -70,7 +73,8 @@ class GrpcServer:
             self._timer = None
 
     async def begin_shutdown(self) -> None:
-        """Send GOAWAY in two steps (RFC 9113, 6.8), so that clients open new connections to other members and lose no request.
+        """Send GOAWAY in two steps (RFC 9113, 6.8), so that clients open new connections to other members and lose no
+        request.
 
         Returns when no new calls can arrive; those that are open can then be drained.
         """

@@ -1,7 +1,7 @@
 """etcd's Auth service: the translations of the calls that are a single command, and helpers for the others.
 
-UserAdd, UserChangePassword, Authenticate and AuthEnable are in server/protocols/etcd/auth.py: they hash a password, make a token, or check how
-the members are connected.
+UserAdd, UserChangePassword, Authenticate and AuthEnable are in server/protocols/etcd/auth.py: they hash a password,
+make a token, or check how the members are connected.
 """
 
 from typing import Final

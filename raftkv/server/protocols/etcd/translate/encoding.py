@@ -1,7 +1,7 @@
 """Encodes the most frequent responses directly as bytes: a put, and the read of one key.
 
-All responses of a log entry have the same header except for the revision, so it is assembled from bytes; protobuf allows concatenating the
-parts of a message. A test compares every result with the encoding of the message.
+All responses of a log entry have the same header except for the revision, so it is assembled from bytes; protobuf
+allows concatenating the parts of a message. A test compares every result with the encoding of the message.
 """
 
 from typing import Final

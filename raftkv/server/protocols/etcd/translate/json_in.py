@@ -1,7 +1,9 @@
-"""Reads the JSON of etcd's gateway into request messages, by the rules of the Go library in etcd 3.5. protobuf's own parser differs.
+"""Reads the JSON of etcd's gateway into request messages, by the rules of the Go library in etcd 3.5. protobuf's own
+parser differs.
 
-Fields have their name in the .proto file or its camel case; unknown fields are ignored, and null counts as absent. 64-bit integers are
-numbers or strings, bytes are base64 with padding, enums are names or numbers. Of two members of a oneof the later one counts.
+Fields have their name in the .proto file or its camel case; unknown fields are ignored, and null counts as absent.
+64-bit integers are numbers or strings, bytes are base64 with padding, enums are names or numbers. Of two members of a
+oneof the later one counts.
 """
 
 import binascii
@@ -32,7 +34,10 @@ _DECODER: Final = json.JSONDecoder(parse_constant=_no_constant)
 
 
 def read_message(body: bytes, message: Message) -> None:
-    """Fill `message` from the first JSON value of the body, and ignore the rest. An empty body is an empty message. Raises BadJson."""
+    """Fill `message` from the first JSON value of the body, and ignore the rest.
+
+    An empty body is an empty message. Raises BadJson.
+    """
     text = body.decode("utf-8", "replace").lstrip(_SPACE)
     if not text:
         return

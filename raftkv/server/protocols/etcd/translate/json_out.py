@@ -1,7 +1,8 @@
-"""Writes responses as the JSON of etcd's gateway: names from the .proto files, 64-bit integers as strings, bytes in base64, enums by name.
+"""Writes responses as the JSON of etcd's gateway: names from the .proto files, 64-bit integers as strings, bytes in
+base64, enums by name.
 
-Fields with their default value are left out, except for a set member of a oneof. Key-values and headers have handwritten encoders, because
-a response can have thousands of them.
+Fields with their default value are left out, except for a set member of a oneof. Key-values and headers have
+handwritten encoders, because a response can have thousands of them.
 """
 
 import binascii
@@ -131,7 +132,10 @@ def range_part(key_values: Sequence[Any]) -> bytes:
 
 def _items(key: bytes, create_revision: int, mod_revision: int, version: int, lease: int, value: bytes) -> str:
     """A key-value. Its key, revisions and version are never default values, so they are always written."""
-    text = f'{{"key":{_bytes(key)},"create_revision":"{create_revision}","mod_revision":"{mod_revision}","version":"{version}"'
+    text = (
+        f'{{"key":{_bytes(key)},"create_revision":"{create_revision}",'
+        f'"mod_revision":"{mod_revision}","version":"{version}"'
+    )
     if value:
         text += f',"value":{_bytes(value)}'
     return f'{text},"lease":"{lease}"}}' if lease else text + "}"

@@ -1,8 +1,9 @@
 """Ranges that are longer than one answer of raftkv: read in pages, encoded in steps, and sent as one message.
 
-raftkv cuts an answer at `range_reply_bytes_max` and sets `more`. etcd cuts only at the limit in the request, so its clients ignore `more`
-unless they set a limit. The handler therefore reads the following pages itself, at the same revision. Encoding is split over several turns
-of the event loop, so that other requests do not wait. The encoded parts can be concatenated, in protobuf as well as in JSON.
+raftkv cuts an answer at `range_reply_bytes_max` and sets `more`. etcd cuts only at the limit in the request, so its
+clients ignore `more` unless they set a limit. The handler therefore reads the following pages itself, at the same
+revision. Encoding is split over several turns of the event loop, so that other requests do not wait. The encoded parts
+can be concatenated, in protobuf as well as in JSON.
 """
 
 from typing import Any, Callable, Final, Sequence, TypeAlias
@@ -60,7 +61,10 @@ def next_page(command: Command, answer: Answer, *, serializable: bool = False) -
 
 
 class LongRange:
-    """The answer to one RANGE, page by page. Revision and count are those of the first page, which covered the whole range."""
+    """The answer to one RANGE, page by page.
+
+    Revision and count are those of the first page, which covered the whole range.
+    """
 
     def __init__(self, first: Answer, ids: HeaderIds, encode_part: EncodePart) -> None:
         self.head = rpc.RangeResponse(count=first[4])

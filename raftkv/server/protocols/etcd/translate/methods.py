@@ -1,6 +1,8 @@
-"""The methods of etcd's API that are a single command: their paths in gRPC and in the JSON gateway, and their translations.
+"""The methods of etcd's API that are a single command: their paths in gRPC and in the JSON gateway, and their
+translations.
 
-LeaseKeepAlive is a stream of such calls. Watch is not here, because its responses do not answer a command (watching.py).
+LeaseKeepAlive is a stream of such calls. Watch is not here, because its responses do not answer a command
+(watching.py).
 """
 
 from typing import Any, Callable, Final, NamedTuple

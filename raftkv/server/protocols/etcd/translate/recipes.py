@@ -1,7 +1,9 @@
-"""etcd's recipes for locks and elections, as commands. Every client creates a key under a common name; the oldest key has the lock.
+"""etcd's recipes for locks and elections, as commands.
 
-The key is the name, a slash and the lease in hexadecimal, so that a repeated request finds its existing entry. A client that is not first
-waits only for the entry directly ahead of it. The waiting itself is in server/protocols/etcd/lock.py.
+Every client creates a key under a common name; the oldest key has the lock.
+
+The key is the name, a slash and the lease in hexadecimal, so that a repeated request finds its existing entry. A client
+that is not first waits only for the entry directly ahead of it. The waiting itself is in server/protocols/etcd/lock.py.
 """
 
 from typing import Final, NamedTuple

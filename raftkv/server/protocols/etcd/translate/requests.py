@@ -1,4 +1,6 @@
-"""Translates requests of etcd into commands of raftkv. Nothing is checked here: an invalid request becomes a command that `validate` refuses.
+"""Translates requests of etcd into commands of raftkv.
+
+Nothing is checked here: an invalid request becomes a command that `validate` refuses.
 
 The only unit that differs is time: etcd has lease TTLs in seconds, raftkv in milliseconds.
 """

@@ -1,7 +1,8 @@
-"""Sends a backup of raftkv as the snapshot stream of etcd: the parts around the store's file, and how it is split into messages.
+"""Sends a backup of raftkv as the snapshot stream of etcd: the parts around the store's file, and how it is split into
+messages.
 
-Clients of etcd write the data to a file and check two things: the last 32 bytes are the SHA-256 of everything before them, and the length
-modulo 512 is 32. store/backup.py accepts a file of this form as a backup.
+Clients of etcd write the data to a file and check two things: the last 32 bytes are the SHA-256 of everything before
+them, and the length modulo 512 is 32. store/backup.py accepts a file of this form as a backup.
 """
 
 import hashlib
@@ -15,7 +16,10 @@ ALIGNMENT: Final = 512
 
 
 class SnapshotStream:
-    """Makes the messages. `trailer`: returns the end of a backup, given the size and the SHA-256 of the store's file."""
+    """Makes the messages.
+
+    `trailer`: returns the end of a backup, given the size and the SHA-256 of the store's file.
+    """
 
     def __init__(self, size_bytes: int, trailer_bytes: int, trailer: Callable[[int, bytes], bytes]) -> None:
         self._size_bytes = size_bytes

@@ -1,6 +1,7 @@
 """Translates etcd's watches: requests, events, and the responses when a watch cannot start or has to end.
 
-The state of a stream of many watches (ids, progress, complete revisions per response) is in server/protocols/etcd/watch.py.
+The state of a stream of many watches (ids, progress, complete revisions per response) is in
+server/protocols/etcd/watch.py.
 """
 
 from typing import Any, Final, Sequence
@@ -26,7 +27,10 @@ _FILTERS: Final = {rpc.WatchCreateRequest.NOPUT: NO_PUT, rpc.WatchCreateRequest.
 
 
 def watch_command(request: rpc.WatchCreateRequest) -> Command:
-    """The WATCH_CREATE of a request. `watch_id`, `fragment` and `progress_notify` concern only the stream (server/protocols/etcd/watch.py)."""
+    """The WATCH_CREATE of a request.
+
+    `watch_id`, `fragment` and `progress_notify` concern only the stream (server/protocols/etcd/watch.py).
+    """
     flags = 0
     if request.prev_kv:
         flags |= WATCH_PREV_KV
@@ -56,7 +60,8 @@ def refusal(
 ) -> list[rpc.WatchResponse]:
     """The responses to a watch that cannot start. `watch_id`: the id that it would have.
 
-    If its history was compacted, it starts and ends at once, so that clients learn from which revision on they can watch.
+    If its history was compacted, it starts and ends at once, so that clients learn from which revision on they can
+    watch.
     """
     its_header = header(ids, revision)
     if isinstance(error, Compacted) and request.start_revision >= 0 and not is_empty(request):
@@ -77,7 +82,10 @@ def _reason(error: RaftKVError) -> str:
 
 
 def compacted(watch_id: int, error: Compacted, ids: HeaderIds) -> rpc.WatchResponse:
-    """The end of a watch whose history was compacted. As in etcd, the header has no revision: clients use `compact_revision`."""
+    """The end of a watch whose history was compacted.
+
+    As in etcd, the header has no revision: clients use `compact_revision`.
+    """
     return rpc.WatchResponse(
         header=header(ids, 0),
         watch_id=watch_id,

@@ -1,4 +1,6 @@
-"""`async with queue.claim() as item:` and `await queue.claim()` both work, and the call can be passed on as a coroutine."""
+"""`async with queue.claim() as item:` and `await queue.claim()` both work, and the call can be passed on as a
+coroutine.
+"""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""Whatever a worker reports or raises, its job ends as docs/recipes.md promises, after at most as many attempts as it has."""
+"""Whatever a worker reports or raises, its job ends as docs/recipes.md promises, after at most as many attempts as it
+has.
+"""
 
 import asyncio
 import os

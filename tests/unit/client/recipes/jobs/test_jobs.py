@@ -91,7 +91,10 @@ def count_requests(cluster, monkeypatch):
 
 
 async def claim_together(cluster, monkeypatch, workers, rounds):
-    """Let new workers claim and complete jobs at the same time. Returns their ids in order, and the number of requests."""
+    """Let new workers claim and complete jobs at the same time.
+
+    Returns their ids in order, and the number of requests.
+    """
     requests, done = count_requests(cluster, monkeypatch), []
 
     async def work():

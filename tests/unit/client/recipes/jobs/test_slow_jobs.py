@@ -13,7 +13,9 @@ SECONDS = 40
 
 
 class Factory:
-    """Workers that claim and complete jobs for SECONDS. `ended` are the names of those that all their workers completed."""
+    """Workers that claim and complete jobs for SECONDS. `ended` are the names of those that all their workers
+    completed.
+    """
 
     def __init__(self, cluster, chance, delay_s):
         self._cluster = cluster

@@ -1,4 +1,5 @@
-"""Calls of a rendezvous store that need several writes: if a later write fails, the error says that something may have happened.
+"""Calls of a rendezvous store that need several writes: if a later write fails, the error says that something may have
+happened.
 
 Otherwise a rank would repeat a call that has already changed the store, and take a second number for example.
 """

@@ -65,7 +65,10 @@ SMALL_ITEMS = {
 
 @pytest.mark.parametrize("item", SMALL_ITEMS.values(), ids=SMALL_ITEMS.keys())
 def test_a_request_of_small_items_is_refused_early(item):
-    """Decoded it would take up to 64 times as much memory. Both a list that announces its size, and many small lists."""
+    """Decoded it would take up to 64 times as much memory.
+
+    Both a list that announces its size, and many small lists.
+    """
     for begin in (b"\x93\x01\x00\xdd" + (131_072).to_bytes(4, "big"), b"\x93\x01\x00" + b"\xdc\x10\x00" * 100):
         part = RequestPart(LIMITS)
         with pytest.raises(RequestTooLarge):  # noqa: PT012

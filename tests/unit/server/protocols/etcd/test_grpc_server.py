@@ -1,4 +1,6 @@
-"""GrpcServer without a daemon: late authentication, incomplete messages, keepalive, and the limits that connections share."""
+"""GrpcServer without a daemon: late authentication, incomplete messages, keepalive, and the limits that connections
+share.
+"""
 
 import asyncio
 import gzip

@@ -1,4 +1,6 @@
-"""Every remote procedure of etcd is served, on its path and on its gateway's paths, with its messages: compared with the .proto files."""
+"""Every remote procedure of etcd is served, on its path and on its gateway's paths, with its messages: compared with
+the .proto files.
+"""
 
 import pytest
 from google.protobuf.descriptor import MethodDescriptor

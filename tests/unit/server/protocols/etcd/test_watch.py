@@ -1,4 +1,6 @@
-"""Watch streams of etcd's API on a member of a MiniCluster: ids, order, refusals, fragments, progress, and how they end."""
+"""Watch streams of etcd's API on a member of a MiniCluster: ids, order, refusals, fragments, progress, and how they
+end.
+"""
 
 import asyncio
 from itertools import pairwise

@@ -1,4 +1,7 @@
-"""A commit runs in its own thread, so it can meet a read at any point. Neither may make the other report damage or a foreign write."""
+"""A commit runs in its own thread, so it can meet a read at any point.
+
+Neither may make the other report damage or a foreign write.
+"""
 
 import dis
 import itertools
@@ -35,7 +38,9 @@ def touch(keyspace):
 
 @pytest.fixture
 def fine_clock(monkeypatch):
-    """Each commit changes the file's time, although the clock of the file system may tick only every few milliseconds."""
+    """Each commit changes the file's time, although the clock of the file system may tick only
+    every few milliseconds.
+    """
 
     def fstat(file):
         return SimpleNamespace(st_mtime_ns=os.fstat(file).st_mtime_ns + zlib.crc32(os.pread(file, 2 * 4096, 0)))
@@ -53,7 +58,10 @@ def read(keyspace):
 
 
 def interrupt(action, other, step):
-    """Runs `action`, and all of `other` before its access to an attribute with this number. Returns False if it has fewer."""
+    """Runs `action`, and all of `other` before its access to an attribute with this number.
+
+    Returns False if it has fewer.
+    """
     steps = itertools.count()
 
     def trace(frame, event, argument):

@@ -31,7 +31,11 @@ def test_every_error_has_a_status_or_a_reason_to_have_none() -> None:
 
 
 def test_permanent_refusals_are_not_unavailable() -> None:
-    """Clients retry on Unavailable. So it is only for requests that were not carried out and may succeed soon, and for the texts of an unknown outcome, which clients do not retry."""
+    """Clients retry on Unavailable.
+
+    So it is only for requests that were not carried out and may succeed soon, and for the texts of an unknown outcome,
+    which clients do not retry.
+    """
     for code, status in _STATUSES.items():
         error = from_code(code, "", may_have_happened=all_codes()[code].may_have_happened)
         soon = {"not_leader", "no_quorum", "unreachable", "shutting_down", "membership_busy", "deadline_exceeded"}
