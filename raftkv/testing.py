@@ -286,6 +286,17 @@ class _VirtualClock(clock.Clock):
     def lease_clock_of(self, loop: asyncio.AbstractEventLoop) -> float:
         return self._cluster.now_s
 
+    def sleep(self, seconds: float) -> None:
+        ends_s = self._cluster.now_s + seconds
+        while self._cluster.now_s < ends_s:
+            self._cluster.pass_time()
+
+    async def sleep_async(self, seconds: float) -> None:
+        ends_s = self._cluster.now_s + seconds
+        while self._cluster.now_s < ends_s:
+            await asyncio.sleep(0)
+            self._cluster.advance(STEP_S)
+
 
 class _Line:
     """The way of one engine to the cluster. It is both the engine's dispatcher and its renewer of leases."""
@@ -574,10 +585,14 @@ class _MemoryFactory:
         self.target = target._replace(endpoints=ENDPOINT, tls=None)
 
     def open_async(self, options: Options) -> _AsyncMemoryEngine:
-        return _AsyncMemoryEngine(self, options)
+        engine = _AsyncMemoryEngine(self, options)
+        engine.cluster_view.was_reached = True  # it has no address that could be wrong
+        return engine
 
     def open(self, options: Options) -> _MemoryEngine:
-        return _MemoryEngine(ClusterView(parse_endpoints(ENDPOINT)), options, _Line(self, options.timeout_s))
+        engine = _MemoryEngine(ClusterView(parse_endpoints(ENDPOINT)), options, _Line(self, options.timeout_s))
+        engine.cluster_view.was_reached = True
+        return engine
 
 
 @pytest.fixture

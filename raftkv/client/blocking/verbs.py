@@ -301,6 +301,11 @@ class Verbs(Writes):
         self._engine.bind()  # a take that cannot be sent must not wait for its lane first
         return self._lanes.setdefault(fork.generation, Lanes(self._engine.new_session)).of(prefix)
 
+    @property
+    def _was_reached(self) -> bool:
+        """Whether the cluster has ever answered this client."""
+        return self._engine.cluster_view.was_reached
+
     def _check_loop(self) -> None:
         """Raise InvalidRequest where this client cannot be used: in another event loop than its own."""
         self._engine.check_loop()

@@ -31,6 +31,14 @@ class Clock:
     def lease_clock_of(self, loop: "AbstractEventLoop") -> float:
         return loop.time() + suspended_s()
 
+    def sleep(self, seconds: float) -> None:
+        machine.sleep(seconds)
+
+    async def sleep_async(self, seconds: float) -> None:
+        import asyncio
+
+        await asyncio.sleep(seconds)
+
 
 MACHINE: Final = Clock()
 source = MACHINE
@@ -55,6 +63,16 @@ def lease_clock() -> float:
 def lease_clock_of(loop: "AbstractEventLoop") -> float:
     """As `lease_clock`, but based on the time of an event loop, which its timers need."""
     return source.lease_clock_of(loop)
+
+
+def sleep(seconds: float) -> None:
+    """Block this thread."""
+    source.sleep(seconds)
+
+
+async def sleep_async(seconds: float) -> None:
+    """Suspend this task."""
+    await source.sleep_async(seconds)
 
 
 def suspended_s() -> float:

@@ -138,6 +138,8 @@ class ClusterView:
         self.endpoints: tuple[str, ...] = tuple(endpoints)
         self.leader_id: NodeId = NO_NODE
         self.members: dict[NodeId, Peer] = {}
+        self.was_reached = False
+        """Whether a member has ever answered. Until then, the endpoints may be wrong."""
         self._cluster_id = 0
         self._cluster_name = ""
         self._member_of: dict[str, NodeId] = {}
@@ -156,6 +158,7 @@ class ClusterView:
             )
         self._cluster_id = self._cluster_id or handshake.cluster_id
         self._cluster_name = self._cluster_name or handshake.cluster_name
+        self.was_reached = True
         self._member_of[address] = handshake.member_id
         self._health.pop(address, None)
         self.on_hint(handshake.leader, handshake.members)

@@ -270,6 +270,11 @@ class SyncAdapter(Remade):
         """The default timeout of a call, in seconds."""
         return float(self.kv._timeout_s)
 
+    @property
+    def _was_reached(self) -> bool:
+        """As the client's property."""
+        return bool(self.kv._was_reached)
+
     def _check_loop(self) -> None:
         """A blocking client works everywhere."""
 
