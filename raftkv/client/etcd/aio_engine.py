@@ -21,7 +21,9 @@ class AsyncEtcdEngine(AsyncBaseEngine[AsyncEtcdDispatcher]):
         return password
 
     def _new_dispatcher(self) -> AsyncEtcdDispatcher:
-        return AsyncEtcdDispatcher(self._target, self.options)
+        dispatcher = AsyncEtcdDispatcher(self._target, self.options)
+        dispatcher.cluster_view = self.cluster_view
+        return dispatcher
 
     def _new_watches(self, dispatcher: AsyncEtcdDispatcher) -> EtcdWatches:
         return EtcdWatches(dispatcher)

@@ -30,6 +30,7 @@ from raftkv.client.etcd.writes import (
 )
 from raftkv.client.options import Options
 from raftkv.client.process.fork import after_fork
+from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.requests import check_number, draw
 from raftkv.client.sansio.retry import LONG_READ, WRITE_WITHOUT_SESSION
 from raftkv.errors import ClientClosed, DeadlineExceeded, RaftKVError
@@ -50,6 +51,8 @@ class BaseEtcdDispatcher(ABC):
         self.options = options_
         self.timeout_s = options_.timeout_s
         self.rotation = EndpointRotation(target.addresses, options_.login)
+        self.cluster_view = ClusterView(target.addresses)
+        """Records that etcd has answered. An engine replaces it by its own."""
         self._api = api
         self._now = now
         self._new_lock = new_lock
@@ -129,6 +132,7 @@ class BaseEtcdDispatcher(ABC):
                     self.check_open(retry.uncertain or not step.rpc.safe)
                     step = retry.on_failure(now(), *status_of(error))
                 else:
+                    self.cluster_view.was_reached = True
                     step = retry.on_response(now(), response)
             return step.answer
         finally:

@@ -6,7 +6,6 @@ from raftkv.client.etcd.threads_dispatcher import EtcdDispatcher
 from raftkv.client.etcd.threads_watch import EtcdWatch
 from raftkv.client.etcd.url import EtcdTarget
 from raftkv.client.options import Options
-from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.watch_state import WatchState
 from raftkv.client.threads.engine import BaseEngine
 from raftkv.client.threads.lease_keepalive import LeaseRenewer
@@ -16,7 +15,8 @@ class EtcdEngine(BaseEngine[EtcdDispatcher]):
     """Calls, watches and renewals share one dispatcher, because gRPC multiplexes them."""
 
     def __init__(self, target: EtcdTarget, options: Options) -> None:
-        super().__init__(ClusterView(target.addresses), options, EtcdDispatcher(target, options))
+        dispatcher = EtcdDispatcher(target, options)
+        super().__init__(dispatcher.cluster_view, options, dispatcher)
 
     def hash(self, password: str) -> str:
         """etcd hashes passwords itself."""
