@@ -51,8 +51,8 @@ class DoubleBarrier(Participant):
 
         Without `timeout` it waits as long as `with` does: for the barrier's own `timeout`. Raises NotAcquired when the
         time is over, or when the others have entered while this participant was cut off from the cluster. If its own
-        lease is lost while it waits, it enters again; if the caller's `lease=` is lost, it raises LockLost. After an
-        outage it can be called again.
+        lease is lost while it waits, it enters again; if the caller's `lease=` is lost, it raises LockLost. The waiting
+        goes on through outages, and after one that outlasts the timeout it can be called again.
         """
         return run_or_abandon(self._async._kv, self._async.enter(timeout))
 

@@ -4,7 +4,7 @@ import threading
 from typing import Any, Literal, Self, cast, overload
 
 from raftkv.client.blocking.verbs import Guarded
-from raftkv.client.recipes.base.adapter import Blocking, run_or_abandon
+from raftkv.client.recipes.base.adapter import Blocking, run, run_or_abandon
 from raftkv.client.recipes.base.holding import AsyncAcquirable, AsyncHeld, AsyncParticipant
 from raftkv.client.recipes.base.waiting import own_timeout
 from raftkv.common.units import Revision
@@ -59,6 +59,14 @@ class Held(Participant):
         """
         return cast("Guarded", self._async.guard(self._kv if kv is None else kv))
 
+    def break_hold(self, token: Revision) -> bool:
+        """End the hold with this fencing token, whichever client has it. Returns False if there is none (any more).
+
+        Its holder's `lost` is set, its guarded writes are refused, and the next waiter goes on at once. A later hold
+        has another token, so a late call ends nothing else. A waiter with this token joins the queue again at its end.
+        """
+        return run(self._async.break_hold(token))
+
 
 class Acquirable(Held):
     """A recipe that is used as threading.Lock is. The base of locks and semaphores."""
@@ -80,13 +88,15 @@ class Acquirable(Held):
         through this object, unless that is a re-entrant lock, and when a semaphore exists with another capacity.
         Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
         lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
+        Once the cluster has answered this client, the waiting goes on while the cluster is away or full. If that lasts
+        until the timeout, it may raise the error of the last request.
 
         With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
         """
         return run_or_abandon(self._async._kv, self._async.acquire(timeout, blocking=blocking))
 
     def release(self) -> None:
-        """Release it.
+        """Release it. During an outage this is repeated until it succeeds or the lease has expired.
 
         Raises NotHeld when it is not held, and LockLost when it was lost before: others may have held it meanwhile.
         """

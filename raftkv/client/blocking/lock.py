@@ -29,6 +29,10 @@ class Lock(Acquirable):
         """Raise LockLost if the lock is lost, NotHeld if it was not acquired. This sends no request."""
         self._async.check()
 
+    def locked(self) -> bool:
+        """Whether any client holds the lock now, alone or shared. This asks the cluster; `held` does not."""
+        return run(self._async.locked())
+
     def queue(self) -> list[Holder]:
         """The holders of the lock and then the waiters, in order.
 

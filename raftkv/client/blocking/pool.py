@@ -173,6 +173,9 @@ class Pool(Blocking):
         A repeated call with the same `lease` and `request_id` is the same request, from now on with the new weight,
         limits and `avoid`; so another process can take over a grant. The default id is random. All pools share the ids.
 
+        The waiting goes on through outages. If the request's own lease is lost meanwhile, the request is made again,
+        and its age and `max_wait` count from then. If the caller's `lease` is lost, it raises LockLost.
+
         Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists or
         InvalidRequest.
         """

@@ -22,7 +22,8 @@ from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, Place
 from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.names import prefix_of, printable, process_name
-from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.base.outages import through_outages
+from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, own_timeout, wait_keys
 from raftkv.client.sansio.requests import Bytes, LeaseId, as_bytes, as_integer
 from raftkv.client.sansio.txn import Compare, Delete, Get, Put, Range, Version, exists, missing
@@ -60,7 +61,9 @@ class AsyncBarrier(Remade):
         """
         if timeout == 0 and not await self.is_closed():
             return
-        if await wait_keys(self._kv, [self._name], until="deleted", deadline=Deadline(timeout)) is None:
+        deadline = Deadline(timeout)
+        wait = partial(wait_keys, self._kv, [self._name], until="deleted", deadline=deadline)
+        if await through_outages(self._kv, deadline, f"barrier {printable(self._name)!r}", wait) is None:
             raise NotAcquired(f"barrier {printable(self._name)!r} did not open in time", details={"name": self._name})
 
 
@@ -69,6 +72,8 @@ class AsyncDoubleBarrier(AsyncParticipant):
 
     Tasks or threads can share it: each is a participant.
     """
+
+    _revokes_lost_lease = False  # its key shows that the participant was counted
 
     def __init__(
         self,
@@ -99,8 +104,8 @@ class AsyncDoubleBarrier(AsyncParticipant):
 
         Without `timeout` it waits as long as `with` does: for the barrier's own `timeout`. Raises NotAcquired when the
         time is over, or when the others have entered while this participant was cut off from the cluster. If its own
-        lease is lost while it waits, it enters again; if the caller's `lease=` is lost, it raises LockLost. After an
-        outage it can be called again.
+        lease is lost while it waits, it enters again; if the caller's `lease=` is lost, it raises LockLost. The waiting
+        goes on through outages, and after one that outlasts the timeout it can be called again.
         """
         # The participant is the task that calls it, also if asyncio.wait_for runs the coroutine in another one.
         return self._enter(self._holdings.enter(), timeout)
@@ -116,8 +121,9 @@ class AsyncDoubleBarrier(AsyncParticipant):
     async def _join(self, former: list[bytes], place: Place, deadline: Deadline) -> None:
         """Wait until all have entered. `former`: keys that this participant may still have; updated."""
         lease = place.lease
-        place.key = self._members + f"{lease.new_name()}-{self._count}".encode()
-        arrived = await self._arrive(place.key, former, lease, deadline) and await self._wait_for_all(lease, deadline)
+        place.key = place.key or self._members + f"{lease.new_name()}-{self._count}".encode()
+        is_inside = bool(place.token) or await self._arrive(place, former, deadline)
+        arrived = is_inside and await self._wait_for_all(lease, deadline)
         former.clear()
         if not arrived:
             raise NotAcquired(f"not all {self._count} participants entered barrier {self._name!r} in time")
@@ -131,11 +137,18 @@ class AsyncDoubleBarrier(AsyncParticipant):
         """
         await self._leave_together(*self._held(), Deadline(timeout))
 
-    async def _release(self, owner: object, place: Place) -> None:
-        await self._leave_together(owner, place, Deadline(self._timeout))
+    async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
+        if waits:
+            await self._leave_together(owner, place, Deadline(self._timeout))
+        else:
+            await self._leave(owner, place, waits=False)
 
     async def _leave_together(self, participant: object, place: Place, deadline: Deadline) -> None:
-        await self._leave(participant, place)
+        await self._leave(participant, place, waits=deadline.timeout_s is None)
+        what = f"the others to leave barrier {self._name!r}"
+        await through_outages(self._kv, deadline, what, partial(self._wait_until_empty, deadline))
+
+    async def _wait_until_empty(self, deadline: Deadline) -> None:
         while True:
             (found,) = await read(self._kv, newest(self._members, 1))
             if not found.kvs:
@@ -155,36 +168,40 @@ class AsyncDoubleBarrier(AsyncParticipant):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         await self._end_block(error)
 
-    async def _arrive(self, key: bytes, former: list[bytes], lease: LeaseHandle, deadline: Deadline) -> bool:
+    async def _arrive(self, place: Place, former: list[bytes], deadline: Deadline) -> bool:
         """Put this participant's key once the previous round has ended. False when the deadline passed."""
         while True:
-            if await self._put(key, former, lease, missing(self._ready)):
+            if await self._put(place, former, missing(self._ready)):
                 return True
             if former:
                 # The round has begun. This participant belongs to it if it was counted, which its former key shows.
                 for counted in list(former):
-                    if await self._put(key, former, lease, exists(counted)):
+                    if await self._put(place, former, exists(counted)):
                         return True
+                is_cut_off = former != [place.key]  # otherwise only a write has failed, and it waits for the next round
                 former.clear()
-                raise NotAcquired(f"the others entered barrier {self._name!r} while this participant was cut off")
+                if is_cut_off:
+                    raise NotAcquired(f"the others entered barrier {self._name!r} while this participant was cut off")
             inside = (await self._kv.range(prefix=self._members, limit=1, keys_only=True)).kvs
             if not inside:
                 await self._end_round()
                 continue
-            keys = [inside[0].key, self._ready]
+            keys, lease = [inside[0].key, self._ready], place.lease
             if await wait_keys(self._kv, keys, until="deleted", any=True, deadline=deadline, lease=lease) is None:
                 return False
 
-    async def _put(self, key: bytes, former: list[bytes], lease: LeaseHandle, condition: Compare) -> bool:
+    async def _put(self, place: Place, former: list[bytes], condition: Compare) -> bool:
         """Put this participant's key in place of its former ones, if the condition holds."""
-        deletes = [Delete(each) for each in former]
-        former.append(key)  # also if the outcome stays unknown
-        put = Put(key, process_name(), lease=lease.id)
-        if (await self._kv.txn().if_(condition).then(*deletes, put).commit()).succeeded:
-            former[:] = [key]
-            return True
-        former.remove(key)
-        return False
+        key, before = place.key, list(former)
+        deletes = [Delete(each) for each in former if each != key]
+        if key not in former:
+            former.append(key)  # also if the outcome stays unknown
+        put = Put(key, process_name(), lease=place.lease.id)
+        done = await self._kv.txn().if_(condition).then(*deletes, put, Get(key)).commit()
+        former[:] = [key] if done.succeeded else before
+        if done.succeeded:
+            place.token = ranges_of(done)[0].kvs[0].create_revision
+        return done.succeeded
 
     async def _wait_for_all(self, lease: LeaseHandle, deadline: Deadline) -> bool:
         """Wait for `ready`, or write it if all are there. False when the deadline passed."""

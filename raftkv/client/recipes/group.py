@@ -17,10 +17,11 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, Holdings, Place
 from raftkv.client.recipes.base.key_queue import mark_of
 from raftkv.client.recipes.base.names import nonce, printable
+from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_bytes
-from raftkv.client.sansio.txn import Put, missing
+from raftkv.client.sansio.txn import Get, Put, missing
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest
 
@@ -57,11 +58,17 @@ class AsyncGroup(AsyncParticipant):
 
     async def _join(self, name: bytes, value: Bytes, place: Place, _: Deadline) -> None:
         key = place.key = self._prefix + name
-        done = await self._kv.txn().if_(missing(key)).then(Put(key, value, lease=place.lease.id)).commit()
-        if not done.succeeded:
-            place.key = b""  # it belongs to another member, which may have the same lease
+        # Members may share a lease, so a key on it is this member's only if an earlier attempt may have written it.
+        put = Put(key, value, lease=place.lease.id)
+        done = await self._kv.txn().if_(missing(key)).then(put).else_(Get(key)).commit()
+        if done.succeeded:
+            place.token = done.revision
+            return
+        (found,) = ranges_of(done)[0].kvs
+        if not (place.is_in_doubt and found.lease == place.lease.id and found.value == as_bytes(value)):
+            place.key = b""  # it belongs to another member
             raise InvalidRequest(f"group {self._name!r} already has a member {printable(name)!r}")
-        place.token = done.revision
+        place.token = found.create_revision
 
     async def update(self, value: Bytes) -> None:
         """Replace the value that this member joined with.

@@ -17,12 +17,22 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, Place
-from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, entries_before, is_entry, mark_of, newest
+from raftkv.client.recipes.base.key_queue import (
+    CANDIDATE,
+    READER,
+    WRITER,
+    entries_before,
+    is_entry,
+    mark_of,
+    newest,
+    oldest_entry,
+)
 from raftkv.client.recipes.base.names import printable, process_name
+from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
-from raftkv.client.results import KeyValue, PutResult, RangeResult
+from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_bytes
-from raftkv.client.sansio.txn import Put, missing
+from raftkv.client.sansio.txn import Get, Put, missing
 from raftkv.common.units import Revision
 from raftkv.errors import NotAcquired
 
@@ -75,16 +85,22 @@ class LockQueue:
 
     async def join(self, value: bytes | None, place: Place, deadline: Deadline) -> None:
         """Join the queue with a value (None: HOST:PID), and wait for the lock. Raises NotAcquired and LockLost."""
-        lease = place.lease
-        key = place.key = self._prefix + lease.new_name().encode() + self._mark
-        put = Put(key, process_name() if value is None else value, lease=lease.id)
-        written, found = (await self._kv.txn().if_(missing(key)).then(put, self._last_two).commit()).responses
-        assert isinstance(written, PutResult) and isinstance(found, RangeResult), "a put and a range"
-        created = place.token = written.revision
-        older = next((entry for entry in found.kvs if entry.key != key and self._is_ahead(entry)), None)
-        ahead = await self._key_ahead(key, created) if older is None and found.more else older and older.key
+        lease, older = place.lease, None
+        key = place.key = place.key or self._prefix + lease.new_name().encode() + self._mark
+        is_all_read = False
+        if not place.token:
+            put = Put(key, process_name() if value is None else value, lease=lease.id)
+            done = await self._kv.txn().if_(missing(key)).then(put, self._last_two).else_(Get(key)).commit()
+            (found,) = ranges_of(done)
+            # If the key exists, an attempt whose answer was lost has written it.
+            place.token = done.revision if done.succeeded else found.kvs[0].create_revision
+            if done.succeeded:
+                older = next((entry for entry in found.kvs if entry.key != key and self._is_ahead(entry)), None)
+                is_all_read = not found.more
+        created = place.token
+        ahead = await self._key_ahead(key, created) if older is None and not is_all_read else older and older.key
         if not await self._wait_turn(key, created, ahead, lease, deadline):
-            holder = "" if older is None or found.more else f": {printable(older.value)} holds it"
+            holder = "" if older is None or not is_all_read else f": {printable(older.value)} holds it"
             raise NotAcquired(
                 f"{lease.what} was not free within {deadline.timeout_s:g} s{holder}",
                 details={"name": self._prefix[:-1]},
@@ -153,6 +169,10 @@ class AsyncLock(AsyncAcquirable):
         """Raise LockLost if the lock is lost, NotHeld if it was not acquired. This sends no request."""
         self._owned().lease.check()
 
+    async def locked(self) -> bool:
+        """Whether any client holds the lock now, alone or shared. This asks the cluster; `held` does not."""
+        return (await oldest_entry(self._kv, self._prefix, (CANDIDATE,)))[0] is not None
+
     async def queue(self) -> list[Holder]:
         """The holders of the lock and then the waiters, in order.
 
@@ -177,9 +197,9 @@ class AsyncLock(AsyncAcquirable):
             return False
         return await super()._try(owner, timeout)
 
-    async def _release(self, owner: object, place: Place) -> None:
+    async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
         if place.depth == 1:
-            await super()._release(owner, place)
+            await super()._release(owner, place, waits=waits)
         else:
             place.lease.check_owner()
             place.depth -= 1

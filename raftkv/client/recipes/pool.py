@@ -13,6 +13,7 @@ and of the end by waiting on that key.
 
 import json
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import lease_clock
@@ -20,7 +21,8 @@ from raftkv.client.process.pickling import Remade
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, new_event
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncHold
-from raftkv.client.recipes.base.holding import TTL_S, enter_lease, fail_acquisition
+from raftkv.client.recipes.base.holding import TTL_S, acquire_on_lease, fail_acquisition
+from raftkv.client.recipes.base.outages import Expiring, release, through_outages
 from raftkv.client.recipes.base.waiting import Deadline, check_duration, check_seconds, wait_keys
 from raftkv.client.sansio import pool_requests
 from raftkv.client.sansio.pool_requests import Demands
@@ -29,6 +31,7 @@ from raftkv.common.units import Revision
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
+    LeaseNotFound,
     LockLost,
     NotAcquired,
     NotHeld,
@@ -369,6 +372,9 @@ class AsyncPool(Remade):
         A repeated call with the same `lease` and `request_id` is the same request, from now on with the new weight,
         limits and `avoid`; so another process can take over a grant. The default id is random. All pools share the ids.
 
+        The waiting goes on through outages. If the request's own lease is lost meanwhile, the request is made again,
+        and its age and `max_wait` count from then. If the caller's `lease` is lost, it raises LockLost.
+
         Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists or
         InvalidRequest.
         """
@@ -385,29 +391,45 @@ class AsyncPool(Remade):
         demands: dict[str, dict[str, int]] = {self._name: dict(demand)}
         demands |= {name: dict(amounts) for name, amounts in (also or {}).items()}
         deadline = Deadline(timeout)
-        held = await enter_lease(self._kv, ttl, lease, f"a grant of pool {self._name!r}", timeout)
-        return await self._acquire(request_id, held, demands, options, deadline)
+        what = f"a grant of pool {self._name!r}"
+        acquire = partial(self._acquire, request_id, demands, options, deadline)
+        try:
+            return await acquire_on_lease(self._kv, ttl, lease, what, deadline, acquire)
+        except RaftKVError as error:
+            fail_acquisition(error, what)
 
     async def _acquire(
-        self, request_id: str, lease: LeaseHandle, demands: Demands, options: dict[str, Any], deadline: Deadline
+        self, request_id: str, demands: Demands, options: dict[str, Any], deadline: Deadline, lease: LeaseHandle
     ) -> AsyncGrant:
-        name, is_refused = request_id or lease.new_name(), False
-        try:
+        name, may_exist, attempts = request_id or lease.new_name(), False, 0
+
+        async def ask() -> Granted:
+            """The cluster takes a request with the same id and lease for the same one."""
+            nonlocal may_exist, attempts
+            if attempts:
+                lease.check()
+            was_sent, may_exist, attempts = may_exist, True, attempts + 1
             try:
                 is_repeatable = bool(request_id) and not lease.is_own
-                token, machines = await self._ask(name, lease, demands, options, is_repeatable=is_repeatable)
+                return await self._ask(name, lease, demands, options, is_repeatable=is_repeatable)
             except RaftKVError as error:
-                is_refused = not error.may_have_happened
+                may_exist = was_sent or error.may_have_happened
                 raise
+
+        try:
+            token, machines = await through_outages(self._kv, deadline, lease.what, ask)
             if not token:
                 token, machines = await self._wait(name, lease, deadline)
             lease.check()  # it may have expired before the answer arrived
-        except BaseException as error:
-            if not is_refused:  # otherwise an earlier request with this id and the caller's lease goes on
-                await self._withdraw(name, lease)
-            await lease.end()
-            if isinstance(error, RaftKVError):
-                fail_acquisition(error, lease.what)
+        except BaseException:
+            try:
+                if may_exist:  # otherwise an earlier request with this id and the caller's lease goes on
+                    held = Expiring(lease.valid_for) if lease.is_own else lease
+                    with suppress(RaftKVError):  # it ends with its lease at the latest
+                        withdraw = partial(self._withdraw, name, lease)
+                        await release(self._kv, held, f"withdraw request {name!r}", withdraw, waits=False)
+            finally:
+                await lease.end()
             raise
         return AsyncGrant(name, token, lease, machines, self._name)
 
@@ -440,9 +462,17 @@ class AsyncPool(Remade):
         """Wait for the grant. Raises NotAcquired and LockLost."""
         if await wait_keys(self._kv, [request_key(name)], until="deleted", deadline=deadline, lease=lease) is None:
             raise NotAcquired(f"request {name!r} was not granted within the timeout", details={"id": name})
+        return await through_outages(self._kv, deadline, lease.what, partial(self._read_grant, name, lease))
+
+    async def _read_grant(self, name: str, lease: LeaseHandle) -> Granted:
+        """The grant of a request that does not wait any more. Raises NotAcquired and LockLost."""
         kv = await self._kv.get_kv(grant_key(name))
         if kv is None or kv.lease != lease.id:
             lease.check()
+            try:
+                await self._kv.lease_keep_alive_once(lease.id)
+            except LeaseNotFound:  # the client would learn it only with its next renewal
+                raise LockLost(f"{lease.what}: its lease has ended") from None
             raise NotAcquired(f"request {name!r} exceeded its max_wait, or was withdrawn", details={"id": name})
         return kv.create_revision, json.loads(kv.value).get("machines", {})
 
@@ -454,18 +484,15 @@ class AsyncPool(Remade):
                 return
             except PermissionDenied:
                 pass  # a release takes fewer permissions
-            except RaftKVError:
-                return  # it ends when the lease expires
         # The request with this lease may wait, or was granted.
-        with suppress(RaftKVError):  # then it ends when the lease expires
-            waiting = await self._kv.get_kv(request_key(name))
-            if waiting is not None and waiting.lease == lease.id:
-                with suppress(FencingTokenStale):  # it was granted since the read
-                    await self._kv._write(pool_requests.release(name), WITHDRAW_S)
-                    return
-            granted = await self._kv.get_kv(grant_key(name))
-            if granted is not None and granted.lease == lease.id:
-                await self._kv._write(pool_requests.release(name, granted.create_revision), WITHDRAW_S)
+        waiting = await self._kv.get_kv(request_key(name))
+        if waiting is not None and waiting.lease == lease.id:
+            with suppress(FencingTokenStale):  # it was granted since the read
+                await self._kv._write(pool_requests.release(name), WITHDRAW_S)
+                return
+        granted = await self._kv.get_kv(grant_key(name))
+        if granted is not None and granted.lease == lease.id:
+            await self._kv._write(pool_requests.release(name, granted.create_revision), WITHDRAW_S)
 
 
 async def pool_rows(kv: ClientOperations) -> list[dict[str, Any]]:

@@ -14,6 +14,7 @@ to another program, or to a queue below this one.
 
 import re
 from contextlib import suppress
+from functools import partial
 from typing import Any, AsyncIterator, Container, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
@@ -24,10 +25,11 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice, checked_priorit
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import printable
+from raftkv.client.recipes.base.outages import release, through_outages
 from raftkv.client.recipes.base.paging import page, ranges_of
 from raftkv.client.recipes.base.reports import is_success
 from raftkv.client.recipes.base.waiting import check_duration
-from raftkv.client.results import KeyValue
+from raftkv.client.results import KeyValue, TxnResult
 from raftkv.client.sansio.requests import Bytes, as_integer, put_keeping_value
 from raftkv.client.sansio.txn import (
     Compare,
@@ -42,7 +44,7 @@ from raftkv.client.sansio.txn import (
     missing,
 )
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LockLost, NotAcquired, NotHeld, RaftKVError
+from raftkv.errors import InvalidRequest, LockLost, NoSpace, NotAcquired, NotHeld, RaftKVError
 
 ITEMS_READ = 32
 ITEMS_READ_MAX = 2_000
@@ -152,6 +154,11 @@ class AsyncClaim(AsyncHold):
         if not done.succeeded:
             raise LockLost("the claim was lost, and another worker can claim the item", details={"id": self.id})
 
+    async def _withdraw(self) -> None:
+        """Return the item, which the program has not got."""
+        self._close()
+        await self._queue._withdraw_claim(self._lease, self._claim, CreateRevision(self._claim) == self.token)
+
     async def __aenter__(self) -> "AsyncClaim":
         return self
 
@@ -209,7 +216,7 @@ class AsyncQueue(AsyncWorkQueue):
         The claim lasts until `ack`, `nack`, or the end of this object's lease, after which another worker can claim
         the item. Raises NotAcquired when there was no item in time.
         """
-        return await self._claim(timeout, self._next, lambda claim: self._withdraw_claim(claim._claim, claim.token))
+        return await self._claim(timeout, self._next, AsyncClaim._withdraw)
 
     async def _next(self, idle: IdleWorker) -> AsyncClaim:
         """As `claim`. Raises LockLost or LeaseNotFound when the worker's lease ended meanwhile."""
@@ -217,14 +224,14 @@ class AsyncQueue(AsyncWorkQueue):
         while True:
             lease.check()
             for item in () if self._choice.is_outdated else self._choice.take():
-                taken = await self._try_claim(item, lease, self._choice.is_unchanged)
+                taken = await self._try_claim(item, idle, self._choice.is_unchanged)
                 if taken is not None:
                     return taken
             free, is_any_claimed, revision, is_quiet = await self._find_unclaimed()
             if free and not (idle.is_coordinator and await idle.wake_others(len(free)) >= len(free)):
                 self._choice.on_read(free, revision, is_quiet=is_quiet)
                 (item,) = self._choice.take()
-                taken = await self._try_claim(item, lease)
+                taken = await self._try_claim(item, idle)
                 if taken is not None:
                     return taken
                 self._choice.on_lost()
@@ -296,25 +303,38 @@ class AsyncQueue(AsyncWorkQueue):
                 return True
         return False
 
-    async def _try_claim(self, item: KeyValue, lease: LeaseHandle, *conditions: Compare) -> AsyncClaim | None:
+    async def _try_claim(self, item: KeyValue, idle: IdleWorker, *conditions: Compare) -> AsyncClaim | None:
         """None when another worker was faster, or when a condition does not hold."""
+        lease, may_exist = idle.lease, False
         claim, claim_id = self._prefix + b"c/" + item.key[len(self._prefix) + 2 :], lease.new_name()
+
+        async def attempt() -> TxnResult:
+            nonlocal may_exist
+            lease.check()
+            was_sent, may_exist = may_exist, True
+            txn = self.kv.txn().if_(ModRevision(item.key) == item.mod_revision, missing(claim), *conditions)
+            txn = txn.then(Put(claim, claim_id, lease=lease.id), _touch(item.key), Get(item.key))
+            try:
+                # A claim whose answer was lost is taken up, because a new one would use another attempt of the item.
+                return await (txn.else_(Get(item.key), Get(claim)) if was_sent else txn).commit()
+            except RaftKVError as error:
+                may_exist = was_sent or error.may_have_happened
+                raise
+
         try:
-            done = await (
-                self.kv.txn()
-                .if_(ModRevision(item.key) == item.mod_revision, missing(claim), *conditions)
-                .then(Put(claim, claim_id, lease=lease.id), _touch(item.key), Get(item.key))
-                .commit()
-            )
+            done = await through_outages(self.kv, idle.deadline, "an item", attempt)
         except BaseException:
-            await self._withdraw_claim(claim, claim_id)
+            if may_exist:
+                await self._withdraw_claim(lease, claim, Value(claim) == claim_id)
             raise
+        found, token = [each.kvs for each in ranges_of(done)], done.revision
         if not done.succeeded:
-            return None
+            if not (found and all(found) and found[1][0].value == claim_id.encode()):
+                return None
+            token = found[1][0].create_revision
         lease.check()  # it may have expired before the answer arrived
-        (found,) = ranges_of(done)
         self._choice.on_claimed()
-        return AsyncClaim(self, item._replace(value=found.kvs[0].value), claim, done.revision, lease)
+        return AsyncClaim(self, item._replace(value=found[0][0].value), claim, token, lease)
 
     async def _delay(self, item: bytes, claim: bytes, seconds: float) -> None:
         """Keep an item claimed for some seconds, by a lease that nobody renews,
@@ -325,16 +345,21 @@ class AsyncQueue(AsyncWorkQueue):
         if not (await self.kv.txn().if_(exists(item), missing(claim)).then(put).commit()).succeeded:
             await self.kv.lease_revoke(lease.id)
 
-    async def _withdraw_claim(self, claim: bytes, claim_id: str | Revision) -> None:
+    async def _withdraw_claim(self, lease: LeaseHandle, claim: bytes, ours: Compare) -> None:
         """Delete a claim that may exist although the call failed.
 
         It would not expire, because its lease is kept alive.
         """
-        ours = Value(claim) == claim_id if isinstance(claim_id, str) else CreateRevision(claim) == claim_id
+        with suppress(RaftKVError):
+            await release(self.kv, lease, "return an item", partial(self._free, claim, ours), waits=False)
+
+    async def _free(self, claim: bytes, ours: Compare) -> bool:
+        """Delete a claim and wake the workers, if the condition holds. Returns whether it did."""
         try:
-            await self.kv.txn().if_(ours).then(Delete(claim), wake_workers(self._prefix)).commit()
-        except RaftKVError:
-            await self._shared_lease.end()
+            done = await self.kv.txn().if_(ours).then(Delete(claim), wake_workers(self._prefix)).commit()
+        except NoSpace:  # a delete is accepted above the quota, and the workers find the item when they poll
+            done = await self.kv.txn().if_(ours).then(Delete(claim)).commit()
+        return done.succeeded
 
     async def _find_unclaimed(self) -> Unclaimed:
         """The first items that no worker has claimed."""

@@ -19,10 +19,12 @@ from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, Place
 from raftkv.client.recipes.base.key_queue import entries_before, is_entry
 from raftkv.client.recipes.base.names import process_name
+from raftkv.client.recipes.base.outages import through_outages
+from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import Bytes, as_integer
-from raftkv.client.sansio.txn import CreateRevision, Delete, ModRevision, Put, exists, missing
+from raftkv.client.sansio.txn import CreateRevision, Delete, Get, ModRevision, Put, exists, missing
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LockLost, NotAcquired
 
@@ -102,6 +104,8 @@ class AsyncSemaphore(AsyncAcquirable):
     Tasks or threads can use it together: each gets a share.
     """
 
+    _holders_table = b"h/"
+
     def __init__(
         self,
         kv: ClientOperations,
@@ -156,7 +160,7 @@ class AsyncSemaphore(AsyncAcquirable):
 
     async def _acquire(self, owner: object, timeout: float | None) -> Revision:
         deadline = Deadline(timeout)
-        await self._check_capacity()
+        await through_outages(self._kv, deadline, self._what, self._check_capacity)
         return await self._take(owner, deadline, self._join)
 
     async def _check_capacity(self) -> None:
@@ -181,21 +185,39 @@ class AsyncSemaphore(AsyncAcquirable):
 
     async def _join(self, place: Place, deadline: Deadline) -> None:
         """Join the queue and wait for a share. Raises NotAcquired and LockLost."""
-        lease, name = place.lease, place.lease.new_name().encode()
-        waiting = Place(lease)
-        waiting.key, place.key = self._prefix + b"q/" + name, self._prefix + b"h/" + name
-        try:
-            put = Put(waiting.key, self._value, lease=lease.id)
-            queued = await self._kv.txn().if_(missing(waiting.key)).then(put).commit()
-            place.token = await self._wait_turn(waiting.key, queued.revision, place.key, lease, deadline)
-        finally:
-            if not place.token and not lease.is_own:
-                await waiting.leave()  # before `place`, which a move may have written
+        lease = place.lease
+        place.key = place.key or self._prefix + b"h/" + lease.new_name().encode()
+        waiting, queued = self._waiting_key(place), 0
+        if place.is_in_doubt:
+            # An attempt whose answer was lost may have joined the queue, or moved on to the holders.
+            held, entry = await read(self._kv, Get(place.key), Get(waiting))
+            if held.kvs:
+                place.token = held.kvs[0].create_revision
+                lease.check()
+                return
+            queued = entry.kvs[0].create_revision if entry.kvs else 0
+        if not queued:
+            put = Put(waiting, self._value, lease=lease.id)
+            done = await self._kv.txn().if_(missing(waiting)).then(put).else_(Get(waiting)).commit()
+            queued = done.revision if done.succeeded else ranges_of(done)[0].kvs[0].create_revision
+        place.token = await self._wait_turn(waiting, queued, place.key, lease, deadline)
         if not place.token:
             raise NotAcquired(
                 f"semaphore {self._name!r} did not have enough free capacity within {deadline.timeout_s:g} s",
                 details={"name": self._prefix[:-1]},
             )
+
+    def _waiting_key(self, place: Place) -> bytes:
+        return self._prefix + b"q/" + place.key[len(self._prefix) + 2 :]
+
+    async def _withdraw(self, place: Place) -> None:
+        try:
+            if place.key and not place.token and not place.lease.is_own:
+                waiting = Place(place.lease)
+                waiting.key = self._waiting_key(place)
+                await waiting.leave(waits=False)  # before `place`, which a move may have written
+        finally:
+            await super()._withdraw(place)
 
     async def _wait_turn(
         self, waiting: bytes, queued: Revision, holding: bytes, lease: LeaseHandle, deadline: Deadline

@@ -42,6 +42,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_tasks: "set[asyncio.Task[None]]" = set()
+"""Those that `start` has made and that still run. An event loop has only weak references to its tasks."""
+
 
 # What recipes use. SyncAdapter takes the place of these classes for the blocking client.
 if TYPE_CHECKING:
@@ -155,7 +158,10 @@ def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str)
         return None
     import asyncio
 
-    return asyncio.get_running_loop().create_task(coroutine, context=context)
+    task = asyncio.get_running_loop().create_task(coroutine, context=context)
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    return task
 
 
 class LeaseHandle:

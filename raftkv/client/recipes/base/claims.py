@@ -6,19 +6,21 @@ Grants of a pool are held as claims are.
 """
 
 import os
+from functools import partial
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Mapping, Self, TypeVar, cast
 
 from raftkv.client.process.pickling import Remade, refuse_pickle
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.entry_choice import EntryChoice
-from raftkv.client.recipes.base.holding import enter_lease
+from raftkv.client.recipes.base.holding import Place, enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
+from raftkv.client.recipes.base.outages import is_temporary, through_outages
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
-from raftkv.errors import LeaseNotFound, LockLost, NotAcquired
+from raftkv.errors import LeaseNotFound, LockLost, NotAcquired, RaftKVError
 
 if TYPE_CHECKING:
     import asyncio
@@ -71,7 +73,7 @@ class SharedLease:
         current.check_owner()  # before it is forgotten
         lease = self._current.pop(os.getpid(), None)
         if lease is not None:
-            await lease.end()
+            await Place(lease).leave(waits=False)
 
 
 def _shown(hold: Any) -> str:
@@ -149,13 +151,26 @@ class AsyncWorkQueue(Remade):
         find: Callable[[IdleWorker], Awaitable[C]],
         withdraw: Callable[[C], Awaitable[None]],
     ) -> C:
-        """The claim that `find` waits for. When the worker's own lease ends meanwhile, it goes on with a new one."""
+        """The claim that `find` waits for. When the worker's own lease ends meanwhile, it goes on with a new one.
+
+        `find` is called again after a temporary error. Whenever it raises, it has withdrawn what it may have claimed.
+        """
         deadline, is_first = Deadline(timeout), True
+        what = f"work from {printable(self._prefix[:-1])!r}"
+
+        async def attempt(idle: IdleWorker) -> C:
+            try:
+                return await find(idle)
+            except RaftKVError as error:
+                if is_temporary(error):
+                    self._choice.forget()  # the entry that it has tried may still be the next one
+                raise
+
         while True:
-            lease = await self._shared_lease.enter()
+            lease = await through_outages(self.kv, deadline, what, self._shared_lease.enter)
             idle = IdleWorker(lease, self._prefix, deadline)
             try:
-                claim = await find(idle)
+                claim = await through_outages(self.kv, deadline, what, partial(attempt, idle))
                 break
             except (LockLost, LeaseNotFound) as error:
                 # The keys of this call end with the lease. Earlier claims have set their `lost`.

@@ -8,7 +8,7 @@ Locks, semaphores, elections, double barriers and groups differ only in how they
 
 import threading
 from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
-from contextlib import suppress
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -19,15 +19,20 @@ from typing import (
     Literal,
     NoReturn,
     Self,
+    TypeVar,
     overload,
 )
 
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import Remade
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, is_blocking
+from raftkv.client.recipes.base.key_queue import is_entry, newest
 from raftkv.client.recipes.base.names import prefix_of, printable
+from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages
+from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds, own_timeout
-from raftkv.client.sansio.requests import Bytes, check_number
+from raftkv.client.sansio.requests import Bytes, as_integer, check_number
 from raftkv.client.sansio.txn import CreateRevision, Delete
 from raftkv.client.sansio.txn import Lease as LeaseOf
 from raftkv.common.units import Revision
@@ -48,6 +53,8 @@ if TYPE_CHECKING:
     from raftkv.client.verbs import AsyncGuarded
 
 TTL_S: Final = 10.0
+
+T = TypeVar("T")
 
 
 async def enter_lease(
@@ -78,6 +85,49 @@ async def enter_lease(
         fail_acquisition(error, "a lease")
 
 
+async def acquire_on_lease(
+    kv: ClientOperations,
+    ttl: float,
+    given: Any,
+    what: str,
+    deadline: Deadline,
+    acquire: Callable[[LeaseHandle], Awaitable[T]],
+    *,
+    reuses: bool = False,
+    revokes_lost: bool = True,
+) -> T:
+    """Return what `acquire` returns for a lease from `enter_lease`. If an own lease is lost, go on with a new one.
+
+    Whenever `acquire` raises, it has given up its lease and keys. `revokes_lost`: a lost lease is revoked before the
+    next one is used. The cluster may still have its keys, and the caller would wait for itself.
+    """
+    is_first = True
+    while True:
+        # Until the cluster has answered once, the grant is not repeated. So it gets all the time that is left.
+        timeout = None if deadline.timeout_s is None or kv._was_reached else deadline.remaining_s
+        enter = partial(enter_lease, kv, ttl, given, what, timeout, reuses=reuses)
+        lease = await through_outages(kv, deadline, what, enter)
+        try:
+            return await acquire(lease)
+        except (LockLost, LeaseNotFound) as error:
+            # The first lease may be the idle one of an earlier holder, which has ended before this call.
+            is_late = deadline.has_passed and not (is_first and isinstance(error, LeaseNotFound))
+            if not lease.is_own or is_late:
+                raise
+            if revokes_lost and isinstance(error, LockLost):
+                await through_outages(kv, deadline, what, partial(revoke, lease))
+        is_first = False
+
+
+async def revoke(lease: LeaseHandle, timeout: float | None = None) -> None:
+    """Revoke a lease of a recipe's own, unless it has ended. Raises only temporary errors."""
+    try:
+        await lease.kv.lease_revoke(lease.id, timeout=timeout)
+    except RaftKVError as error:
+        if is_temporary(error):
+            raise
+
+
 class Place:
     """What one owner has of a recipe: a key on a lease."""
 
@@ -89,35 +139,57 @@ class Place:
         """The create revision of the key. 0 while it is unknown whether it was written."""
         self.depth = 1
         """How often the owner has acquired it."""
+        self.is_in_doubt = False
+        """Whether a write may still be under way. Then the lease serves no later holder."""
 
-    async def leave(self) -> bool:
+    async def leave(self, *, waits: bool) -> bool:
         """Delete the key. Returns whether it was gone already, because somebody has revoked its lease or deleted it.
 
-        This costs no request: the answer to the one that deletes the key says it. If this fails, the lease's expiry
-        deletes it. A forked child leaves the key to its parent.
+        This costs no request: the answer to the one that deletes the key says it. That request is repeated until the
+        lease has expired, in the background unless the caller `waits`. A forked child leaves the key to its parent.
         """
-        lease, key = self.lease, self.key
-        if lease.is_inherited:
+        lease = self.lease
+        if lease.is_inherited or not (lease.is_own or self.key):
             return False
-        if lease.is_own or not key:
-            return await lease.end(key, self.token) == 0
-        # Another owner may have a key of the same name.
-        ours = CreateRevision(key) == self.token if self.token else LeaseOf(key) == lease.id
+        attempts = 0
+
+        async def attempt() -> bool:
+            nonlocal attempts
+            attempts += 1
+            if attempts == 1:
+                return await self._end_lease() if lease.is_own else not await self._delete() and bool(self.token)
+            # Only the key is deleted if possible, because the first attempt may have left the lease to a later holder.
+            await (revoke(lease) if lease.is_own and not self.token else self._delete())
+            return False  # if it is gone, an earlier attempt has deleted it
+
+        held = Expiring(lease.valid_for) if lease.is_own else lease
         try:
-            done = await lease.kv.txn().if_(ours).then(Delete(key)).commit()
+            return await release(lease.kv, held, f"release {lease.what}", attempt, waits=waits)
         except RaftKVError:
-            return False
-        return bool(self.token) and not done.succeeded
+            return False  # it ends with its lease
+
+    async def _end_lease(self) -> bool:
+        """Returns whether the key was gone already. Raises Unreachable if the lease may still have it."""
+        keys = await self.lease.end(self.key, 0 if self.is_in_doubt else self.token)
+        if keys is None:
+            raise Unreachable("the cluster has not confirmed it")
+        return keys == 0
+
+    async def _delete(self) -> bool:
+        """Returns whether the key was still there."""
+        # Another owner may have a key of the same name.
+        key = self.key
+        ours = CreateRevision(key) == self.token if self.token else LeaseOf(key) == self.lease.id
+        return (await self.lease.kv.txn().if_(ours).then(Delete(key)).commit()).succeeded
 
     async def leave_lost(self) -> None:
-        """As `leave`, after the owner has lost it.
+        """As `leave`, after the owner has lost it. Raises temporary errors.
 
         The cluster may still have the key: then the owner would wait for itself.
         """
+        await self.leave(waits=False)
         if self.lease.is_own:
-            with suppress(RaftKVError):  # it has ended, or it expires
-                await self.lease.kv.lease_revoke(self.lease.id)
-        await self.leave()
+            await revoke(self.lease)
 
 
 def fail_acquisition(error: RaftKVError, what: str) -> NoReturn:
@@ -255,6 +327,8 @@ class AsyncParticipant(Remade):
 
     _reuses_lease = False
     """See `enter_lease`."""
+    _revokes_lost_lease = True
+    """See `acquire_on_lease`."""
     _held_advice = "make a second one"
 
     def __init__(
@@ -303,33 +377,52 @@ class AsyncParticipant(Remade):
     ) -> Revision:
         """Acquire a place, and return its token. Whenever this raises, it has left the place.
 
-        `join` writes the key of a new place, and waits until the owner holds it.
+        `join` writes the key of a new place, and waits until the owner holds it. After an outage it is called again
+        with the same place, whose key may have been written. So an owner keeps its position while its lease lasts.
         """
-        if (lost := self._holdings.take_lost(owner)) is not None:
-            await lost.leave_lost()
-        self._check_not_held(owner)
-        while True:
-            lease = await enter_lease(
-                self._kv, self._ttl, self._lease, self._what, deadline.timeout_s, reuses=self._reuses_lease
-            )
-            place = Place(lease)
+        kv, what = self._kv, self._what
+
+        async def attempt(place: Place) -> None:
+            if place.is_in_doubt:
+                place.lease.check()
             try:
                 await join(place, deadline)
-                self._check_not_held(owner)  # two calls at once
-                break
             except BaseException as error:
-                if not isinstance(error, NotAcquired):
-                    place.token = 0  # a request may still be under way, so the lease serves no later holder
-                await place.leave()
-                if lease.is_own and isinstance(error, LockLost) and not deadline.has_passed:
-                    continue  # with a new lease, at the end of the queue
-                if lease.is_own and isinstance(error, LeaseNotFound) and lease.kept._former is not None:
-                    continue  # somebody has revoked the idle lease of an earlier holder
-                if isinstance(error, RaftKVError):
-                    fail_acquisition(error, self._what)
+                place.is_in_doubt |= not isinstance(error, NotAcquired)
                 raise
+
+        async def acquire(lease: LeaseHandle) -> Place:
+            place = Place(lease)
+            try:
+                await through_outages(kv, deadline, what, partial(attempt, place))
+                self._check_not_held(owner)  # two calls at once
+            except BaseException:
+                await self._withdraw(place)
+                raise
+            return place
+
+        try:
+            if (lost := self._holdings.take_lost(owner)) is not None:
+                await through_outages(kv, deadline, what, lost.leave_lost)
+            self._check_not_held(owner)
+            place = await acquire_on_lease(
+                kv,
+                self._ttl,
+                self._lease,
+                what,
+                deadline,
+                acquire,
+                reuses=self._reuses_lease,
+                revokes_lost=self._revokes_lost_lease,
+            )
+        except RaftKVError as error:
+            fail_acquisition(error, what)
         self._holdings.add(owner, place)
         return place.token
+
+    async def _withdraw(self, place: Place) -> None:
+        """Leave a place that was not acquired."""
+        await place.leave(waits=False)
 
     def _check_not_held(self, owner: object) -> None:
         if self._holdings.of(owner) is not None:
@@ -337,16 +430,16 @@ class AsyncParticipant(Remade):
                 f"this thread or task already holds {self._what} through this object: {self._held_advice}"
             )
 
-    async def _leave(self, owner: object, place: Place) -> bool:
-        """Give up a place. Returns whether it was lost before."""
+    async def _leave(self, owner: object, place: Place, *, waits: bool = True) -> bool:
+        """Give up a place. Returns whether it was lost before. `waits`: see `Place.leave`."""
         place.lease.check_owner()
         was_lost = place.lease.lost.is_set()
         self._holdings.remove(owner)
-        return await place.leave() or was_lost
+        return await place.leave(waits=waits) or was_lost
 
-    async def _release(self, owner: object, place: Place) -> None:
+    async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
         """What the end of a `with` block does."""
-        if await self._leave(owner, place):
+        if await self._leave(owner, place, waits=waits):
             raise LockLost(f"{self._what} was lost before it was released")
 
     async def _end_block(self, error: BaseException | None) -> None:
@@ -354,9 +447,9 @@ class AsyncParticipant(Remade):
         if found is None:
             return
         try:
-            await self._release(*found)
-        except (LockLost, NotHeld):  # NotHeld: in a forked child
-            if error is None:
+            await self._release(*found, waits=not is_interrupt(error))
+        except RaftKVError:
+            if error is None:  # otherwise the program has to see its own exception
                 raise
 
 
@@ -364,6 +457,8 @@ class AsyncHeld(AsyncParticipant):
     """A recipe whose holders have a fencing token. The base of locks, semaphores and elections."""
 
     _reuses_lease = True
+    _holders_table = b""
+    """Where below the name the keys of the holders are."""
 
     @property
     def held(self) -> bool:
@@ -393,6 +488,23 @@ class AsyncHeld(AsyncParticipant):
         client: ClientOperations = self._kv if kv is None else kv
         return client.guarded(place.key, place.token)
 
+    async def break_hold(self, token: Revision) -> bool:
+        """End the hold with this fencing token, whichever client has it. Returns False if there is none (any more).
+
+        Its holder's `lost` is set, its guarded writes are refused, and the next waiter goes on at once. A later hold
+        has another token, so a late call ends nothing else. A waiter with this token joins the queue again at its end.
+        """
+        token = as_integer(token, "the token")
+        if token < 1:
+            return False
+        entries = self._prefix + self._holders_table
+        (found,) = await read(self._kv, newest(entries, 1, before=token + 1))
+        for entry in found.kvs:
+            if entry.create_revision == token and is_entry(entry, entries):
+                delete = self._kv.txn().if_(CreateRevision(entry.key) == token).then(Delete(entry.key))
+                return (await delete.commit()).succeeded
+        return False
+
 
 class AsyncAcquirable(AsyncHeld):
     """A recipe that is used as threading.Lock is. The base of locks and semaphores."""
@@ -412,6 +524,8 @@ class AsyncAcquirable(AsyncHeld):
         through this object, unless that is a re-entrant lock, and when a semaphore exists with another capacity.
         Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
         lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
+        Once the cluster has answered this client, the waiting goes on while the cluster is away or full. If that lasts
+        until the timeout, it may raise the error of the last request.
 
         With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
         """
@@ -420,7 +534,7 @@ class AsyncAcquirable(AsyncHeld):
         return self._acquire(owner, timeout) if blocking else self._try(owner, timeout)
 
     async def release(self) -> None:
-        """Release it.
+        """Release it. During an outage this is repeated until it succeeds or the lease has expired.
 
         Raises NotHeld when it is not held, and LockLost when it was lost before: others may have held it meanwhile.
         """

@@ -11,17 +11,19 @@ An idle worker also polls for work every IDLE_S seconds, so nothing stays undone
 """
 
 import re
+from contextlib import suppress
 from typing import Container, Final
 
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.names import nonce
+from raftkv.client.recipes.base.outages import release
 from raftkv.client.recipes.base.paging import page, ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import put_keeping_lease
 from raftkv.client.sansio.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, Value, exists, missing
 from raftkv.common.units import Revision
-from raftkv.errors import RaftKVError
+from raftkv.errors import NoSpace, RaftKVError
 
 IDLE_S: Final = 10.0
 UPKEEP_S: Final = 2.0
@@ -56,6 +58,8 @@ class IdleWorker:
         self._key = b""
         self._watched: list[bytes] = []
         self._entered: Revision = 0
+        self._may_coordinate = False
+        """Whether it has tried to become the coordinator, and has no answer."""
         self.is_coordinator = False
 
     @property
@@ -111,11 +115,14 @@ class IdleWorker:
             return False
         self._entered = done.revision
         self._watched = [self._key, coordinator_key] if len(idle.kvs) <= FEW else [self._key]
-        if found.kvs:
+        if found.kvs and found.kvs[0].value != self._key:
             return True
+        # The key is this worker's own if the answer to an earlier attempt was lost.
+        is_free = Value(coordinator_key) == self._key if found.kvs else missing(coordinator_key)
         put = Put(coordinator_key, self._key, lease=self.lease.id)
-        made = await self._kv.txn().if_(missing(coordinator_key), quiet).then(put, Delete(self._key)).commit()
-        self.is_coordinator = made.succeeded
+        self._may_coordinate = True
+        made = await self._kv.txn().if_(is_free, quiet).then(put, Delete(self._key)).commit()
+        self.is_coordinator, self._may_coordinate = made.succeeded, bool(found.kvs)
         return made.succeeded
 
     def _new_key(self, revision: Revision) -> bytes:
@@ -137,18 +144,24 @@ class IdleWorker:
 
     async def leave(self) -> None:
         """Stop waiting. A coordinator wakes another worker, which takes its place."""
-        try:
-            if self.is_coordinator:
-                self.is_coordinator = False
-                coordinator_key = self._prefix + COORDINATOR_KEY
-                await self._kv.txn().if_(Value(coordinator_key) == self._key).then(Delete(coordinator_key)).commit()
-                self._key = b""
-                await self.wake_others(1)
-            elif self._key:
-                key, self._key = self._key, b""
+        key, was_coordinator = self._key, self.is_coordinator or self._may_coordinate
+        self._key, self.is_coordinator, self._may_coordinate = b"", False, False
+        if not key:
+            return
+
+        async def attempt() -> None:
+            if not was_coordinator:
                 await self._kv.delete(key)
-        except RaftKVError:
-            pass  # the keys end with the lease
+                return
+            coordinator_key = self._prefix + COORDINATOR_KEY
+            own = self._kv.txn().if_(Value(coordinator_key) == key)
+            await own.then(Delete(coordinator_key), Delete(key)).else_(Delete(key)).commit()
+            with suppress(NoSpace):  # the others poll meanwhile
+                await self.wake_others(1)
+
+        # The lease is kept alive, so the keys would stay. A coordinator that does not wait would wake nobody.
+        with suppress(RaftKVError):
+            await release(self._kv, self.lease, "stop waiting for work", attempt, waits=False)
 
 
 def _wake_up(kv: ClientOperations, key: bytes) -> BranchItem:

@@ -2,19 +2,33 @@
 
 - Whoever waits goes on through any outage until its own timeout, once the cluster was reached: `through_outages`.
 - Whoever holds something repeats a report or a release for as long as it still holds it: `while_valid`.
+- A caller that cannot wait for that, because it is interrupted or its timeout is over, leaves the repetitions to a task
+  or thread in the background: `release`.
 
 Recipes apply the rule themselves, so the command line and the adapters need no loops of their own.
 """
 
+from contextlib import suppress
 from typing import Awaitable, Callable, Final, Protocol, TypeVar
 
 from raftkv.client.process import clock
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
-from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.errors import NoSpace, RaftKVError, SessionExpired
+from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, start
+from raftkv.client.recipes.base.waiting import Deadline, OutageLog
+from raftkv.errors import (
+    NoSpace,
+    OutcomeUnknown,
+    RaftKVError,
+    SessionExpired,
+    SessionWindow,
+    TooManyLeases,
+    TooManySessions,
+)
 
 PAUSE_S: Final = 1.0
 """Between two attempts. An attempt without an answer has already taken the client's timeout."""
+
+_FULL: Final = (NoSpace, TooManyLeases, TooManySessions)
+_UNANSWERED: Final = (OutcomeUnknown, SessionExpired, SessionWindow)
 
 T = TypeVar("T")
 
@@ -26,9 +40,20 @@ class Valid(Protocol):
     def valid_for(self) -> float: ...
 
 
+class Expiring:
+    """What is valid for so many seconds from now, such as a lease that is not renewed any more."""
+
+    def __init__(self, seconds: float) -> None:
+        self._deadline = Deadline(seconds)
+
+    @property
+    def valid_for(self) -> float:
+        return self._deadline.remaining_s
+
+
 def is_temporary(error: RaftKVError) -> bool:
     """Whether a request has failed only because the cluster is away or full, so that a later one can succeed."""
-    return error.retryable or isinstance(error, (NoSpace, SessionExpired))
+    return error.retryable or isinstance(error, _FULL + _UNANSWERED)
 
 
 async def pause(kv: ClientOperations, seconds: float) -> None:
@@ -46,7 +71,7 @@ async def through_outages(
 
     `attempt` must be safe to repeat although its last write may have happened. `what` is waited for, for the log.
     """
-    is_logged = False
+    log = deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
     while True:
         try:
             return await attempt()
@@ -54,9 +79,7 @@ async def through_outages(
             # A cluster that has never answered may be a wrong address, and waiting would hide that.
             if not (is_temporary(error) and kv._was_reached) or deadline.has_passed:
                 raise
-            if not is_logged:
-                _warn("still waiting for %s: %s: %s", what, error.code, error.message)
-                is_logged = True
+            log.on_failure(error)
             await pause(kv, min(PAUSE_S, deadline.remaining_s))
             if deadline.has_passed:
                 raise
@@ -67,20 +90,46 @@ async def while_valid(kv: ClientOperations, held: Valid, what: str, attempt: Cal
 
     `attempt` must be safe to repeat although its last write may have happened. `what` it does, for the log.
     """
-    is_logged = False
+    log = OutageLog(f"still trying to {what}")
     while True:
         try:
             return await attempt()
         except RaftKVError as error:
             if not is_temporary(error) or held.valid_for <= 0:
                 raise
-            if not is_logged:
-                _warn("still trying to %s: %s: %s", what, error.code, error.message)
-                is_logged = True
+            log.on_failure(error)
             await pause(kv, min(PAUSE_S, held.valid_for))
 
 
-def _warn(text: str, *values: object) -> None:
-    import logging  # only now, because the command line would have to wait for it
+async def release(
+    kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]], *, waits: bool
+) -> T:
+    """As `while_valid`, for a request that frees something and must not be forgotten when its caller goes on.
 
-    logging.getLogger("raftkv.client").warning(text, *values)
+    Unless the caller `waits`, it makes one attempt and gets its error. The repetitions then go on in the background.
+    So they do when the caller is interrupted meanwhile.
+    """
+    try:
+        return await (while_valid(kv, held, what, attempt) if waits else attempt())
+    except RaftKVError as error:
+        if is_temporary(error):
+            repeat_in_background(kv, held, what, attempt)
+        raise
+    except GeneratorExit:
+        raise  # the event loop has ended
+    except BaseException:
+        repeat_in_background(kv, held, what, attempt)
+        raise
+
+
+def repeat_in_background(
+    kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[object]]
+) -> None:
+    """Run `while_valid` in a task or thread, which ends with the client at the latest."""
+
+    async def repeat() -> None:
+        with suppress(RaftKVError):  # what is held ends with its lease
+            await while_valid(kv, held, what, attempt)
+
+    if held.valid_for > 0:
+        start(kv, repeat(), "raftkv-release")

@@ -13,9 +13,11 @@ from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.results import WaitResult
 from raftkv.client.sansio.requests import Bytes, Until, check_number
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LockLost, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, RaftKVError
 
 WAIT_S_MAX: Final = 60.0
+SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
+"""Failures that follow each other within this time belong to one outage, which gets one line in the log."""
 OUTAGE_PAUSE_S: Final = 1.0
 """The pause before a caller repeats an acquisition that has failed because of an outage."""
 
@@ -54,15 +56,37 @@ def own_timeout(method: Method) -> Method:
     return cast(Method, call)
 
 
+class OutageLog:
+    """Writes one line for each outage that a call goes through. `text` says what the call still does."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._failed_at = float("-inf")
+
+    def on_failure(self, error: RaftKVError) -> None:
+        if monotonic() - self._failed_at > SAME_OUTAGE_S:
+            warn("%s: %s: %s", self._text, error.code, error.message)
+        self._failed_at = monotonic()
+
+
+def warn(text: str, *values: object) -> None:
+    """Write a warning to the client's log."""
+    import logging  # only now, because the command line would have to wait for it
+
+    logging.getLogger("raftkv.client").warning(text, *values)
+
+
 class Deadline:
     """The time at which the caller's `timeout` (seconds) is over; None: never."""
 
-    __slots__ = ("_ends_at", "timeout_s")
+    __slots__ = ("_ends_at", "log", "timeout_s")
 
     def __init__(self, timeout: float | None) -> None:
         check_number(timeout)
         self.timeout_s = timeout
         self._ends_at = float("inf") if timeout is None else monotonic() + timeout
+        self.log: OutageLog | None = None
+        """Shared by all steps of the call that has this deadline. `through_outages` sets it."""
 
     @property
     def remaining_s(self) -> float:
@@ -74,7 +98,9 @@ class Deadline:
 
     def at_most(self, seconds: float) -> "Deadline":
         """This one, or an earlier one in so many seconds."""
-        return Deadline(min(self.remaining_s, seconds))
+        earlier = Deadline(min(self.remaining_s, seconds))
+        earlier.log = self.log
+        return earlier
 
 
 async def wait_keys(
@@ -110,6 +136,9 @@ async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline,
         except RaftKVError as error:
             if not error.retryable:
                 raise
+            # DeadlineExceeded is also how a wait ends whose condition does not hold yet.
+            if deadline.log is not None and not isinstance(error, DeadlineExceeded) and not deadline.has_passed:
+                deadline.log.on_failure(error)
     return None
 
 
