@@ -7,6 +7,7 @@ first use, so that the command line starts without asyncio and the server withou
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from raftkv import errors as errors
     from raftkv.client.aio.watch import AsyncWatch as AsyncWatch
     from raftkv.client.blocking.barrier import Barrier as Barrier
     from raftkv.client.blocking.barrier import DoubleBarrier as DoubleBarrier
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from raftkv.client.recipes.counter import AsyncCounter as AsyncCounter
     from raftkv.client.recipes.election import AsyncElection as AsyncElection
     from raftkv.client.recipes.election import Leader as Leader
+    from raftkv.client.recipes.follow import AsyncFollow as AsyncFollow
+    from raftkv.client.recipes.follow import Follow as Follow
     from raftkv.client.recipes.group import AsyncGroup as AsyncGroup
     from raftkv.client.recipes.group import GroupMember as GroupMember
     from raftkv.client.recipes.jobs.jobs import AsyncJobClaim as AsyncJobClaim
@@ -101,6 +104,7 @@ _NAMES = {
     "client.recipes.barrier": "AsyncBarrier AsyncDoubleBarrier",
     "client.recipes.counter": "AsyncCounter",
     "client.recipes.election": "AsyncElection Leader",
+    "client.recipes.follow": "AsyncFollow Follow",
     "client.recipes.group": "AsyncGroup GroupMember",
     "client.recipes.jobs.jobs": "AsyncJobClaim AsyncJobs",
     "client.recipes.jobs.model": "Job",
@@ -128,6 +132,8 @@ if not TYPE_CHECKING:  # type checkers find names that do not exist
         from importlib import import_module
 
         errors = import_module("raftkv.errors")
+        if name == "errors":
+            return errors
         value = getattr(import_module(_HOME[name]) if name in _HOME else errors, name, None)
         if value is None or not (name in _HOME or (isinstance(value, type) and issubclass(value, errors.RaftKVError))):
             raise AttributeError(f"module 'raftkv' has no attribute {name!r}")

@@ -24,6 +24,7 @@ CLASSES = [
     "Txn",
     "KeptLease",
     "Watch",
+    "Follow",
     "Lock",
     "Semaphore",
     "Election",
@@ -44,7 +45,12 @@ INTERNAL = ("abandon", "command")
 
 def rows(cls: type) -> Iterator[tuple[str, str]]:
     """Each public method and property, with the first sentence about it."""
-    members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
+    members = {
+        name: member
+        for base in reversed(cls.__mro__)
+        if base.__module__.startswith("raftkv")
+        for name, member in vars(base).items()
+    }
     seen = set()
     for name, member in members.items():
         text = inspect.getdoc(member) if callable(member) or isinstance(member, property) else None

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from raftkv.client.recipes.barrier import AsyncBarrier, AsyncDoubleBarrier
     from raftkv.client.recipes.counter import AsyncCounter
     from raftkv.client.recipes.election import AsyncElection
+    from raftkv.client.recipes.follow import AsyncFollow
     from raftkv.client.recipes.group import AsyncGroup
     from raftkv.client.recipes.jobs.jobs import AsyncJobs
     from raftkv.client.recipes.lock import AsyncLock
@@ -135,6 +136,16 @@ class AsyncRecipes(AsyncVerbs):
         from raftkv.client.recipes.group import AsyncGroup
 
         return AsyncGroup(self, name, ttl=ttl, lease=lease)
+
+    def follow(self, prefix: Bytes) -> "AsyncFollow":
+        """The keys below a prefix, as a mapping that stays current: `async with kv.follow("config/") as config:`.
+
+        It is followed until `close` or the end of its block, through outages and compactions. The first read raises
+        what `range` does. See docs/client.md.
+        """
+        from raftkv.client.recipes.follow import AsyncFollow
+
+        return AsyncFollow(self, prefix)
 
     def pool(self, name: str) -> "AsyncPool":
         """A pool of resources, such as machines, memory or licences, that the cluster schedules by weight.

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from raftkv.client.blocking.queue import Queue
     from raftkv.client.blocking.rendezvous import Store
     from raftkv.client.blocking.semaphore import Semaphore
+    from raftkv.client.recipes.follow import Follow
 
 
 class Recipes(Verbs):
@@ -127,6 +128,16 @@ class Recipes(Verbs):
         from raftkv.client.blocking.group import Group
 
         return Group(self, name, ttl=ttl, lease=lease)
+
+    def follow(self, prefix: Bytes) -> "Follow":
+        """The keys below a prefix, as a mapping that stays current: `with kv.follow("config/") as config:`.
+
+        It is followed until `close` or the end of its block, through outages and compactions. The first read raises
+        what `range` does. See docs/client.md.
+        """
+        from raftkv.client.recipes.follow import Follow
+
+        return Follow(self, prefix)
 
     def pool(self, name: str) -> "Pool":
         """A pool of resources, such as machines, memory or licences, that the cluster schedules by weight.

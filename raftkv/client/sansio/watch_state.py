@@ -48,6 +48,11 @@ class Event(NamedTuple):
         return self.kv.value
 
     @property
+    def text(self) -> str:
+        """The value as text, empty for a deleted key. Raises UnicodeDecodeError if it is not UTF-8."""
+        return self.kv.text
+
+    @property
     def revision(self) -> Revision:
         return self.kv.mod_revision
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from raftkv.client.kept_lease import AsyncKeptLease
-    from raftkv.client.sansio.watch_state import Event
+    from raftkv.client.sansio.watch_state import Event, WatchBatch
     from raftkv.client.verbs import AsyncGuarded, AsyncVerbs
 
 T = TypeVar("T")
@@ -240,6 +240,10 @@ class _BlockingWatch:
             received: Event = event
             return received
         raise StopAsyncIteration
+
+    async def batches(self) -> AsyncIterator["WatchBatch"]:
+        for batch in self._watch.batches():
+            yield batch
 
 
 class SyncAdapter(Remade):

@@ -1,0 +1,95 @@
+"""`kv.follow`: the mapping equals the cluster after any history, and never passes old values off as current."""
+
+import asyncio
+import threading
+from random import Random
+
+import pytest
+
+import raftkv
+from raftkv.errors import ClientClosed, InvalidRequest
+from raftkv_jepsen.machines.waiting import wait_until
+from tests.unit.client.recipes.conftest import until
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_it_equals_the_cluster_after_outages_and_compactions(cluster, kv, seed):
+    chance, writer, told = Random(seed), cluster.connect(), {}
+
+    async def consume():
+        async for keys in followed.changes():
+            told.update({key: followed.get(key) for key in keys})
+
+    await writer.put("c/0", "first")
+    async with kv.follow("c/") as followed:
+        assert followed == {b"c/0": b"first"}
+        consumer = asyncio.create_task(consume())
+        for _ in range(10):
+            if chance.random() < 0.6:
+                cluster.disconnect(kv)
+            for _ in range(chance.randrange(1, 8)):
+                key = chance.choice(("c/0", "c/1", "c/2", "c/3", "c0"))
+                await (writer.delete(key) if chance.random() < 0.4 else writer.put(key, chance.choice(("", "a", "b"))))
+            revision = (await writer.put("other", "")).revision
+            if chance.random() < 0.6:
+                await writer.compact(revision)
+            cluster.reconnect(kv)
+            wanted = {each.key: each.value for each in await writer.get_prefix("c/")}
+            await until(
+                lambda wanted=wanted: {key: value for key, value in told.items() if value is not None} == wanted
+            )
+            assert followed.copy() == wanted
+    await consumer
+
+
+async def test_a_transaction_is_one_change(kv):
+    async with kv.follow("c/") as followed:
+        changes = followed.changes()
+        assert await anext(changes) == set()
+        done = await kv.txn().then(raftkv.Put("c/a", "1"), raftkv.Put("c/b", "2")).commit()
+        assert await anext(changes) == {b"c/a", b"c/b"}
+        assert (followed["c/a"], followed[b"c/b"], followed.revision) == (b"1", b"2", done.revision)
+        await changes.aclose()
+
+
+async def test_a_mapping_that_is_not_followed_raises(kv):
+    followed = kv.follow("c/")
+    with pytest.raises(InvalidRequest, match="not read yet"):
+        followed.get("c/a")
+    await (await followed).close()
+    with pytest.raises(InvalidRequest, match="not followed any more"):
+        followed.get("c/a")
+    followed = await kv.follow("c/")
+    changes = followed.changes()
+    await anext(changes)
+    await kv.close()
+    with pytest.raises(ClientClosed):
+        await anext(changes)
+    with pytest.raises(ClientClosed):
+        followed.get("c/a")
+
+
+def test_threads(raftkv_cluster):
+    with raftkv.Client() as kv, raftkv.Client() as writer:
+        writer.put("c/a", "1")
+        followed, told = kv.follow("c/"), []
+        consumer = threading.Thread(target=lambda: [told.append(keys) for keys in followed.changes()])
+        consumer.start()
+        wait_until(lambda: told == [{b"c/a"}], "the first keys")
+        raftkv_cluster.disconnect(kv)
+        writer.delete("c/a")
+        writer.put("c/b", "2")
+        writer.compact(writer.put("other", "").revision)
+        assert followed["c/a"] == b"1"
+        raftkv_cluster.reconnect(kv)
+        wait_until(lambda: followed == {b"c/b": b"2"}, "the keys after the compaction")
+        followed.close()
+        consumer.join(30)
+        assert not consumer.is_alive()
+        wait_until(lambda: all(each.name != "raftkv-follow" for each in threading.enumerate()), "its thread to end")
+
+
+async def test_an_event_has_text(kv):
+    async with kv.watch("k") as watch:
+        await kv.put("k", "größe")
+        assert (await watch.poll(1)).text == "größe"
