@@ -3,12 +3,14 @@
 import asyncio
 import threading
 from concurrent.futures import Future
-from typing import Any, Callable, Coroutine, Final, Protocol, TypeVar
+from functools import partial
+from inspect import iscoroutinefunction
+from typing import Any, Callable, Coroutine, Final, Mapping, NoReturn, Protocol, TypeVar
 
 from raftkv.client.client import AsyncClient
 from raftkv.client.engine_choice import Factory
 from raftkv.client.options import ASYNC_CLIENT_NAME, CLIENT_NAME, Options
-from raftkv.errors import RaftKVError
+from raftkv.errors import InvalidRequest, RaftKVError
 
 T = TypeVar("T")
 
@@ -21,6 +23,8 @@ class Starter(Protocol):
     _engine_factory: Factory
     _options: Options
 
+    def _overridden(self) -> Mapping[str, Callable[..., Any]]: ...
+
 
 class BackgroundClient(AsyncClient):
     """It has the cluster, the options and the kind of engine of a blocking client, however that was made."""
@@ -30,6 +34,16 @@ class BackgroundClient(AsyncClient):
         if options.client_name == CLIENT_NAME:
             options = options._replace(client_name=ASYNC_CLIENT_NAME)
         self._open_engine(starter._engine_factory, options)
+        # A subclass may confine its verbs to a prefix, or forbid some. Started calls must not get around that.
+        for name, method in starter._overridden().items():
+            if iscoroutinefunction(getattr(AsyncClient, name, None)):
+                setattr(self, name, partial(asyncio.to_thread, method))
+            elif hasattr(AsyncClient, name):
+                setattr(self, name, partial(_refuse, f"{type(starter).__name__}.{name}"))
+
+
+def _refuse(method: str, /, *args: object, **options: object) -> NoReturn:
+    raise InvalidRequest(f"`start` cannot use {method}, which is written for threads: call it in a thread instead")
 
 
 class Background:

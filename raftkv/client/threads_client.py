@@ -92,5 +92,11 @@ class Client(BaseClient):
         if background is not None:
             background.close()
 
+    def _overridden(self) -> dict[str, Callable[..., Any]]:
+        """The public methods that a subclass has replaced, but for `close`, which concerns this object alone."""
+        names = [name for name in dir(Client) if not name.startswith("_") and name != "close"]
+        replaced = [name for name in names if getattr(type(self), name) is not getattr(Client, name)]
+        return {name: getattr(self, name) for name in replaced if callable(getattr(Client, name))}
+
     def _background_lock(self) -> SignalSafeLock:
         return self._background_locks.setdefault(fork.generation, SignalSafeLock())

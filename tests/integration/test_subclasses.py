@@ -76,3 +76,28 @@ async def test_a_subclass_uses_the_engine_of_its_endpoints(request, healthy, sch
         finally:
             await done(kv.close())
         assert real.get(key) == (b"precious" if engine == "Memory" else b"changed")
+
+
+class Confined(raftkv.Client):
+    def __init__(self, secret=""):
+        super().__init__(user="team" if secret else None, password=secret)
+
+    def put(self, key, value, **options):
+        return super().put(f"team/{key}", value, **options)
+
+    def lock(self, name, **options):
+        return super().lock(f"team/{name}", **options)
+
+
+def test_started_calls_do_not_get_around_overridden_methods(raftkv_cluster):  # noqa: F811
+    with Confined() as kv:
+        kv.start(lambda kv: kv.put("k", "v")).result(20)
+        with pytest.raises(raftkv.InvalidRequest, match=r"Confined\.lock"):
+            kv.start(lambda kv: kv.lock("x").acquire()).result(20)
+        assert [pair.key for pair in kv.range(b"\0", b"\0").kvs] == [b"team/k"]
+
+
+def test_a_password_is_not_pickled_under_another_name():
+    for kv in (Confined("hunter2"), Confined(secret="hunter2")):
+        with kv, pytest.raises(raftkv.InvalidRequest, match="with a password"):
+            pickle.dumps(kv)

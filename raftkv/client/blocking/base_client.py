@@ -198,5 +198,5 @@ class BaseClient(Remade, Recipes):
 
     def __reduce__(self) -> Any:
         """As an equal new client. Raises InvalidRequest if it has a password, unless it is passed to a new process."""
-        check_login(self._made_with[1])
+        check_login(self._options.login, *self._made_with)
         return super().__reduce__()

@@ -32,12 +32,15 @@ def _make(cls: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any
     return cls(*args, **options)
 
 
-def check_login(options: dict[str, Any]) -> None:
+def check_login(login: tuple[str, str] | None, args: tuple[Any, ...], options: dict[str, Any]) -> None:
     """Raise InvalidRequest if a password would be pickled for anything else than a new process.
 
     Its start sends the pickle through a pipe. Other pickles may be stored, or sent in clear.
     """
-    if not options.get("password"):
+    # A subclass can take the password under any name. One from the environment is not in the pickle.
+    password = login[1] if login else ""
+    is_argument = any(isinstance(value, str) and value == password for value in (*args, *options.values()))
+    if not (options.get("password") or (password and is_argument)):
         return
     from multiprocessing.context import get_spawning_popen
 
