@@ -39,7 +39,10 @@ class Renewer(Protocol):
         """Stop renewing a lease."""
 
     def drop(self, lease_id: int) -> None:
-        """Revoke a lease that is not renewed any more, in the background. The garbage collector may call this."""
+        """Revoke a lease that is not renewed any more, in the background: after an outage, when the cluster is back.
+
+        The garbage collector may call this.
+        """
 
 
 class AsyncEngine(Protocol[AsyncWatch_co]):

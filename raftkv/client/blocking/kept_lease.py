@@ -77,6 +77,8 @@ class KeptLease:
         """Where it stays for the next lock; None: it is revoked."""
         self._former: Renewal | None = None
         """The idle lease that it takes over."""
+        self._is_ended = False
+        """It was revoked, dropped or left idle. Its id may belong to a later lock, so none of that happens twice."""
 
     @property
     def id(self) -> int:
@@ -178,7 +180,7 @@ class KeptLease:
     def revoke(self) -> None:
         """Stop renewing the lease, and end it with its keys unless it is shared.
 
-        If the cluster is unreachable, it expires by itself.
+        If the cluster is unreachable, the client revokes it in the background as soon as the cluster is back.
 
         Raises NotHeld in a forked child: the lease belongs to the parent process.
         """
@@ -195,21 +197,31 @@ class KeptLease:
         renewal, renewer = self._entered(), self._renewer
         assert renewer is not None, "it was entered"
         renewer.remove(renewal)
-        if self._shared_id or renewal.lost:
-            return None  # other clients need it, or it has expired
+        if self._shared_id or self._is_ended:
+            return None  # other clients need a shared one
+        self._is_ended = True
+        if renewal.lost:
+            renewer.drop(renewal.lease_id)  # no lease expires without a leader, so the cluster may still have it
+            return None
         keys: int | None = None
+        is_settled = False
         try:
             if create_revision and self._idle is not None and len(self._idle) < IDLE_MAX:
                 delete = self._client.txn().if_(CreateRevision(key) == create_revision).then(Delete(key))
                 keys = int(delete.commit().succeeded)
                 if keys:
+                    is_settled = True  # first: the next lock may have it at once
                     self._idle.append(renewal)
             if not keys:
                 keys = self._client.lease_revoke(renewal.lease_id)
+                is_settled = True
         except LeaseNotFound:
-            keys = 0  # somebody has revoked it
+            keys, is_settled = 0, True  # somebody has revoked it
         except RaftKVError:
-            pass  # it expires by itself
+            keys = None
+        finally:
+            if not is_settled:  # also after a cancellation. Others would have to wait until it expires
+                renewer.drop(renewal.lease_id)
         renewal.lose()
         return keys
 
@@ -220,7 +232,8 @@ class KeptLease:
 
     def _drop(self) -> None:
         """As `revoke`, in the background: nobody can use it any more."""
-        if self._renewer is not None and not self.lost.is_set():
+        if self._renewer is not None and not (self._is_ended or self._shared_id or self.lost.is_inherited):
+            self._is_ended = True
             self._let_expire()
             self._renewer.drop(self.id)
 
