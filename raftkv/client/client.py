@@ -41,10 +41,18 @@ class AsyncClient(AsyncBaseClient):
         user: str | None = None,
         password: str = "",
         tls: Tls | None = None,
+        lease_process: bool | None = None,
     ) -> None:
         factory = engine_choice.choose_engine(find_target(endpoints, cluster_name, user, password, tls))
         options = make_options(
-            factory.target, timeout, attempt_timeout, session, connection_lifetime, idle_check_after, client_name
+            factory.target,
+            timeout,
+            attempt_timeout,
+            session,
+            connection_lifetime,
+            idle_check_after,
+            client_name,
+            lease_process,
         )
         self._open_engine(factory, options)
 
@@ -64,8 +72,9 @@ def _made_by(cls: Callable[P, AsyncClient]) -> Callable[P, AsyncClient]:
         deadline of a call, `attempt_timeout` the limit for one member within it (default: a third of `timeout`, at most
         1 s). With `session=False` an uncertain write raises OutcomeUnknown instead of being repeated. Each connection
         logs in as `user`, if one is given. It uses TLS with `tls`, or with endpoints that begin with https://.
-        `connection_lifetime` and `idle_check_after` are seconds, too. Raises ConfigError, and MissingExtra for etcd://
-        without gRPC.
+        `connection_lifetime` and `idle_check_after` are seconds, too. `lease_process`: a second process renews leases
+        while a call keeps the GIL, and revokes them when this one is killed (default: RAFTKV_LEASE_PROCESS, else False;
+        Linux only). Raises ConfigError, and MissingExtra for etcd:// without gRPC.
         """
         return cls(*args, **kwargs)
 

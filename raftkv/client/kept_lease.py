@@ -107,7 +107,7 @@ class AsyncKeptLease:
         Time for which the machine was suspended counts.
         """
         renewal = self._entered()
-        return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.valid_until - clock())
+        return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.ends_at - clock())
 
     async def __aenter__(self) -> "AsyncKeptLease":
         if self._renewal is not None:
@@ -122,7 +122,8 @@ class AsyncKeptLease:
             else:
                 ttl, renewed_at = await self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
-            self.lost.renewal = self._renewal
+            self.lost.is_due = self._renewal.is_over
+            self.at_risk.is_due = self._renewal.is_at_risk
             self._renewer = self._get_renewer()
             self._renewer.add(self._renewal)
         except ANY_FAILURE as error:
@@ -239,6 +240,7 @@ class AsyncKeptLease:
         """Stop renewing it, also if an exception out of a signal handler kept `revoke` from doing so."""
         if self._renewal is not None:
             self._renewal.released = True
+            self._renewal.stop_sharing()
 
     def _drop(self) -> None:
         """As `revoke`, in the background: nobody can use it any more."""

@@ -54,6 +54,7 @@ class Options(NamedTuple):
     tls: TlsConnector | None = None
     connections_max: int = CONNECTIONS_MAX
     """Per member. Only the native engine for threads has several."""
+    lease_process: bool = False
 
     @property
     def user(self) -> str | None:
@@ -141,6 +142,14 @@ def variable(environment: Mapping[str, str], name: str, *, is_secret: bool = Fal
         raise ValueError(f"{name} {error}") from None
 
 
+def _switch_of(environment: Mapping[str, str], name: str) -> bool:
+    """False if the variable is not set. Raises ValueError."""
+    text = variable(environment, name) or "false"
+    if text.lower() not in SWITCH:
+        raise ValueError(f"{name} is neither true nor false, but {text!r}")
+    return SWITCH[text.lower()]
+
+
 def login_of(options: Mapping[str, object], environment: Mapping[str, str]) -> tuple[str | None, str | None]:
     """Returns user name and password. As in etcdctl, --user can have both (NAME:PASSWORD). Raises ValueError."""
     where, text = "--user", options.get("--user")
@@ -181,17 +190,36 @@ def tls_of(options: Mapping[str, object], environment: Mapping[str, str]) -> Tls
         return str(value) if value is not None else variable(environment, f"RAFTKV_{name.upper()}")
 
     ca_file, cert_file, key_file = given("cacert"), given("cert"), given("key")
-    switch = variable(environment, "RAFTKV_INSECURE_SKIP_TLS_VERIFY") or "false"
-    if switch.lower() not in SWITCH:
-        raise ValueError(f"RAFTKV_INSECURE_SKIP_TLS_VERIFY is neither true nor false, but {switch!r}")
-    skips = "--insecure-skip-tls-verify" in options or SWITCH[switch.lower()]
+    skips = _switch_of(environment, "RAFTKV_INSECURE_SKIP_TLS_VERIFY") or "--insecure-skip-tls-verify" in options
     if (cert_file is None) != (key_file is None):
         raise ValueError("--cert and --key must be used together, and so must RAFTKV_CERT and RAFTKV_KEY")
     return Tls(ca_file, cert_file, key_file, verify=not skips) if ca_file or cert_file or skips else None
 
 
+def _wants_lease_process(argument: bool | None) -> bool:
+    """Raises ConfigError. The variable describes the program and not its cluster, so it counts with any endpoints."""
+    if argument is not None and not isinstance(argument, bool):
+        raise ConfigError(f"lease_process must be True, False or None, not {argument!r}")
+    try:
+        is_wanted = _switch_of(environ, "RAFTKV_LEASE_PROCESS") if argument is None else argument
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    if is_wanted:
+        from raftkv.client.process.detached import check_system
+
+        check_system()
+    return is_wanted
+
+
 def make_options(
-    target: Target, timeout: float, attempt_s: float | None, session: bool, lifetime_s: float, idle_s: float, name: str
+    target: Target,
+    timeout: float,
+    attempt_s: float | None,
+    session: bool,
+    lifetime_s: float,
+    idle_s: float,
+    name: str,
+    lease_process: bool | None = False,
 ) -> Options:
     """Raises ConfigError, which names the invalid option."""
     for argument, value in (
@@ -211,4 +239,5 @@ def make_options(
     attempt_s = attempt_s or default_attempt_timeout_s(timeout)
     login = None if target.user is None else (target.user, target.password)
     tls = connector(target.tls, target.endpoints)
-    return Options(target.cluster_name, timeout, attempt_s, session, lifetime_s, idle_s, name, login, tls)
+    options = Options(target.cluster_name, timeout, attempt_s, session, lifetime_s, idle_s, name, login, tls)
+    return options._replace(lease_process=_wants_lease_process(lease_process))

@@ -39,7 +39,9 @@ class Client(BaseClient):
     `session=False` an uncertain write raises OutcomeUnknown instead of being repeated. Each connection logs in as
     `user`, if one is given. It uses TLS with `tls`, or with endpoints that begin with https://. `connection_lifetime`
     and `idle_check_after` are seconds, too. `connections_max` is per member: each call holds a connection while it
-    runs. Raises ConfigError, and MissingExtra for etcd:// without gRPC.
+    runs. `lease_process`: a second process renews leases while a call keeps the GIL or blocks gevent, and revokes them
+    when this one is killed (default: RAFTKV_LEASE_PROCESS, else False; Linux only). Raises ConfigError, and
+    MissingExtra for etcd:// without gRPC.
     """
 
     def __init__(
@@ -57,10 +59,18 @@ class Client(BaseClient):
         password: str = "",
         tls: Tls | None = None,
         connections_max: int = CONNECTIONS_MAX,
+        lease_process: bool | None = None,
     ) -> None:
         factory = engine_choice.choose_engine(find_target(endpoints, cluster_name, user, password, tls))
         options = make_options(
-            factory.target, timeout, attempt_timeout, session, connection_lifetime, idle_check_after, client_name
+            factory.target,
+            timeout,
+            attempt_timeout,
+            session,
+            connection_lifetime,
+            idle_check_after,
+            client_name,
+            lease_process,
         )
         if connections_max < 1:
             raise ConfigError(f"connections_max is at least 1, not {connections_max!r}")

@@ -54,6 +54,10 @@ class TlsConnector:
         self._context: ssl.SSLContext | None = None
         self._stamps: list[tuple[int, int, int] | None] = []
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """For the lease process. A context cannot be pickled."""
+        return TlsConnector, (self._tls,)
+
     def arguments(self, host: str) -> dict[str, Any]:
         """Arguments for loop.create_connection. Raises ConfigError for files that cannot be used."""
         return {"ssl": self._made(), "server_hostname": self._tls.server_name or host}

@@ -21,7 +21,6 @@ from raftkv.wire.protocol import STATUS
 
 if TYPE_CHECKING:
     from raftkv.client.aio.watch import AsyncWatch, Watches
-    from raftkv.client.threads.dispatcher import Dispatcher
 
 D = TypeVar("D", bound=AsyncDispatcher)
 
@@ -151,13 +150,7 @@ class AsyncNativeEngine(AsyncBaseEngine[AsyncNativeDispatcher]):
 
     def _new_renewer(self, dispatcher: AsyncNativeDispatcher) -> AsyncClosingRenewer:
         from raftkv.client.aio.lease_keepalive import AsyncLeaseRenewer
+        from raftkv.client.threads.engine import lease_dispatchers
 
-        # It gets connections of its own, so that renewals do not wait behind large requests.
-        own = AsyncNativeDispatcher(self.cluster_view, self.options._replace(session=False))
-        return AsyncLeaseRenewer(own, self.options.timeout_s, self._new_exit_dispatcher)
-
-    def _new_exit_dispatcher(self) -> "Dispatcher":
-        """For requests without an event loop, at the end of the program."""
-        from raftkv.client.threads.dispatcher import NativeDispatcher
-
-        return NativeDispatcher(ClusterView(self.cluster_view.endpoints), self.options._replace(session=False), 1)
+        new_dispatcher = lease_dispatchers(self.cluster_view, self.options)
+        return AsyncLeaseRenewer(self, dispatcher, self.options, new_dispatcher, self.cluster_view)

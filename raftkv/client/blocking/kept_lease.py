@@ -97,7 +97,7 @@ class KeptLease:
         Time for which the machine was suspended counts.
         """
         renewal = self._entered()
-        return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.valid_until - clock())
+        return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.ends_at - clock())
 
     def __enter__(self) -> "KeptLease":
         if self._renewal is not None:
@@ -112,7 +112,8 @@ class KeptLease:
             else:
                 ttl, renewed_at = self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
-            self.lost.renewal = self._renewal
+            self.lost.is_due = self._renewal.is_over
+            self.at_risk.is_due = self._renewal.is_at_risk
             self._renewer = self._get_renewer()
             self._renewer.add(self._renewal)
         except ANY_FAILURE as error:
@@ -229,6 +230,7 @@ class KeptLease:
         """Stop renewing it, also if an exception out of a signal handler kept `revoke` from doing so."""
         if self._renewal is not None:
             self._renewal.released = True
+            self._renewal.stop_sharing()
 
     def _drop(self) -> None:
         """As `revoke`, in the background: nobody can use it any more."""

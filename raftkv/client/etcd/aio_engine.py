@@ -1,5 +1,7 @@
 """The engine of an asyncio client on an etcd cluster: `raftkv.connect("etcd://...")` has one."""
 
+from functools import partial
+
 from raftkv.client.aio.engine import AsyncBaseEngine
 from raftkv.client.aio.lease_keepalive import AsyncLeaseRenewer
 from raftkv.client.etcd.aio_dispatcher import AsyncEtcdDispatcher
@@ -10,7 +12,7 @@ from raftkv.client.options import Options
 
 
 class AsyncEtcdEngine(AsyncBaseEngine[AsyncEtcdDispatcher]):
-    """Calls, watches and renewals share one dispatcher, because gRPC multiplexes them."""
+    """Calls and watches share one dispatcher, because gRPC multiplexes them."""
 
     def __init__(self, target: EtcdTarget, options: Options) -> None:
         super().__init__(target.addresses, options)
@@ -27,4 +29,5 @@ class AsyncEtcdEngine(AsyncBaseEngine[AsyncEtcdDispatcher]):
         return EtcdWatches(dispatcher)
 
     def _new_renewer(self, dispatcher: AsyncEtcdDispatcher) -> AsyncLeaseRenewer:
-        return AsyncLeaseRenewer(dispatcher, self.options.timeout_s, lambda: EtcdDispatcher(self._target, self.options))
+        new_dispatcher = partial(EtcdDispatcher, self._target, self.options._replace(session=False))
+        return AsyncLeaseRenewer(self, dispatcher, self.options, new_dispatcher)

@@ -1,6 +1,6 @@
 """The engine of a blocking client on an etcd cluster: `raftkv.Client("etcd://...")` has one."""
 
-from typing import Sequence
+from functools import partial
 
 from raftkv.client.etcd.threads_dispatcher import EtcdDispatcher
 from raftkv.client.etcd.threads_watch import EtcdWatch
@@ -9,25 +9,23 @@ from raftkv.client.options import Options
 from raftkv.client.sansio.endpoints import ClusterView
 from raftkv.client.sansio.watch_state import WatchState
 from raftkv.client.threads.engine import BaseEngine
-from raftkv.client.threads.lease_keepalive import LeaseRenewer
+from raftkv.client.threads.lease_keepalive import LeaseRenewer, Owner
 
 
 class EtcdEngine(BaseEngine[EtcdDispatcher]):
-    """Calls, watches and renewals share one dispatcher, because gRPC multiplexes them."""
+    """Calls and watches share one dispatcher, because gRPC multiplexes them."""
 
     def __init__(self, target: EtcdTarget, options: Options) -> None:
         super().__init__(ClusterView(target.addresses), options, EtcdDispatcher(target, options))
+        self._target = target
 
     def hash(self, password: str) -> str:
         """etcd hashes passwords itself."""
         return password
 
-    def close(self, idle_leases: Sequence[int]) -> None:
-        self._close_renewer(idle_leases)  # first, because it revokes its leases through the dispatcher
-        super().close(())
-
     def _new_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> EtcdWatch:
         return EtcdWatch(self._dispatcher, state, timeout_s, reconnect_timeout_s, self._forget_watch)
 
     def _new_renewer(self) -> LeaseRenewer:
-        return LeaseRenewer(self._dispatcher, self.options.timeout_s)
+        new_dispatcher = partial(EtcdDispatcher, self._target, self.options._replace(session=False))
+        return LeaseRenewer(Owner(self), self.options, new_dispatcher)

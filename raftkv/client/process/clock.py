@@ -4,10 +4,7 @@ Engines time their sockets and timers by the machine, because those do not follo
 """
 
 import time as machine
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
+from typing import Final
 
 
 class Clock:
@@ -27,9 +24,6 @@ class Clock:
             return machine.clock_gettime(self._LEASE_CLOCK)
     else:
         lease_clock = monotonic
-
-    def lease_clock_of(self, loop: "AbstractEventLoop") -> float:
-        return loop.time() + suspended_s()
 
     def sleep(self, seconds: float) -> None:
         machine.sleep(seconds)
@@ -60,11 +54,6 @@ def lease_clock() -> float:
     return source.lease_clock()
 
 
-def lease_clock_of(loop: "AbstractEventLoop") -> float:
-    """As `lease_clock`, but based on the time of an event loop, which its timers need."""
-    return source.lease_clock_of(loop)
-
-
 def sleep(seconds: float) -> None:
     """Block this thread."""
     source.sleep(seconds)
@@ -73,8 +62,3 @@ def sleep(seconds: float) -> None:
 async def sleep_async(seconds: float) -> None:
     """Suspend this task."""
     await source.sleep_async(seconds)
-
-
-def suspended_s() -> float:
-    """How far the machine's clock of leases is ahead of time.monotonic. It grows while the machine is suspended."""
-    return MACHINE.lease_clock() - MACHINE.monotonic()

@@ -1,5 +1,5 @@
-"""Debug lines of the logger `raftkv.client`: new and lost connections, retries, and changes of the member that is
-asked.
+"""Lines of the logger `raftkv.client`. Those at debug level show new and lost connections, retries, and changes of the
+member that is asked.
 """
 
 import sys
@@ -34,6 +34,13 @@ def debug(text: str, *values: object) -> None:
     if _logger.isEnabledFor(DEBUG):
         line = text % tuple(_described(value) for value in values)
         _logger.debug("%s", " ".join(line.split()))  # an address may come from a member, with anything in it
+
+
+def warn(text: str, *values: object) -> None:
+    """Log a warning. A program that has not set up `logging` gets it on standard error."""
+    import logging
+
+    logging.getLogger("raftkv.client").warning(text, *values)
 
 
 def _described(value: object) -> object:

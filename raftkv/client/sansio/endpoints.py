@@ -145,6 +145,16 @@ class ClusterView:
         self._member_of: dict[str, NodeId] = {}
         self._health: dict[str, _Health] = {}
 
+    def learn_from(self, other: "ClusterView") -> None:
+        """Add what another view knows of the cluster and its members. Another thread may be changing that one."""
+        self._cluster_id = self._cluster_id or other._cluster_id
+        self._cluster_name = self._cluster_name or other._cluster_name
+        self.members = other.members.copy() | self.members
+        if other.was_reached and not self.was_reached:
+            self.was_reached = True
+            self._member_of = other._member_of.copy()
+            self.leader_id = other.leader_id
+
     # What members say.
 
     def on_handshake(self, address: str, handshake: Handshake) -> None:

@@ -9,7 +9,7 @@ whatever the cluster answers later, because its keys may belong to another clien
 
 from heapq import heappop, heappush
 from itertools import count
-from typing import Callable, Final, Iterable, Sequence, TypeAlias
+from typing import Callable, Final, Iterable, Protocol, Sequence, TypeAlias
 
 RENEW_BEFORE_END_MIN: Final = 0.62  # of the TTL
 RENEW_BEFORE_END_MAX: Final = 0.72
@@ -23,6 +23,19 @@ REQUEST_S_MIN: Final = 0.05
 LOOK_S: Final = 1.0
 """How often a client with leases looks at its clock: timers stand still while the machine is suspended."""
 NEVER: Final = float("inf")
+
+
+class SharedTimes(Protocol):
+    """The times of one lease, shared with a second renewer: the lease process. No method waits."""
+
+    def publish(self, valid_until: float) -> None:
+        """This process has renewed the lease."""
+
+    def valid_until(self) -> float | None:
+        """By the other's last renewal; 0 without one. None: the cluster has told it that the lease does not exist."""
+
+    def withdraw(self) -> None:
+        """The other must neither renew nor revoke the lease any more."""
 
 
 class Renewal:
@@ -39,6 +52,7 @@ class Renewal:
         "released",
         "renew_at",
         "shared",
+        "shared_times",
         "ttl_s",
         "valid_until",
     )
@@ -61,6 +75,7 @@ class Renewal:
         self.at_risk = False
         self.lost = False
         self.on_change = on_change
+        self.shared_times: SharedTimes | None = None
         self._draw = draw
         self._was_over = False
         self.ttl_s = 0.0
@@ -72,12 +87,23 @@ class Renewal:
     def risk_at(self) -> float:
         return self.valid_until - AT_RISK_BEFORE_END * self.ttl_s
 
+    @property
+    def ends_at(self) -> float:
+        """As `valid_until`, with what the lease process has done since the last `update`. Any thread may read it."""
+        times = self.shared_times
+        if times is None:
+            return self.valid_until
+        other = times.valid_until()
+        return 0.0 if other is None else max(self.valid_until, other)
+
     def renewed(self, sent_at: float, ttl_s: float) -> None:
         """The cluster renewed the lease, at some moment after `sent_at`."""
         if self.lost:
             return  # it was reported lost
         self.ttl_s = ttl_s
         self.valid_until = max(self.valid_until, sent_at + ttl_s)
+        if (times := self.shared_times) is not None:
+            times.publish(self.valid_until)
         before_end = RENEW_BEFORE_END_MIN + (RENEW_BEFORE_END_MAX - RENEW_BEFORE_END_MIN) * self._draw()
         self.renew_at = self.valid_until - before_end * ttl_s
         if self.at_risk:
@@ -93,23 +119,36 @@ class Renewal:
         """The lease has expired, or may have."""
         if not self.lost:
             self.lost = True
+            self.stop_sharing()
             self.on_change()
+
+    def stop_sharing(self) -> None:
+        """Take the lease from the lease process, and keep the time that it has gained. Any thread may call it."""
+        if (times := self.shared_times) is not None:
+            times.withdraw()
+            self.valid_until = self.ends_at
+            self.shared_times = None
 
     def is_over(self, now: float) -> bool:
         """Whether the lease has expired, or may have, even if `update` has not run since.
 
         Once it says so, it always does.
         """
-        if now >= self.valid_until:
+        if now >= self.ends_at:
             self._was_over = True  # other threads ask, too, while the one that renews may take an answer for timely
         return self._was_over
 
+    def is_at_risk(self, now: float) -> bool:
+        """Whether a renewal is overdue, even if `update` has not run since."""
+        return self._was_over or now >= self.ends_at - AT_RISK_BEFORE_END * self.ttl_s
+
     def update(self, now: float) -> None:
         """Set `at_risk` or `lost` if their time has come."""
-        if now >= self.valid_until:
+        self.valid_until = max(self.valid_until, self.ends_at)
+        if self.is_over(now):
             self.lose()
-        elif now >= self.risk_at and not self.at_risk:
-            self.at_risk = True
+        elif self.at_risk != (now >= self.risk_at):
+            self.at_risk = not self.at_risk
             self.on_change()
 
     @property
@@ -151,20 +190,24 @@ class RenewalSchedule:
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease. Does nothing if it was removed before."""
         self._renewals.pop(id(renewal), None)
+        renewal.stop_sharing()
 
     def unshared_ids(self) -> list[int]:
         """The ids of the leases that are not shared."""
         return [renewal.lease_id for renewal in self._renewals.values() if not renewal.shared and not renewal.released]
 
-    def update(self, now: float) -> None:
-        """Report leases that are at risk or lost by now."""
+    def update(self, now: float) -> list[Renewal]:
+        """Report leases that are at risk or lost by now. Returns the lost ones."""
+        lost = []
         while (first := self._first_change()) and first[0] <= now:
             renewal = heappop(self._changes)[2]
             renewal.update(now)
             if renewal.lost:
                 self.remove(renewal)
+                lost.append(renewal)
             else:
                 heappush(self._changes, (renewal.change_at, next(self._entries), renewal))
+        return lost
 
     def next_at(self) -> float:
         """The next time at which something is due; NEVER without leases."""
@@ -193,8 +236,13 @@ class RenewalSchedule:
         return due
 
     def request_timeout_s(self, due: Iterable[Renewal], now: float, timeout_max_s: float) -> float:
-        """The timeout of a request: until the first of its leases is at risk or lost."""
+        """The timeout of a request: until the first of its leases is at risk or lost.
+
+        Other leases wait for it, so they limit it, too. They leave it LOOK_S, which a new connection may need.
+        """
         changes_at = min(r.valid_until if r.at_risk or now >= r.risk_at else r.risk_at for r in due)
+        if (first := self._first_change()) and first[0] > now:
+            changes_at = min(changes_at, max(first[0], now + LOOK_S))
         return max(REQUEST_S_MIN, min(timeout_max_s, changes_at - now))
 
     def on_answer(self, due: Sequence[Renewal], sent_at: float, now: float, ttls_ms: Sequence[int]) -> None:
@@ -218,11 +266,13 @@ class RenewalSchedule:
             renewal.failed(now)
             self._plan(renewal)
 
-    def lose_all(self) -> None:
-        """Report all leases as lost, because they are not renewed any more."""
-        for renewal in list(self._renewals.values()):
+    def lose_all(self) -> list[Renewal]:
+        """Report all leases as lost, because they are not renewed any more. Returns those that were still in use."""
+        renewals = list(self._renewals.values())
+        for renewal in renewals:
             renewal.lose()
         self._renewals.clear()
+        return [renewal for renewal in renewals if not renewal.released]
 
     def _plan(self, renewal: Renewal) -> None:
         heappush(self._changes, (renewal.change_at, next(self._entries), renewal))

@@ -6,7 +6,7 @@ order. A subclass says which parts they are. client/engine.py describes the meth
 
 from _weakref import ref  # `weakref` would be one more import for the command line
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Final, Generic, Protocol, Sequence, TypeVar
+from typing import TYPE_CHECKING, Callable, Final, Generic, Protocol, Sequence, TypeVar
 
 from raftkv.client.options import Options
 from raftkv.client.sansio.endpoints import ClusterView
@@ -138,7 +138,7 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
         with self._dispatcher.lock:  # two threads may come at the same time
             self._dispatcher.check_open()
             if self._waits is None:
-                self._waits = self._new_second_dispatcher(WAITS_MAX)
+                self._waits = _new_second_dispatcher(self.cluster_view, self.options, WAITS_MAX)
         return self._waits.call(command, LONG_READ, timeout_s)
 
     def close(self, idle_leases: Sequence[int]) -> None:
@@ -154,11 +154,25 @@ class NativeEngine(BaseEngine[NativeDispatcher]):
         return NativeWatch(self._dispatcher, self.options, state, timeout_s, reconnect_timeout_s, self._forget_watch)
 
     def _new_renewer(self) -> "ClosingRenewer":
-        from raftkv.client.threads.lease_keepalive import LeaseRenewer
+        from raftkv.client.threads.lease_keepalive import LeaseRenewer, Owner
 
-        return LeaseRenewer(self._new_second_dispatcher(1), self.options.timeout_s)
+        new_dispatcher = lease_dispatchers(self.cluster_view, self.options)
+        return LeaseRenewer(Owner(self), self.options, new_dispatcher, self.cluster_view)
 
-    def _new_second_dispatcher(self, connections_max: int) -> NativeDispatcher:
-        """For requests that must not wait for a connection behind ordinary calls, nor take one from them."""
-        view = ClusterView(self.cluster_view.endpoints)
-        return NativeDispatcher(view, self.options._replace(session=False), connections_max)
+
+def lease_dispatchers(client_view: ClusterView, options: Options) -> Callable[[], NativeDispatcher]:
+    """What makes the dispatchers that renew a client's leases, also in its lease process."""
+    from functools import partial
+
+    return partial(_new_second_dispatcher, _copy_of(client_view), options, 1)
+
+
+def _new_second_dispatcher(known: ClusterView, options: Options, connections_max: int) -> NativeDispatcher:
+    """For requests that must not wait for a connection behind ordinary calls, nor take one from them."""
+    return NativeDispatcher(_copy_of(known), options._replace(session=False), connections_max)
+
+
+def _copy_of(view: ClusterView) -> ClusterView:
+    copy = ClusterView(view.endpoints)
+    copy.learn_from(view)
+    return copy

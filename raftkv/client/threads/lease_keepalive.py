@@ -1,30 +1,46 @@
-"""Renews the leases of a blocking client; lease_schedule.py decides when.
+"""Renews the leases of a client, blocking or asyncio, from a thread; lease_schedule.py decides when.
 
-Kept leases tell their holders about it by `Event`s.
+Kept leases tell their holders about it by `Event`s. aio/lease_keepalive.py has those for asyncio.
 
 The thread has a connection of its own, so that renewals do not wait behind other calls. Each request ends before the
-next moment at which a lease has to be reported at risk or lost.
+next moment at which one of its leases has to be reported at risk or lost. With the option `lease_process`, a second
+process renews what the thread leaves overdue (lease_process.py).
 """
 
-import os
 import threading
+from collections import deque
+from contextlib import suppress
 from time import monotonic
-from typing import Final
+from typing import TYPE_CHECKING, Callable, Final, Sequence
+from weakref import ref
 
+from raftkv.client.options import Options
 from raftkv.client.process import at_exit, fork
-from raftkv.client.process.clock import lease_clock
+from raftkv.client.process.clock import MACHINE, lease_clock
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio import requests
-from raftkv.client.sansio.lease_schedule import LOOK_S, NEVER, Renewal, RenewalSchedule
+from raftkv.client.sansio.debug_log import warn
+from raftkv.client.sansio.lease_schedule import LOOK_S, Renewal, RenewalSchedule
 from raftkv.client.sansio.retry import LEADER_READ, WRITE_WITHOUT_SESSION
-from raftkv.client.threads.dispatcher import Dispatcher
+from raftkv.client.sansio.stalls import Stalls
+from raftkv.client.threads.dispatcher import Dispatcher, NativeDispatcher
 from raftkv.errors import ClientClosed, RaftKVError
+
+if TYPE_CHECKING:
+    from raftkv.client.sansio.endpoints import ClusterView
+    from raftkv.client.threads.lease_process import LeaseProcess
 
 ANY_FAILURE: Final = (BaseException,)
 """What may end a call."""
-REVOKE_S: Final = 1.0  # for all leases of a client that is closed; they also expire by themselves
+REVOKE_S: Final = 1.0  # for all leases of a client that is closed, and for one attempt in the background
+REVOKE_S_MIN: Final = 0.2  # a renewal can wait for so long
+REVOKE_PAUSE_S: Final = 0.25
+REVOKE_OUTAGE_S_MAX: Final = 3600.0  # after such an outage, dropped leases are left to expire
+PAUSED_LOOK_S: Final = 0.2
+IDLE_LOOK_S: Final = 5.0  # without leases: whether the client still exists
 
 clock: Final = lease_clock
+_now: Final = MACHINE.lease_clock  # a thread of an earlier test must not see the virtual time of a later one
 
 
 class Event(threading.Event):
@@ -34,8 +50,8 @@ class Event(threading.Event):
         super().__init__()
         # An interrupted `wait` must not keep the thread that renews all leases from setting it.
         self._cond = threading.Condition(SignalSafeLock())
-        self.renewal: Renewal | None = None
-        """Of the lease whose end it reports. While the machine was suspended, nobody could set it."""
+        self.is_due: Callable[[float], bool] | None = None
+        """Whether it counts as set at this time. While the process could not run, nobody could set it."""
         self.adopt()
 
     def adopt(self) -> None:
@@ -53,38 +69,68 @@ class Event(threading.Event):
             raise fork.inherited_error(what)
 
     def is_set(self) -> bool:
-        return self.is_inherited or super().is_set() or self._is_over()
+        return self.is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock()))
 
     def wait(self, timeout: float | None = None) -> bool:
         return self.is_set() or super().wait(timeout)
 
-    def _is_over(self) -> bool:
-        return self.renewal is not None and self.renewal.is_over(clock())
+
+class Owner:
+    """The engine whose leases are renewed. The renewer does not keep it from being collected."""
+
+    def __init__(self, engine: object) -> None:
+        self._engine = ref(engine)
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether no lease can be added any more."""
+        return self._engine() is None
+
+    def is_paused(self, on_resumed: Callable[[], None]) -> bool:
+        """Whether the program has stopped using the client, perhaps for ever. Its leases are not renewed meanwhile."""
+        return False
 
 
 class LeaseRenewer:
     """The thread that renews the leases of one client. It starts with the first lease and ends with the client."""
 
-    def __init__(self, dispatcher: Dispatcher, timeout_s: float) -> None:
-        self._dispatcher = dispatcher
-        self._timeout_s = timeout_s
+    def __init__(
+        self,
+        owner: Owner,
+        options: Options,
+        new_dispatcher: Callable[[], Dispatcher],
+        client_view: "ClusterView | None" = None,
+    ) -> None:
+        """`new_dispatcher` can be pickled. `client_view`: what the client's other connections know of the members."""
+        self._owner = owner
+        self._timeout_s = options.timeout_s
+        self._dispatcher = new_dispatcher()
+        self._client_view = client_view
         self._schedule = RenewalSchedule()
-        # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it, which
-        # would end all renewals.
+        self._stalls = Stalls()
         self._lock = SignalSafeLock()
-        self._changed = threading.Condition(self._lock)
-        self._dropped: list[int] = []
+        # Released to wake the thread. Unlike a Condition, that waits for nothing, so the garbage collector can do it.
+        self._wake_up = threading.Lock()
+        self._dropped: deque[int] = deque()
+        self._revokes_at = 0.0
+        self._revokes_fail_since: float | None = None
+        self._is_paused = False
+        self._is_pause_logged = False
         self._closed = False
-        self._wakes_at = NEVER
-        self._process_id = os.getpid()
-        self._thread = threading.Thread(target=self._run, name="raftkv-leases", daemon=True)
-        self._thread.start()
+        self._generation = fork.generation
+        self._process: LeaseProcess | None = None
+        if options.lease_process:
+            from raftkv.client.threads import lease_process
+
+            self._process = lease_process.LeaseProcess(new_dispatcher, options.timeout_s)
+        self.thread = threading.Thread(target=self._run, name="raftkv-leases", daemon=True)
+        self.thread.start()
         at_exit.add(self)
 
     @property
     def is_of_another_process(self) -> bool:
         """Whether this is a child of os.fork: the thread and the leases belong to the parent."""
-        return os.getpid() != self._process_id
+        return fork.generation != self._generation
 
     def add(self, renewal: Renewal) -> None:
         """Keep a lease alive from now on. Raises ClientClosed."""
@@ -92,24 +138,29 @@ class LeaseRenewer:
             if self._closed:
                 raise ClientClosed()
             self._schedule.add(renewal)
-            if renewal.next_at < self._wakes_at:
-                self._changed.notify()
+            if self._process is not None:
+                self._process.add(renewal)
+            if self._stalls.expect_by(renewal.next_at):
+                self._wake()
+        if self._process is not None:
+            self._process.keep_running()  # here, because the thread may not get to run before the lease is due
 
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease."""
         if not self.is_of_another_process:
             with self._lock:
                 self._schedule.remove(renewal)
+            if not renewal.lost:
+                self._explain([renewal])  # its holder may be the first to run after a stall
 
     def drop(self, lease_id: int) -> None:
-        """Revoke a lease that is not renewed any more, in the background. It expires if that fails.
+        """Revoke a lease that is not renewed any more, in the background, and again until the cluster answers.
 
         The garbage collector may call it in any thread, also in one that holds locks. So it waits for none.
         """
-        self._dropped.append(lease_id)
-        if self._lock.acquire(blocking=False):  # otherwise the thread sees it when it renews the next lease
-            self._changed.notify()
-            self._lock.release()
+        if not self.is_of_another_process:
+            self._dropped.append(lease_id)
+            self._wake()
 
     def close(self) -> None:
         """Stop renewing all leases.
@@ -119,66 +170,165 @@ class LeaseRenewer:
         if self.is_of_another_process:
             return
         self.revoke_all(monotonic() + REVOKE_S)
-        self._dispatcher.close()
-        if threading.current_thread() is not self._thread:
-            self._thread.join(self._timeout_s)
+        self.disconnect()
+        if threading.current_thread() is not self.thread:
+            self.thread.join(self._timeout_s)
 
     def revoke_all(self, ends_at: float) -> None:
         """As `close`, but the connections stay, and the thread is not waited for. Revokes none after `ends_at`."""
-        at_exit.discard(self)
-        if self.is_of_another_process:
-            return
-        with self._lock:
-            self._closed = True
-            held = [*self._schedule.unshared_ids(), *self._dropped]
-            self._schedule.lose_all()
-            self._changed.notify()
-        for lease in held:
+        for lease in self.stop():
             if (left_s := ends_at - monotonic()) <= 0:
                 break
             self._revoke(lease, left_s)
 
-    def _revoke(self, lease_id: int, timeout_s: float) -> None:
-        try:
-            self._dispatcher.call(requests.lease_revoke(lease_id), WRITE_WITHOUT_SESSION, timeout_s)
-        except RaftKVError:
-            pass  # it expires
+    def stop(self) -> list[int]:
+        """Report all leases as lost, and end the thread and the lease process. Returns the leases to revoke."""
+        at_exit.discard(self)
+        if self.is_of_another_process:
+            return []
+        with self._lock:
+            if self._closed:
+                return []
+            self._closed = True
+            held = [*self._schedule.unshared_ids(), *self._dropped.copy()]
+            lost = self._schedule.lose_all()
+        self._wake()
+        if self._process is not None:
+            self._process.close()
+        self._explain(lost)
+        return held
+
+    def disconnect(self) -> None:
+        """Close the connections. That ends a request of the thread."""
+        self._dispatcher.close()
+
+    def _wake(self) -> None:
+        with suppress(RuntimeError):  # it was woken before, and has not run yet
+            self._wake_up.release()
+
+    def _on_resumed(self) -> None:
+        """The owner may block the thread from now on, so it tells the lease process itself."""
+        if self._process is not None:
+            self._process.pause(False)
+
+    # The thread.
 
     def _run(self) -> None:
-        while True:
-            with self._lock:
-                if self._closed:
-                    return
-                now = clock()
-                self._schedule.update(now)
-                due = self._schedule.start_due(now)
-                if not due:
-                    self._wakes_at = self._schedule.next_at()
-                    wait_s = max(0.0, self._wakes_at - now)
-                    if not self._dropped:
-                        self._changed.wait(None if self._wakes_at == NEVER else min(wait_s, LOOK_S))
-                        continue
-                    dropped = self._dropped[0]
-                else:
-                    timeout_s = self._schedule.request_timeout_s(due, now, self._timeout_s)
+        while not self._closed:
+            self._step()
+            if self._owner.is_gone and not len(self._schedule) and not self._dropped:
+                self.close()  # the program has not closed its client, and cannot do so any more
+
+    def _step(self) -> None:
+        """Make one request, or wait until one may be due."""
+        self._is_paused = bool(len(self._schedule)) and self._owner.is_paused(self._on_resumed)
+        self._is_pause_logged &= self._is_paused
+        if self._process is not None:
+            self._process.pause(self._is_paused)
+            if len(self._schedule):
+                self._process.keep_running()
+        with self._lock:
+            now = _now()
+            self._stalls.on_running(now)
+            lost = self._schedule.update(now)
+            due = [] if self._is_paused else self._schedule.start_due(now)
+            revokes = not due and bool(self._dropped) and now >= self._revokes_at
             if due:
-                self._renew(due, timeout_s)
+                step_s = self._schedule.request_timeout_s(due, now, self._timeout_s)
             else:
-                self._revoke(dropped, min(REVOKE_S, wait_s))
-                self._dropped.remove(dropped)  # only now: `close` revokes those that are left
+                step_s = self._free_s(now)
+                if revokes:
+                    step_s = min(REVOKE_S, max(REVOKE_S_MIN, step_s))
+                elif self._dropped:
+                    step_s = min(step_s, self._revokes_at - now)
+            self._stalls.expect(now + step_s)
+        self._explain(lost)
+        if due:
+            self._renew(due, step_s)
+        elif revokes:
+            self._revoke_dropped(step_s)
+        else:
+            self._wake_up.acquire(timeout=max(0.0, step_s))
+
+    def _free_s(self, now: float) -> float:
+        """For how long the leases need nothing."""
+        if self._is_paused:
+            return PAUSED_LOOK_S
+        return min(self._schedule.next_at() - now, LOOK_S if len(self._schedule) else IDLE_LOOK_S)
 
     def _renew(self, due: list[Renewal], timeout_s: float) -> None:
-        sent_at = clock()
+        sent_at = _now()
         ttls_ms: list[int] | None = None
-        try:
-            answer = self._dispatcher.call(
-                requests.keep_alive([renewal.lease_id for renewal in due]), LEADER_READ, timeout_s
-            )
-            ttls_ms = answer[2]
-        except RaftKVError:
-            pass  # any error: it is tried again while there is time; then the lease is reported lost
+        self._learn_members()
+        with suppress(RaftKVError):  # any error: it is tried again while there is time; then the lease is reported lost
+            command = requests.keep_alive([renewal.lease_id for renewal in due])
+            ttls_ms = self._dispatcher.call(command, LEADER_READ, timeout_s)[2]
         with self._lock:
+            now = _now()
+            self._stalls.on_running(now)
+            lost = self._schedule.update(now)
             if ttls_ms is None:
-                self._schedule.on_failure(due, clock())
+                self._schedule.on_failure(due, now)
             else:
-                self._schedule.on_answer(due, sent_at, clock(), ttls_ms)
+                self._schedule.on_answer(due, sent_at, now, ttls_ms)
+        self._explain(lost)
+
+    def _revoke_dropped(self, timeout_s: float) -> None:
+        if self._revoke(self._dropped[0], timeout_s):
+            self._dropped.popleft()  # only now: `close` revokes those that are left
+            self._revokes_fail_since = None
+            return
+        now = _now()
+        self._revokes_at = now + REVOKE_PAUSE_S
+        if self._revokes_fail_since is None:
+            self._revokes_fail_since = now
+        elif now > self._revokes_fail_since + REVOKE_OUTAGE_S_MAX:
+            self._dropped.clear()
+            self._revokes_fail_since = None
+
+    def _revoke(self, lease_id: int, timeout_s: float) -> bool:
+        """Returns whether the cluster has answered, so that another attempt would change nothing."""
+        self._learn_members()
+        try:
+            self._dispatcher.call(requests.lease_revoke(lease_id), WRITE_WITHOUT_SESSION, timeout_s)
+        except RaftKVError as error:
+            return not (error.retryable or error.may_have_happened)
+        return True
+
+    def _learn_members(self) -> None:
+        """The client's only endpoint may be down, while its other calls go on at members that it has learnt of."""
+        if self._client_view is not None and isinstance(self._dispatcher, NativeDispatcher):
+            with self._dispatcher.lock:
+                self._dispatcher.cluster_view.learn_from(self._client_view)
+
+    def _explain(self, renewals: Sequence[Renewal]) -> None:
+        """Log it if one of these leases has run out because of this program. The holder cannot see the cause."""
+        now = _now()
+        for renewal in renewals:
+            if not renewal.is_over(now):
+                continue
+            with self._lock:
+                stalled_s = self._stalls.take_cause(now, renewal.valid_until, renewal.ttl_s)
+            if self._is_paused:
+                if not self._is_pause_logged:
+                    self._is_pause_logged = True
+                    warn(_PAUSED, renewal.lease_id, renewal.ttl_s)
+                return
+            if stalled_s:
+                advice = _USE_A_PROCESS if self._process is None else _DESPITE_A_PROCESS
+                warn(_STALLED, renewal.lease_id, renewal.ttl_s, stalled_s, advice)
+                return
+
+
+_PAUSED: Final = (
+    "lease %x (ttl %g s) is lost, because the event loop of its client is stopped or closed. Keep the loop running "
+    "while something is held, or use raftkv.Client"
+)
+_STALLED: Final = "lease %x (ttl %g s) is lost, because the thread that renews it could not run for %.1f s. %s"
+_USE_A_PROCESS: Final = (
+    "If a call kept the GIL or blocked gevent, make the client with lease_process=True, or set "
+    "RAFTKV_LEASE_PROCESS=true. If the process was stopped, suspended or short of CPU, use a longer ttl"
+)
+_DESPITE_A_PROCESS: Final = (
+    "The option lease_process does not help while the program is stopped or suspended, or the cluster is away"
+)

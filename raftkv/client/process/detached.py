@@ -1,0 +1,65 @@
+"""Starts a Python process that accompanies this program, and lets it see whether the program runs. Linux only.
+
+It is in a session of its own, so signals to the program's process group do not reach it. It is a grandchild whose
+parent has exited, so a program that waits for all its children does not wait for it.
+"""
+
+import os
+import subprocess
+import sys
+from typing import Final, Literal, Sequence
+
+from raftkv.errors import ConfigError
+
+OWN_STAT: Final = "/proc/self/stat"
+"""An open descriptor of it goes on describing this process, also when another one gets its id."""
+
+
+def check_system() -> None:
+    """Raise ConfigError if no such process can work here."""
+    if not os.path.exists(OWN_STAT):
+        raise ConfigError(
+            "lease_process needs Linux with /proc, to see whether the program is stopped: leave the option out, and "
+            "use a ttl that is longer than the longest call that keeps the GIL"
+        )
+    _interpreter()
+
+
+def _interpreter() -> str:
+    """Raises ConfigError. In uWSGI and in frozen programs, sys.executable is not Python."""
+    installed = os.path.join(sys.exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
+    for path in (sys.executable or "", installed):
+        if os.path.basename(path).startswith(("python", "pypy")) and os.access(path, os.X_OK):
+            return path
+    raise ConfigError(f"lease_process needs a Python interpreter, and {sys.executable!r} is none: leave the option out")
+
+
+def start(module: str, descriptors: Sequence[int], *, stdin: int, stderr: int) -> None:
+    """Run `main(*descriptors)` of a module in such a process. Raises OSError and ConfigError.
+
+    It returns when the interpreter has started, before the module is imported.
+    """
+    code = f"import os; os.fork() and os._exit(0); import {module} as m; m.main(*{list(descriptors)})"
+    # -S: no sitecustomize or .pth file may patch or instrument it. An editable installation is not on sys.path.
+    package_folder = os.path.dirname(sys.modules["raftkv"].__path__[0])
+    path = os.pathsep.join(os.path.abspath(each) for each in [*sys.path, package_folder])
+    subprocess.run(
+        [_interpreter(), "-S", "-P", "-c", code, f"for process {os.getpid()}"],
+        stdin=stdin,
+        stdout=subprocess.DEVNULL,  # whoever reads the program's output to its end must not wait for this one
+        stderr=stderr,
+        pass_fds=descriptors,
+        start_new_session=True,
+        env={**os.environ, "PYTHONPATH": path},
+        check=False,  # a failure shows as the end of `stderr`
+    )
+
+
+def state_of(stat: int) -> Literal["running", "stopped", "ended"]:
+    """The state of the process that has opened OWN_STAT as this descriptor."""
+    try:
+        text = os.pread(stat, 4096, 0)
+    except ProcessLookupError:
+        return "ended"
+    letter = text.rpartition(b") ")[2][:1]  # behind the program's name, which can contain anything
+    return "ended" if letter in (b"Z", b"X") else "stopped" if letter in (b"T", b"t") else "running"

@@ -1,0 +1,109 @@
+"""What runs in the lease process of a client; lease_process.py starts it, and describes what the two share.
+
+It renews the leases that the program's thread leaves overdue, unless the program is stopped. When the program has
+ended, it revokes those that are not shared, and exits.
+"""
+
+import os
+import pickle
+import select
+import signal
+import sys
+from contextlib import suppress
+from time import process_time, sleep
+from typing import Final
+
+from raftkv.client.process.clock import lease_clock
+from raftkv.client.process.detached import state_of
+from raftkv.client.process.lease_table import Lease, LeaseTable
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.lease_schedule import LEASES_PER_REQUEST
+from raftkv.client.sansio.retry import LEADER_READ, STALE_READ, WRITE_WITHOUT_SESSION
+from raftkv.client.threads.dispatcher import Dispatcher
+from raftkv.errors import RaftKVError
+from raftkv.wire.protocol import PING
+
+OVERDUE_BEFORE_END: Final = 0.58
+"""Of the TTL: after the thread should have renewed a lease, and before it is at risk (lease_schedule.py)."""
+LOOK_S: Final = 0.1
+SCAN_SHARE_MAX: Final = 0.05  # of a core: a table of very many leases is read less often
+REQUEST_S_MIN: Final = 0.25
+REQUEST_S_MAX: Final = 3.0  # the end of the program is not noticed during a request
+PING_EVERY_S: Final = 60.0
+PING_S: Final = 0.5
+REVOKE_S: Final = 10.0  # for an outage at the end of the program; the leases also expire by themselves
+
+
+def main(table_file: int, stat: int) -> None:
+    """`stat` shows the state of the program."""
+    # systemd and container runtimes signal every process of a service. The program may go on working for a while.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+        signal.signal(number, signal.SIG_IGN)
+    new_dispatcher, timeout_s = pickle.load(sys.stdin.buffer)
+    keeper = Keeper(LeaseTable(table_file), stat, new_dispatcher(), min(timeout_s, REQUEST_S_MAX))
+    keeper.renew_until_the_end()
+    keeper.revoke_all()
+    os._exit(0)  # without waiting for the threads of gRPC
+
+
+class Keeper:
+    """Looks after the leases of one program."""
+
+    def __init__(self, table: LeaseTable, stat: int, dispatcher: Dispatcher, timeout_s: float) -> None:
+        self._table = table
+        self._stat = stat
+        self._dispatcher = dispatcher
+        self._timeout_s = timeout_s
+
+    def renew_until_the_end(self) -> None:
+        """Returns when the program has ended, has closed its client, or has called exec."""
+        pipe = select.poll()
+        pipe.register(sys.stdin, select.POLLIN)
+        pings_at = wait_s = 0.0
+        # The pipe alone is not enough: a child that C code has forked keeps it open.
+        while not pipe.poll(1000 * wait_s) and state_of(self._stat) != "ended":
+            now, cpu_s = lease_clock(), process_time()
+            # A lease that has run out is lost for the program, which may have told its holder so.
+            due = sorted(lease for lease in self._table.leases(now, OVERDUE_BEFORE_END) if lease.ends_at > now)
+            wait_s = max(LOOK_S, (process_time() - cpu_s) / SCAN_SHARE_MAX) if not due else LOOK_S
+            for first in range(0, len(due), LEASES_PER_REQUEST):
+                if self._table.is_paused or state_of(self._stat) != "running":
+                    break
+                self._renew(due[first : first + LEASES_PER_REQUEST])
+            if not due and now >= pings_at:
+                # It has logged in before it is needed, and learns of new members while the old ones still answer.
+                pings_at = now + PING_EVERY_S
+                with suppress(RaftKVError):
+                    self._dispatcher.call([PING], STALE_READ, PING_S)
+
+    def _renew(self, due: list[Lease]) -> None:
+        sent_at = lease_clock()
+        timeout_s = min(self._timeout_s, max(REQUEST_S_MIN, due[0].ends_at - sent_at))
+        try:
+            command = requests.keep_alive([lease.lease_id for lease in due])
+            ttls_ms = self._dispatcher.call(command, LEADER_READ, timeout_s)[2]
+        except RaftKVError:
+            return  # they stay overdue
+        for lease, ttl_ms in zip(due, ttls_ms, strict=True):
+            # An answer after the lease's end is too late.
+            if lease_clock() < self._table.ends_at(lease.first_cell, lease.lease_id):
+                self._table.report(lease, sent_at + ttl_ms / 1000 if ttl_ms else None)
+
+    def revoke_all(self) -> None:
+        """Revoke the leases that the program has left in the table, unless other clients keep them alive, too."""
+        for lease in self._table.leases():
+            if not lease.is_shared and not self._revoke(lease.lease_id):
+                return
+
+    def _revoke(self, lease_id: int) -> bool:
+        """Returns whether the cluster has answered within REVOKE_S."""
+        ends_at = lease_clock() + REVOKE_S
+        while lease_clock() < ends_at:
+            try:
+                self._dispatcher.call(requests.lease_revoke(lease_id), WRITE_WITHOUT_SESSION, self._timeout_s)
+            except RaftKVError as error:
+                if error.retryable or error.may_have_happened:
+                    sleep(LOOK_S)
+                    continue
+            return True
+        return False
