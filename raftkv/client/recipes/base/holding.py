@@ -72,7 +72,7 @@ async def enter_lease(
     lease = kv.lease(ttl, timeout=max(timeout, kv._timeout_s) if timeout else None)
     try:
         if reuses:
-            lease._reuse()
+            lease._reuse(what)
         return await LeaseHandle.enter(kv, lease, what)
     except RaftKVError as error:
         fail_acquisition(error, "a lease")
