@@ -2,10 +2,10 @@
 
 The renewals are sent by lease_keepalive.py and planned by lease_schedule.py.
 
-A program that takes one lock after the other would grant and revoke a lease for each. So a released lock leaves its
-lease idle, without keys and without renewals, and the client's next lock with that TTL takes it over. No two locks have
-one lease at the same time: revoking it takes away one lock, and a lock whose release has failed still ends with its
-lease.
+A program that takes a lock again and again would grant and revoke a lease each time. So a released lock leaves its
+lease idle, without keys and without renewals, and the client's next hold of that lock takes it over. A lease serves
+only one name, and one holder at a time: revoking it, however late, takes away no other lock than the one it was seen
+with, and a lock whose release has failed still ends with its lease.
 
 `blocking/kept_lease.py` is generated from this file.
 """
@@ -26,7 +26,8 @@ from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError
 
 WITHDRAW_S: Final = 2.0  # for revoking a lease that is not needed any more; it also expires by itself
-IDLE_MAX: Final = 8  # leases for each TTL, and TTLs
+IDLE_MAX: Final = 8  # leases for each name and TTL
+IDLE_NAMES_MAX: Final = 64
 IDLE_TTL_S_MAX: Final = 60.0  # only `close` revokes an idle lease, so it has to expire soon
 FRESH: Final = 0.9
 """Of its TTL: an idle lease with less time left is renewed first, because holders count on nearly all of it."""
@@ -35,7 +36,7 @@ FRESH: Final = 0.9
 class AsyncLeaseClient(Protocol):
     """What a kept lease uses of its client."""
 
-    _idle_leases: dict[tuple[int, float], list[Renewal]]
+    _idle_leases: dict[tuple[int, float, str], list[Renewal]]
 
     @property
     def _timeout_s(self) -> float: ...
@@ -144,18 +145,19 @@ class AsyncKeptLease:
         finally:
             self._let_expire()
 
-    def _reuse(self) -> None:
-        """Before it is entered, for a holder of one key: take over an idle lease, if there is one, and stay idle at the
-        end.
+    def _reuse(self, name: str) -> None:
+        """Before it is entered, for a holder of one key: take over an idle lease of the lock with this name, if there
+        is one, and stay idle at the end.
         """
         self._client._check_loop()
-        by_ttl, kind = self._client._idle_leases, (fork.generation, self._ttl)  # a child leaves its parent's alone
-        self._idle = by_ttl.get(kind)
+        # A forked child leaves its parent's alone.
+        by_kind, kind = self._client._idle_leases, (fork.generation, self._ttl, name)
+        self._idle = by_kind.get(kind)
         if self._idle is None and self._ttl <= IDLE_TTL_S_MAX:
-            # Only from the second lock on, so that a program with a single one leaves nothing behind.
-            if len(by_ttl) >= IDLE_MAX:
-                by_ttl.clear()
-            by_ttl[kind] = []
+            # Only from the second hold on, so that a lock that is taken once leaves nothing behind.
+            if len(by_kind) >= IDLE_NAMES_MAX:
+                by_kind.clear()
+            by_kind[kind] = []
         while self._idle and self._former is None:
             try:
                 former = self._idle.pop()

@@ -285,8 +285,8 @@ class Verbs(Writes):
         self._options = engine.options
         self._submit = self._first_submit
         self._write_kind = WRITE if engine.options.session else WRITE_WITHOUT_SESSION
-        self._idle_leases: dict[tuple[int, float], list[Renewal]] = {}
-        """By the number of forks and the TTL: see kept_lease.py."""
+        self._idle_leases: dict[tuple[int, float, str], list[Renewal]] = {}
+        """By the number of forks, the TTL and the lock: see kept_lease.py."""
         self._lanes: dict[int, Lanes] = {}
         """By the number of forks, because a thread of the parent may have held one."""
 

@@ -490,7 +490,7 @@ async def test_closing_a_client_releases_what_it_holds(cluster, open_client, kv)
 @pytest.mark.parametrize("is_blocking", [False, True])
 async def test_closing_revokes_the_idle_lease_of_locks(cluster, is_blocking):
     kv: Any = Threaded(raftkv.Client(cluster.endpoints)) if is_blocking else raftkv.connect(cluster.endpoints)
-    for name in ("first", "second"):
+    for name in ("x", "x"):
         if is_blocking:
             with kv.client.lock(name):
                 pass

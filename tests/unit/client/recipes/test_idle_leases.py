@@ -1,4 +1,4 @@
-"""The next lock takes over the lease of a released one. Nothing that holds for a lease of one's own changes by that."""
+"""A lock takes over the lease of its last hold. Nothing that holds for a lease of one's own changes by that."""
 
 import asyncio
 
@@ -19,10 +19,10 @@ def make(request, kv):
 @pytest.fixture
 async def idle(kv, make):
     """The id of the client's idle lease."""
-    async with make("first"):
+    async with make("x"):
         pass
     assert await kv.leases() == [], "a program with a single lock leaves nothing behind"
-    async with make("second") as second:
+    async with make("x") as second:
         lost = second.lost
     assert lost.is_set(), "a caller that waits for the end of the lock wakes up"
     (lease_id,) = await kv.leases()
@@ -60,6 +60,22 @@ async def test_revoking_a_lease_takes_away_one_lock(kv, make, idle):
     await other.release()
 
 
+async def test_a_late_revoke_takes_away_no_other_lock(kv, make, idle):
+    async with make("y") as other:
+        assert await kv.lease_revoke(idle) == 0
+        assert not await make("y").acquire(blocking=False)
+        assert not other.lost.is_set()
+
+
+async def test_locks_that_are_taken_in_turn_each_keep_their_lease(kv, make):
+    leases = {"x": set(), "y": set()}
+    for name in "xy" * 4:
+        async with make(name) as held:
+            leases[name].add(await lease_of(kv, held))
+    assert [len(each) for each in leases.values()] == [2, 2], "that of the first hold, and one for all later ones"
+    assert not leases["x"] & leases["y"]
+
+
 async def test_a_lock_whose_key_was_deleted_is_lost_and_its_lease_ends(kv, make, idle):
     with pytest.raises(LockLost):
         async with make("x") as held:
@@ -75,7 +91,7 @@ async def test_a_revoked_idle_lease_is_replaced(cluster, kv, make, idle, pause_s
 
 
 @pytest.mark.parametrize("failure", ["outage", "cancelled"])
-async def test_a_lock_whose_release_fails_ends_while_the_client_takes_others(cluster, kv, make, idle, failure):
+async def test_a_lock_whose_release_fails_ends_and_its_lease_is_not_used_again(cluster, kv, make, idle, failure):
     held = make("x")
     await held.acquire()
     key = held.key
@@ -88,10 +104,9 @@ async def test_a_lock_whose_release_fails_ends_while_the_client_takes_others(clu
         releasing.cancel()
         await asyncio.wait([releasing])
     cluster.reconnect(kv)
-    assert await kv.get_kv(key) is not None
-    async with make("y"):
-        cluster.advance(TTL_S)
+    async with make("x") as again:
         assert await kv.get_kv(key) is None
+        assert await lease_of(kv, again) != idle
 
 
 async def test_no_key_comes_again_so_nobody_waits_for_one_behind_its_own(kv, make, idle):
@@ -114,8 +129,8 @@ async def test_a_forked_child_leaves_the_lease_to_its_parent(kv, make, idle, mon
         assert await lease_of(kv, held) != idle
 
 
-async def test_few_leases_stay_idle_and_none_for_long(kv, make, idle):
-    many = [make(f"x{number}") for number in range(20)] + [kv.lock(f"y{number}", ttl=3600) for number in range(3)]
+async def test_few_leases_stay_idle_and_none_for_long(kv):
+    many = [kv.lock("x", shared=True) for _ in range(20)] + [kv.lock("y", shared=True, ttl=3600) for _ in range(3)]
     for held in many:
         await held.acquire()
     for held in reversed(many):
