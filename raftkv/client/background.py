@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import Future
+from inspect import isawaitable
 from typing import Any, Callable, Coroutine, Final, Protocol, TypeVar
 
 from raftkv.client.client import AsyncClient
@@ -66,7 +67,14 @@ class Background:
         assert task is not None, "a coroutine runs in a task"
         self._calls.add(task)
         try:
-            return await call(self._kv)
+            started = call(self._kv)
+            if not isawaitable(started):
+                raise TypeError(
+                    f"the function of `start` returned a {type(started).__name__} instead of a coroutine. It has to "
+                    "use the asyncio client that it gets, as in `kv.start(lambda kv: kv.put(...))`. If it has used "
+                    "the blocking client, that call was carried out"
+                )
+            return await started
         finally:
             self._calls.discard(task)
 

@@ -456,12 +456,27 @@ class Verbs(Writes):
         timeout_s = self._timeout_s if timeout is None else timeout
         return self._engine.open_watch(WatchState(command, progress=progress), timeout_s, reconnect_timeout)
 
+    @overload
+    def wait(
+        self,
+        key: Bytes,
+        *,
+        until: Literal["exists", "changed"] = "exists",
+        after: Revision = 0,
+        timeout: float | None = None,
+    ) -> KeyValue: ...
+
+    @overload
+    def wait(
+        self, key: Bytes, *, until: Until, after: Revision = 0, timeout: float | None = None
+    ) -> KeyValue | None: ...
+
     def wait(
         self, key: Bytes, *, until: Until = "exists", after: Revision = 0, timeout: float | None = None
     ) -> KeyValue | None:
         """Wait until a key exists, is deleted, was written after revision `after` ("changed"), or either ("differs").
 
-        Returns the key at that revision.
+        Returns the key at that revision, or None if it is deleted.
 
         This is one request: the member answers when the condition holds. Raises DeadlineExceeded when it does not
         within `timeout`.

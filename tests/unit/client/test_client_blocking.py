@@ -73,6 +73,13 @@ def test_started_calls_have_the_target_of_their_client(cluster, monkeypatch):
         assert kv.start(settings).result(20) == (kv.endpoints, 7, "raftkv-python-async")
 
 
+def test_a_started_function_that_uses_the_blocking_client_is_told_so(cluster):
+    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+        with pytest.raises(TypeError, match=r"returned a PutResult .* the asyncio client that it gets.* carried out"):
+            kv.start(lambda _: kv.put("k", "v")).result(20)
+        assert kv.get("k") == b"v"
+
+
 def test_nothing_starts_on_a_closed_client(cluster):
     """Waits, watches and leases have connections of their own, which nothing would close."""
     kv = raftkv.Client(cluster.endpoints)

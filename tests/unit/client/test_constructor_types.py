@@ -15,6 +15,7 @@ WRONG = {
     "raftkv.Nonsense": "Nonsense",
     'KV.put("k", 3)': "put",
     "KV.count(5)": "count",
+    'KV.wait("k", until="differs").value': "None",
     'KV.take("in/", "3")': "take",
     'KV.lock("x").guard().take("in/", moveto="out/")': "moveto",
     'KV.watch("k").poll("3")': "poll",
@@ -45,6 +46,7 @@ def types(kv: raftkv.Client) -> None:
     is_held: bool = kv.lock("x").acquire(blocking=False)
     kv.lock("x", lease=kv.lease(10))
     watch: raftkv.Watch = kv.watch("k")
+    found: list[raftkv.KeyValue] = [kv.wait("k"), kv.wait("k", until="changed", after=7)]
     guarded: raftkv.Guarded = kv.lock("x").guard()
     has_share: bool = kv.semaphore("x", 2).acquire(blocking=False)
 
