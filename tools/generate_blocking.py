@@ -41,7 +41,7 @@ IMPORTS_ON_ONE_LINE = "lint.isort.split-on-trailing-comma = false"
 
 CALLED = {"__aenter__", "__aexit__", "__aiter__", "_note_ranks"}
 """The methods of recipes that have a twin although their names are not public."""
-TAKING = {"acquire", "release", "campaign", "resign", "enter", "leave", "__aenter__", "__aexit__"}
+TAKING = {"acquire", "release", "campaign", "keep_leading", "resign", "enter", "leave", "__aenter__", "__aexit__"}
 """These take or give up the one thing that a thread holds through an object. An interruption must not leave it held."""
 BY_THREAD = "AsyncParticipant"
 """The base of all classes that have these methods."""
@@ -228,6 +228,11 @@ class Twin:
         """The lines that call the asyncio method."""
         # The default of an argument `kv` is the object's client, for which the asyncio method knows only the adapter.
         arguments = ["self._kv if kv is None else kv" if each.arg == "kv" else each.arg for each in node.args.args[1:]]
+        # A function of the program is a plain one here. The recipe knows that, but its annotation does not say so.
+        kinds = {each.arg: ast.unparse(each.annotation) for each in node.args.args[1:]}
+        arguments = [
+            f'cast("{kinds[each]}", {each})' if "Awaitable[" in kinds.get(each, "") else each for each in arguments
+        ]
         arguments += [f"{each.arg}={each.arg}" for each in node.args.kwonlyargs]
         arguments += [f"**{node.args.kwarg.arg}"] if node.args.kwarg else []
         call = f"self._async.{node.name}" + ("" if "property" in decorators else f"({', '.join(arguments)})")

@@ -109,12 +109,12 @@ def lock_without_recheck() -> None:
     """
 
     async def wait_until_first(
-        self: lock.LockQueue, key: bytes, created: int, ahead: bytes | None, lease: Any, deadline: Any
+        self: lock.LockQueue, key: bytes, created: int, ahead: Any, lease: Any, deadline: Any
     ) -> bool:
         lease.check()
         if ahead is None:
             return True
-        waited = await wait_keys(self._kv, [ahead], until="deleted", deadline=deadline, lease=lease)
+        waited = await wait_keys(self._kv, [ahead.key], until="deleted", deadline=deadline, lease=lease)
         return waited is not None
 
     lock.LockQueue._wait_turn = wait_until_first  # type: ignore[method-assign]

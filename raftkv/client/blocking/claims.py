@@ -28,6 +28,7 @@ class Hold(BlockingHold):
         """An event, set when it was taken away, or when its lease has ended or may have expired without a renewal.
 
         An item can be removed, a job can be cancelled or exceed a time limit, and the cluster can end a grant.
+        Giving it up does not set the event.
         """
         return cast("threading.Event", self._async.lost)
 

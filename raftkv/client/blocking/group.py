@@ -18,6 +18,7 @@ class Group(Participant):
         """Join the group under the name `member`, or a random one.
 
         Returns the name. Raises InvalidRequest when the name is taken. A lost member can join again.
+        While the cluster is away or full, it waits.
         """
         return run(self._async.join(value, member=member))
 

@@ -17,15 +17,18 @@ class Participant(Blocking):
 
     @property
     def lost(self) -> "threading.Event":
-        """An event, set when the lease has ended, or may have expired because it could not be renewed.
+        """An event, set when its key was deleted or overwritten, or its lease has ended or may have expired.
 
-        Raises NotHeld.
+        A release does not set it. Raises NotHeld.
         """
         return cast("threading.Event", self._async.lost)
 
     @property
     def valid_for(self) -> float:
-        """Seconds from now for which it is certainly held, even if no renewal succeeds. Raises NotHeld."""
+        """Seconds from now for which it is certainly held, even if no renewal succeeds, unless it is taken away.
+
+        0 once it is lost. Raises NotHeld.
+        """
         return self._async.valid_for
 
 

@@ -26,7 +26,7 @@ class Lock(Acquirable):
     """The older name of `at_risk`."""
 
     def check(self) -> None:
-        """Raise LockLost if the lock is lost, NotHeld if it was not acquired. This sends no request."""
+        """Raise LockLost if the lock is lost, NotHeld if it was not acquired. It looks at what `valid_for` knows."""
         self._async.check()
 
     def locked(self) -> bool:

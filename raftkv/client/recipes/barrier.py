@@ -128,6 +128,10 @@ class AsyncDoubleBarrier(AsyncParticipant):
         if not arrived:
             raise NotAcquired(f"not all {self._count} participants entered barrier {self._name!r} in time")
 
+    async def _withdraw(self, place: Place) -> None:
+        if not (place.lease.is_own and place.lease.lost.is_set()):  # ending a lost lease would revoke it
+            await super()._withdraw(place)
+
     @own_timeout
     async def leave(self, timeout: float | None = None) -> None:
         """Leave, and wait until all others have left or failed, for `timeout` seconds at most (None: no limit).

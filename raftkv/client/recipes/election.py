@@ -10,16 +10,21 @@ revision, so it reports every leader. The key layout is etcd's, so `etcdctl elec
 
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, AsyncIterator, Coroutine, NamedTuple
+from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine, NamedTuple, TypeVar, cast
 
-from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.base.holding import TTL_S, AsyncHeld
-from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, oldest_entry
-from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
+from raftkv.client.recipes.base.holding import TTL_S, AsyncHeld, Place
+from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, is_entry, oldest_entry
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause
+from raftkv.client.recipes.base.reports import is_interrupt
+from raftkv.client.recipes.base.waiting import Deadline, OutageLog
 from raftkv.client.recipes.lock import LockQueue
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted
+from raftkv.errors import Compacted, FencingTokenStale, LockLost, RaftKVError
+
+T = TypeVar("T")
 
 
 class Leader(NamedTuple):
@@ -47,8 +52,7 @@ class AsyncElection(AsyncHeld):
         """Wait to become the leader, for `timeout` seconds at most (None: no limit), and proclaim `value` (default:
         HOST:PID).
 
-        Returns the fencing token.
-        Raises NotAcquired when the time is over.
+        The waiting goes on through outages. Returns the fencing token. Raises NotAcquired when the time is over.
         """
         join = partial(self._queue.join, None if value is None else as_bytes(value))
         return self._take(self._holdings.enter(), Deadline(timeout), join)
@@ -67,6 +71,77 @@ class AsyncElection(AsyncHeld):
             await self._end_block(error)
             raise
         await self._end_block(None)
+
+    async def keep_leading(self, work: Callable[[], Awaitable[T]], value: Bytes | None = None) -> T:
+        """Call `work()` as the leader, and campaign and call it again whenever leadership was lost.
+
+        `work` uses `guard()` and `lost` of this object. A coroutine is cancelled at the loss. A plain function, which
+        the blocking client takes, has to return when `lost` is set. It is also called again after it has raised
+        FencingTokenStale or LockLost because of the loss, or an error of raftkv because the cluster is away or full.
+        `value`: as for `campaign`.
+
+        Resigns and returns its result when `work` returns while it still leads. Other exceptions end the call, too.
+        Raises TypeError for the wrong kind of function, and LockLost if the caller's `lease=` is lost.
+        """
+        log = OutageLog(f"campaigning again for {self._what}")
+        while True:
+            await self.campaign(value)
+            owner, place = self._held()
+            try:
+                result = await self._until_lost(work, place)
+            except BaseException as error:
+                was_lost = await self._resign_from(owner, place, waits=not is_interrupt(error))
+                if isinstance(error, RaftKVError) and is_temporary(error):
+                    log.on_failure(error)
+                    await pause(self._kv, PAUSE_S)  # a campaign can succeed while the request of `work` fails again
+                elif not (was_lost and isinstance(error, (FencingTokenStale, LockLost))):
+                    raise
+            else:
+                if not (was_lost := await self._resign_from(owner, place, waits=True)):
+                    return result
+            if not place.lease.is_own:
+                place.lease.check()
+            if was_lost:
+                warn("%s was lost: campaigning again", self._what)
+
+    async def _until_lost(self, work: Callable[[], Awaitable[T]], place: Place) -> T:
+        """What `work` returns. Raises LockLost if it was cancelled because of the loss."""
+        from inspect import isawaitable, iscoroutine
+
+        called: Any = work()
+        if isawaitable(called) == is_blocking(self._kv):
+            if iscoroutine(called):
+                called.close()
+            wanted = "a plain function" if is_blocking(self._kv) else "an `async def`"
+            raise TypeError(f"`work` must be {wanted} with this client")
+        if is_blocking(self._kv):
+            return cast(T, called)
+        import asyncio
+
+        # It runs in the caller's task, which is the owner. A timeout tells its own cancellation from that of others.
+        limit = asyncio.timeout(None)
+
+        async def cancel_at_loss() -> None:
+            await place.watch.lost.wait()
+            limit.reschedule(0)
+
+        try:
+            async with limit:
+                watching = asyncio.create_task(cancel_at_loss())
+                try:
+                    return cast(T, await called)
+                finally:
+                    watching.cancel()
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise LockLost(f"{self._what} was lost") from None
+
+    async def _resign_from(self, owner: object, place: Place, *, waits: bool) -> bool:
+        """Returns whether leadership was lost before. The leader's function may have resigned itself."""
+        if self._holdings.of(owner) is not place:
+            return place.watch.is_lost
+        return await self._leave(owner, place, waits=waits)
 
     async def proclaim(self, value: Bytes, *, timeout: float | None = None) -> None:
         """Replace the proclaimed value. Raises NotHeld, or FencingTokenStale when leadership was lost."""
@@ -101,7 +176,7 @@ class AsyncElection(AsyncHeld):
                 async with self._kv.watch(leader.key, start_revision=revision + 1) as watch:
                     async for event in watch:
                         revision = event.revision
-                        if event.type == "delete":
+                        if event.type == "delete" or not is_entry(event.kv, self._prefix):
                             break
                         last = last._replace(value=event.value, revision=revision)
                         yield last

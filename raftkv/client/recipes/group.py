@@ -21,9 +21,9 @@ from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_bytes
-from raftkv.client.sansio.txn import Get, Put, missing
+from raftkv.client.sansio.txn import CreateRevision, Get, Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest
+from raftkv.errors import InvalidRequest, LeaseNotFound
 
 _QUEUE_TABLES: Final = frozenset({b"a", b"c", b"d", b"f", b"idle", b"j", b"k", b"lookout", b"p", b"t", b"v"})
 """Below which names jobs and queues have keys with a lease (job_table.py, job_workers.py, queue.py, idle_workers.py).
@@ -51,6 +51,7 @@ class AsyncGroup(AsyncParticipant):
         """Join the group under the name `member`, or a random one.
 
         Returns the name. Raises InvalidRequest when the name is taken. A lost member can join again.
+        While the cluster is away or full, it waits.
         """
         name = as_bytes(member) or (nonce() + nonce()).encode()  # a lock waits for keys that begin with their lease
         await self._take(None, Deadline(None), partial(self._join, name, value))
@@ -76,7 +77,10 @@ class AsyncGroup(AsyncParticipant):
         Raises NotHeld, or LeaseNotFound when the membership has ended.
         """
         place = self._owned()
-        await self._kv.put(place.key, value, lease=place.lease.id)
+        put = Put(place.key, value, lease=place.lease.id)
+        # Without the condition, it would bring back a member that was removed, or overwrite its successor.
+        if not (await self._kv.txn().if_(CreateRevision(place.key) == place.token).then(put).commit()).succeeded:
+            raise LeaseNotFound(f"{self._what} has ended: join again")
 
     say = update
     """The older name of `update`."""

@@ -21,8 +21,10 @@ from raftkv.client.recipes.base.key_queue import (
     CANDIDATE,
     READER,
     WRITER,
+    delete_overwritten,
     entries_before,
     is_entry,
+    is_overwritten,
     mark_of,
     newest,
     oldest_entry,
@@ -85,9 +87,8 @@ class LockQueue:
 
     async def join(self, value: bytes | None, place: Place, deadline: Deadline) -> None:
         """Join the queue with a value (None: HOST:PID), and wait for the lock. Raises NotAcquired and LockLost."""
-        lease, older = place.lease, None
+        lease, older, is_all_read = place.lease, None, False
         key = place.key = place.key or self._prefix + lease.new_name().encode() + self._mark
-        is_all_read = False
         if not place.token:
             put = Put(key, process_name() if value is None else value, lease=lease.id)
             done = await self._kv.txn().if_(missing(key)).then(put, self._last_two).else_(Get(key)).commit()
@@ -97,39 +98,44 @@ class LockQueue:
             if done.succeeded:
                 older = next((entry for entry in found.kvs if entry.key != key and self._is_ahead(entry)), None)
                 is_all_read = not found.more
-        created = place.token
-        ahead = await self._key_ahead(key, created) if older is None and not is_all_read else older and older.key
-        if not await self._wait_turn(key, created, ahead, lease, deadline):
-            holder = "" if older is None or not is_all_read else f": {printable(older.value)} holds it"
+        ahead = older if older is not None or is_all_read else await self._entry_ahead(key, place.token)
+        if not await self._wait_turn(key, place.token, ahead, lease, deadline):
+            holder = f": {printable(older.value)} holds it" if older is not None and is_all_read else ""
             raise NotAcquired(
                 f"{lease.what} was not free within {deadline.timeout_s:g} s{holder}",
                 details={"name": self._prefix[:-1]},
             )
 
     async def _wait_turn(
-        self, key: bytes, created: Revision, ahead: bytes | None, lease: LeaseHandle, deadline: Deadline
+        self, key: bytes, created: Revision, ahead: KeyValue | None, lease: LeaseHandle, deadline: Deadline
     ) -> bool:
         """Wait until the entry `key` holds the lock; False when the deadline passed. Raises LockLost.
 
-        `ahead`: the key that it has to wait for.
+        `ahead`: the entry that it has to wait for.
         """
+        kv = self._kv
         while ahead is not None:
-            if await wait_keys(self._kv, [ahead], until="deleted", deadline=deadline, lease=lease) is None:
+            if is_overwritten(ahead, self._prefix):
+                await delete_overwritten(kv, ahead)
+            elif not await wait_keys(
+                kv, [ahead.key], until="differs", after=ahead.mod_revision, deadline=deadline, lease=lease
+            ):
                 return False
-            ahead = await self._key_ahead(key, created)  # that one may have been a waiter that gave up
+            ahead = await self._entry_ahead(key, created)  # that one may have been a waiter that gave up
         lease.check()  # it may have expired before the answer arrived
         return True
 
-    async def _key_ahead(self, key: bytes, created: Revision) -> bytes | None:
-        """The key that the entry `key` has to wait for. None: it holds the lock. Raises LockLost."""
+    async def _entry_ahead(self, key: bytes, created: Revision) -> KeyValue | None:
+        """The entry that the entry `key` has to wait for. None: it holds the lock. Raises LockLost."""
         async for entry in entries_before(self._kv, self._prefix, key, created):
             if self._is_ahead(entry):
-                return entry.key
+                return entry
         return None
 
     def _is_ahead(self, older: KeyValue) -> bool:
-        """Whether this owner has to wait for an older key of the queue."""
-        return is_entry(older, self._prefix) and mark_of(older.key) in _WAITS_FOR[self._mark]
+        """Whether this owner has to wait for an older key of the queue, or to delete it."""
+        is_in_queue = is_entry(older, self._prefix) or is_overwritten(older, self._prefix)
+        return is_in_queue and mark_of(older.key) in _WAITS_FOR[self._mark]
 
 
 class AsyncLock(AsyncAcquirable):
@@ -166,8 +172,8 @@ class AsyncLock(AsyncAcquirable):
     """The older name of `at_risk`."""
 
     def check(self) -> None:
-        """Raise LockLost if the lock is lost, NotHeld if it was not acquired. This sends no request."""
-        self._owned().lease.check()
+        """Raise LockLost if the lock is lost, NotHeld if it was not acquired. It looks at what `valid_for` knows."""
+        self._owned().check()
 
     async def locked(self) -> bool:
         """Whether any client holds the lock now, alone or shared. This asks the cluster; `held` does not."""
@@ -187,13 +193,13 @@ class AsyncLock(AsyncAcquirable):
         held = self._holdings.of(owner)
         if held is None or not self._reentrant:
             return await self._take(owner, Deadline(timeout), self._join)
-        held.lease.check()
+        held.check()
         held.depth += 1
         return held.token
 
     async def _try(self, owner: object, timeout: float | None) -> bool:
         held = self._holdings.of(owner)
-        if timeout is None and held is not None and not self._reentrant and not held.lease.lost.is_set():
+        if timeout is None and held is not None and not self._reentrant and not held.watch.is_lost:
             return False
         return await super()._try(owner, timeout)
 

@@ -14,7 +14,7 @@ and of the end by waiting on that key.
 import json
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence
+from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence, TypedDict, Unpack
 
 from raftkv.client.process.clock import lease_clock
 from raftkv.client.process.pickling import Remade
@@ -22,13 +22,15 @@ from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, ne
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncHold
 from raftkv.client.recipes.base.holding import TTL_S, acquire_on_lease, fail_acquisition
-from raftkv.client.recipes.base.outages import Expiring, release, through_outages
+from raftkv.client.recipes.base.outages import PAUSE_S, Expiring, pause, release, through_outages
+from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, check_duration, check_seconds, wait_keys
 from raftkv.client.sansio import pool_requests
 from raftkv.client.sansio.pool_requests import Demands
 from raftkv.client.sansio.requests import LiveLease, renamed_argument
 from raftkv.common.units import Revision
 from raftkv.errors import (
+    ClientClosed,
     FencingTokenStale,
     InvalidRequest,
     LeaseNotFound,
@@ -53,6 +55,22 @@ Amounts = Mapping[str, int]
 Granted = tuple[Revision, Mapping[str, str]]
 """The token of a grant, or 0 while the request waits, and its machines."""
 _MILLISECONDS = ("max_wait", "max_run", "grace")
+
+
+class PoolSettings(TypedDict, total=False):
+    """What `set` takes: the arguments of `create`. None leaves a setting as it is."""
+
+    capacity: Amounts | None
+    machines: Mapping[str, Amounts | None] | None
+    threshold: int | None
+    age_weight: int | None
+    staleness_weight: int | None
+    classes: Mapping[str, int] | None
+    quotas: Mapping[str, Amounts | None] | None
+    backfill: bool | None
+    max_wait: float | None
+    max_run: float | None
+    grace: float | None
 
 
 class PoolInfo(NamedTuple):
@@ -206,18 +224,39 @@ class AsyncGrant(AsyncHold):
         return grant_key(self.id)
 
     async def release(self) -> None:
-        """Release the grant. Raises NotHeld the second time, and LockLost when it was lost before."""
+        """Release the grant. During an outage this is repeated until it succeeds, or the grant ends with its lease.
+
+        Raises NotHeld the second time, and LockLost when it was lost before.
+        """
         if not self._is_open:
             raise NotHeld(f"grant {self.id!r} was already released")
-        self._lease.check_owner()
-        self._is_open = False
+        await self._release(waits=True)
+
+    async def _release(self, *, waits: bool) -> None:
+        lease = self._lease
+
+        async def attempt(may_have_happened: bool) -> None:
+            try:
+                await lease.kv._write(pool_requests.release(self.id, self.token), None)
+            except (PoolRequestNotFound, FencingTokenStale) as error:
+                if not may_have_happened:
+                    raise LockLost(f"grant {self.id!r} was lost before it was released: {error.message}") from None
+
+        lease.check_owner()
         try:
-            await self._lease.kv._write(pool_requests.release(self.id, self.token), None)
-        except (PoolRequestNotFound, FencingTokenStale) as error:
-            raise LockLost(f"grant {self.id!r} was lost before it was released: {error.message}") from None
+            await self._give_up(f"release grant {self.id!r}", attempt, waits=waits)
+        except RaftKVError:
+            if not self._is_late:  # otherwise it was held to the end of the work, and ends with its lease
+                raise
+        except BaseException:
+            if lease.is_own:
+                lease.kept._drop()  # in the background, so that the interruption is not delayed
+            raise
         finally:
-            self._close()
-            await self._lease.end()
+            self._is_open = False
+            if lease.is_own and self._is_late:
+                lease.kept._drop()  # the cluster may still be away
+            await lease.end()
 
     async def __aenter__(self) -> "AsyncGrant":
         return self
@@ -226,21 +265,24 @@ class AsyncGrant(AsyncHold):
         if not self._is_open:
             return
         try:
-            await self.release()
-        except (LockLost, NotHeld):  # NotHeld: in a forked child
-            if error is None:
+            await self._release(waits=not is_interrupt(error))
+        except RaftKVError:
+            if error is None:  # otherwise the program has to see its own exception
                 raise
 
     async def _follow(self) -> None:
         """Wait on the grant's key and set `preempted` and `lost`, until the grant ends."""
         lease, seen, forever = self._lease, self.token, Deadline(None)
-        while True:
+        while not self._watch.is_over:
             try:
                 found = await wait_keys(
                     lease.kv, [self.key], until="differs", after=seen, deadline=forever, lease=lease
                 )
-            except RaftKVError:
-                break  # the lease is lost, or the client is closed
+            except (LockLost, ClientClosed):
+                break
+            except RaftKVError:  # a refused wait says nothing about the grant
+                await pause(lease.kv, min(PAUSE_S, lease.valid_for))
+                continue
             kv = found.kvs[0] if found is not None else None
             if kv is None or kv.create_revision != self.token:
                 break
@@ -249,8 +291,9 @@ class AsyncGrant(AsyncHold):
             if record["state"] == "ending":
                 self._ends_at = lease_clock() + record["ends_in_ms"] / 1000
                 self.preempted.set()
-        self._watch.lose()  # first: `preempted` alone says that there is time left
-        self.preempted.set()
+        if not self._watch.is_over:
+            self._watch.lose()  # first: `preempted` alone says that there is time left
+            self.preempted.set()
 
 
 def _granted(answer: Answer) -> Granted:
@@ -291,7 +334,7 @@ class AsyncPool(Remade):
         settings |= {"quotas": quotas, "backfill": backfill, "max_wait": max_wait, "max_run": max_run, "grace": grace}
         await self._kv._write(settings_command(self._name, settings, create=True), None)
 
-    async def set(self, **settings: Any) -> None:
+    async def set(self, **settings: Unpack[PoolSettings]) -> None:
         """Change settings of `create`, also while the pool is used.
 
         `machines` are added or changed, and removed if they are None; the others stay. No grant ends because its

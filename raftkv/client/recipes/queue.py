@@ -12,10 +12,11 @@ to another program, or to a queue below this one.
 `blocking/queue.py` forwards to this file.
 """
 
+import json
 import re
 from contextlib import suppress
 from functools import partial
-from typing import Any, AsyncIterator, Container, NamedTuple, Sequence
+from typing import Any, AsyncIterator, Container, NamedTuple, Sequence, TypeAlias
 
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.block import begins_block
@@ -25,12 +26,12 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice, checked_priorit
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.outages import release, through_outages
+from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, repeat_in_background, through_outages
 from raftkv.client.recipes.base.paging import page, ranges_of
-from raftkv.client.recipes.base.reports import is_success
+from raftkv.client.recipes.base.reports import is_interrupt, is_success
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.results import KeyValue, TxnResult
-from raftkv.client.sansio.requests import Bytes, as_integer, put_keeping_value
+from raftkv.client.sansio.requests import Bytes, as_bytes, as_integer, put_keeping_value
 from raftkv.client.sansio.txn import (
     Compare,
     CreateRevision,
@@ -39,6 +40,7 @@ from raftkv.client.sansio.txn import (
     ModRevision,
     Operation,
     Put,
+    Range,
     Value,
     exists,
     missing,
@@ -50,6 +52,8 @@ ITEMS_READ = 32
 ITEMS_READ_MAX = 2_000
 CLAIMS_BEFORE_LAST = 3
 """An item that was claimed more often comes after the others of its priority, so that it does not hold them up."""
+
+Payload: TypeAlias = Bytes | dict[str, Any] | list[Any] | tuple[Any, ...] | int | float
 
 _ITEM_ID = re.compile(rb"\d{10}/(\d{20})")
 
@@ -63,6 +67,15 @@ class Item(NamedTuple):
     attempts: int
     """How often it was claimed."""
     claimed: bool
+
+    @property
+    def text(self) -> str:
+        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """The value, parsed as JSON. Raises ValueError if it is none."""
+        return json.loads(self.value)
 
 
 class Unclaimed(NamedTuple):
@@ -95,16 +108,31 @@ def claims_too_many(item: KeyValue) -> int:
     return max(item.version - 1 - CLAIMS_BEFORE_LAST, 0)
 
 
+def _stored(value: Payload) -> Bytes:
+    """None is refused, because it is more often a missing value than a wanted one."""
+    if isinstance(value, (dict, list, tuple, int, float)):
+        return json.dumps(value, ensure_ascii=False)
+    return as_bytes(value)
+
+
 def _touch(item: bytes) -> Operation:
     """Write the item without changing its value, which is not sent: its version counts the claims."""
     return Operation(put_keeping_value(item))
+
+
+async def free_claim(kv: ClientOperations, prefix: bytes, claim: bytes, ours: Compare, *, wakes: bool = True) -> bool:
+    """Delete a claim if the condition holds, and wake the workers. Returns whether it held."""
+    if wakes:
+        with suppress(NoSpace):  # a delete alone is accepted above the quota. The workers find the item when they poll
+            return (await kv.txn().if_(ours).then(Delete(claim), wake_workers(prefix)).commit()).succeeded
+    return (await kv.txn().if_(ours).then(Delete(claim)).commit()).succeeded
 
 
 class AsyncClaim(AsyncHold):
     """A claimed item.
 
     Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another
-    exception.
+    exception. An item whose claim the program drops without either returns to the queue, too.
     """
 
     def __init__(self, queue: "AsyncQueue", item: KeyValue, claim: bytes, token: Revision, lease: LeaseHandle) -> None:
@@ -122,42 +150,78 @@ class AsyncClaim(AsyncHold):
         """The item's id, as `put` returned it."""
         return self._item.key[len(self._queue._prefix) + 2 :]
 
-    async def ack(self) -> None:
-        """Acknowledge the item: remove it from the queue.
+    @property
+    def text(self) -> str:
+        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        return self.value.decode()
 
-        Raises NotHeld the second time, and LockLost when the claim was lost before.
+    def json(self) -> Any:
+        """The value, parsed as JSON. Raises ValueError if it is none."""
+        return json.loads(self.value)
+
+    async def ack(self) -> None:
+        """Acknowledge the item: remove it from the queue. During an outage this is repeated while the claim is valid.
+
+        Raises NotHeld the second time, LockLost when the claim was lost before, and the error of the last attempt when
+        the outage has outlasted the claim.
         """
-        await self._end(Delete(self._item.key), Delete(self._claim))
+        self._check_open()
+        kv, item = self._queue.kv, self._item.key
+
+        async def attempt(may_have_happened: bool) -> None:
+            txn = kv.txn().if_(self._is_ours).then(Delete(item), Delete(self._claim))
+            done = await (txn.else_(Range(item, keys_only=True)) if may_have_happened else txn).commit()
+            if not done.succeeded and not (may_have_happened and not ranges_of(done)[0].kvs):
+                raise self._lost_error()
+
+        await self._give_up("acknowledge an item", attempt, waits=True)
 
     async def nack(self, *, delay: float = 0.0) -> None:
         """Return the item to the queue, where any worker can claim it at once, or after `delay` seconds.
 
-        Raises NotHeld and LockLost as `ack` does.
+        It is repeated, and raises, as `ack` does.
         """
         check_duration(delay, "delay")
-        if not delay:
-            await self._end(Delete(self._claim), wake_workers(self._queue._prefix))
-            return
-        await self._end(Delete(self._claim))
-        await self._queue._delay(self._item.key, self._claim, delay)
+        self._check_open()
+        await self._return(delay, waits=True)
 
     give_back = nack
     """The older name of `nack`."""
 
-    async def _end(self, *operations: Operation) -> None:
+    async def _return(self, delay: float, *, waits: bool) -> None:
+        queue, delayed = self._queue, Expiring(delay)
+
+        async def attempt(may_have_happened: bool) -> None:
+            was_held = await free_claim(queue.kv, queue._prefix, self._claim, self._is_ours, wakes=not delay)
+            if not was_held and not may_have_happened:
+                raise self._lost_error()
+
+        async def keep_claimed() -> None:
+            if (left_s := delayed.valid_for) > 0:
+                await queue._delay(self._item.key, self._claim, left_s)
+
+        await self._give_up("return an item", attempt, waits=waits)
+        try:
+            await release(queue.kv, delayed, "delay an item", keep_claimed, waits=False)
+        except RaftKVError as error:
+            if not is_temporary(error):  # otherwise it goes on in the background. Meanwhile nobody can claim the item
+                raise
+
+    @property
+    def _is_ours(self) -> Compare:
+        return CreateRevision(self._claim) == self.token
+
+    def _check_open(self) -> None:
         if not self._is_open:
             raise NotHeld("the item was already acknowledged or returned")
-        self._lease.check_owner()
-        ours = CreateRevision(self._claim) == self.token
-        done = await self._queue.kv.txn().if_(ours).then(*operations).commit()
-        self._close()
-        if not done.succeeded:
-            raise LockLost("the claim was lost, and another worker can claim the item", details={"id": self.id})
+
+    def _lost_error(self) -> LockLost:
+        return LockLost("the claim was lost, and another worker can claim the item", details={"id": self.id})
 
     async def _withdraw(self) -> None:
         """Return the item, which the program has not got."""
         self._close()
-        await self._queue._withdraw_claim(self._lease, self._claim, CreateRevision(self._claim) == self.token)
+        await self._queue._withdraw_claim(self._lease, self._claim, self._is_ours)
 
     async def __aenter__(self) -> "AsyncClaim":
         return self
@@ -165,11 +229,18 @@ class AsyncClaim(AsyncHold):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if not self._is_open or (error is not None and self._lease.is_inherited):  # a forked child that ends
             return
-        if is_success(error):
-            await self.ack()
-            return
-        with suppress(LockLost):
-            await self.nack()
+        try:
+            await (self.ack() if is_success(error) else self._return(0.0, waits=not is_interrupt(error)))
+        except RaftKVError as failure:
+            self._on_block_failed(failure, error)
+
+    def __del__(self) -> None:
+        """Nobody can acknowledge the item any more. The lease is kept alive for the other claims, so it would stay."""
+        if getattr(self, "_claim", b"") and self._is_open and self._lease.is_own and not self._lease.is_inherited:
+            lease = self._lease
+            # Only the key and the token are passed on, so that the queue object and its lease can end, too.
+            free = partial(free_claim, lease.kv, self._queue._prefix, self._claim, self._is_ours)
+            self._watch.after_drop(partial(repeat_in_background, lease.kv, lease, "return a dropped item", free))
 
 
 class AsyncQueue(AsyncWorkQueue):
@@ -189,11 +260,13 @@ class AsyncQueue(AsyncWorkQueue):
         self._read_max = ITEMS_READ
         self._choice = EntryChoice(self._prefix)
 
-    async def put(self, value: Bytes, *, priority: int = 0, timeout: float | None = None) -> bytes:
-        """Append an item.
+    async def put(self, value: Payload, *, priority: int = 0, timeout: float | None = None) -> bytes:
+        """Append an item. Text and bytes are stored as they are, and other values as JSON: see `json` of a claim.
 
-        Items of a larger `priority` are claimed first. Returns the item's id. Raises InvalidRequest.
+        Items of a larger `priority` are claimed first. Returns the item's id. Raises InvalidRequest, and TypeError for
+        None and for what JSON cannot express.
         """
+        value = _stored(value)
         priority = checked_priority(priority)
         number = await self.kv.increment(self._prefix + b"n", timeout=timeout)
         item = b"%010d/%020d" % (PRIORITY_MAX - priority, number)
@@ -214,7 +287,7 @@ class AsyncQueue(AsyncWorkQueue):
         """Claim the next item; wait for one for `timeout` seconds at most (None: no limit; 0: do not wait).
 
         The claim lasts until `ack`, `nack`, or the end of this object's lease, after which another worker can claim
-        the item. Raises NotAcquired when there was no item in time.
+        the item. The waiting goes on through outages. Raises NotAcquired when there was no item in time.
         """
         return await self._claim(timeout, self._next, AsyncClaim._withdraw)
 
@@ -351,15 +424,9 @@ class AsyncQueue(AsyncWorkQueue):
         It would not expire, because its lease is kept alive.
         """
         with suppress(RaftKVError):
-            await release(self.kv, lease, "return an item", partial(self._free, claim, ours), waits=False)
-
-    async def _free(self, claim: bytes, ours: Compare) -> bool:
-        """Delete a claim and wake the workers, if the condition holds. Returns whether it did."""
-        try:
-            done = await self.kv.txn().if_(ours).then(Delete(claim), wake_workers(self._prefix)).commit()
-        except NoSpace:  # a delete is accepted above the quota, and the workers find the item when they poll
-            done = await self.kv.txn().if_(ours).then(Delete(claim)).commit()
-        return done.succeeded
+            await release(
+                self.kv, lease, "return an item", partial(free_claim, self.kv, self._prefix, claim, ours), waits=False
+            )
 
     async def _find_unclaimed(self) -> Unclaimed:
         """The first items that no worker has claimed."""

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.holding import TTL_S, AsyncAcquirable, Place
-from raftkv.client.recipes.base.key_queue import entries_before, is_entry
+from raftkv.client.recipes.base.key_queue import delete_overwritten, entries_before, is_entry, is_overwritten
 from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.paging import ranges_of, read
@@ -229,10 +229,15 @@ class AsyncSemaphore(AsyncAcquirable):
             if found.more:
                 before = await self._key_before(waiting, queued)
                 if before is not None:
-                    if await wait_keys(self._kv, [before], until="deleted", deadline=deadline, lease=lease):
+                    keys, after = [before.key], before.mod_revision
+                    if await wait_keys(self._kv, keys, until="differs", after=after, deadline=deadline, lease=lease):
                         continue
                     return 0
                 found = await self._kv.range(prefix=self._prefix)
+            # The guard of such a holder would still hold, although its weight does not count any more.
+            if overwritten := [kv for kv in found.kvs if is_overwritten(kv, self._prefix + b"h/")]:
+                await delete_overwritten(self._kv, overwritten[0])
+                continue
             status = semaphore_status(self._prefix, found)
             fits, ahead = blockers(status, waiting)
             if fits:
@@ -250,16 +255,18 @@ class AsyncSemaphore(AsyncAcquirable):
             if len(ahead) > WATCHED_MAX:
                 # One wait takes a limited number of keys. Whether another holder has left is checked every RECHECK_S.
                 ahead, recheck = ahead[-WATCHED_MAX:], deadline.at_most(RECHECK_S)
-            done = await wait_keys(self._kv, ahead, until="deleted", any=True, deadline=recheck, lease=lease)
+            done = await wait_keys(
+                self._kv, ahead, until="differs", any=True, after=status.revision, deadline=recheck, lease=lease
+            )
             if done is None and deadline.has_passed:
                 return 0
 
-    async def _key_before(self, waiting: bytes, queued: Revision) -> bytes | None:
+    async def _key_before(self, waiting: bytes, queued: Revision) -> KeyValue | None:
         """The last waiter that came before `waiting` and has at least its priority. Raises LockLost."""
         prefix = self._prefix + b"q/"
         async for kv in entries_before(self._kv, prefix, waiting, queued, keys_only=False):
             if is_entry(kv, prefix) and _entry(kv).priority >= self._priority:
-                return kv.key
+                return kv
         return None
 
     async def _move(self, waiting: bytes, holding: bytes, lease: LeaseHandle, revision: Revision) -> Revision:

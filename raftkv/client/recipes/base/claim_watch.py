@@ -1,108 +1,169 @@
-"""The event `lost` of a claim: set when the claim's key is deleted, as by `cancel`, or when its lease is lost.
+"""The event `lost` of a lock, a claim or the like: set when its key is deleted or overwritten, or its lease is lost.
 
 The first use of the event has to tell a loss that has happened before. A blocking client asks the cluster then. An
-asyncio client cannot, because a property does not wait: it has watched the claim since it was WATCHED_AFTER_S old. So
-a short claim costs no request. From the first use on, a task or a thread waits for the loss.
+asyncio client cannot, because a property does not wait: it has watched the key since it was WATCHED_AFTER_S old. So
+a short hold costs no request. From the first use on, a task or a thread waits for the loss.
 """
 
+import _thread
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Coroutine, Final, Mapping
+from typing import TYPE_CHECKING, Any, Callable, Coroutine, Final, Mapping, Sequence
 
+from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import LeaseHandle, is_blocking, new_event, run, start
+from raftkv.client.recipes.base.outages import PAUSE_S, pause
+from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
-from raftkv.client.sansio.requests import Until
-from raftkv.client.sansio.txn import CreateRevision
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Range
 from raftkv.common.units import Revision
-from raftkv.errors import RaftKVError
+from raftkv.errors import ClientClosed, LockLost, RaftKVError
 
 if TYPE_CHECKING:
     import asyncio
 
 WATCHED_AFTER_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 1.0
-"""The timeout of the first check of a blocking client."""
+"""The timeout of the first check."""
 
 
 class ClaimWatch:
-    """Watches the keys of one claim, which have these create revisions.
+    """Watches the keys of one hold, which have these create revisions.
 
-    The claim is lost when one of them is deleted.
+    The hold is lost when one of them is deleted, or when the first one is not on the lease any more.
     """
 
     def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision]) -> None:
         self._kv = lease.kv
         self._lease = lease
         self._keys = keys
-        self._event: asyncio.Event | None = None
+        self._events: dict[int, asyncio.Event] = {}  # one at most; setdefault is atomic between threads
         self._task: Any = None
+        self._is_begun = False
         self._is_lost = False
-        self._is_over = False
+        self.is_over = False
+        """Whether the holder has begun to give it up."""
+        self._short_until = monotonic() + WATCHED_AFTER_S
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: Any = None
         if not is_blocking(self._kv):
             from asyncio import get_running_loop
 
-            self._timer = get_running_loop().call_later(WATCHED_AFTER_S, self._begin)
+            self._loop = get_running_loop()
+            self._timer = self._loop.call_later(WATCHED_AFTER_S, self._begin)
 
     @property
     def lost(self) -> "asyncio.Event":
         """The event. In a forked child it is that of the lease, which counts as set."""
-        return self._lease.lost if self._lease.is_inherited else self._begin()
+        if self._lease.is_inherited:
+            return self._lease.lost
+        event = self._made_event()
+        self._begin()
+        return event
 
     @property
     def is_lost(self) -> bool:
         """Whether it is known to be lost. This starts no watch."""
-        return self._is_lost or self._lease.lost.is_set()
+        return self._is_lost or (not self.is_over and self._lease.lost.is_set())
+
+    @property
+    def valid_for(self) -> float:
+        """That of the lease, or 0 when it is lost. Unless the hold is still short, it is watched from now on."""
+        if not (self._is_begun or self._lease.is_inherited) and monotonic() >= self._short_until:
+            self._begin()
+        return 0.0 if self._is_lost else self._lease.valid_for
 
     def lose(self) -> None:
         """Set the event, also if it is made later."""
         self._is_lost = True
-        if self._event is not None:
-            self._event.set()
+        if self._events:
+            self._events[0].set()
 
     def follow(self, watch: Coroutine[Any, Any, None]) -> None:
         """Begin at once, with a watch of the holder's own that calls `lose`."""
-        self._event = new_event(self._kv)
+        self._is_begun = True
         self._task = start(self._kv, watch, "raftkv-grant")
 
     def end(self) -> None:
-        """The claim was given up in an orderly way, which is no loss."""
-        self._is_over = True
+        """The holder gives it up, which is no loss. Call this before the request that deletes the key."""
+        if self.is_lost:
+            self.lose()
+        self.is_over = True
         if self._timer is not None:
             self._timer.cancel()
         if self._task is not None:
             self._task.cancel()
 
-    def _begin(self) -> "asyncio.Event":
-        if self._event is None:
-            self._event = new_event(self._kv)
-            if self.is_lost:
-                self.lose()
-            elif not self._is_over:
-                revision = run(self._check(CHECK_TIMEOUT_S)) if is_blocking(self._kv) else None
-                if not self._is_lost:
-                    self._task = start(self._kv, self._watch(revision), "raftkv-claim")
-        return self._event
+    def after_drop(self, clean_up: Callable[[], None]) -> None:
+        """The garbage collector has found the hold. End the watch and call `clean_up`, but not in the collector.
 
-    async def _check(self, timeout: float | None) -> Revision:
-        """Set the event if the claim is lost by now. Returns the revision of the answer, or 0 without one."""
-        is_held = [CreateRevision(key) == token for key, token in self._keys.items()]
+        That runs in any thread, in the middle of any call, whose locks it could wait for.
+        """
+
+        def call() -> None:
+            self.end()
+            clean_up()
+
+        with suppress(RuntimeError):  # the event loop or the interpreter has ended, and with it the lease
+            if self._loop is None:
+                _thread.start_new_thread(call, ())  # `threading` would take locks, and wait for the start
+            else:
+                self._loop.call_soon_threadsafe(call)
+
+    def _made_event(self) -> "asyncio.Event":
+        if not self._events:
+            event: Any = new_event(self._kv)
+            # The lease can be known to be lost before the watch wakes up.
+            event.is_due = lambda _: self.is_lost
+            self._events.setdefault(0, event)
+        return self._events[0]
+
+    def _begin(self) -> None:
+        if self._is_begun or self.is_over or self.is_lost:
+            return
+        if self._loop is not None:
+            from raftkv.client.aio.home_loop import running_loop
+
+            if running_loop() is not self._loop:
+                return  # another thread asks. The timer begins the watch
+        self._is_begun = True
+        revision = run(self._check()) if is_blocking(self._kv) else None
+        if not self._is_lost:
+            self._task = start(self._kv, self._watch(revision), "raftkv-claim")
+
+    async def _check(self) -> Revision:
+        """Set the event if the hold is lost by now. Returns the revision of the answer, or 0 without one."""
+        reads = [Range(key, keys_only=True) for key in self._keys]
         try:
-            found = await self._kv.txn().if_(*is_held).commit(timeout=timeout)
+            done = await self._kv.txn().then(*reads).commit(timeout=CHECK_TIMEOUT_S)
         except RaftKVError:
             return 0
-        if not found.succeeded and not self._is_over:
+        self._on_read([found.kvs[0] if found.kvs else None for found in ranges_of(done)])
+        return done.revision
+
+    def _on_read(self, kvs: Sequence[KeyValue | None]) -> None:
+        created = [kv and kv.create_revision for kv in kvs]
+        # A plain put keeps the create revision, but takes the key off the lease.
+        is_held = created == list(self._keys.values()) and kvs[0] is not None and kvs[0].lease == self._lease.id
+        if not is_held and not self.is_over:
             self.lose()
-        return found.revision
 
     async def _watch(self, revision: Revision | None) -> None:
-        """Wait until a key is deleted, or written again. `revision`: that of the first check, if there was one."""
-        if revision is None:
-            revision = await self._check(None)
-        if self._is_lost:
-            return
-        until: Until = "differs" if revision else "deleted"
+        """Wait until the hold is lost or given up. `revision`: that of the first check, if there was one."""
+        seen = await self._check() if revision is None else revision
         keys, forever = list(self._keys), Deadline(None)
-        with suppress(RaftKVError):  # the lease is lost, or the client is closed
-            await wait_keys(self._kv, keys, until=until, any=True, after=revision, deadline=forever, lease=self._lease)
-        if not self._is_over:
-            self.lose()
+        while not (self._is_lost or self.is_over):
+            try:
+                # If the check had no answer, the first wait ends at once and makes up for it.
+                found = await wait_keys(
+                    self._kv, keys, until="differs", any=True, after=seen or 1, deadline=forever, lease=self._lease
+                )
+            except (LockLost, ClientClosed):
+                if not self.is_over:
+                    self.lose()
+            except RaftKVError:  # a refused wait says nothing about the keys
+                await pause(self._kv, min(PAUSE_S, self._lease.valid_for))
+            else:
+                assert found is not None, "there is no deadline"
+                seen = found.revision
+                self._on_read(found.kvs)

@@ -13,11 +13,13 @@ from raftkv.client.process.pickling import Remade, refuse_pickle
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.entry_choice import EntryChoice
-from raftkv.client.recipes.base.holding import Place, enter_lease
+from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
-from raftkv.client.recipes.base.outages import is_temporary, through_outages
+from raftkv.client.recipes.base.outages import is_temporary, release, through_outages
+from raftkv.client.recipes.base.reports import is_success
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
 from raftkv.errors import LeaseNotFound, LockLost, NotAcquired, RaftKVError
@@ -73,13 +75,15 @@ class SharedLease:
         current.check_owner()  # before it is forgotten
         lease = self._current.pop(os.getpid(), None)
         if lease is not None:
-            await Place(lease).leave(waits=False)
+            await lease.end()
 
 
 def _shown(hold: Any) -> str:
     """`<JobClaim 'a': token 41>`, for either client. It does not use `lost`, which would begin to watch the claim."""
     name = printable(hold.id) if isinstance(hold.id, bytes) else hold.id
-    return f"<{type(hold).__name__} {name!r}: {f'token {hold.token}' if hold.valid_for else 'lost'}>"
+    own = getattr(hold, "_async", hold)
+    is_held = not own._watch.is_lost and own._lease.valid_for
+    return f"<{type(hold).__name__} {name!r}: {f'token {hold.token}' if is_held else 'lost'}>"
 
 
 class AsyncHold:
@@ -94,6 +98,8 @@ class AsyncHold:
         self._keys = keys
         self._watch = ClaimWatch(lease, keys)
         self._is_open = True
+        self._is_late = False
+        """Whether it was still held when it was given up, and an outage has delayed that."""
         self.token: Revision = next(iter(keys.values()))
         """The fencing token."""
 
@@ -102,13 +108,14 @@ class AsyncHold:
         """An event, set when it was taken away, or when its lease has ended or may have expired without a renewal.
 
         An item can be removed, a job can be cancelled or exceed a time limit, and the cluster can end a grant.
+        Giving it up does not set the event.
         """
         return self._watch.lost
 
     @property
     def valid_for(self) -> float:
         """Seconds from now for which it is certainly held, unless it is taken away: see `lost`."""
-        return 0.0 if self._watch.is_lost else self._lease.valid_for
+        return self._watch.valid_for
 
     def guard(self, kv: Any = None) -> "AsyncGuarded":
         """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost."""
@@ -122,6 +129,48 @@ class AsyncHold:
         """It was given up in an orderly way."""
         self._is_open = False
         self._watch.end()
+
+    async def _give_up(self, what: str, attempt: Callable[[bool], Awaitable[None]], *, waits: bool) -> None:
+        """Close it, and repeat the request that ends it while its lease is valid. `what` and `waits`: see `release`.
+
+        `attempt` is told whether an earlier one may have happened, and raises LockLost if the hold was gone before.
+        Raises that, or the last error. Then it is still open, unless the repetitions go on in the background.
+        """
+        self._lease.check_owner()
+        self._close()
+        was_held, may_have_happened = not self._watch.is_lost, False
+
+        async def repeated() -> None:
+            nonlocal may_have_happened
+            was_sent, may_have_happened = may_have_happened, True
+            try:
+                await attempt(was_sent)
+            except RaftKVError as error:
+                may_have_happened = was_sent or error.may_have_happened
+                self._is_late |= was_held and is_temporary(error)
+                raise
+
+        try:
+            await release(self._lease.kv, self._lease, what, repeated, waits=waits)
+        except LockLost:
+            self._watch.lose()
+            raise
+        except RaftKVError as error:
+            if self._lease.valid_for <= 0:
+                self._watch.lose()
+                if not was_held and is_temporary(error):
+                    raise LockLost(f"{self._lease.what}: its lease has ended") from error
+            self._is_open = waits or not is_temporary(error)
+            raise
+
+    def _on_block_failed(self, failure: RaftKVError, error: BaseException | None) -> None:
+        """`_give_up` has failed at the end of a block, which `error` has ended. Raises `failure` if that is news."""
+        if error is not None and not is_success(error):
+            return  # the program has to see its own exception
+        if not self._is_late:
+            raise failure
+        # The work was done while it was held, so the block has not failed.
+        warn("the end of %s did not reach the cluster in time: %s: %s", _shown(self), failure.code, failure.message)
 
 
 class AsyncWorkQueue(Remade):

@@ -8,6 +8,7 @@ Locks, semaphores, elections, double barriers and groups differ only in how they
 
 import threading
 from _weakrefset import WeakSet  # as `threading` does: `weakref` would be one more import for the command line
+from contextlib import suppress
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -26,9 +27,10 @@ from typing import (
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import Remade
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, is_blocking
+from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.key_queue import is_entry, newest
 from raftkv.client.recipes.base.names import prefix_of, printable
-from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages
+from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages, while_valid
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds, own_timeout
@@ -119,10 +121,10 @@ async def acquire_on_lease(
         is_first = False
 
 
-async def revoke(lease: LeaseHandle, timeout: float | None = None) -> None:
+async def revoke(lease: LeaseHandle) -> None:
     """Revoke a lease of a recipe's own, unless it has ended. Raises only temporary errors."""
     try:
-        await lease.kv.lease_revoke(lease.id, timeout=timeout)
+        await lease.kv.lease_revoke(lease.id)
     except RaftKVError as error:
         if is_temporary(error):
             raise
@@ -141,6 +143,14 @@ class Place:
         """How often the owner has acquired it."""
         self.is_in_doubt = False
         """Whether a write may still be under way. Then the lease serves no later holder."""
+        self.watch: ClaimWatch
+        """Set when it is acquired."""
+
+    def check(self) -> None:
+        """Raise LockLost if it is lost, or may be."""
+        self.lease.check()
+        if self.watch.valid_for <= 0:
+            raise LockLost(f"{self.lease.what}: its key was deleted or overwritten")
 
     async def leave(self, *, waits: bool) -> bool:
         """Delete the key. Returns whether it was gone already, because somebody has revoked its lease or deleted it.
@@ -148,31 +158,29 @@ class Place:
         This costs no request: the answer to the one that deletes the key says it. That request is repeated until the
         lease has expired, in the background unless the caller `waits`. A forked child leaves the key to its parent.
         """
-        lease = self.lease
-        if lease.is_inherited or not (lease.is_own or self.key):
+        lease, what = self.lease, f"release {self.lease.what}"
+        if lease.is_inherited:
             return False
-        attempts = 0
+        if not lease.is_own:
+            attempts = 0
 
-        async def attempt() -> bool:
-            nonlocal attempts
-            attempts += 1
-            if attempts == 1:
-                return await self._end_lease() if lease.is_own else not await self._delete() and bool(self.token)
-            # Only the key is deleted if possible, because the first attempt may have left the lease to a later holder.
-            await (revoke(lease) if lease.is_own and not self.token else self._delete())
-            return False  # if it is gone, an earlier attempt has deleted it
+            async def delete() -> bool:
+                nonlocal attempts
+                attempts += 1
+                return not await self._delete() and attempts == 1  # otherwise an earlier attempt may have deleted it
 
-        held = Expiring(lease.valid_for) if lease.is_own else lease
-        try:
-            return await release(lease.kv, held, f"release {lease.what}", attempt, waits=waits)
-        except RaftKVError:
-            return False  # it ends with its lease
+            with suppress(RaftKVError):  # it ends with its lease
+                return bool(self.key) and await release(lease.kv, lease, what, delete, waits=waits) and self.token > 0
+            return False
 
-    async def _end_lease(self) -> bool:
-        """Returns whether the key was gone already. Raises Unreachable if the lease may still have it."""
-        keys = await self.lease.end(self.key, 0 if self.is_in_doubt else self.token)
-        if keys is None:
-            raise Unreachable("the cluster has not confirmed it")
+        expiring = Expiring(lease.valid_for)
+        keys = await lease.end(self.key, 0 if self.is_in_doubt else self.token)
+        with suppress(RaftKVError):
+            # The client goes on revoking the lease in the background. But a program may end after its block.
+            if keys is None and waits and expiring.valid_for > 0:
+                await while_valid(lease.kv, expiring, what, partial(revoke, lease))
+            elif keys == 0 and self.token:
+                await self._delete()  # a key that was overwritten does not end with the lease
         return keys == 0
 
     async def _delete(self) -> bool:
@@ -241,7 +249,7 @@ class Holdings:
         Within a `with` block it stays, because the end of the block reports the loss.
         """
         held = self.of(owner)
-        if held is None or owner in self._blocks or not held.lease.lost.is_set():
+        if held is None or owner in self._blocks or not held.watch.is_lost:
             return None
         return self._held.pop(owner, None)
 
@@ -296,7 +304,7 @@ class Holdings:
 
     def _is_kept(self, owner: object) -> int:
         held = self._held.get(owner)
-        return 2 if held is None else not held.lease.lost.is_set()
+        return 2 if held is None else not held.watch.is_lost
 
 
 class Thread:
@@ -348,16 +356,19 @@ class AsyncParticipant(Remade):
 
     @property
     def lost(self) -> "asyncio.Event":
-        """An event, set when the lease has ended, or may have expired because it could not be renewed.
+        """An event, set when its key was deleted or overwritten, or its lease has ended or may have expired.
 
-        Raises NotHeld.
+        A release does not set it. Raises NotHeld.
         """
-        return self._held()[1].lease.lost
+        return self._held()[1].watch.lost
 
     @property
     def valid_for(self) -> float:
-        """Seconds from now for which it is certainly held, even if no renewal succeeds. Raises NotHeld."""
-        return self._held()[1].lease.valid_for
+        """Seconds from now for which it is certainly held, even if no renewal succeeds, unless it is taken away.
+
+        0 once it is lost. Raises NotHeld.
+        """
+        return self._held()[1].watch.valid_for
 
     def _held(self) -> tuple[object, Place]:
         """The owner, and what it holds."""
@@ -403,6 +414,7 @@ class AsyncParticipant(Remade):
 
         try:
             if (lost := self._holdings.take_lost(owner)) is not None:
+                lost.watch.end()
                 await through_outages(kv, deadline, what, lost.leave_lost)
             self._check_not_held(owner)
             place = await acquire_on_lease(
@@ -417,6 +429,7 @@ class AsyncParticipant(Remade):
             )
         except RaftKVError as error:
             fail_acquisition(error, what)
+        place.watch = ClaimWatch(place.lease, {place.key: place.token})
         self._holdings.add(owner, place)
         return place.token
 
@@ -433,9 +446,11 @@ class AsyncParticipant(Remade):
     async def _leave(self, owner: object, place: Place, *, waits: bool = True) -> bool:
         """Give up a place. Returns whether it was lost before. `waits`: see `Place.leave`."""
         place.lease.check_owner()
-        was_lost = place.lease.lost.is_set()
+        place.watch.end()
         self._holdings.remove(owner)
-        return await place.leave(waits=waits) or was_lost
+        if await place.leave(waits=waits):
+            place.watch.lose()
+        return place.watch.is_lost
 
     async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
         """What the end of a `with` block does."""

@@ -3,8 +3,12 @@
 All these queues work as etcd's do: each waiter puts a key of its own under `NAME/`, and the create revisions of the
 keys are the order of the queue. Each key belongs to its owner's lease, so the entry of a failed owner is deleted by
 itself. Its name begins with the lease id in hex, as with etcd's own clients, so both wait in the same queue.
+
+A plain put takes an entry off its lease, but keeps its create revision. So the guard of its owner would still hold, and
+nothing would ever delete it. A waiter deletes such an entry before it goes past it.
 """
 
+import re
 from typing import AsyncIterator, Container, Final
 
 from raftkv.client.recipes.base.adapter import ClientOperations
@@ -12,7 +16,7 @@ from raftkv.client.recipes.base.names import printable
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import range_
-from raftkv.client.sansio.txn import Get, Operation
+from raftkv.client.sansio.txn import Delete, Get, ModRevision, Operation
 from raftkv.common.units import Revision
 from raftkv.errors import LockLost
 
@@ -20,6 +24,7 @@ WRITER: Final = b"-w"
 READER: Final = b"-r"
 CANDIDATE: Final = b"-e"
 _ENTRIES_MAX: Final = 1_000  # read at a time
+_OWN_NAME: Final = re.compile(rb"([0-9a-f]{1,16})-[0-9a-f]{8}(?:-[wre])?")
 
 
 def newest(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool = True) -> Operation:
@@ -51,7 +56,7 @@ async def entries_before(
     before, limit = created, 1
     while True:
         own, older = await read(kv, Get(key), newest(prefix, limit, before=before, keys_only=keys_only))
-        if not own.kvs or own.kvs[0].create_revision != created:
+        if not own.kvs or own.kvs[0].create_revision != created or not is_entry(own.kvs[0], prefix):
             raise LockLost(f"the entry {printable(key)!r} in the queue is gone: its lease has ended")
         for entry in older.kvs:
             yield entry
@@ -83,6 +88,17 @@ async def oldest_entry(
 def is_entry(kv: KeyValue, prefix: bytes) -> bool:
     """Whether a key is an entry of the queue, and not other data under its name."""
     return bool(kv.lease) and kv.key.startswith(prefix + b"%x" % kv.lease)
+
+
+def is_overwritten(kv: KeyValue, prefix: bytes) -> bool:
+    """Whether a key was an entry of the queue until a later write took it off the lease that its name begins with."""
+    name = kv.version > 1 and kv.key.startswith(prefix) and _OWN_NAME.fullmatch(kv.key, len(prefix))
+    return bool(name and int(name[1], 16) != kv.lease)
+
+
+async def delete_overwritten(kv: ClientOperations, entry: KeyValue) -> bool:
+    """Delete an overwritten entry, which ends its owner's guard. False if it has changed since it was read."""
+    return (await kv.txn().if_(ModRevision(entry.key) == entry.mod_revision).then(Delete(entry.key)).commit()).succeeded
 
 
 def mark_of(key: bytes) -> bytes:

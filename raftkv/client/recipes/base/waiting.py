@@ -11,6 +11,7 @@ from typing import Any, Awaitable, Callable, Final, Sequence, TypeVar, cast
 from raftkv.client.process.clock import monotonic
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.results import WaitResult
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, Until, check_number
 from raftkv.common.units import Revision
 from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, RaftKVError
@@ -67,13 +68,6 @@ class OutageLog:
         if monotonic() - self._failed_at > SAME_OUTAGE_S:
             warn("%s: %s: %s", self._text, error.code, error.message)
         self._failed_at = monotonic()
-
-
-def warn(text: str, *values: object) -> None:
-    """Write a warning to the client's log."""
-    import logging  # only now, because the command line would have to wait for it
-
-    logging.getLogger("raftkv.client").warning(text, *values)
 
 
 class Deadline:
