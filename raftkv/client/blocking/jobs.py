@@ -18,6 +18,9 @@ class JobClaim(Hold):
 
     Its `with` block completes the job at the end or after `sys.exit(0)`, and reports a failure after another exception.
     It gives the job back when the program is interrupted: by Ctrl-C, a signal that ends it, or a cancelled task.
+
+    All reports are repeated through an outage, for as long as the claim is valid. After a lost claim, the next attempt
+    of the job starts only when this block or this worker's lease has ended.
     """
 
     _async: AsyncJobClaim

@@ -1,8 +1,24 @@
-"""Lets a coroutine that acquires something also begin its block: `async with queue.claim() as item:`."""
+"""The two ends of a block that holds something.
 
+A coroutine that acquires something can also begin its block: `async with queue.claim() as item:`. A block that is
+interrupted frees what it holds, although it can wait neither for long nor, in a cancel scope, at all.
+"""
+
+from contextlib import suppress
 from functools import wraps
 from types import TracebackType
-from typing import Any, Callable, Coroutine, Generator, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Awaitable, Callable, Coroutine, Final, Generator, Generic, ParamSpec, Protocol, TypeVar
+
+from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, start
+from raftkv.client.recipes.base.outages import Valid, is_temporary, while_valid
+from raftkv.client.recipes.base.reports import warn
+from raftkv.errors import ClientClosed, RaftKVError
+
+CANCELLED_WAIT_S: Final = 1.0
+"""How long a task that is cancelled again still waits for `free_eventually`: its client may be closed next."""
+
+_freeing: set[object] = set()
+"""The tasks of `free_eventually`. An event loop has only weak references to them."""
 
 
 class Holding(Protocol):
@@ -59,3 +75,53 @@ def begins_block(method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Blo
         return Block(method(*args, **kwargs))
 
     return call
+
+
+async def free_eventually(
+    kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[object]]
+) -> None:
+    """Wait for one `attempt`, and repeat it in the background for as long as `held` is valid. Raises no RaftKVError.
+
+    A cancellation does not stop it. `what` it does, for the log.
+    """
+
+    async def repeat() -> None:
+        try:
+            await while_valid(kv, held, what, attempt)
+        except RaftKVError as error:
+            give_up(error)
+
+    def give_up(error: RaftKVError) -> None:
+        if held.valid_for > 0 and not isinstance(error, ClientClosed):  # otherwise it ends with its lease
+            warn("could not %s: %s: %s", what, error.code, error.message)
+
+    def in_background(coroutine: Coroutine[Any, Any, None]) -> Any:
+        if (task := start(kv, coroutine, "raftkv-free")) is not None:
+            _freeing.add(task)
+            task.add_done_callback(_freeing.discard)
+        return task
+
+    async def begin() -> None:
+        try:
+            await attempt()
+        except RaftKVError as error:
+            if is_temporary(error) and held.valid_for > 0:
+                in_background(repeat())
+            else:
+                give_up(error)
+
+    if is_blocking(kv):
+        return await begin()
+    import asyncio
+
+    task = in_background(begin())
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        # A cancel scope of anyio cancels every wait, again and again.
+        ends_at = task.get_loop().time() + CANCELLED_WAIT_S
+        while not task.done() and (left_s := ends_at - task.get_loop().time()) > 0:
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([task], timeout=left_s)
+        raise
+    return None

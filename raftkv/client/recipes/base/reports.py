@@ -68,6 +68,13 @@ def _is_from_signal(error: BaseException) -> bool:
     return False
 
 
+def warn(text: str, *values: object) -> None:
+    """Log what has become of a report, where no exception can say it."""
+    import logging  # only now, because the command line would have to wait for it
+
+    logging.getLogger("raftkv.client").warning(text, *values)
+
+
 def failure(error: BaseException) -> str:
     """The error of an attempt that an exception has ended."""
     if isinstance(error, SystemExit):

@@ -3,13 +3,16 @@
 A job for several workers starts when the last of them has claimed it. Workers wait for it only if there are enough of
 them, and leave it if the idle ones are too few for the jobs before it in the queue. So two half-filled jobs do not wait
 for each other, a job that can never start delays nobody, and one that can is not overtaken for ever.
+
+A job is skipped while a worker of its last attempt is still at work, as after a time limit: that worker has been told,
+and either confirms the end of its work or loses its lease.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.adapter import LeaseHandle
-from raftkv.client.recipes.base.claims import SharedLease
+from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, WAKE_UP_KEY, IdleWorker, wake_workers, worker_counts
 from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.base.paging import page, ranges_of
@@ -23,7 +26,7 @@ from raftkv.client.recipes.jobs.workers import FAILURES_MAX, Wanted, WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Compare, Delete, Get, Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted, NotAcquired, RaftKVError, RequestTooLarge, ValueTooLarge
+from raftkv.errors import Compacted, NotAcquired, RequestTooLarge, ValueTooLarge
 
 RACES_MAX: Final = 20
 """A claim with a timeout of 0 gives up after so many failed tries."""
@@ -46,23 +49,30 @@ class StartedJob(NamedTuple):
     lease: LeaseHandle
 
 
+@dataclass
+class Held:
+    """A claim of this worker that it has not reported on yet."""
+
+    lease: LeaseHandle
+    is_in_block: bool = False
+
+
 class JobClaimer:
     """Claims jobs of one queue for one worker. The tasks and threads that share an AsyncJobs share this object."""
 
-    def __init__(
-        self, table: JobTable, workers: WorkerTable, upkeep: Upkeep, shared_lease: SharedLease, worker_name: str
-    ) -> None:
+    def __init__(self, table: JobTable, workers: WorkerTable, upkeep: Upkeep, worker_name: str) -> None:
         """`worker_name` is empty if the program has not named the worker."""
         self._kv = table.kv
         self._prefix = table.prefix
         self._table = table
         self._workers = workers
         self._upkeep = upkeep
-        self._shared_lease = shared_lease
         self._worker_name = worker_name
         self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker))
         self.has_failures = False
         """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
+        self.held: dict[Revision, Held] = {}
+        """By token."""
 
     @property
     def worker(self) -> str:
@@ -98,6 +108,10 @@ class JobClaimer:
                 await idle.wake_others(1, await self._workers.able([Wanted(view.job.resources, view.job.failed_on)]))
                 continue
 
+            if view.job is not None and view.job.has_run and await self._is_still_worked_on(view.job, []):
+                skipped.add_one(self.choice.entry_of(view.job))
+                continue
+
             # The upkeep can queue jobs, which outdates the view. A caller that will not wait for the next regular
             # upkeep gets one now, before it is told that there is no job.
             is_due = self._upkeep.is_due(view.last_upkeep, self.choice.upkeep_s, bool(queued))
@@ -113,6 +127,9 @@ class JobClaimer:
                 races += 1
                 if races % RACES_BEFORE_CHECK == 0:
                     await self.choice.skip_if_stale(queued[0], skipped)
+                    # A new job can have the id of a removed one whose worker is still at work.
+                    if view.job is not None and await self._is_still_worked_on(view.job, []):
+                        skipped.add_one(self.choice.entry_of(view.job))
                 # A timeout of 0 is over at once, yet one lost race does not prove that no job is free.
                 if deadline.has_passed and (deadline.timeout_s or races > RACES_MAX):
                     raise NotAcquired("no job could start in time")
@@ -128,14 +145,29 @@ class JobClaimer:
     async def _claim_read_ahead(self, lease: LeaseHandle) -> StartedJob | None:
         """Claim one of the jobs that were read earlier. None means that the queue has to be read."""
         while (job := self.choice.take_job()) is not None:
-            if job.failed_on:
-                # It may have to be left to another machine, which `claim` decides after it has read the queue.
+            if job.failed_on or job.has_run:
+                # It may have to be left to another machine, or wait for its last worker. `claim` decides that after it
+                # has read the queue.
                 self.choice.forget()
                 return None
             # If a job was queued since the read, that one may come first, and the condition fails.
             if (started := await self._start(job, [], lease, self.choice.is_unchanged)) is not None:
                 return started
         return None
+
+    async def _is_still_worked_on(self, job: Job, claims: Sequence[KeyValue]) -> bool:
+        """Whether a worker of an earlier attempt is at work. `claims` are those for the next attempt."""
+        tokens, is_worked_on = {claim.create_revision for claim in claims}, False
+        for entry in await self._table.at_work(job.id):
+            if entry.create_revision in tokens or entry.create_revision > job.revision:
+                continue
+            held = self.held.get(entry.create_revision)
+            if held is not None and not held.is_in_block:
+                # A program without a block need not report on a lost claim. It shows the end by asking for more work.
+                await self._table.end_work(entry.key)
+            else:
+                is_worked_on = True
+        return is_worked_on
 
     async def _wait_if_set_aside(self, idle: IdleWorker) -> bool:
         """If this machine is set aside, wait for a while and return True. Raises NotAcquired after the deadline."""
@@ -183,10 +215,11 @@ class JobClaimer:
         key = self._new_claim_key(job, lease)
         owners = [claim.value.decode(errors="replace") for claim in claims]
         begun = job.begun([*owners, self.worker], self.worker)
-        also = [Put(key, self.worker, lease=lease.id)]
         conditions = [*more_conditions, missing(self._table.paused_key), *map(is_claim, claims[:COMPARED_MAX])]
+        if not claims:  # otherwise `_join` has checked it, apart from these claims
+            conditions.append(self._table.is_nobody_at_work(job.id))
         try:
-            written = await self._table.write(job, begun, *conditions, also=also)
+            written = await self._table.write(job, begun, *conditions, also=self._claim_puts(job, key, lease))
             if written is not None:
                 lease.check()  # it may have expired before the answer arrived
                 self.choice.on_claimed()
@@ -196,10 +229,13 @@ class JobClaimer:
             refused = begun.failed(self.worker, "")
             await self._table.write(job, replace(refused, error="it is too large to start", history=[]))
             return None
-        except BaseException:
-            await self.withdraw(job.id, key)  # the write may have happened
+        except BaseException as error:
+            await self._withdraw_after(error, job, key, lease)
             raise
         return None
+
+    def _claim_puts(self, job: Job, key: bytes, lease: LeaseHandle) -> list[Put]:
+        return [Put(each, self.worker, lease=lease.id) for each in (key, self._table.at_work_key(job.id, key))]
 
     def _new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
         return self._table.claims_prefix(job.id) + lease.new_name().encode()
@@ -213,22 +249,30 @@ class JobClaimer:
         timers = [KeyValue(key, revision, revision, 1, 0, b"") for key, seconds in limits.items() if seconds]
         return StartedJob(Attempt(job, claim, job.workers, timers), rank, lease)
 
-    async def withdraw(self, job_id: str, key: bytes) -> None:
-        """Delete a claim that may exist although nobody works on its job. Its lease is kept alive, so it would stay."""
-        try:
-            while True:
-                job, own = await self._table.find(job_id), await self._kv.get_kv(key)
-                if job is None or own is None:
-                    return
-                if job.state == RUNNING:
-                    back = job.given_back(self.worker)
-                    if await self._table.write(job, back, is_claim(own)) is not None:
-                        return
-                    continue
-                if await self._leave(job, key):
-                    return
-        except RaftKVError:
-            await self._shared_lease.end()  # the claim then ends with the lease
+    async def _withdraw_after(self, error: BaseException, job: Job, key: bytes, lease: LeaseHandle) -> None:
+        """Withdraw a claim whose write may have happened, or may still be on its way."""
+        pending_at = job.revision if getattr(error, "may_have_happened", True) else 0
+        await free_eventually(
+            self._kv, lease, f"give back job {job.id}", lambda: self.withdraw(job.id, key, pending_at)
+        )
+
+    async def withdraw(self, job_id: str, key: bytes, pending_at: Revision = 0) -> None:
+        """Delete a claim that may exist although nobody works on its job. Its lease is kept alive, so it would stay.
+
+        `pending_at`: the revision of the job for which an unanswered write may still make the claim.
+        """
+        at_work_key = self._table.at_work_key(job_id, key)
+        while True:
+            job, own = await self._table.find(job_id), await self._kv.get_kv(key)
+            if job is None or (own is None and job.revision != pending_at):
+                return await self._table.end_work(at_work_key)
+            if job.state == RUNNING and own is not None:
+                back = job.given_back(self.worker)
+                if await self._table.write(job, back, is_claim(own), also=[Delete(at_work_key)]) is not None:
+                    return None
+            # This gives the job a new revision, so a write that arrives later fails.
+            elif await self._leave(job, key):
+                return None
 
     # Jobs for several workers.
 
@@ -252,6 +296,9 @@ class JobClaimer:
             if job is None or job.state != QUEUED:
                 return None
             claims = await self._table.all_claims(job.id, found, done.revision)
+            if await self._is_still_worked_on(job, claims):
+                skipped.add_one(entry.key)
+                return None
             if len(claims) + 1 >= job.workers:  # this worker is the last one
                 return await self._start(job, claims, lease)
             if deadline.has_passed or workers < job.workers:  # waiting could not start the job
@@ -261,15 +308,15 @@ class JobClaimer:
             conditions = [self._table.unchanged(job), missing(key), *map(is_claim, claims[:COMPARED_MAX])]
             # Write the document unchanged: its new revision shows the others that a claim was added.
             same = Put(self._table.job_key(job.id), job.pack())
-            writes = Put(key, self.worker, lease=lease.id), same, wake_workers(self._prefix)
+            writes = *self._claim_puts(job, key, lease), same, wake_workers(self._prefix)
             try:
                 done = await self._kv.txn().if_(*conditions).then(*writes).else_(*reads).commit()
                 if done.succeeded:
                     skipped.clear()  # if this worker leaves the job, it considers all jobs again
                     await idle.leave()
                     return await self._wait_for_others(job.id, key, lease, deadline)
-            except BaseException:
-                await self.withdraw(job.id, key)
+            except BaseException as error:
+                await self._withdraw_after(error, job, key, lease)
                 raise
 
     async def _wait_for_others(
@@ -283,6 +330,7 @@ class JobClaimer:
             done = await self._kv.txn().then(*reads, *worker_counts(self._prefix)).commit()
             documents, own, running, claimed, *free = ranges_of(done)
             if not documents.kvs or not own.kvs:
+                await self._table.end_work(self._table.at_work_key(job_id, key))
                 return None
             job = unpack_job(documents.kvs[0])
             if job.state == RUNNING and running.kvs:
@@ -308,7 +356,8 @@ class JobClaimer:
     async def _leave(self, job: Job, key: bytes) -> bool:
         """Delete a claim of a job that has not started. False when the job has changed."""
         same = Put(self._table.job_key(job.id), job.pack())
-        left = self._kv.txn().if_(self._table.unchanged(job)).then(Delete(key), same, wake_workers(self._prefix))
+        deletes = Delete(key), Delete(self._table.at_work_key(job.id, key))
+        left = self._kv.txn().if_(self._table.unchanged(job)).then(*deletes, same, wake_workers(self._prefix))
         return (await left.commit()).succeeded
 
     async def _claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:

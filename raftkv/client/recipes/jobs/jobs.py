@@ -1,8 +1,8 @@
 """Jobs: tasks with a state, claimed by workers, so that neither a failed nor a late worker can corrupt the state.
 
-This file has the interface, and the reports of workers. job_table.py has the keys and the transaction behind each
-change, job_model.py the rules, job_claiming.py how a worker gets its next job, and job_upkeep.py what happens to the
-jobs of failed workers.
+This file has the interface. table.py has the keys and the transaction behind each change, model.py the rules,
+claiming.py how a worker gets its next job, reporting.py what it reports, and upkeep.py what happens to the jobs of
+failed workers.
 
 `blocking/jobs.py` forwards to this file.
 """
@@ -10,48 +10,43 @@ jobs of failed workers.
 import builtins
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from heapq import nsmallest
 from typing import Any, AsyncIterator, Awaitable, Callable, Container, Final, Iterable, Literal, Mapping, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.base.block import begins_block
+from raftkv.client.recipes.base.block import begins_block, free_eventually
 from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import nonce
+from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.paging import page, pages
-from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success
+from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.choice import JobChoice
-from raftkv.client.recipes.jobs.claiming import JobClaimer, StartedJob
+from raftkv.client.recipes.jobs.claiming import Held, JobClaimer, StartedJob
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, unpack_job
 from raftkv.client.recipes.jobs.options import NewJob
 from raftkv.client.recipes.jobs.reason import reason
-from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, Attempt, JobTable, is_claim
+from raftkv.client.recipes.jobs.reporting import Report, Reporter
+from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, Attempt, JobTable
 from raftkv.client.recipes.jobs.upkeep import Upkeep
 from raftkv.client.recipes.jobs.work_loop import work_async
 from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
-from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes
-from raftkv.client.sansio.txn import Delete, Put, exists
+from raftkv.client.sansio.txn import Delete, Put
 from raftkv.common.units import Revision
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
     JobNotFound,
     JobState,
-    LeaseNotFound,
     NotAcquired,
     RaftKVError,
-    RequestTooLarge,
-    ValueTooLarge,
 )
-
-READ_AHEAD_BYTES_MAX: Final = 4096
-"""The end of a job with a larger payload reads no other jobs: they may be as large, and each member would read them."""
-BRIEF_BYTES_MAX: Final = 100
 
 Action = Literal["cancel", "release", "retry", "remove"]
 IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
@@ -71,18 +66,24 @@ class AsyncJobClaim(AsyncHold):
 
     Its `with` block completes the job at the end or after `sys.exit(0)`, and reports a failure after another exception.
     It gives the job back when the program is interrupted: by Ctrl-C, a signal that ends it, or a cancelled task.
+
+    All reports are repeated through an outage, for as long as the claim is valid. After a lost claim, the next attempt
+    of the job starts only when this block or this worker's lease has ended.
     """
 
     def __init__(self, jobs: "AsyncJobs", started: StartedJob) -> None:
         attempt = started.attempt
         super().__init__(started.lease, {kv.key: kv.create_revision for kv in (attempt.claim, *attempt.timers)})
         self._jobs = jobs
+        self._reporter = jobs._reporter
         self._is_reported = False
+        self._unfinished_report: Report | None = None
         self._attempt = attempt
         self.job: Job = attempt.job
         """The job as it was when it started."""
         self.rank: int = started.rank
         """The number of this worker among the job's workers, from 0."""
+        self._held = jobs._claimer.held[self.token] = Held(started.lease)
         jobs._shared_lease.tokens.add(self.token)
 
     @property
@@ -105,14 +106,14 @@ class AsyncJobClaim(AsyncHold):
         succeeded when all have completed it. Raises InvalidRequest when the result is too large: then the job has
         failed.
         """
-        return await self._end(lambda known: self._jobs._complete(self.id, self.token, result, known))
+        return await self._end(self._reporter.success(self.id, self.token, result, self._known))
 
     async def fail(self, error: object, *, retry: bool = True) -> Job:
         """Report a failure, by a text or an exception.
 
         The job is queued again unless this was its last attempt or `retry` is False. Raises FencingTokenStale.
         """
-        return await self._end(lambda known: self._jobs._fail(self.id, self.token, error, retry, known))
+        return await self._end(self._reporter.failure(self.id, self.token, error, retry, self._known))
 
     async def nack(self, *, delay: float = 0.0) -> Job:
         """Queue the job again, for any worker, at once or after `delay` seconds. This does not count as an attempt.
@@ -120,48 +121,56 @@ class AsyncJobClaim(AsyncHold):
         After the third time in a row, a job waits by itself: 2, 4, 8 ... 60 seconds. Raises FencingTokenStale.
         """
         check_duration(delay, "delay")
-        return await self._end(lambda known: self._jobs._give_back(self.id, self.token, delay, known))
+        return await self._end(self._reporter.give_back(self.id, self.token, delay, self._known))
 
     give_back = nack
     """The older name of `nack`."""
 
-    async def _end(self, report: Callable[[Attempt | None], Any]) -> Job:
+    @property
+    def _known(self) -> Attempt | None:
+        """With one worker, the attempt is as it began unless the job was changed since, which the cluster checks."""
+        return self._attempt if self.job.workers == 1 else None
+
+    async def _end(self, report: Report) -> Job:
         self._lease.check_owner()
-        self._is_reported = True
-        # With one worker, the attempt is as it began unless the job was changed since, which the cluster checks.
-        known = self._attempt if self.job.workers == 1 else None
+        self._is_reported, self._unfinished_report = True, report
         try:
-            job: Job = await report(known)
-        except (FencingTokenStale, JobNotFound, InvalidRequest):
-            self._close()
+            job = await self._reporter.send(self.id, self.token, report)
+        except RaftKVError as error:
+            self._unfinished_report = None
+            if isinstance(error, (FencingTokenStale, JobNotFound, InvalidRequest)):
+                self._close()
             raise
         self._close()
         return job
 
     def _close(self) -> None:
-        self._jobs._shared_lease.tokens.discard(self.token)
+        self._unfinished_report = None
+        self._reporter.forget(self.token)
         super()._close()
 
     async def __aenter__(self) -> "AsyncJobClaim":
+        self._held.is_in_block = True
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if not self._is_open or (error is not None and self._lease.is_inherited):  # a forked child that ends
             return
-        has_succeeded = is_success(error)
+        was_held = self.valid_for > 0
         try:
-            if has_succeeded and not self._is_reported:
+            if not self._is_reported and is_success(error):
                 await self.complete()
-            elif error is not None and not self._is_reported and not is_interrupt(error):
+            elif not self._is_reported and error is not None and not is_interrupt(error):
                 await self.fail(failure(error))
-        except RaftKVError:
-            if has_succeeded:
+        except RaftKVError as refusal:
+            # The work was done under the claim, and only an outage has kept its report from arriving in time.
+            is_late = was_held and self._lease.valid_for <= 0
+            if error is None and not is_late:
                 raise
+            if is_success(error) or not isinstance(refusal, (FencingTokenStale, JobNotFound)):
+                warn("the end of job %s was not recorded: %s: %s", self.id, refusal.code, refusal.message)
         finally:
             if self._is_open and not self._lease.is_inherited:
-                # The program was interrupted, or nobody knows whether the report has arrived. In both cases the job
-                # must not stay with a worker that does not work on it.
-                self._close()
                 await self._withdraw()
 
     @property
@@ -170,8 +179,22 @@ class AsyncJobClaim(AsyncHold):
         return self._is_open and not self._is_reported
 
     async def _withdraw(self) -> None:
-        """Give the job back, unless the claim has ended. If that fails, the worker's lease is revoked."""
-        await self._jobs._claimer.withdraw(self.id, self._attempt.claim.key)
+        """Finish a report that was interrupted, or else give the job back: nobody works on it any more."""
+        report, claimer = self._unfinished_report, self._jobs._claimer
+        job_id, key = self.id, self._attempt.claim.key
+        self._close()
+
+        async def free() -> None:
+            if report is not None:
+                try:
+                    await report()
+                    return
+                except RaftKVError as error:
+                    if is_temporary(error):
+                        raise
+            await claimer.withdraw(job_id, key)
+
+        await free_eventually(self._jobs.kv, self._lease, f"end the claim of job {job_id}", free)
 
     async def _take_back(self) -> None:
         """Give the job back while its worker still runs: for it, the claim is lost."""
@@ -204,7 +227,8 @@ class AsyncJobs(AsyncWorkQueue):
         self._table = JobTable(kv, self._prefix)
         self._upkeep = Upkeep(self._table)
         self._workers = WorkerTable(self._table, resources)
-        self._claimer = JobClaimer(self._table, self._workers, self._upkeep, self._shared_lease, worker_name)
+        self._claimer = JobClaimer(self._table, self._workers, self._upkeep, worker_name)
+        self._reporter = Reporter(self._table, self._workers, self._claimer, self._shared_lease, ttl)
         self._choice = self._claimer.choice
 
     @property
@@ -491,7 +515,9 @@ class AsyncJobs(AsyncWorkQueue):
         try:
             return AsyncJobClaim(self, started)
         except BaseException:  # out of a signal handler: the job must not stay claimed without an object for it
-            await self._claimer.withdraw(started.attempt.job.id, started.attempt.claim.key)
+            job_id, key = started.attempt.job.id, started.attempt.claim.key
+            withdraw = partial(self._claimer.withdraw, job_id, key)
+            await free_eventually(self.kv, started.lease, f"give back job {job_id}", withdraw)
             raise
 
     async def claims(self, timeout: float | None = None) -> AsyncIterator[AsyncJobClaim]:
@@ -534,40 +560,18 @@ class AsyncJobs(AsyncWorkQueue):
 
         Raises FencingTokenStale or JobNotFound.
         """
-        progress, link = as_text(progress), as_text(link)
-        while True:
-            attempt = await self._table.read_attempt(job_id, token)
-            job = attempt.job
-            leases = [attempt.claim.lease]
-            if progress or link:
-                leases += [timer.lease for timer in attempt.timers if timer.key == self._table.progress_key(job_id)]
-            try:
-                for lease in leases:
-                    await self.kv.lease_keep_alive_once(lease)
-            except LeaseNotFound:
-                continue  # the claim is lost, which the next read reports
-            if not progress and not link:
-                return job
-            text_max = job_model.TEXT_BYTES_MAX
-            changed = replace(
-                job,
-                progress=job_model.shortened(progress, text_max) or job.progress,
-                link=job_model.shortened(link, text_max) or job.link,
-            )
-            written = await self._table.write(job, changed, is_claim(attempt.claim))
-            if written is not None:
-                return written
+        return await self._reporter.send(job_id, token, self._reporter.progress(job_id, token, progress, link))
 
     async def complete(self, job_id: str, token: Revision, result: object = "") -> Job:
         """Report success for a claim, by job and token. Raises FencingTokenStale or JobNotFound.
 
         Raises InvalidRequest when the result is too large: then the job has failed.
         """
-        return await self._complete(job_id, token, result, None)
+        return await self._reporter.send(job_id, token, self._reporter.success(job_id, token, result))
 
     async def fail(self, job_id: str, token: Revision, error: object, *, retry: bool = True) -> Job:
         """Report a failure for a claim, by job and token. Raises FencingTokenStale or JobNotFound."""
-        return await self._fail(job_id, token, error, retry, None)
+        return await self._reporter.send(job_id, token, self._reporter.failure(job_id, token, error, retry))
 
     async def nack(self, job_id: str, token: Revision, *, delay: float = 0.0) -> Job:
         """Queue a claimed job again, by job and token, as `nack` of the claim does.
@@ -575,79 +579,7 @@ class AsyncJobs(AsyncWorkQueue):
         Raises FencingTokenStale or JobNotFound.
         """
         check_duration(delay, "delay")
-        return await self._give_back(job_id, token, delay, None)
-
-    # Reports of workers. `known` is the attempt as the worker saw it last: if it is unchanged, it need not be read.
-
-    async def _complete(self, job_id: str, token: Revision, result: object, known: Attempt | None) -> Job:
-        text = as_text(result)
-
-        def succeeded(job: Job, who: str, unfinished: int) -> Job:
-            if unfinished > 1:
-                return job.partly_completed(text)
-            return job.succeeded(who, text)
-
-        try:
-            job = await self._end_attempt(job_id, token, succeeded, known)
-        except InvalidRequest as error:  # also ValueTooLarge: the cluster can have a lower limit
-            await self._fail(job_id, token, error.message, False, None)
-            raise
-        if self._claimer.has_failures:
-            self._claimer.has_failures = False
-            await self._workers.reinstate(self._worker)
-        return job
-
-    async def _fail(self, job_id: str, token: Revision, error: object, retry: bool, known: Attempt | None) -> Job:
-        text = as_text(error) or "failed"
-
-        def failed(job: Job, who: str, _: int) -> Job:
-            return job.given_up(who, text) if retry else job.failed(who, text)
-
-        job = await self._end_attempt(job_id, token, failed, known)
-        if job.workers == 1:  # of several, nobody knows which one was the cause
-            self._choice.forget()
-            await self._workers.on_failure(job.history[-1]["who"] if job.history else self._worker)
-        return job
-
-    async def _give_back(self, job_id: str, token: Revision, delay: float, known: Attempt | None) -> Job:
-        def given_back(job: Job, who: str, _: int) -> Job:
-            return job.given_back(who, delay)
-
-        return await self._end_attempt(job_id, token, given_back, known)
-
-    async def _end_attempt(
-        self, job_id: str, token: Revision, change: Callable[[Job, str, int], Job], known: Attempt | None
-    ) -> Job:
-        reads_on = known is not None and len(known.job.payload) <= READ_AHEAD_BYTES_MAX
-        following = self._choice.take_ids() if reads_on else []
-        while True:
-            try:
-                job, claim, unfinished, timers = known or await self._table.read_attempt(job_id, token)
-            except (FencingTokenStale, JobNotFound):
-                self._shared_lease.tokens.discard(token)
-                raise
-            known = None
-            changed = change(job, claim.value.decode(errors="replace"), unfinished)
-            conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
-            also = []
-            if changed.state == RUNNING:
-                left = Put(self._table.running_key(job_id), job_model.pack_needs(unfinished - 1, job.run_limit))
-                also = [Delete(claim.key), left]
-            documents: dict[str, KeyValue | None] = dict.fromkeys(following)
-            claims = [claim] if job.workers == 1 else None
-            try:
-                written = await self._table.write(job, changed, *conditions, also=also, reads=documents, claims=claims)
-            except (ValueTooLarge, RequestTooLarge):  # the cluster can have a lower limit than this client knows
-                if changed.result != job.result:
-                    raise
-                brief = replace(
-                    changed, history=[], progress="", error=job_model.shortened(changed.error, BRIEF_BYTES_MAX)
-                )
-                written = await self._table.write(job, brief, *conditions, also=also, claims=claims)
-            if written is not None:
-                self._shared_lease.tokens.discard(token)
-                self._choice.on_documents(documents.values())
-                return written
+        return await self._reporter.send(job_id, token, self._reporter.give_back(job_id, token, delay))
 
 
 def same_job(existing: Job, job: Job) -> Job:

@@ -123,6 +123,11 @@ class Job:
         return self.state in ENDED
 
     @property
+    def has_run(self) -> bool:
+        """Whether an attempt has begun at any time, also one that does not count."""
+        return any(line.get("state") == RUNNING for line in self.history)
+
+    @property
     def kept_s(self) -> float:
         """How long the job is kept in its state, in seconds. 0: no limit."""
         if self.state in (SUCCEEDED, CANCELLED):

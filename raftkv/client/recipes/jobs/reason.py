@@ -36,6 +36,11 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     if job.state == QUEUED:
         if await kv.get_kv(table.paused_key) is not None:
             return "The queue is paused."
+        claims = {claim.create_revision for claim in await table.claims(job.id)}
+        at_work = [entry for entry in await table.at_work(job.id) if entry.create_revision not in claims]
+        if at_work:
+            names = sorted({entry.value.decode(errors="replace") for entry in at_work})
+            return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
         others = WorkerTable(table, {})
         if job.resources and not await others.count(job.resources):
             return (

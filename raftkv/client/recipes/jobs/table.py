@@ -6,6 +6,7 @@
 | `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
 | `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
 | `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token |
+| `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |
 | `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
 | `p/ID`, `h/ID` | `h/ID`: it has a progress limit. `p/ID`: that has not passed. Its lease is renewed by reports of progress |
 | `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` is on a lease that is never renewed, and TIME is only for the order |
@@ -13,7 +14,8 @@
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, job_upkeep.py, job_leases.py and job_workers.py |
 
-Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs.
+Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
+version 0.3.0 neither write nor read `u`: they hold up no job, and they do not wait for the worker before them.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 import re
@@ -30,9 +32,28 @@ from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.client.results import KeyValue, RangeResult
-from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Range, missing
+from raftkv.client.sansio.txn import (
+    Compare,
+    CreateRevision,
+    Delete,
+    Get,
+    ModRevision,
+    Operation,
+    Put,
+    Range,
+    exists,
+    missing,
+)
 from raftkv.common.units import Revision
-from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, LeaseNotFound, RaftKVError, TooManyKeys
+from raftkv.errors import (
+    FencingTokenStale,
+    InvalidRequest,
+    JobNotFound,
+    LeaseNotFound,
+    NoSpace,
+    RaftKVError,
+    TooManyKeys,
+)
 
 NO_WORKER: Final = "-"
 """Stands in the history for changes that no client has asked for."""
@@ -84,6 +105,12 @@ class JobTable:
 
     def claims_prefix(self, job_id: str) -> bytes:
         return self.prefix + b"c/" + job_id.encode() + b"/"
+
+    def at_work_prefix(self, job_id: str) -> bytes:
+        return self.prefix + b"u/" + job_id.encode() + b"/raftkv."
+
+    def at_work_key(self, job_id: str, claim_key: bytes) -> bytes:
+        return self.at_work_prefix(job_id) + claim_key.rpartition(b"/")[2]
 
     def need_prefix(self, needed: str) -> bytes:
         return self.prefix + b"w/" + needed.encode() + b"/"
@@ -159,6 +186,16 @@ class JobTable:
         if first.more:
             return await self.claims(job_id, revision)
         return self.claims_among(first.kvs)
+
+    async def at_work(self, job_id: str) -> Sequence[KeyValue]:
+        """The workers that have claimed a job and have not ended their work, also those whose claims are lost.
+
+        The value of each key is the worker's name, and its create revision is the token of the claim.
+        """
+        return (await self.kv.range(prefix=self.at_work_prefix(job_id))).kvs
+
+    def is_nobody_at_work(self, job_id: str) -> Compare:
+        return CreateRevision(self.at_work_prefix(job_id), prefix=True) == 0
 
     async def read_attempt(self, job_id: str, token: Revision) -> Attempt:
         """The attempt that a claim belongs to. Raises JobNotFound, or FencingTokenStale when the claim is lost."""
@@ -262,6 +299,19 @@ class JobTable:
         except RaftKVError:
             pass  # any worker does it later
         return replace(new, revision=done.revision)
+
+    async def confirm_end(self, job_id: str, token: Revision) -> None:
+        """The worker of a lost claim has ended its work, so the next attempt may start."""
+        for entry in await self.at_work(job_id):
+            if entry.create_revision == token:
+                await self.end_work(entry.key)
+
+    async def end_work(self, at_work_key: bytes) -> None:
+        """As `confirm_end`, by the key."""
+        try:
+            await self.kv.txn().if_(exists(at_work_key)).then(Delete(at_work_key), wake_workers(self.prefix)).commit()
+        except NoSpace:
+            await self.kv.delete(at_work_key)  # workers also poll while they skip a job
 
     async def time_out(self, job: Job, who: str) -> Job | None:
         """End the attempt of a running job whose run limit has passed."""

@@ -1,0 +1,218 @@
+"""What a worker tells the cluster about a job that it has claimed: its progress, and how its work has ended.
+
+Each report is repeated for as long as the worker's lease is valid (base/outages.py). A write without an answer may have
+happened, and then the next try finds no claim. The history of the job tells that case from a claim that was lost.
+"""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Awaitable, Callable, Final, TypeAlias
+
+from raftkv.client.recipes.base.claims import SharedLease
+from raftkv.client.recipes.base.outages import through_outages, while_valid
+from raftkv.client.recipes.base.reports import as_text, warn
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.claiming import JobClaimer
+from raftkv.client.recipes.jobs.model import RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.table import Attempt, JobTable, is_claim
+from raftkv.client.recipes.jobs.workers import WorkerTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Delete, Operation, Put, exists
+from raftkv.common.units import Revision
+from raftkv.errors import (
+    FencingTokenStale,
+    InvalidRequest,
+    JobNotFound,
+    LeaseNotFound,
+    NoSpace,
+    RaftKVError,
+    RequestTooLarge,
+    ValueTooLarge,
+)
+
+READ_AHEAD_BYTES_MAX: Final = 4096
+"""The end of a job with a larger payload reads no other jobs: they may be as large, and each member would read them."""
+BRIEF_BYTES_MAX: Final = 100
+
+Report: TypeAlias = Callable[[], Awaitable[Job]]
+"""One try to report something. It can be called again after any error."""
+
+
+class Reporter:
+    """The reports of one worker.
+
+    The argument `known` is the attempt as the worker saw it last: if it is unchanged, it need not be read.
+    """
+
+    def __init__(
+        self, table: JobTable, workers: WorkerTable, claimer: JobClaimer, shared_lease: SharedLease, ttl: float
+    ) -> None:
+        self._table = table
+        self._workers = workers
+        self._claimer = claimer
+        self._shared_lease = shared_lease
+        self._ttl = ttl
+
+    async def send(self, job_id: str, token: Revision, report: Report) -> Job:
+        """Repeat a report while its claim is valid. Raises the last error."""
+        kv, held = self._table.kv, self._claimer.held.get(token)
+        if held is not None:
+            return await while_valid(kv, held.lease, f"report on job {job_id}", report)
+        # Another object or process has the lease, so its remaining time is not known here.
+        return await through_outages(kv, Deadline(self._ttl), f"the report on job {job_id}", report)
+
+    def forget(self, token: Revision) -> None:
+        """The claim has ended."""
+        self._shared_lease.tokens.discard(token)
+        self._claimer.held.pop(token, None)
+
+    def progress(self, job_id: str, token: Revision, progress: object, link: object) -> Report:
+        return lambda: self._write_progress(job_id, token, as_text(progress), as_text(link))
+
+    def success(self, job_id: str, token: Revision, result: object, known: Attempt | None = None) -> Report:
+        text = as_text(result)
+
+        def succeeded(job: Job, who: str, unfinished: int) -> Job:
+            return job.partly_completed(text) if unfinished > 1 else job.succeeded(who, text)
+
+        end = self._end(job_id, token, succeeded, known)
+
+        async def report() -> Job:
+            try:
+                job = await end()
+            except InvalidRequest as error:  # also ValueTooLarge: the cluster can have a lower limit
+                await self.send(job_id, token, self.failure(job_id, token, error.message, retry=False))
+                raise
+            if self._claimer.has_failures:
+                with suppress(RaftKVError):  # the job has succeeded all the same, and the next success tries again
+                    await self._workers.reinstate(self._claimer.worker)
+                    self._claimer.has_failures = False
+            return job
+
+        return report
+
+    def failure(self, job_id: str, token: Revision, error: object, retry: bool, known: Attempt | None = None) -> Report:
+        text = as_text(error) or "failed"
+        end = self._end(
+            job_id, token, lambda job, who, _: job.given_up(who, text) if retry else job.failed(who, text), known
+        )
+
+        async def report() -> Job:
+            job = await end()
+            if job.workers == 1:  # of several, nobody knows which one was the cause
+                self._claimer.choice.forget()
+                await self._workers.on_failure(job.history[-1]["who"] if job.history else self._claimer.worker)
+            return job
+
+        return report
+
+    def give_back(self, job_id: str, token: Revision, delay: float, known: Attempt | None = None) -> Report:
+        return self._end(job_id, token, lambda job, who, _: job.given_back(who, delay), known)
+
+    async def _write_progress(self, job_id: str, token: Revision, progress: str, link: str) -> Job:
+        table = self._table
+        while True:
+            attempt = await table.read_attempt(job_id, token)
+            job = attempt.job
+            leases = [attempt.claim.lease]
+            if progress or link:
+                leases += [timer.lease for timer in attempt.timers if timer.key == table.progress_key(job_id)]
+            try:
+                for lease in leases:
+                    await table.kv.lease_keep_alive_once(lease)
+            except LeaseNotFound:
+                continue  # the claim is lost, which the next read reports
+            if not progress and not link:
+                return job
+            text_max = job_model.TEXT_BYTES_MAX
+            changed = replace(
+                job,
+                progress=job_model.shortened(progress, text_max) or job.progress,
+                link=job_model.shortened(link, text_max) or job.link,
+            )
+            try:
+                written = await table.write(job, changed, is_claim(attempt.claim))
+            except NoSpace as error:
+                # Renewals go on in a full cluster, so waiting for space would hold up the work without a limit.
+                warn("the progress of job %s was not stored: %s", job_id, error.message)
+                return job
+            if written is not None:
+                return written
+
+    def _end(
+        self, job_id: str, token: Revision, change: Callable[[Job, str, int], Job], known: Attempt | None
+    ) -> Report:
+        """The report that ends a claim. `change` gets the job, the worker's name and the number of unfinished ones."""
+        unanswered: list[Job] = []
+
+        async def report() -> Job:
+            nonlocal known
+            written = None
+            while written is None:
+                attempt, known = known, None
+                reads_on = attempt is not None and len(attempt.job.payload) <= READ_AHEAD_BYTES_MAX
+                try:
+                    attempt = attempt or await self._table.read_attempt(job_id, token)
+                except (FencingTokenStale, JobNotFound):
+                    written = await self._find_written(job_id, unanswered)
+                    if written is not None:
+                        break
+                    # The report is refused, but it still says that the work has ended.
+                    await self._table.confirm_end(job_id, token)
+                    self.forget(token)
+                    raise
+                changed = change(attempt.job, attempt.claim.value.decode(errors="replace"), attempt.unfinished)
+                unanswered.append(changed)
+                try:
+                    written = await self._write_end(attempt, changed, reads_on=reads_on)
+                except RaftKVError as error:
+                    if not error.may_have_happened:
+                        unanswered.pop()
+                    raise
+                unanswered.pop()
+            self.forget(token)
+            return written
+
+        return report
+
+    async def _write_end(self, attempt: Attempt, changed: Job, *, reads_on: bool) -> Job | None:
+        """None if the job has changed. With `reads_on`, the same request reads the jobs that this worker tries next."""
+        table, choice = self._table, self._claimer.choice
+        job, claim, unfinished, timers = attempt
+        conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
+        also: list[Operation] = [Delete(table.at_work_key(job.id, claim.key))]
+        if changed.state == RUNNING:
+            left = Put(table.running_key(job.id), job_model.pack_needs(unfinished - 1, job.run_limit))
+            also += [Delete(claim.key), left]
+        documents: dict[str, KeyValue | None] = dict.fromkeys(choice.take_ids() if reads_on else [])
+        claims = [claim] if job.workers == 1 else None
+        try:
+            written = await table.write(job, changed, *conditions, also=also, reads=documents, claims=claims)
+        except (ValueTooLarge, RequestTooLarge):  # the cluster can have a lower limit than this client knows
+            if changed.result != job.result:
+                raise
+            error = job_model.shortened(changed.error, BRIEF_BYTES_MAX)
+            brief = replace(changed, history=changed.history[-1:], progress="", error=error)
+            written = await table.write(job, brief, *conditions, also=also, claims=claims)
+        if written is None:
+            choice.forget()  # the jobs that were to be read with it would be left out
+        else:
+            choice.on_documents(documents.values())
+        return written
+
+    async def _find_written(self, job_id: str, unanswered: list[Job]) -> Job | None:
+        """The job, if one of these writes is the reason why the claim is gone."""
+        if not unanswered:
+            return None
+        job = await self._table.find(job_id)
+        if job is None:
+            return unanswered[-1]  # only a job that has ended is removed, so nothing is left to report
+        for changed in unanswered:
+            if changed.state != RUNNING:
+                if changed.history[-1] in job.history:  # the entry has the worker, the time and the attempt
+                    return job
+            # One of several workers adds no entry. Had its claim ended otherwise, the attempt would have failed.
+            elif job.attempt == changed.attempt and job.state in (RUNNING, SUCCEEDED):
+                return job
+        return None
