@@ -37,10 +37,13 @@ if TYPE_CHECKING:
     import asyncio
 
     from raftkv.client.kept_lease import AsyncKeptLease
-    from raftkv.client.sansio.watch_state import Event
+    from raftkv.client.sansio.watch_state import Event, WatchBatch
     from raftkv.client.verbs import AsyncGuarded, AsyncVerbs
 
 T = TypeVar("T")
+
+_tasks: "set[asyncio.Task[None]]" = set()
+"""Those that `start` has made and that still run. An event loop has only weak references to its tasks."""
 
 
 # What recipes use. SyncAdapter takes the place of these classes for the blocking client.
@@ -155,7 +158,10 @@ def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str)
         return None
     import asyncio
 
-    return asyncio.get_running_loop().create_task(coroutine, context=context)
+    task = asyncio.get_running_loop().create_task(coroutine, context=context)
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    return task
 
 
 class LeaseHandle:
@@ -240,6 +246,10 @@ class _BlockingWatch:
             received: Event = event
             return received
         raise StopAsyncIteration
+
+    async def batches(self) -> AsyncIterator["WatchBatch"]:
+        for batch in self._watch.batches():
+            yield batch
 
 
 class SyncAdapter(Remade):
