@@ -18,6 +18,7 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | LEASE_REVOKE | op, seq, lease id |
 | GUARDED | op, seq, [[key, create_revision], ...], command: PUT, DELETE_RANGE, TXN, INCREMENT or APPEND with seq 0, done iff each key was created at that revision |
 | TAKE | op, seq, guards (as GUARDED, or none), prefix, limit, new prefix: the first keys with the prefix are deleted. Unless the new prefix is empty, each is put again with that one and without a lease |
+| RESERVED | op, seq, command: TXN or LEASE_GRANT with seq 0, done although there is an alarm NOSPACE. The leader refuses it when its store has used up the reserve above the quota |
 | COMPACT | op, seq, revision: older versions are deleted and cannot be read any more |
 | PUBLISH_MEMBER | op, 0, node_id, name, incarnation, client_address, peer_address, version[, priority to lead] (proposed by members only) |
 | EXPIRE_SESSIONS | op, 0 (proposed by the leader only): delete the sessions that have expired at the entry's time |
@@ -50,7 +51,7 @@ to the end.
 | APPEND | revision, new length in bytes |
 | LEASE_GRANT | revision, lease id, ttl_ms |
 | LEASE_REVOKE | revision, count of keys deleted |
-| GUARDED | as the command inside |
+| GUARDED, RESERVED | as the command inside |
 | TAKE | revision, key-values: as deleted, or as put again |
 | COMPACT | revision |
 | GET | revision, key-value or None |
@@ -92,6 +93,7 @@ GUARDED: Final = 8
 COMPACT: Final = 9
 TAKE: Final = 28
 TAKE_KEYS_MAX: Final = 1000
+RESERVED: Final = 29
 PUBLISH_MEMBER: Final = 32
 PRIORITY_MAX: Final = 1000
 EXPIRE_SESSIONS: Final = 33
@@ -121,6 +123,7 @@ CLIENT_WRITES: Final = AUTH_WRITES | frozenset(
         GUARDED,
         COMPACT,
         TAKE,
+        RESERVED,
         ALARM,
         DOWNGRADE,
         *POOL_WRITES,
@@ -258,6 +261,8 @@ def command_bytes(command: Command) -> int:
         return _COMMAND_OVERHEAD_BYTES
     if operation in POOL_WRITES:
         return _POOL_BYTES
+    if operation == RESERVED:
+        return command_bytes(command[2])
     if operation in (GUARDED, TAKE):
         guard_bytes = sum(len(key) + _COMMAND_OVERHEAD_BYTES for key, _ in command[2])
         if operation == GUARDED:

@@ -47,6 +47,7 @@ from raftkv.wire.commands import (
     SERIALIZABLE,
     SORT_DESCEND,
     SORT_VALUE,
+    RESERVED,
     TAKE,
     TAKE_KEYS_MAX,
     TXN,
@@ -246,6 +247,15 @@ def _check_guarded(command: Sequence[Any], bounds: Limits | Settings) -> int:
 _GUARDED_WRITES: Final = frozenset({PUT, DELETE_RANGE, TXN, INCREMENT, APPEND})
 
 
+def _check_reserved(command: Sequence[Any], bounds: Limits | Settings) -> int:
+    inner = _fields(command, 3, "RESERVED")[2]
+    if type(inner) is not list or len(inner) < 2 or type(inner[0]) is not int or inner[0] not in (TXN, LEASE_GRANT):
+        raise InvalidRequest("a write that uses the reserve must be TXN or LEASE_GRANT")
+    if type(inner[1]) is not int or inner[1] != 0:
+        raise InvalidRequest("a write that uses the reserve must not have a sequence of its own")
+    return _CHECKS[inner[0]](inner, bounds)
+
+
 def _guard_bytes(guards: Any, bounds: Limits | Settings) -> int:
     if type(guards) is not list:
         raise InvalidRequest("the guards of a write must be a list")
@@ -319,6 +329,7 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
     LEASE_REVOKE: _check_lease_revoke,
     GUARDED: _check_guarded,
     TAKE: _check_take,
+    RESERVED: _check_reserved,
     COMPACT: _check_compact,
     LEASE_TTL: _check_lease_ttl,
     LEASES: _check_leases,

@@ -9,7 +9,7 @@ never grows: that is a new command, or a new BATCH_VERSION.
 import re
 from typing import Final, TypeAlias
 
-from raftkv.wire.commands import CLIENT_WRITES, SYSTEM_WRITES, TAKE
+from raftkv.wire.commands import CLIENT_WRITES, RESERVED, SYSTEM_WRITES, TAKE
 from raftkv.wire.pools import POOL_ASK, POOL_SET_MACHINES
 
 Version: TypeAlias = tuple[int, int, int]
@@ -22,6 +22,7 @@ SINCE: Final[dict[int, Version]] = {
     # 0.2.0: pools with machines.
     **dict.fromkeys((POOL_SET_MACHINES, POOL_ASK), (0, 2, 0)),
     TAKE: (0, 3, 0),
+    RESERVED: (0, 3, 1),
 }
 
 _NUMBERS: Final = re.compile(r"(\d+)(?:\.(\d+))?(?:\.(\d+))?")

@@ -1,11 +1,16 @@
-"""How many requests may be in progress on a member.
+"""How many requests may be in progress on a member, and how far writes that end work may exceed the quota.
 
 What has just arrived is counted, so a limit is never exceeded. A group is refused whole. A client that sends more at
 once than the limit still gets its requests through, because it repeats each of them after a time of its own.
 """
 
+from typing import Final
+
 from raftkv.common.limits import Limits
-from raftkv.errors import Overloaded
+from raftkv.errors import NoSpace, Overloaded
+
+RESERVE_PERCENT: Final = 10
+"""Of the quota."""
 
 
 def refusal_of_writes(limits: Limits, commands: int, size_bytes: int) -> Overloaded | None:
@@ -20,6 +25,18 @@ def refusal_of_writes(limits: Limits, commands: int, size_bytes: int) -> Overloa
 def refusal_of_reads(limits: Limits, commands: int) -> Overloaded | None:
     """The error if `commands` reads must not be in progress at once."""
     return _overloaded("pending_reads_max", limits.pending_reads_max) if commands > limits.pending_reads_max else None
+
+
+def refusal_of_reserved(limits: Limits, used_bytes: int) -> NoSpace | None:
+    """The error for RESERVED if a store of this size has used up the reserve above its quota."""
+    # Other writes exceed the quota, too: a store counts them only when it has committed them.
+    bytes_max = limits.quota_bytes * (100 + RESERVE_PERCENT) // 100 + limits.overlay_bytes_max
+    if used_bytes <= bytes_max:
+        return None
+    return NoSpace(
+        f"the store has {used_bytes} bytes, and the quota with its reserve is {bytes_max}: delete keys, compact, "
+        "or raise quota_bytes"
+    )
 
 
 def _overloaded(name: str, limit: int) -> Overloaded:

@@ -29,7 +29,7 @@ from raftkv.errors import (
 from raftkv.server.raft.effects import ReadReady, RoleChange
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.raft.node import Raft
-from raftkv.server.replica.admission import refusal_of_reads, refusal_of_writes
+from raftkv.server.replica.admission import refusal_of_reads, refusal_of_reserved, refusal_of_writes
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
@@ -46,6 +46,7 @@ from raftkv.server.store.auth.access import Access
 from raftkv.wire.commands import (
     FAILED,
     READS,
+    RESERVED,
     SERIALIZABLE,
     SYSTEM_WRITES,
     Answer,
@@ -281,12 +282,15 @@ class Service:
     def submit_writes(self, group: Group) -> None:
         """Queue the group for the next log entry, or refuse it."""
         refusal = self._refusal_of_writes(group)
-        if refusal is None and group.caller.user is None and self._state_machine.store.auth.enabled:
+        store = self._state_machine.store
+        if refusal is None and group.caller.user is None and store.auth.enabled:
             # Apply would refuse it as well, but clients that are not logged in must not fill the log. Members need no
             # login.
             refusal = None if group.commands[0][0] in SYSTEM_WRITES else UserEmpty()
         if refusal is None:
             refusal = self._version_gate.refusal(group.commands)
+        if refusal is None and store.cluster.alarms and any(command[0] == RESERVED for command in group.commands):
+            refusal = refusal_of_reserved(self._limits, store.db_size_in_use_bytes)
         if refusal is not None:
             self._write_queue.on_dropped(group, refusal)
             group.refuse(refusal)

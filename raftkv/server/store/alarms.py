@@ -4,6 +4,9 @@ Alarms are replicated, so that every member decides alike. The measured size of 
 member raises and clears its own NOSPACE alarm when its store crosses the quota (replica/system_proposals.py). An
 operator can raise both kinds. Deletes and compaction are allowed during NOSPACE, because they free space. Only the kind
 of a command counts, as in etcd: a put needs space even if its value is smaller than the old one.
+
+RESERVED is allowed during NOSPACE, too, so that work can end. Sizes are not replicated, so the leader limits it before
+it reaches the log (replica/admission.py).
 """
 
 from typing import Final
@@ -20,6 +23,7 @@ from raftkv.wire.commands import (
     LEASE_GRANT,
     LEASE_REVOKE,
     PUT,
+    RESERVED,
     TAKE,
     TXN,
     Command,
@@ -29,7 +33,7 @@ from raftkv.wire.pools import POOL_ASK, POOL_DELETE, POOL_RELEASE, POOL_REQUEST,
 _NEED_SPACE: Final = frozenset(
     {PUT, INCREMENT, APPEND, LEASE_GRANT, POOL_SET, POOL_SET_MACHINES, POOL_REQUEST, POOL_ASK}
 )
-_MODIFY_DATA: Final = _NEED_SPACE | {DELETE_RANGE, COMPACT, LEASE_REVOKE, POOL_DELETE, POOL_RELEASE}
+_MODIFY_DATA: Final = _NEED_SPACE | {DELETE_RANGE, COMPACT, LEASE_REVOKE, POOL_DELETE, POOL_RELEASE, RESERVED}
 
 
 def needs_space(command: Command) -> bool:

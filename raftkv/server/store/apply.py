@@ -57,6 +57,7 @@ from raftkv.wire.commands import (
     PUT,
     READS,
     RECORD_MEMBER,
+    RESERVED,
     SET_ALARM,
     TAKE,
     TXN,
@@ -356,6 +357,12 @@ def _guarded(state: State, command: Command) -> Answer | Steps[Answer]:
     return _HANDLERS[inner[0]](state, inner)
 
 
+def _reserved(state: State, command: Command) -> Answer | Steps[Answer]:
+    """RESERVED: run the inner write, which an alarm NOSPACE would refuse. The leader has checked the reserve."""
+    validate(command, state.cluster.settings)
+    return _HANDLERS[command[2][0]](state, command[2])
+
+
 def _take(state: State, command: Command) -> Steps[Answer]:
     settings = state.cluster.settings
     validate(command, settings)
@@ -460,6 +467,7 @@ _HANDLERS: Final[dict[int, Callable[[State, Command], Answer | Steps[Answer]]]] 
     LEASE_REVOKE: lease_commands.revoke,
     GUARDED: _guarded,
     TAKE: _take,
+    RESERVED: _reserved,
     PUBLISH_MEMBER: _publish_member,
     CREATE_CLUSTER: _create_cluster,
     EXPIRE_SESSIONS: _expire_sessions,

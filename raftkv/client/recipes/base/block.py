@@ -10,15 +10,12 @@ from types import TracebackType
 from typing import Any, Awaitable, Callable, Coroutine, Final, Generator, Generic, ParamSpec, Protocol, TypeVar
 
 from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, start
-from raftkv.client.recipes.base.outages import Valid, is_temporary, while_valid
+from raftkv.client.recipes.base.outages import Valid, is_temporary, release
 from raftkv.client.recipes.base.reports import warn
 from raftkv.errors import ClientClosed, RaftKVError
 
 CANCELLED_WAIT_S: Final = 1.0
 """How long a task that is cancelled again still waits for `free_eventually`: its client may be closed next."""
-
-_freeing: set[object] = set()
-"""The tasks of `free_eventually`. An event loop has only weak references to them."""
 
 
 class Holding(Protocol):
@@ -85,36 +82,18 @@ async def free_eventually(
     A cancellation does not stop it. `what` it does, for the log.
     """
 
-    async def repeat() -> None:
+    async def free() -> None:
         try:
-            await while_valid(kv, held, what, attempt)
+            await release(kv, held, what, attempt, waits=False)
         except RaftKVError as error:
-            give_up(error)
-
-    def give_up(error: RaftKVError) -> None:
-        if held.valid_for > 0 and not isinstance(error, ClientClosed):  # otherwise it ends with its lease
-            warn("could not %s: %s: %s", what, error.code, error.message)
-
-    def in_background(coroutine: Coroutine[Any, Any, None]) -> Any:
-        if (task := start(kv, coroutine, "raftkv-free")) is not None:
-            _freeing.add(task)
-            task.add_done_callback(_freeing.discard)
-        return task
-
-    async def begin() -> None:
-        try:
-            await attempt()
-        except RaftKVError as error:
-            if is_temporary(error) and held.valid_for > 0:
-                in_background(repeat())
-            else:
-                give_up(error)
+            if held.valid_for > 0 and not is_temporary(error) and not isinstance(error, ClientClosed):
+                warn("could not %s: %s: %s", what, error.code, error.message)
 
     if is_blocking(kv):
-        return await begin()
+        return await free()
     import asyncio
 
-    task = in_background(begin())
+    task = start(kv, free(), "raftkv-release")
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:

@@ -11,6 +11,7 @@ and either confirms the end of its work or loses its lease.
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Sequence
 
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, WAKE_UP_KEY, IdleWorker, wake_workers, worker_counts
@@ -358,7 +359,7 @@ class JobClaimer:
         same = Put(self._table.job_key(job.id), job.pack())
         deletes = Delete(key), Delete(self._table.at_work_key(job.id, key))
         left = self._kv.txn().if_(self._table.unchanged(job)).then(*deletes, same, wake_workers(self._prefix))
-        return (await left.commit()).succeeded
+        return (await reserve.commit(self._kv, left, ends_work=True)).succeeded
 
     async def _claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
         """The claims with which a job started: some may be lost since."""

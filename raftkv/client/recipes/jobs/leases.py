@@ -20,6 +20,7 @@ key.
 from contextlib import suppress
 from typing import Final, Iterable, NamedTuple
 
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import nonce
 from raftkv.client.recipes.base.paging import read
@@ -39,12 +40,12 @@ class OwnLease(NamedTuple):
     """Writes the key that proves whose lease it is."""
 
 
-async def grant_for(kv: ClientOperations, key: bytes, seconds: float) -> OwnLease:
-    """Grant a lease for a key of a queue. Raises the RaftKVError of a failed grant."""
+async def grant_for(kv: ClientOperations, key: bytes, seconds: float, *, ends_work: bool = False) -> OwnLease:
+    """Grant a lease for a key of a queue. `ends_work`: see reserve.py. Raises the RaftKVError of a failed grant."""
     value = (nonce() + nonce()).encode()
     lease_id = _lease_id(key, value)
     with suppress(LeaseExists):  # etcd answers so when the answer to the first attempt was lost
-        await kv.lease_grant(seconds, lease_id=lease_id)
+        await reserve.grant(kv, seconds, lease_id, ends_work=ends_work)
     return OwnLease(lease_id, Put(key, value, lease=lease_id))
 
 
@@ -82,17 +83,18 @@ class ExpiryLeases:
         start = self._prefix + b"k/%g/" % keep_s
         return start + b"raftkv.lease", start + b"raftkv.window"
 
-    async def get(self, keep_s: float) -> int:
-        """The id of a lease that ends after `keep_s` seconds, or a little later."""
+    async def get(self, keep_s: float, *, ends_work: bool = False) -> int:
+        """The id of a lease that ends after `keep_s` seconds, or a little later. `ends_work`: see reserve.py."""
         kv, (lease_key, window_key) = self._kv, self._keys(keep_s)
         while True:
             shared, windows = await read(kv, Get(lease_key), Get(window_key))
             if windows.kvs and shared.kvs and has_own_lease(shared.kvs[0]):
                 return shared.kvs[0].lease
-            window = await kv.lease_grant(keep_s / KEEP_WINDOWS)
-            lease = await grant_for(kv, lease_key, keep_s + window.ttl)
+            window = await reserve.grant(kv, keep_s / KEEP_WINDOWS, ends_work=ends_work)
+            lease = await grant_for(kv, lease_key, keep_s + window.ttl, ends_work=ends_work)
             same = ModRevision(window_key) == windows.kvs[0].mod_revision if windows.kvs else missing(window_key)
-            if (await kv.txn().if_(same).then(lease.put, Put(window_key, "", lease=window.id)).commit()).succeeded:
+            txn = kv.txn().if_(same).then(lease.put, Put(window_key, "", lease=window.id))
+            if (await reserve.commit(kv, txn, ends_work=ends_work)).succeeded:
                 return lease.id
             await revoke_all(kv, [window.id, lease.id])
 

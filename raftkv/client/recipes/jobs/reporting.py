@@ -188,13 +188,13 @@ class Reporter:
         documents: dict[str, KeyValue | None] = dict.fromkeys(choice.take_ids() if reads_on else [])
         claims = [claim] if job.workers == 1 else None
         try:
-            written = await table.write(job, changed, *conditions, also=also, reads=documents, claims=claims)
+            written = await table.write(job, changed, *conditions, also=also, reads=documents, claims=claims, ends_claim=True)
         except (ValueTooLarge, RequestTooLarge):  # the cluster can have a lower limit than this client knows
             if changed.result != job.result:
                 raise
             error = job_model.shortened(changed.error, BRIEF_BYTES_MAX)
             brief = replace(changed, history=changed.history[-1:], progress="", error=error)
-            written = await table.write(job, brief, *conditions, also=also, claims=claims)
+            written = await table.write(job, brief, *conditions, also=also, claims=claims, ends_claim=True)
         if written is None:
             choice.forget()  # the jobs that were to be read with it would be left out
         else:

@@ -24,6 +24,7 @@ from itertools import groupby
 from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.names import printable
@@ -247,11 +248,13 @@ class JobTable:
         also: Sequence[Operation] = (),
         reads: dict[str, KeyValue | None] | None = None,
         claims: Sequence[KeyValue] | None = None,
+        ends_claim: bool = False,
     ) -> Job | None:
         """One change of a job (old None: a new one): its document, its indexes, and the end of its claims.
 
         None when it has changed meanwhile, or when one of `conditions` does not hold. `reads`: ids of other jobs, to
-        which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them.
+        which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them. `ends_claim`:
+        `also` deletes a claim.
         """
         before = missing(self.job_key(new.id)) if old is None else self.unchanged(old)
         superfluous = await self._timers_of(old, new)
@@ -260,10 +263,15 @@ class JobTable:
         # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is
         # harmless.
         await self._commit_all(added[WAITS_AT_ONCE:])
+        # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
+        ends_work = old is not None and (ends_claim or new.has_ended or RUNNING == old.state != new.state)
         while True:
-            timers = {key: await grant_for(self.kv, key, time_s) for key, time_s in self._new_timers(old, new).items()}
+            timers = {
+                key: await grant_for(self.kv, key, time_s, ends_work=ends_work)
+                for key, time_s in self._new_timers(old, new).items()
+            }
             granted = [timer.id for timer in timers.values()]
-            expiry = await self.expiry_leases.get(new.kept_s) if new.kept_s else 0
+            expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
             operations = [
                 Put(self.job_key(new.id), new.pack(), lease=expiry),
                 *self.index(old, new, timers),
@@ -278,7 +286,8 @@ class JobTable:
                 operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
             operations += [Get(self.job_key(job_id)) for job_id in reads or ()]
             try:
-                done = await self.kv.txn().if_(before, *conditions, *claims_unchanged).then(*operations).commit()
+                txn = self.kv.txn().if_(before, *conditions, *claims_unchanged).then(*operations)
+                done = await reserve.commit(self.kv, txn, ends_work=ends_work)
                 break
             except (LeaseNotFound, TooManyKeys):
                 if expiry:

@@ -34,6 +34,7 @@ from raftkv.wire.commands import (
     PUT,
     RANGE,
     READ_TXN,
+    RESERVED,
     SYSTEM_WRITES,
     TAKE,
     TXN,
@@ -202,6 +203,10 @@ def _guarded(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     _RULES[command[3][0]](leases, grants, command[3])
 
 
+def _reserved(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
+    _RULES[command[2][0]](leases, grants, command[2])
+
+
 def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     """The answer also reveals when a key that it has replaced was created."""
     _, _, guards, prefix, _, new_prefix = command
@@ -279,6 +284,7 @@ _RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
     APPEND: _change_in_place,
     GUARDED: _guarded,
     TAKE: _take,
+    RESERVED: _reserved,
     LEASE_GRANT: _any_user,
     LEASE_REVOKE: _lease_revoke,
     COMPACT: _root_only,

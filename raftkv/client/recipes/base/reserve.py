@@ -1,0 +1,48 @@
+"""Writes that end work, which a cluster over its quota still accepts from a reserve (RESERVED in wire/commands.py).
+
+The plain write is always tried first. So the log of a cluster that was never full has no such command, and its members
+can go back to a version that does not know it.
+"""
+
+from typing import Any
+
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.results import GrantedLease, TxnResult, granted_lease, txn_result
+from raftkv.client.sansio import requests
+from raftkv.client.sansio.txn import Txn
+from raftkv.errors import InvalidRequest, NoSpace, RaftKVError, Unsupported
+from raftkv.wire.commands import RESERVED, Answer, Command
+
+
+async def commit(kv: ClientOperations, txn: Txn[Any], *, ends_work: bool) -> TxnResult:
+    """As `txn.commit()`. With `ends_work`, it may use the reserve, and has to be safe to repeat."""
+    try:
+        result: TxnResult = await txn.commit()
+    except NoSpace as refusal:
+        if not ends_work:
+            raise
+        return txn_result(await _from_reserve(kv, txn.command, refusal))
+    return result
+
+
+async def grant(kv: ClientOperations, ttl: float, lease_id: int = 0, *, ends_work: bool) -> GrantedLease:
+    """As `kv.lease_grant`. With `ends_work`, it may use the reserve."""
+    try:
+        return await kv.lease_grant(ttl, lease_id=lease_id)
+    except NoSpace as refusal:
+        if not ends_work:
+            raise
+        return granted_lease(await _from_reserve(kv, requests.lease_grant(ttl, lease_id), refusal))
+
+
+async def _from_reserve(kv: ClientOperations, command: Command, refusal: NoSpace) -> Answer:
+    """Raises `refusal` if the cluster has no reserve."""
+    if refusal.may_have_happened:
+        raise refusal  # the caller first has to find out whether it has
+    try:
+        return await kv._write([RESERVED, 0, command], None)
+    except RaftKVError as error:
+        # Unsupported: etcd, or a member up to version 0.3.0. InvalidRequest: such a member was asked to forward it.
+        if type(error) in (Unsupported, InvalidRequest):
+            raise refusal from None
+        raise
