@@ -23,6 +23,7 @@ from raftkv.client.recipes.jobs.choice import JobChoice, QueueView, SkippedJobs
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job, unpack_job
 from raftkv.client.recipes.jobs.table import Attempt, JobTable, is_claim
 from raftkv.client.recipes.jobs.upkeep import Upkeep
+from raftkv.client.recipes.jobs.work_call import claiming_for, is_claiming_stopped
 from raftkv.client.recipes.jobs.workers import FAILURES_MAX, Wanted, WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Compare, Delete, Get, Put, missing
@@ -58,6 +59,11 @@ class Held:
     is_in_block: bool = False
 
 
+def _check_not_stopped() -> None:
+    if is_claiming_stopped():
+        raise NotAcquired("the worker was stopped")
+
+
 class JobClaimer:
     """Claims jobs of one queue for one worker. The tasks and threads that share an AsyncJobs share this object."""
 
@@ -87,7 +93,10 @@ class JobClaimer:
         """
         lease, deadline = idle.lease, idle.deadline
         skipped, races = SkippedJobs(), 0
+        if (call := claiming_for.get()) is not None:
+            call.idle = idle
         while True:
+            _check_not_stopped()
             lease.check()
             await self._workers.register(lease, self.worker)
 
@@ -96,6 +105,7 @@ class JobClaimer:
                 return started
 
             view = await self.choice.read_queue(skipped)
+            _check_not_stopped()  # a later stop writes the wake-up key after this read, which ends the wait below
             queued = [] if view.is_paused else view.queued
             self.has_failures = view.failures > 0
 
@@ -109,7 +119,8 @@ class JobClaimer:
                 await idle.wake_others(1, await self._workers.able([Wanted(view.job.resources, view.job.failed_on)]))
                 continue
 
-            if view.job is not None and view.job.has_run and await self._is_still_worked_on(view.job, []):
+            # A job waits until the worker of its last attempt has ended its work.
+            if view.job is not None and view.job.has_run and await self._is_still_worked_on(view.job):
                 skipped.add_one(self.choice.entry_of(view.job))
                 continue
 
@@ -129,7 +140,7 @@ class JobClaimer:
                 if races % RACES_BEFORE_CHECK == 0:
                     await self.choice.skip_if_stale(queued[0], skipped)
                     # A new job can have the id of a removed one whose worker is still at work.
-                    if view.job is not None and await self._is_still_worked_on(view.job, []):
+                    if view.job is not None and await self._is_still_worked_on(view.job):
                         skipped.add_one(self.choice.entry_of(view.job))
                 # A timeout of 0 is over at once, yet one lost race does not prove that no job is free.
                 if deadline.has_passed and (deadline.timeout_s or races > RACES_MAX):
@@ -156,7 +167,7 @@ class JobClaimer:
                 return started
         return None
 
-    async def _is_still_worked_on(self, job: Job, claims: Sequence[KeyValue]) -> bool:
+    async def _is_still_worked_on(self, job: Job, claims: Sequence[KeyValue] = ()) -> bool:
         """Whether a worker of an earlier attempt is at work. `claims` are those for the next attempt."""
         tokens, is_worked_on = {claim.create_revision for claim in claims}, False
         for entry in await self._table.at_work(job.id):
@@ -286,18 +297,20 @@ class JobClaimer:
         # enough others, because those are reading the queue, too.
         presence = [] if deadline.has_passed else idle.presence(revision)
         job_id = self.choice.id_of(entry.key)
-        reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id))]
+        at_work_keys = page(self._table.at_work_prefix(job_id), keys_only=True)
+        reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id)), at_work_keys]
         done = await self._kv.txn().then(*presence, *worker_counts(self._prefix), *reads).commit()
-        workers = sum(found.count for found in ranges_of(done)[:-2]) + (not idle.is_counted)
+        workers = sum(found.count for found in ranges_of(done)[: -len(reads)]) + (not idle.is_counted)
         if wanted := self.choice.resources_of(entry):
             workers = await self._workers.count(wanted) + (not idle.is_counted)
         while True:
-            documents, found = ranges_of(done)[-2:]
+            documents, found, at_work = ranges_of(done)[-len(reads) :]
             job = unpack_job(documents.kvs[0]) if documents.kvs else None
             if job is None or job.state != QUEUED:
                 return None
             claims = await self._table.all_claims(job.id, found, done.revision)
-            if await self._is_still_worked_on(job, claims):
+            earlier = {entry.create_revision for entry in at_work.kvs} - {claim.create_revision for claim in claims}
+            if (earlier or at_work.more) and await self._is_still_worked_on(job, claims):
                 skipped.add_one(entry.key)
                 return None
             if len(claims) + 1 >= job.workers:  # this worker is the last one
@@ -346,7 +359,8 @@ class JobClaimer:
                 workers = await self._workers.count(job.resources)
             if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have ended
                 patience = Deadline(PATIENCE_S)
-            if deadline.has_passed or patience.has_passed or await self._is_needed_before(job, workers, idle):
+            is_over = deadline.has_passed or patience.has_passed or is_claiming_stopped()
+            if is_over or await self._is_needed_before(job, workers, idle):
                 if await self._leave(job, key):
                     return None
                 continue  # the job has changed, and may have started with this worker

@@ -8,13 +8,26 @@ failed workers.
 """
 
 import builtins
+import os
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from heapq import nsmallest
-from typing import Any, AsyncIterator, Awaitable, Callable, Container, Final, Iterable, Literal, Mapping, Sequence
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Container,
+    Final,
+    Iterable,
+    Literal,
+    Mapping,
+    Sequence,
+)
 
-from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.adapter import ClientOperations, new_event
 from raftkv.client.recipes.base.block import begins_block, free_eventually
 from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import checked_priority
@@ -28,13 +41,14 @@ from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.choice import JobChoice
 from raftkv.client.recipes.jobs.claiming import Held, JobClaimer, StartedJob
-from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, unpack_job
-from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, State, unpack_job
+from raftkv.client.recipes.jobs.options import NewJob, Payload
 from raftkv.client.recipes.jobs.reason import reason
 from raftkv.client.recipes.jobs.reporting import Report, Reporter
 from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, Attempt, JobTable
 from raftkv.client.recipes.jobs.upkeep import Upkeep
-from raftkv.client.recipes.jobs.work_loop import work_async
+from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall
+from raftkv.client.recipes.jobs.work_loop import HandlerResult, work_async
 from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
 from raftkv.client.sansio.requests import Bytes
 from raftkv.client.sansio.txn import Delete, Put
@@ -47,6 +61,9 @@ from raftkv.errors import (
     NotAcquired,
     RaftKVError,
 )
+
+if TYPE_CHECKING:
+    import asyncio
 
 Action = Literal["cancel", "release", "retry", "remove"]
 IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
@@ -79,6 +96,9 @@ class AsyncJobClaim(AsyncHold):
         self._is_reported = False
         self._unfinished_report: Report | None = None
         self._attempt = attempt
+        self._stopping = new_event(jobs.kv)
+        self._is_taken_back = self._is_cut_short = False
+        self._has_asked_stopping = self._has_asked_lost = False
         self.job: Job = attempt.job
         """The job as it was when it started."""
         self.rank: int = started.rank
@@ -91,12 +111,37 @@ class AsyncJobClaim(AsyncHold):
         """The id of the job."""
         return self.job.id
 
+    @property
+    def stopping(self) -> "asyncio.Event":
+        """An event, set when `work` is stopped. The claim is still valid, so the handler can save its state.
+
+        A handler that uses this event and ends after it was set gives its job back, unless it has called `complete`.
+        """
+        self._has_asked_stopping = True
+        return self._stopping
+
+    @property
+    def lost(self) -> "asyncio.Event":
+        """An event, set when the work has to stop: the job was cancelled or exceeded a time limit, its lease has ended
+        or may have expired, or `work` was stopped more than `grace` seconds ago.
+        """
+        self._has_asked_lost = True
+        return super().lost
+
+    @property
+    def valid_for(self) -> float:
+        """Seconds from now for which it is certainly held, unless it is taken away: see `lost`."""
+        self._has_asked_lost = True
+        return super().valid_for
+
     async def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
         """Report the progress as text, and a link to more of it, such as the job's log.
 
         Raises FencingTokenStale when the claim is lost: the job was cancelled, timed out, or queued again.
         """
         self._lease.check_owner()
+        self._has_asked_lost |= self._is_taken_back  # the error tells the handler to stop
+        self._check_not_taken_back()
         return await self._jobs.heartbeat(self.id, self.token, progress, link=link)
 
     async def complete(self, result: object = "") -> Job:
@@ -106,6 +151,7 @@ class AsyncJobClaim(AsyncHold):
         succeeded when all have completed it. Raises InvalidRequest when the result is too large: then the job has
         failed.
         """
+        self._check_not_taken_back()
         return await self._end(self._reporter.success(self.id, self.token, result, self._known))
 
     async def fail(self, error: object, *, retry: bool = True) -> Job:
@@ -156,11 +202,17 @@ class AsyncJobClaim(AsyncHold):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if not self._is_open or (error is not None and self._lease.is_inherited):  # a forked child that ends
             return
-        was_held = self.valid_for > 0
+        was_held = self._lease.valid_for > 0
         try:
-            if not self._is_reported and is_success(error):
+            if self._is_reported or is_interrupt(error):
+                return
+            if self._unfinished_report is not None:
+                await self._end(self._unfinished_report)
+            elif self._was_stopped:
+                await self.nack()
+            elif error is None or is_success(error):
                 await self.complete()
-            elif not self._is_reported and error is not None and not is_interrupt(error):
+            else:
                 await self.fail(failure(error))
         except RaftKVError as refusal:
             # The work was done under the claim, and only an outage has kept its report from arriving in time.
@@ -196,12 +248,33 @@ class AsyncJobClaim(AsyncHold):
 
         await free_eventually(self._jobs.kv, self._lease, f"end the claim of job {job_id}", free)
 
-    async def _take_back(self) -> None:
-        """Give the job back while its worker still runs: for it, the claim is lost."""
-        self._is_reported = True
+    # For `work`.
+
+    async def _until_lost(self) -> None:
+        await self._watch.lost.wait()
+
+    def _take_back(self) -> None:
+        """Tell the handler that the claim is lost. The cluster keeps it until the block ends."""
+        self._is_taken_back = True
         self._watch.lose()
-        with suppress(RaftKVError):  # the worker has ended it meanwhile, or its lease ends
-            await self.nack()
+
+    def _check_not_taken_back(self) -> None:
+        if self._is_taken_back and self._has_asked_lost:
+            raise FencingTokenStale(f"job {self.id!r} is given back, because its worker stops")
+
+    @property
+    def _was_stopped(self) -> bool:
+        """Whether the work may have ended early because of a stop. Work that could not know of it has run in full."""
+        return (
+            self._is_cut_short
+            or (self._has_asked_lost and self._is_taken_back)
+            or (self._has_asked_stopping and self._stopping.is_set())
+        )
+
+    def _on_returned(self, result: object) -> None:
+        """The work is done. From now on, neither a stop nor a cancellation gives the job back."""
+        if self._is_unreported and not self._was_stopped:
+            self._unfinished_report = self._reporter.success(self.id, self.token, result, self._known)
 
 
 class AsyncJobs(AsyncWorkQueue):
@@ -230,6 +303,7 @@ class AsyncJobs(AsyncWorkQueue):
         self._claimer = JobClaimer(self._table, self._workers, self._upkeep, worker_name)
         self._reporter = Reporter(self._table, self._workers, self._claimer, self._shared_lease, ttl)
         self._choice = self._claimer.choice
+        self._work_calls: set[WorkCall] = set()
 
     @property
     def _worker(self) -> str:
@@ -239,7 +313,7 @@ class AsyncJobs(AsyncWorkQueue):
 
     async def submit(
         self,
-        payload: str,
+        payload: Payload,
         *,
         job_id: str = "",
         priority: int = 0,
@@ -261,6 +335,7 @@ class AsyncJobs(AsyncWorkQueue):
     ) -> Job:
         """Submit a job. It is queued at once, unless it has to wait for something.
 
+        `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.data`.
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
         options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an
         id in `needs` or `follows`.
@@ -287,14 +362,14 @@ class AsyncJobs(AsyncWorkQueue):
         )
         return (await self.submit_all([job]))[0]
 
-    async def submit_all(self, jobs: Iterable[NewJob | str]) -> Sequence[Job]:
+    async def submit_all(self, jobs: Iterable[NewJob | Payload]) -> Sequence[Job]:
         """Submit several jobs, in this order, so that later ones can need earlier ones.
 
-        A text is a job without options.
+        A payload stands for a job without options.
 
         Returns them. Raises what `submit` raises. When an option is wrong, nothing is submitted.
         """
-        new = [NewJob(job) if isinstance(job, str) else job for job in jobs]
+        new = [job if isinstance(job, NewJob) else NewJob(job) for job in jobs]
         made = [job.made(job.job_id or nonce() + nonce()) for job in new]
         return [await self._submit(job, options) for job, options in zip(made, new, strict=True)]
 
@@ -369,7 +444,7 @@ class AsyncJobs(AsyncWorkQueue):
         return await reason(self.kv, self._prefix, await self.show(job_id))
 
     async def list(
-        self, *, state: str | None = None, labels: Mapping[str, str] | None = None, limit: int = 0
+        self, *, state: State | None = None, labels: Mapping[str, str] | None = None, limit: int = 0
     ) -> builtins.list[Job]:
         """The jobs in the order of submission, optionally only those in `state` and with all of `labels`.
 
@@ -384,7 +459,7 @@ class AsyncJobs(AsyncWorkQueue):
                 first = nsmallest(limit, first, key=lambda job: job.order)
         return sorted(first, key=lambda job: job.order)[: limit or None]
 
-    async def scan(self, *, state: str | None = None, labels: Mapping[str, str] | None = None) -> AsyncIterator[Job]:
+    async def scan(self, *, state: State | None = None, labels: Mapping[str, str] | None = None) -> AsyncIterator[Job]:
         """Yield the jobs that `list` returns, page by page and in any order, for queues that do not fit into memory.
 
         Raises InvalidRequest.
@@ -427,7 +502,7 @@ class AsyncJobs(AsyncWorkQueue):
                 return await self._table.tell_waiting(job_id, SUCCEEDED if job.state == SUCCEEDED else None)
 
     async def change_all(
-        self, action: Action, *, state: str | None = None, labels: Mapping[str, str] | None = None
+        self, action: Action, *, state: State | None = None, labels: Mapping[str, str] | None = None
     ) -> Sequence[str]:
         """Cancel, release, retry or remove all jobs in `state` and with all of `labels` for which that is possible.
 
@@ -534,19 +609,41 @@ class AsyncJobs(AsyncWorkQueue):
 
     async def work(
         self,
-        handler: Callable[[AsyncJobClaim], Awaitable[object]],
+        handler: Callable[[AsyncJobClaim], Awaitable[HandlerResult]],
         *,
         concurrency: int = 1,
         timeout: float | None = None,
         grace: float = 5.0,
+        stop: StopEvent | None = None,
+        signals: bool = True,
     ) -> None:
         """Call `handler(claim)` for one job after the other, and for up to `concurrency` jobs at the same time.
 
-        What it returns is the result of the job, and an exception fails the attempt. SIGTERM or Ctrl-C ends this call:
-        it claims no more jobs, and gives back those that have not ended after `grace` seconds. It also ends when there
-        was no job for `timeout` seconds (None: never). Once it has had a job, it waits for the end of any outage.
+        What it returns is the result of the job, and an exception fails the attempt. With asyncio, the handler is a
+        coroutine function, and is cancelled when its claim is lost. This call returns when no job runs and there was
+        none for `timeout` seconds. With None it waits for jobs through any outage, until it is stopped.
+
+        It is stopped by the event `stop`, by `close`, and in the main thread by SIGTERM or Ctrl-C. The program's own
+        handler gets the signal, too; `signals=False` leaves the signals alone. After a stop it claims no more jobs, and
+        sets `claim.stopping`. After `grace` seconds it sets `claim.lost`. It returns when all handlers have ended, and
+        gives back the jobs of those that have stopped early.
+
+        Raises TypeError for the wrong kind of handler, and the errors of `claim`.
         """
-        await work_async(self, handler, concurrency, timeout, grace)
+        await work_async(self, handler, concurrency, timeout, grace, stop, signals)
+
+    async def close(self) -> None:
+        """Stop `work` and wait for its end, then revoke the lease of the claims. Unfinished jobs can be claimed again.
+
+        In a handler it returns at once, and `work` revokes the lease at its end.
+        """
+        calls = [call for call in list(self._work_calls) if call.process_id == os.getpid()]
+        for call in calls:
+            call.stop()
+        for call in calls:
+            await call.close()
+        if all(call.ended.is_set() for call in calls):
+            await super().close()
 
     async def reap(self) -> Sequence[str]:
         """Queue or fail the jobs whose workers have failed, and end those that exceeded their run limit.

@@ -11,7 +11,7 @@ fields in it that it does not know, so each later release needs a label of its o
 import json
 import re
 from dataclasses import MISSING, dataclass, field, fields, replace
-from typing import Any, Final, Mapping, Sequence
+from typing import Any, Final, Literal, Mapping, Sequence, TypeAlias
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX
@@ -22,8 +22,15 @@ from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, JobState
 
-SUBMITTED, QUEUED, RUNNING = "submitted", "queued", "running"
-SUCCEEDED, FAILED, CANCELLED, TIMED_OUT = "succeeded", "failed", "cancelled", "timed_out"
+State: TypeAlias = Literal["submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out"]
+
+SUBMITTED: Final = "submitted"
+QUEUED: Final = "queued"
+RUNNING: Final = "running"
+SUCCEEDED: Final = "succeeded"
+FAILED: Final = "failed"
+CANCELLED: Final = "cancelled"
+TIMED_OUT: Final = "timed_out"
 STATES: Final = (SUBMITTED, QUEUED, RUNNING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT)
 ENDED: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, TIMED_OUT})
 RETRIED: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
@@ -85,7 +92,7 @@ class Job:
 
     id: str
     payload: str
-    state: str = SUBMITTED
+    state: State = SUBMITTED
     priority: int = 0
     attempt: int = 0
     attempts_max: int = 3
@@ -117,6 +124,14 @@ class Job:
     priority_before: int | None = None
     resources: dict[str, Any] = field(default_factory=dict)
     failed_on: list[str] = field(default_factory=list)
+
+    @property
+    def data(self) -> Any:
+        """The payload as a JSON value, such as the dict that was submitted. Raises InvalidRequest if it is not JSON."""
+        try:
+            return json.loads(self.payload)
+        except (ValueError, RecursionError) as error:
+            raise InvalidRequest(f"the payload of job {self.id!r} is not JSON ({error}): read `payload`") from None
 
     @property
     def has_ended(self) -> bool:
@@ -173,7 +188,7 @@ class Job:
         labels = {label: text for label, text in self.labels.items() if label not in TRACE}
         return [priority, labels, *(getattr(self, name) for name in ARGUMENTS)]
 
-    def moved(self, state: str, who: str, note: str = "", **changes: Any) -> "Job":
+    def moved(self, state: State, who: str, note: str = "", **changes: Any) -> "Job":
         """The job in another state, with a new entry in its history.
 
         Raises JobState when that transition is not allowed.
@@ -182,7 +197,7 @@ class Job:
             raise JobState(f"job {self.id!r} is {self.state} and cannot become {state}", details={"state": self.state})
         return self._noted(state, who, note, **changes)
 
-    def _noted(self, state: str, who: str, note: str, **changes: Any) -> "Job":
+    def _noted(self, state: State, who: str, note: str, **changes: Any) -> "Job":
         line = {"state": state, "who": who, "when": round(time(), 3), "attempt": changes.get("attempt", self.attempt)}
         if note:
             line["note"] = shortened(note, NOTE_BYTES_MAX)
@@ -241,7 +256,7 @@ class Job:
             "failed_on": [],
             "starts": starts,
         }
-        state = SUBMITTED if starts or waits_for else QUEUED
+        state: State = SUBMITTED if starts or waits_for else QUEUED
         return self._noted(state, who, "retried", waits_for=list(waits_for), **changes)
 
     def prioritized(self, priority: int) -> "Job":

@@ -1,7 +1,8 @@
 """What a job is submitted with, and which of that is allowed."""
 
+import json
 from dataclasses import KW_ONLY, dataclass
-from typing import Mapping, Sequence
+from typing import Any, Mapping, Sequence, TypeAlias
 
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.waiting import check_duration
@@ -11,11 +12,14 @@ from raftkv.client.recipes.jobs.resources import DEMAND, checked_resources
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest
 
+Payload: TypeAlias = str | Mapping[str, Any] | list[Any] | tuple[Any, ...] | float
+
 
 @dataclass(frozen=True)
 class NewJob:
     """A job to submit. All times are in seconds, and 0 is none.
 
+    `payload`: text, or a JSON value, which is stored as its JSON text.
     `job_id`: submitting the same job with the same id again returns the existing one. `priority`: jobs with a larger
     one are claimed first. `attempts`: the most that it can have. `workers`: how many work on it at once. `labels`: to
     find it by.
@@ -31,7 +35,7 @@ class NewJob:
     it has succeeded or was cancelled, `keep_failed`: after it has failed or timed out.
     """
 
-    payload: str
+    payload: Payload
     _: KW_ONLY
     job_id: str = ""
     priority: int = 0
@@ -58,7 +62,7 @@ class NewJob:
         starts_in = self.after or self.every
         job = Job(
             job_id,
-            self.payload,
+            _payload_text(self.payload),
             priority=checked_priority(self.priority),
             attempts_max=as_integer(self.attempts, "attempts"),
             run_limit=float(self.run_limit),
@@ -87,8 +91,6 @@ class NewJob:
         return job
 
     def _check(self) -> None:
-        if not isinstance(self.payload, str):
-            raise InvalidRequest("the payload of a job must be text")
         attempts, workers = as_integer(self.attempts, "attempts"), as_integer(self.workers, "workers")
         if workers >= DEMAND:
             raise InvalidRequest(f"a job can have fewer than {DEMAND} workers, not {workers}")
@@ -105,3 +107,17 @@ class NewJob:
             raise InvalidRequest("retry_timed_out needs a run_limit")
         if reserved := job_model.LATER_FIELDS.keys() & (self.labels or {}).keys():
             raise InvalidRequest(f"the label {min(reserved)!r} is reserved")
+
+
+def _payload_text(payload: object) -> str:
+    """Documents have only text as their payload, so that workers of all versions can read it. Raises InvalidRequest."""
+    if isinstance(payload, str):
+        return payload
+    if payload is None:
+        raise InvalidRequest("the payload of a job must be text or a JSON value, not None")
+    try:
+        # With sorted keys, an equal dict is the same job when it is submitted again.
+        value = dict(payload) if isinstance(payload, Mapping) else payload
+        return json.dumps(value, ensure_ascii=False, sort_keys=True, allow_nan=False)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidRequest(f"the payload of a job must be text or a JSON value: {error}") from None

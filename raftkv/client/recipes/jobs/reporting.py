@@ -188,7 +188,9 @@ class Reporter:
         documents: dict[str, KeyValue | None] = dict.fromkeys(choice.take_ids() if reads_on else [])
         claims = [claim] if job.workers == 1 else None
         try:
-            written = await table.write(job, changed, *conditions, also=also, reads=documents, claims=claims, ends_claim=True)
+            written = await table.write(
+                job, changed, *conditions, also=also, reads=documents, claims=claims, ends_claim=True
+            )
         except (ValueTooLarge, RequestTooLarge):  # the cluster can have a lower limit than this client knows
             if changed.result != job.result:
                 raise

@@ -1,24 +1,62 @@
 """Workers that do job after job: `kv.jobs("merges").work(handler)`, in threads or in tasks of asyncio.
 
-In threads, the caller claims the jobs for all others, because a signal interrupts only the main thread.
+The caller only supervises, so that it can always react to a stop. A stop has four steps:
+1. No more jobs are claimed, and `stopping` of each claim is set.
+2. Handlers that still run after `grace` seconds are told by `lost`, and those of asyncio are cancelled.
+3. The job of a handler that has stopped early is given back, but only when that handler has ended.
+4. `work` returns.
 """
 
-import signal
+import inspect
+import os
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
+from contextvars import copy_context
 from time import monotonic
-from typing import Any, Awaitable, Callable, Iterator, Protocol, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Awaitable,
+    Callable,
+    Collection,
+    Final,
+    Generic,
+    Iterator,
+    Mapping,
+    Protocol,
+    Sequence,
+    TypeAlias,
+    TypeVar,
+)
 
-from raftkv.client.recipes.base.adapter import run
+from raftkv.client.recipes.base.adapter import ClientOperations, run
 from raftkv.client.recipes.base.block import Holding
+from raftkv.client.recipes.base.claim_watch import WATCHED_AFTER_S
+from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.reports import is_interrupt, is_success
-from raftkv.client.recipes.base.waiting import OUTAGE_PAUSE_S, check_duration, is_outage
+from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, claiming_for, handling_for
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
+
+if TYPE_CHECKING:
+    import asyncio
+
+POLL_S: Final = 0.1
+"""How often the caller checks for a stop. It cannot wait for the program's event and for its own ones at once."""
+RETRY_S: Final = 1.0
+"""How soon a worker with a `timeout` looks for a job again while others of its jobs still run."""
+
+HandlerResult: TypeAlias = str | bytes | float | Mapping[Any, object] | Sequence[object] | None
+"""What a handler returns. It is not `object`, so that type checkers refuse coroutines and generators."""
 
 
 class _AsyncClaim(Holding, Protocol):
     """What a worker needs of AsyncJobClaim. That class cannot be imported here, because jobs.py imports this module."""
+
+    _stopping: "asyncio.Event"
+    _is_cut_short: bool
 
     @property
     def id(self) -> str: ...
@@ -26,21 +64,21 @@ class _AsyncClaim(Holding, Protocol):
     @property
     def _is_unreported(self) -> bool: ...
 
-    async def complete(self, result: object) -> object: ...
+    @property
+    def _was_stopped(self) -> bool: ...
 
-    async def _take_back(self) -> None: ...
+    async def _until_lost(self) -> None: ...
+
+    def _take_back(self) -> None: ...
+
+    def _on_returned(self, result: object) -> None: ...
 
 
 class _Claim(Protocol):
     """What a worker needs of JobClaim."""
 
     @property
-    def id(self) -> str: ...
-
-    @property
     def _async(self) -> _AsyncClaim: ...
-
-    def complete(self, result: object) -> object: ...
 
     def __enter__(self) -> object: ...
 
@@ -52,178 +90,440 @@ A = TypeVar("A", bound=_AsyncClaim)
 Claimed_co = TypeVar("Claimed_co", covariant=True)
 
 
+class _AsyncQueue(Protocol[Claimed_co]):
+    """What a worker needs of AsyncJobs."""
+
+    kv: ClientOperations
+    _prefix: bytes
+    _work_calls: set[WorkCall]
+
+    def claim(self, timeout: float | None) -> Awaitable[Claimed_co]: ...
+
+    async def close(self) -> None: ...
+
+
 class _Queue(Protocol[Claimed_co]):
-    """What a worker needs of Jobs and AsyncJobs. The latter's `claim` returns an awaitable."""
+    """What a worker needs of Jobs."""
+
+    @property
+    def _async(self) -> _AsyncQueue[Any]: ...
 
     def claim(self, timeout: float | None) -> Claimed_co: ...
 
-    def close(self) -> object: ...
+
+class _WrongHandler(TypeError):
+    """No job could succeed with this handler, so it ends the worker instead of failing job after job."""
 
 
-class _Ended(BaseException):
-    """Ends a blocking wait at a signal."""
-
-
-@contextmanager
-def _ending_signals(end: Callable[[], object]) -> Iterator[None]:
-    """Call `end` at the first SIGTERM or Ctrl-C. The next one does what it would do without this block."""
-    former: dict[int, Any] = {}
-
-    def restore() -> None:
-        while former:
-            number, handler = former.popitem()
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)
-
-    def on_signal(*_: object) -> None:
-        restore()
-        end()
-
-    if threading.current_thread() is threading.main_thread():
-        for number in (signal.SIGINT, signal.SIGTERM):
-            former[number] = signal.signal(number, on_signal)
-    try:
-        yield
-    finally:
-        restore()
-
-
-def _check(concurrency: int, grace: float) -> None:
+def _check(handler: object, concurrency: int, grace: float, stop: object) -> None:
     if as_integer(concurrency, "concurrency") < 1:
         raise InvalidRequest(f"concurrency must be at least 1, not {concurrency}")
     check_duration(grace, "grace")
+    if stop is not None and not callable(getattr(stop, "is_set", None)):
+        raise TypeError(f"stop must be an event, such as threading.Event(), not {stop!r}")
+    if not callable(handler):
+        raise TypeError(f"the handler must be a function that takes a claim, not {handler!r}")
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError("the handler has a `yield`, so calling it would run none of its lines: use `return`")
 
 
-def _waits_through(error: RaftKVError, has_claimed: bool) -> bool:
-    """Whether a worker goes on after this error of `claim`."""
-    # `claim` replaces a lease of its own. So LockLost means that the program's `lease=` is lost, which is final.
-    return has_claimed and is_outage(error, gets_new_lease=False)
+def _on_returned(claim: _AsyncClaim, result: object) -> None:
+    """Make it the result of the job. Raises _WrongHandler if it stands for work that has not run."""
+    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        claim._is_cut_short = True
+        raise _WrongHandler(
+            f"the handler has returned a {type(result).__name__} instead of a result, so job {claim.id} was given back:"
+            " await it in an `async def` handler of the asyncio client, or use a plain function"
+        )
+    claim._on_returned(result)
 
 
-def _log(job_id: str, error: BaseException) -> None:
-    if not (is_success(error) or is_interrupt(error)):
+def _as_failure(error: BaseException) -> BaseException:
+    """What a handler has raised, as its claim's block has to see it.
+
+    A cancellation that the worker has not caused comes from a task of the handler's own, and fails the attempt.
+    """
+    if not is_interrupt(error) or isinstance(error, (KeyboardInterrupt, SystemExit)):
+        return error
+    failure = RuntimeError(f"the handler has raised {type(error).__name__}")
+    failure.__cause__ = error
+    return failure
+
+
+def _log(claim: _AsyncClaim, error: BaseException) -> None:
+    if not (is_success(error) or is_interrupt(error) or claim._was_stopped):
         import logging
 
-        logging.getLogger("raftkv.worker").error("job %s has not succeeded", job_id, exc_info=error)
+        logging.getLogger("raftkv.worker").error("job %s has not succeeded", claim.id, exc_info=error)
+
+
+def _take_back(claims: Collection[_AsyncClaim], grace: float) -> None:
+    for claim in claims:
+        claim._take_back()
+    if claims:
+        import logging
+
+        logging.getLogger("raftkv.worker").warning(
+            "waiting for the end of jobs that still run %g s after the stop: %s",
+            grace,
+            ", ".join(sorted(claim.id for claim in claims)),
+        )
+
+
+def _may_try_again(error: RaftKVError, is_busy: bool) -> bool:
+    """Whether this error of `claim` only says that its timeout is over. An outage must not stop jobs that run."""
+    return isinstance(error, NotAcquired) or (is_busy and is_temporary(error))
+
+
+@contextmanager
+def _work_call(jobs: _AsyncQueue[Any], stop: StopEvent | None, signals: bool) -> Iterator[WorkCall]:
+    from raftkv.client.recipes.jobs.signals import listening  # only now, because it adds hooks to each fork
+
+    call = WorkCall(jobs.kv, stop)
+    jobs._work_calls.add(call)
+    try:
+        with listening(call.stop) if signals else nullcontext():
+            yield call
+    finally:
+        jobs._work_calls.discard(call)
+        call.ended.set()
+
+
+async def _close_if_last(jobs: _AsyncQueue[Any], call: WorkCall) -> None:
+    """The calls of one object share its lease."""
+    jobs._work_calls.discard(call)
+    if call.closes and not any(other.process_id == os.getpid() for other in list(jobs._work_calls)):
+        await jobs.close()
 
 
 def work(
-    jobs: _Queue[C], handler: Callable[[C], object], concurrency: int, timeout: float | None, grace: float
+    jobs: _Queue[C],
+    handler: Callable[[C], object],
+    concurrency: int,
+    timeout: float | None,
+    grace: float,
+    stop: StopEvent | None,
+    signals: bool,
 ) -> None:
     """As Jobs.work."""
-    _check(concurrency, grace)
-    running: dict[threading.Thread, C] = {}
-    free = threading.Semaphore(concurrency)
-    is_ending = can_be_ended = has_claimed = False
+    _check(handler, concurrency, grace, stop)
+    if inspect.iscoroutinefunction(handler):
+        raise TypeError(
+            "the handler is an `async def`, which the blocking client cannot await: use a plain function, "
+            "or `await kv.jobs(...).work(handler)` of raftkv.connect()"
+        )
+    with _work_call(jobs._async, stop, signals) as call:
+        _Threads(jobs, handler, concurrency, timeout, call).supervise(grace)
 
-    def end() -> None:
-        nonlocal is_ending, can_be_ended
-        is_ending = True
-        if can_be_ended:
-            can_be_ended = False
-            raise _Ended
 
-    def do(claim: C) -> None:
+class _Threads(Generic[C]):
+    """One thread claims the jobs, and starts a thread for each."""
+
+    def __init__(
+        self, jobs: _Queue[C], handler: Callable[[C], object], concurrency: int, timeout: float | None, call: WorkCall
+    ) -> None:
+        self._jobs = jobs
+        self._handler = handler
+        self._concurrency = concurrency
+        self._timeout = timeout
+        self._call = call
+        self._context = copy_context()
+        self._changed = threading.Condition()
+        self._running: set[_AsyncClaim] = set()
+        self._ended = 0
+        """How many jobs have ended."""
+        self._claims_no_more = threading.Event()
+        self._error: BaseException | None = None
+
+    def supervise(self, grace: float) -> None:
+        try:
+            self._start("raftkv-claims", self._claim_all)
+            while not self._call.is_stopped and not self._claims_no_more.wait(POLL_S):
+                pass
+        finally:  # also when the program's own signal handler raises
+            self._stop(grace)
+        if self._error is not None:
+            raise self._error
+
+    def _start(self, name: str, target: Callable[..., None], *arguments: object) -> None:
+        # Daemons, so that a second Ctrl-C ends the program.
+        threading.Thread(target=self._context.copy().run, args=(target, *arguments), name=name, daemon=True).start()
+
+    def _stop(self, grace: float) -> None:
+        jobs = self._jobs._async
+        self._call.stop()
+        gives_up_at = monotonic() + jobs.kv._timeout_s
+        if not self._claims_no_more.is_set():
+            self._start("raftkv-stop", lambda: run(self._wake_claimer()))
+        with self._changed:
+            self._changed.notify_all()
+            for claim in self._running:
+                claim._stopping.set()
+            if not self._changed.wait_for(lambda: not self._running, grace):
+                _take_back(self._running, grace)
+                self._changed.wait_for(lambda: not self._running)
+        # A job that is being claimed just now has to be given back before the lease ends, or it would lose an attempt.
+        self._claims_no_more.wait(max(0.0, gives_up_at - monotonic()))
+        run(_close_if_last(jobs, self._call))
+
+    async def _wake_claimer(self) -> None:
+        """End the request in which it waits: a coordinator waits for the wake-up key, any other for its own key."""
+        jobs = self._jobs._async
+        if self._call.idle is not None:
+            with suppress(RaftKVError):  # it also polls
+                await jobs.kv.txn().then(wake_workers(jobs._prefix)).commit()
+            await self._call.idle.leave()
+
+    def _claim_all(self) -> None:
+        claiming_for.set(self._call)
+        try:
+            while self._claim_next():
+                pass
+        except BaseException as error:
+            if not self._call.is_stopped:
+                self._error = error
+        finally:
+            self._claims_no_more.set()
+
+    def _claim_next(self) -> bool:
+        """False when no more jobs are to be claimed."""
+        call, changed = self._call, self._changed
+        with changed:
+            changed.wait_for(lambda: len(self._running) < self._concurrency or call.is_stopped)
+            ended = self._ended
+        if call.is_stopped:
+            return False
+        try:
+            claim = self._jobs.claim(self._timeout)
+        except RaftKVError as error:
+            with changed:
+                # The end of a job can queue others: its next attempt, or those that need it.
+                is_busy = bool(self._running) or self._ended != ended
+                if not _may_try_again(error, is_busy):
+                    raise
+                if is_busy:
+                    changed.wait_for(lambda: self._ended != ended or call.is_stopped, RETRY_S)
+                return is_busy
+        try:
+            with changed:
+                if not call.is_stopped:
+                    self._start(f"raftkv-job-{claim._async.id}", self._do, claim)
+                    self._running.add(claim._async)
+                    return True
+        except RuntimeError as error:  # there are too many threads
+            self._error = error
+        with claim:
+            claim._async._is_cut_short = True
+        return False
+
+    def _do(self, claim: C) -> None:
+        handling_for.set(self._call)
         try:
             with claim:
-                result = handler(claim)
-                if claim._async._is_unreported:
-                    claim.complete(result)
-        except BaseException as error:
-            _log(claim.id, error)
-        finally:
-            running.pop(threading.current_thread(), None)
-            free.release()
-
-    with _ending_signals(end):
-        try:
-            can_be_ended = True  # before each check of `is_ending`, so that no signal is missed
-            while not is_ending:
-                free.acquire()
                 try:
-                    claim = jobs.claim(timeout)
-                except NotAcquired:
-                    for thread in list(running):
-                        thread.join()
-                    break
-                except RaftKVError as error:
-                    if not _waits_through(error, has_claimed):
-                        raise
-                    free.release()
-                    threading.Event().wait(OUTAGE_PAUSE_S)
-                    continue
-                can_be_ended, has_claimed = False, True
-                thread = threading.Thread(target=do, args=(claim,), name=f"raftkv-job-{claim.id}", daemon=True)
-                running[thread] = claim
-                thread.start()
-                can_be_ended = True
-        except _Ended:
-            pass
+                    result = self._handler(claim)
+                except BaseException as error:
+                    raise _as_failure(error)  # noqa: B904 (it is the same error, or has it as its cause)
+                _on_returned(claim._async, result)
+        except _WrongHandler as error:
+            self._error = TypeError(*error.args)
+            self._call.stop()
+        except BaseException as error:
+            _log(claim._async, error)
         finally:
-            can_be_ended = False
-            ends_at = monotonic() + grace
-            for thread in list(running):
-                thread.join(max(0.0, ends_at - monotonic()))
-            for unfinished in list(running.values()):
-                run(unfinished._async._take_back())
-            jobs.close()  # also gives back a job whose claim a signal has interrupted
+            with self._changed:
+                self._running.discard(claim._async)
+                self._ended += 1
+                self._changed.notify_all()
 
 
 async def work_async(
-    jobs: _Queue[Awaitable[A]],
+    jobs: _AsyncQueue[A],
     handler: Callable[[A], Awaitable[object]],
     concurrency: int,
     timeout: float | None,
     grace: float,
+    stop: StopEvent | None,
+    signals: bool,
 ) -> None:
     """As AsyncJobs.work."""
-    import asyncio
+    _check(handler, concurrency, grace, stop)
+    with _work_call(jobs, stop, signals) as call:
+        try:
+            await _Tasks(jobs, handler, concurrency, timeout, call).supervise(grace)
+        finally:
+            await _close_if_last(jobs, call)
 
-    _check(concurrency, grace)
-    loop = asyncio.get_running_loop()
-    is_ending = has_claimed = False
-    idle: set[asyncio.Task[None]] = set()
 
-    async def one_after_the_other() -> None:
-        nonlocal has_claimed
+class _Tasks(Generic[A]):
+    """Each of `concurrency` tasks claims one job after the other, and runs the handler in a task of its own."""
+
+    def __init__(
+        self,
+        jobs: _AsyncQueue[A],
+        handler: Callable[[A], Awaitable[object]],
+        concurrency: int,
+        timeout: float | None,
+        call: WorkCall,
+    ) -> None:
+        import asyncio
+
+        self._jobs = jobs
+        self._handler = handler
+        self._timeout = timeout
+        self._call = call
+        self._running: dict[A, asyncio.Task[BaseException | None] | None] = {}
+        """The claims in their blocks, with the task of the handler once it exists."""
+        self._idle: set[asyncio.Task[Any] | None] = set()
+        self._without_job = 0
+        """How many tasks have found no job since the last one ended."""
+        self._next_end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._error: TypeError | None = None
+        self._tasks = [asyncio.create_task(self._claim_all()) for _ in range(concurrency)]
+
+    async def supervise(self, grace: float) -> None:
+        import asyncio
+
+        tasks = self._tasks
+        try:
+            while not self._call.is_stopped and not any(task.done() for task in tasks):
+                await asyncio.wait(tasks, timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
+            self._call.stop()
+            for task in self._idle.intersection(tasks):
+                assert task is not None, "it is one of the tasks"
+                task.cancel()
+            for claim in self._running:
+                claim._stopping.set()
+            await asyncio.wait(tasks, timeout=grace)
+            _take_back(self._running, grace)
+            for claim in self._running:
+                self._cancel_handler(claim)
+            await asyncio.wait(tasks)
+        except asyncio.CancelledError:
+            self._call.stop()
+            for task in tasks:
+                task.cancel()
+            await _wait_out(tasks)
+            raise
+        finally:
+            errors = [task.exception() for task in tasks if task.done() and not task.cancelled()]
+        for error in filter(None, [self._error, *errors]):
+            raise error
+
+    async def _claim_all(self) -> None:
+        import asyncio
+
         task = asyncio.current_task()
-        assert task is not None, "this runs in one"
-        while not is_ending:
-            idle.add(task)
-            try:
-                claim = await jobs.claim(timeout)
-            except NotAcquired:
-                return
-            except RaftKVError as error:
-                if not _waits_through(error, has_claimed):
-                    raise
-                await asyncio.sleep(OUTAGE_PAUSE_S)
+        claiming_for.set(self._call)
+        while not self._call.is_stopped:
+            self._idle.add(task)
+            claim = await self._claim_next()
+            self._idle.discard(task)
+            if claim is None:
                 continue
-            finally:
-                idle.discard(task)
-            has_claimed = True
+            self._running[claim] = None
             try:
                 async with claim:
-                    result = await handler(claim)
-                    if claim._is_unreported:
-                        await claim.complete(result)
-            except Exception as error:
-                _log(claim.id, error)
+                    if self._call.is_stopped:
+                        claim._is_cut_short = True
+                    else:
+                        await self._do(claim)
+            except _WrongHandler as error:
+                self._refuse(*error.args)
+            except (KeyboardInterrupt, SystemExit, asyncio.CancelledError, GeneratorExit):
+                raise
+            except BaseException as error:
+                _log(claim, error)
+            finally:
+                del self._running[claim]
+            self._next_end.set_result(None)
+            self._next_end, self._without_job = asyncio.get_running_loop().create_future(), 0
 
-    def end() -> None:
-        nonlocal is_ending
-        is_ending = True
-        for task in list(idle):
+    async def _claim_next(self) -> A | None:
+        """None after a wait if there is no job. Stops the call when none of its tasks has one."""
+        import asyncio
+
+        next_end = self._next_end
+        try:
+            return await self._jobs.claim(self._timeout)
+        except RaftKVError as error:
+            if not _may_try_again(error, bool(self._running) or next_end.done()):
+                raise
+        # The end of a job can queue others: its next attempt, or those that need it.
+        if self._running or next_end.done():
+            await asyncio.wait([next_end], timeout=RETRY_S)
+            return None
+        self._without_job += 1
+        if self._without_job < len(self._tasks):  # another one may be about to get a job
+            await asyncio.wait([next_end])
+        else:
+            self._call.stop()
+        return None
+
+    async def _do(self, claim: A) -> None:
+        """Run the handler to its end, whatever happens. Raises what it has raised."""
+        import asyncio
+
+        task = self._running[claim] = asyncio.create_task(self._handle(claim))
+        lost = None
+        try:
+            await asyncio.wait([task], timeout=WATCHED_AFTER_S)  # a short job needs no watch
+            if not task.done():
+                lost = asyncio.create_task(claim._until_lost())
+                await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
+                if not claim._is_unreported:  # the handler's own report has ended the claim
+                    await asyncio.wait([task])
+        finally:
+            if lost is not None:
+                lost.cancel()
+            self._cancel_handler(claim)
+            await _wait_out([task])
+        error = asyncio.CancelledError() if task.cancelled() else task.result()
+        if error is not None:
+            raise _as_failure(error)
+
+    async def _handle(self, claim: A) -> BaseException | None:
+        """Returns what the handler has raised: SystemExit out of a task would end the loop before the report."""
+        claiming_for.set(None)
+        handling_for.set(self._call)
+        try:
+            result: object = self._handler(claim)
+            if inspect.isawaitable(result):
+                _on_returned(claim, await result)
+            else:
+                # Only its result tells a plain function from a lambda around a coroutine. Its work is done by now.
+                _on_returned(claim, result)
+                self._refuse(
+                    "the handler is a plain function, which blocks the event loop: use an `async def`, "
+                    "or `lambda claim: asyncio.to_thread(handler, claim)`"
+                )
+        except BaseException as error:
+            return error
+        return None
+
+    def _cancel_handler(self, claim: A) -> None:
+        """Only once, so that it can clean up."""
+        task = self._running[claim]
+        if task is not None and not task.done() and not claim._is_cut_short:
+            claim._is_cut_short = True
             task.cancel()
-        loop.call_later(grace, lambda: [task.cancel() for task in tasks])
 
-    tasks = [loop.create_task(one_after_the_other()) for _ in range(concurrency)]
-    try:
-        with _ending_signals(lambda: loop.call_soon_threadsafe(end)):
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
-    finally:
-        for task in tasks:
-            task.cancel()  # this gives back what it works on
-        results = await asyncio.gather(*tasks, return_exceptions=True)
-    for result in results:
-        if isinstance(result, Exception):
-            raise result
+    def _refuse(self, message: str) -> None:
+        self._error = TypeError(message)
+        self._call.stop()
+
+
+async def _wait_out(tasks: "Collection[asyncio.Task[Any]]") -> None:
+    """Wait for the end of tasks, and only then pass a cancellation on, as a task group does."""
+    import asyncio
+
+    cancelled = None
+    while not all(task.done() for task in tasks):
+        try:
+            await asyncio.wait(tasks)
+        except asyncio.CancelledError as error:
+            cancelled = error
+    if cancelled is not None:
+        raise cancelled

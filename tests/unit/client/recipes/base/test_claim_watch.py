@@ -76,6 +76,6 @@ async def test_a_job_that_was_taken_back_before_the_first_look(cluster, monkeypa
     """As by the end of `jobs.work`."""
     monkeypatch.setattr(claim_watch, "WATCHED_AFTER_S", 100.0)
     claim, _ = await a_job(cluster.connect())
-    await claim._take_back()
+    claim._take_back()
     assert claim.valid_for == 0
     assert claim.lost.is_set()
