@@ -49,7 +49,8 @@ class Scheduler:
             await self.run(grant, model, result)
             with suppress(LockLost):  # it took so long that the cluster has ended the grant
                 await grant.release()
-            failed_on.append(grant.machine)
+            # When all machines were tried, a new round begins. Otherwise the pool would grant the same one each time.
+            failed_on = [grant.machine] if grant.machine in failed_on else [*failed_on, grant.machine]
 
     async def run(self, grant: Any, model: str, result: Path) -> None:
         """Have the machine merge, until the result is there, the command has failed, or it took too long."""

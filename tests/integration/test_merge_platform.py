@@ -1,12 +1,14 @@
 """The merge platform of examples/: each model is merged once and on time, whoever fails, and nobody has to step in."""
 
+import asyncio
 import random
+import runpy
 import time
 import tomllib
 
 import pytest
 
-from raftkv_jepsen.machines.waiting import wait_until
+import raftkv
 
 from .harness.merge_platform import EXAMPLE, MergePlatform, choose
 
@@ -21,17 +23,38 @@ def test_each_model_is_merged_once_though_a_scheduler_a_machine_and_a_member_fai
     models = {f"model-{number:02}": 96 for number in (1, 2, 3, HANGS, FAILS, ENDS_LATE)}
     times = {"every_s": 10**9, "too_long_s": 4, "start_s": 5, "look_s": 0.2, "failover_s": 2}
     with MergePlatform(cluster, tmp_path, (0.5, 2), machines=machines, models=models, **times) as platform:
-        wait_until(lambda: len(platform.events("start")) >= 3, "merges on all machines", deadline_s=60)
+        platform.wait_for(3, "start", "merges on all machines", deadline_s=60)
         before = platform.elected()
         before.kill()
         platform.power_off("m0")
         leader = cluster.leader()
         leader.kill()
-        wait_until(lambda: len(platform.events("merged")) >= len(models), "all models to be merged", deadline_s=90)
+        platform.wait_for(len(models), "merged", "all models to be merged", deadline_s=90)
         assert platform.elected() is not before, "the other scheduler has taken over"
         platform.check()
         assert len(platform.results()) == len(platform.events("merged")) == len(models)
         assert all(len(platform.events(kind)) == 1 for kind in ("hangs", "fails"))
+
+
+def test_a_merge_that_has_failed_on_all_machines_does_not_stay_on_one_that_is_off(healthy, tmp_path):
+    result, tried = tmp_path / "result", []
+
+    class Scheduler(runpy.run_path(str(EXAMPLE / "scheduler.py"))["Scheduler"]):
+        async def run(self, grant, model, result):
+            """Only m2 can do it, and only at its second attempt."""
+            tried.append(grant.machine)
+            assert len(tried) < 10, tried
+            if tried.count("m2") == 2:
+                result.touch()
+
+    async def merge():
+        async with raftkv.connect(healthy.endpoints) as kv, kv.lease(3600) as grants:
+            await kv.pool("merge").create(machines={f"m{each}": {"merges": 1, "memory_gb": 8} for each in range(3)})
+            await Scheduler(kv, grants, {"models": {"model": 8}}).merge("model", result)
+            await kv.pool("merge").delete()
+
+    asyncio.run(merge())
+    assert result.exists()
 
 
 HOUR_S = 20.0

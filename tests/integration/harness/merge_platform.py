@@ -14,7 +14,7 @@ from typing import Any
 
 from raftkv_cli import process_tree
 from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.process import Process, raftkv_environment
+from raftkv_jepsen.machines.process import Process, log_tail, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "merge_platform"
@@ -33,7 +33,9 @@ is_first 3 hangs "$4" && { say hangs "$4"; sleep 10000; }
 is_first 13 fails "$4" && { say fails "$4"; exit 1; }
 sleep "$(echo "$chance $1 $2" | awk '{ print $2 + ($3 - $2) * ($1 % 97) / 97 }')"
 echo "$MACHINE" > "$4.$$"
+trap '' TERM  # the scheduler ends a merge as soon as its result is there, which may be before it has said so
 ln "$4.$$" "$4" && say merged "$MACHINE" "$4" || say twice "$MACHINE" "$4"
+trap - TERM
 [ "$((chance % 30))" = 23 ] && { say ends-late "$4"; sleep 10000; }
 exit 0
 """
@@ -73,10 +75,14 @@ class MergePlatform:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for scheduler in self.schedulers:
-            scheduler.kill()
-        for machine in self.platform["machines"]:
-            self.power_off(machine)
+        try:
+            if error is not None:
+                print(self.report())
+        finally:
+            for scheduler in self.schedulers:
+                scheduler.kill()
+            for machine in self.platform["machines"]:
+                self.power_off(machine)
 
     def supervise(self) -> None:
         """Start what does not run."""
@@ -93,6 +99,15 @@ class MergePlatform:
                 words, self.folder / f"{machine}.log", environment=self._environment(marked)
             )
 
+    def wait_for(self, count: int, kind: str, what: str, deadline_s: float) -> None:
+        """Wait for so many events. A scheduler ends when it loses its election, so it is started again meanwhile."""
+
+        def have_happened() -> bool:
+            self.supervise()
+            return len(self.events(kind)) >= count
+
+        wait_until(have_happened, what, deadline_s=deadline_s)
+
     def _scheduler(self) -> Process:
         words = (sys.executable, str(EXAMPLE / "scheduler.py"), str(self.folder / "platform.toml"))
         number = len(list(self.folder.glob("scheduler.*.log")))
@@ -108,6 +123,7 @@ class MergePlatform:
         """The scheduler that works now."""
 
         def find() -> Process | None:
+            self.supervise()
             running = (each for each in self.schedulers if each.exit_code is None)
             return next((each for each in running if "elected" in each.log_text()), None)
 
@@ -146,6 +162,21 @@ class MergePlatform:
         """What must hold at any time."""
         assert self.events("two") == [], "two merges on one machine"
         assert self.events("twice") == [], "a model that was merged twice"
+
+    def report(self) -> str:
+        """The state of the pool, the jobs and the processes, and all logs, for a test that has failed."""
+        parts = {
+            "exit codes of the schedulers": str([each.exit_code for each in self.schedulers]),
+            "exit codes of the workers": str({machine: each.exit_code for machine, each in self.workers.items()}),
+            "machines without power": str(sorted(self.off)),
+        }
+        questions = ["pool queue merge", *(f"job list --queue merge/on/{each}" for each in self.platform["machines"])]
+        for question in questions:
+            answer = run_raftkv(*question.split(), "--endpoints", self._cluster.endpoints)
+            parts[question] = (answer.stdout + answer.stderr).decode(errors="replace")
+        for path in [self.folder / "events", *sorted(self.folder.glob("*.log"))]:
+            parts[path.name] = log_tail(path)
+        return "\n".join(f"--- {title}\n{text}" for title, text in parts.items())
 
     def results(self) -> dict[str, float]:
         """The models with their period, and when each was merged."""
