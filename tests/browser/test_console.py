@@ -65,12 +65,14 @@ def test_who_holds_a_lock(cluster, kv, open_page):
     page.get_by_role("link", name="merge").click()
     expect(detail(page)).to_contain_text("Fencing token")
     expect(detail(page)).to_contain_text("Nobody waits")
+    expect(detail(page)).to_contain_text(f"lock merge --break {kv.lock('merge').queue()[0].token}")
     with kv.semaphore("slots", 1, ttl=TTL_S, owner="ci-8"):
         threading.Thread(
             target=kv.semaphore("slots", 1, priority=7, owner="ci-9").acquire, args=(20,), daemon=True
         ).start()
         page.get_by_role("link", name="slots").click()
         expect(row(detail(page), "ci-9")).to_contain_text("7")
+        expect(detail(page)).to_contain_text("semaphore slots --break")
 
 
 def test_why_a_job_waits_and_its_end(cluster, kv, open_page):

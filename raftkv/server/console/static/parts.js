@@ -131,6 +131,9 @@ export function endpoint() {
   return own?.client_addresses[0] ?? location.host;
 }
 
+/** A word for the shell. */
+export const quoted = (text) => (/^[\w./:@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+
 /** A command line for this cluster. */
 export function raftkv(words) {
   const address = `${shared.session?.tls ? "https://" : ""}${endpoint()}`;

@@ -3,7 +3,7 @@
 import { html } from "../vendor/htm-preact.js";
 import { useChanges } from "../api.js";
 import { count, counted, duration } from "../format.js";
-import { Ago, Command, Detail, Empty, Facts, List, Meter, Search, Split, State, Table, raftkv } from "../parts.js";
+import { Ago, Command, Detail, Empty, Facts, List, Meter, Search, Split, State, Table, quoted, raftkv } from "../parts.js";
 import { link, replace } from "../router.js";
 
 const holderText = ({ holders }) =>
@@ -76,6 +76,14 @@ const Holder = ({ holder }) =>
     ["Access", holder.shared && "shared with other readers"],
   ]} />`;
 
+const BREAKING_VERBS = { semaphore: "semaphore", election: "elect" };
+
+/** By the token, which names this hold alone: its lease may serve another lock by the time the command is run. */
+function breakCommand({ kind, name, holders }) {
+  const option = `--break ${holders.length === 1 ? holders[0].token : "TOKEN"}`;
+  return raftkv(`${BREAKING_VERBS[kind] ?? "lock"} ${quoted(name)} ${option}`);
+}
+
 function Lock({ data }) {
   const { holders, queue } = data;
   return html`
@@ -86,7 +94,7 @@ function Lock({ data }) {
     ${holders.length > 1 && html`<${Table} label="Holders" columns=${[...HOLDERS, ...extra(holders)]}
       rows=${holders} id=${(row) => row.token} />`}
     ${holders[0]?.lease && html`<p class="note">If ${holders.length === 1 ? "the" : "a"} holder hangs, this command takes it away:</p>
-      <${Command} text=${raftkv(`lease revoke ${holders.length === 1 ? holders[0].lease : "LEASE"}`)} />`}
+      <${Command} text=${breakCommand(data)} />`}
     ${holders.length === 0 && data.kind !== "barrier" && html`<p class="quiet">Nobody holds it.</p>`}
     ${kindText(data) === "lock or election" && html`<p class="note">If it is an election, the holder is the leader.</p>`}
     <h3>Queue</h3>

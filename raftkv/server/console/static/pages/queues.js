@@ -3,7 +3,7 @@
 import { html, useEffect } from "../vendor/htm-preact.js";
 import { useChanges, useData } from "../api.js";
 import { count, date, duration, idOfText, textOfId } from "../format.js";
-import { Ago, ChangeButton, Command, Detail, Empty, Facts, List, Message, Search, Split, State, raftkv } from "../parts.js";
+import { Ago, ChangeButton, Command, Detail, Empty, Facts, List, Message, Search, Split, State, quoted, raftkv } from "../parts.js";
 import { link, replace } from "../router.js";
 
 const wordsOf = (state) => (state === "other" ? "submitted or ended" : state.replaceAll("_", " "));
@@ -12,9 +12,6 @@ const wordsOf = (state) => (state === "other" ? "submitted or ended" : state.rep
 const Counts = ({ counts }) =>
   html`<span class="counts">${counts == null ? "counting …" : Object.entries(counts).filter(([, number]) => number)
     .map(([state, number]) => html`<${State} name=${state}>${count(number)} ${wordsOf(state)}<//>`)}</span>`;
-
-/** A word for the shell. */
-const quoted = (text) => (/^[\w./:@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
 
 const Cut = ({ text }) => text && html`<span class="cut">${text}</span>`;
 
