@@ -43,7 +43,7 @@ INSTEAD: dict[str, str] = {
     "publish": "raftkv put KEY VALUE, which raftkv watch KEY prints",
     "flushall": "raftkv del '' --prefix --all, which deletes every key",
     "flushdb": "raftkv del '' --prefix --all, which deletes every key",
-    "unlock": "raftkv lease revoke LEASE, with the lease from raftkv lock NAME --queue",
+    "unlock": "raftkv lock NAME --break TOKEN, with the token from raftkv lock NAME --queue",
     "session": "raftkv lease",
     "ping": "raftkv health",
     "info": "raftkv status",

@@ -3,7 +3,7 @@
 The command gets its own process group. Signals are forwarded to it, it gets the terminal if this process has it, and
 its exit code is returned. Ctrl-Z stops this process too: the lease then ends after its time to live, and `fg` continues
 the command only if it is still held. If the lock is lost or this process is killed, everything that the command started
-ends (process_tree.py).
+ends (process_tree.py). What the command leaves running at its end is waited for (leftovers.py).
 """
 
 import errno
@@ -14,15 +14,17 @@ import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
-from typing import Callable, Iterator, Mapping, Sequence
+from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from raftkv_cli import exit_codes, process_tree
 from raftkv_cli.call import Call
+from raftkv_cli.leftovers import WAIT, Leftovers, Rules, now_ticks
 from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
+from raftkv_cli.stop_signals import STOPPING
 from raftkv_cli.time_limit import TimeLimit
 
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP")
@@ -30,38 +32,52 @@ NOT_FOUND, NOT_EXECUTABLE = 127, 126
 CHECK_SECONDS = 0.05
 
 
+class Outcome(NamedTuple):
+    """How a command has ended."""
+
+    code: int
+    stopped_by: int = 0
+    """The signal that this process got before the command had succeeded, or 0. No exit code can tell that."""
+
+
 def run_while_held(
     command: Sequence[str],
     environment: Mapping[str, str],
     lost: threading.Event,
-    grace_seconds: float,
+    rules: Rules,
     time_limit: TimeLimit | None = None,
     is_valid: Callable[[], bool] = lambda: True,
     received: list[int] | None = None,
-) -> int:
-    """Runs the command and returns its exit code.
+    *,
+    is_work: bool = False,
+) -> Outcome:
+    """Runs the command, and returns when it has ended with all that `rules` do not let it leave behind.
 
-    When `lost` is set, everything that the command started gets SIGTERM, and SIGKILL after `grace_seconds`; the result
-    is FAILED. With a `time_limit`, the command gets SIGTERM at the notice, and SIGKILL if it is not over in time.
+    When `lost` is set, everything that the command started gets SIGTERM, and SIGKILL after the grace; the code is
+    FAILED. With a `time_limit`, the command gets SIGTERM at the notice, and SIGKILL if it is not over in time.
     `is_valid` says whether the lease surely lasts; a command that was stopped is not continued before that. The numbers
-    of the signals that this process gets are added to `received`.
+    of the signals that stop this process are added to `received`. With `is_work`, Ctrl-C is one of them also if the
+    command has the terminal and catches it.
     """
     received = [] if received is None else received
     if not hasattr(os, "killpg"):
         from raftkv_cli.held_command_windows import wait_while_held
 
         child = start(command, environment)
-        return child if isinstance(child, int) else wait_while_held(child, lost, time_limit, received)
+        code = child if isinstance(child, int) else wait_while_held(child, lost, time_limit, received)
+        return Outcome(code, received[0] if received else 0)
     mark, target = os.urandom(8).hex(), Target(received)
     # The handlers come first: otherwise a Ctrl-C in between could end only this process, and the command would run on.
-    with handled(FORWARDED, target.forward), watchdog(mark, grace_seconds) as tell_group:
+    with handled(FORWARDED, target.forward), watchdog(mark, rules.orphan_grace_seconds) as tell_group:
         child = start(command, {**environment, process_tree.MARK_VARIABLE: process_tree.with_mark(mark)})
         if isinstance(child, int):
-            return child
+            return Outcome(child)
         group = child.pid
         tell_group(group)
         target.set(group)
         terminal = Terminal()
+        if is_work:
+            terminal.listen_in(group)
         if os.isatty(0):
             terminal.give(group)
         ended = threading.Event()
@@ -69,33 +85,51 @@ def run_while_held(
         def end_when_lost() -> None:
             lost.wait()
             if not ended.is_set():
-                process_tree.terminate(group, mark, grace_seconds)
+                process_tree.terminate(group, mark, rules.grace_seconds)
 
         threading.Thread(target=end_when_lost, daemon=True).start()
         if time_limit is not None:
             threading.Thread(target=end_in_time, args=(time_limit, group, mark, ended, lost), daemon=True).start()
         try:
-            code = wait(child, terminal, lambda: lost.is_set() or is_valid(), lost)
+            try:
+                code = wait(child, terminal, lambda: lost.is_set() or is_valid(), lost)
+            finally:
+                had_terminal = terminal.take_back(group)
+                typed = terminal.stop_listening()
+            # Ctrl-C reached only the group of the command.
+            is_interrupted = had_terminal and code in (-signal.SIGINT, exit_codes.INTERRUPTED)
+            is_interrupted = is_interrupted and signal.SIGINT not in received
+            if typed or is_interrupted:
+                received.append(typed or signal.SIGINT)
+            stopped_by = received[-1] if received else 0
+            leftovers = Leftovers(group, mark, rules, received, lost)
+            if lost.is_set():
+                leftovers.after_loss()
+            elif time_limit is not None and time_limit.announced_ticks is not None:
+                leftovers.after_notice(time_limit.announced_ticks)
+            elif stopped_by:
+                leftovers.after_signal(stopped_by, target.stopped_ticks or now_ticks())
+            else:
+                leftovers.after_own_end(code)
         finally:
-            was_lost = lost.is_set()
             ended.set()
+            was_lost = lost.is_set()
             target.clear()
-            had_terminal = terminal.take_back(group)
-        if had_terminal and code in (-signal.SIGINT, exit_codes.INTERRUPTED) and signal.SIGINT not in received:
-            # Ctrl-C reached only the group of the command. A script that waits for this process would go on.
-            os.killpg(os.getpgrp(), signal.SIGINT)
-        if was_lost:
-            process_tree.terminate(group, mark, grace_seconds)  # also what a late start of the thread above did not see
-            return exit_codes.FAILED
-    if time_limit is not None and time_limit.was_exceeded:
-        return exit_codes.FAILED
-    return code if code >= 0 else exit_codes.SIGNALLED - code
+        if is_interrupted:
+            os.killpg(os.getpgrp(), signal.SIGINT)  # otherwise a script that waits for this process would go on
+    # A later signal counts unless the work had succeeded: a service manager may have signalled the command first.
+    if received and (code or rules.leftovers == WAIT):
+        stopped_by = received[-1]
+    if was_lost or (time_limit is not None and time_limit.was_exceeded):
+        return Outcome(exit_codes.FAILED, stopped_by)
+    return Outcome(code if code >= 0 else exit_codes.SIGNALLED - code, stopped_by)
 
 
 def end_in_time(limit: TimeLimit, group: int, mark: str, ended: threading.Event, lost: threading.Event) -> None:
-    """Waits for the notice, then for the end of the command."""
+    """Waits for the notice, then for the end of the command and of all that it started."""
     limit.notice.wait(limit.run_seconds)
     if not ended.is_set() and not lost.is_set():
+        limit.announced_ticks = now_ticks()
         send(group, signal.SIGTERM)
         if not ended.wait(limit.seconds_left()):
             limit.was_exceeded = True
@@ -142,21 +176,29 @@ class Target:
         self._group = 0
         self._early: list[int] = []
         self._received = received
+        self.stopped_ticks = 0
+        """When the group was last sent a signal that stops this process."""
 
     def set(self, group: int) -> None:
         self._group = group
-        for number in self._early:
-            send(group, number)
+        for number in {*self._early, *self._received}:  # `received` also has those from before `forward` was in use
+            self._send(number)
 
     def clear(self) -> None:
         self._group = 0
 
     def forward(self, number: int, _frame: FrameType | None) -> None:
-        self._received.append(number)
+        if number in STOPPING:
+            self._received.append(number)
         if self._group:
-            send(self._group, number)
+            self._send(number)
         else:
             self._early.append(number)
+
+    def _send(self, number: int) -> None:
+        if number in STOPPING:
+            self.stopped_ticks = now_ticks()
+        send(self._group, number)
 
 
 @contextmanager
@@ -192,6 +234,22 @@ class Terminal:
             self._file = os.open("/dev/tty", os.O_RDWR | os.O_CLOEXEC | os.O_NOCTTY)
         except OSError:
             self._file = -1
+        self._listener: subprocess.Popen[bytes] | None = None
+
+    def listen_in(self, group: int) -> None:
+        """Adds an idle process to `group`. Ctrl-C reaches only the foreground group, and ends that process."""
+        if self._file >= 0:
+            with suppress(OSError):  # there is no cat, or the command has left its group
+                nowhere = subprocess.DEVNULL
+                self._listener = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=nowhere, process_group=group)
+
+    def stop_listening(self) -> int:
+        """Returns the signal of the keyboard that has reached the group since `listen_in`, or 0."""
+        if self._listener is None:
+            return 0
+        with self._listener as listener:
+            listener.kill()
+        return -listener.returncode if -listener.returncode in (signal.SIGINT, signal.SIGQUIT) else 0
 
     def give(self, group: int) -> bool:
         """Makes `group` the foreground group. Returns False if this job is in the background or has no terminal."""

@@ -3,15 +3,19 @@ and release it.
 """
 
 import os
+import signal
 import threading
 from typing import Callable, Mapping, NamedTuple, Protocol
 
 from raftkv.client.blocking.holding import Held
 from raftkv.errors import LockLost, NotHeld
+from raftkv_cli import exit_codes, leftovers
+from raftkv_cli.breaking import BREAK
 from raftkv_cli.call import Call
-from raftkv_cli.held_command import hold_until_signal, run_while_held
-from raftkv_cli.output import named_bytes
-from raftkv_cli.spec import Failed, Option, positive_seconds
+from raftkv_cli.held_command import Outcome, hold_until_signal, run_while_held
+from raftkv_cli.output import named_bytes, write_message
+from raftkv_cli.spec import Failed, OneOf, Option, positive_seconds
+from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.time_limit import TimeLimit
 from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, acquire_patiently
 
@@ -26,8 +30,25 @@ def ttl_option(until: str) -> Option:
 
 
 def grace_option(when: str) -> Option:
-    text = f"when {when}: time between SIGTERM and SIGKILL for COMMAND (default {GRACE_SECONDS:g})"
+    text = (
+        f"time between SIGTERM and SIGKILL for COMMAND when {when}, and for processes that it leaves running "
+        f"(default {GRACE_SECONDS:g}; no limit for those after a signal to this process)"
+    )
     return Option("--grace", text, "SECONDS", convert=positive_seconds)
+
+
+LEFTOVERS = Option(
+    "--leftovers",
+    "what happens to processes that COMMAND leaves running when it ends by itself "
+    "(default: keep after exit code 0, otherwise end)",
+    "keep|end|wait",
+    convert=OneOf(leftovers.KEEP, leftovers.END, leftovers.WAIT),
+)
+
+
+def rules_of(call: Call, ttl_seconds: float = leftovers.NEVER) -> leftovers.Rules:
+    grace = call.seconds("--grace", GRACE_SECONDS)
+    return leftovers.Rules(grace, "--grace" in call.options, call.text(LEFTOVERS.name), ttl_seconds, call.verb)
 
 
 class Leased(Protocol):
@@ -44,12 +65,27 @@ def run_command(
     call: Call,
     held: Leased,
     environment: Mapping[str, str],
+    signals: StopSignals | None = None,
     time_limit: TimeLimit | None = None,
-    received: list[int] | None = None,
-) -> int:
-    """Runs the call's COMMAND as `run_while_held` does, and returns its exit code."""
-    grace = call.seconds("--grace", GRACE_SECONDS)
-    return run_while_held(call.rest, environment, held.lost, grace, time_limit, lambda: held.valid_for > 0, received)
+    *,
+    is_work: bool = False,
+) -> Outcome:
+    """Runs the call's COMMAND as `run_while_held` does. The block of `signals` includes the report or release."""
+    received = None
+    if signals is not None:
+        signals.defer()
+        received = signals.received
+    rules = rules_of(call, call.seconds("--ttl", TTL_SECONDS))
+    return run_while_held(
+        call.rest, environment, held.lost, rules, time_limit, lambda: held.valid_for > 0, received, is_work=is_work
+    )
+
+
+def say_given_back(call: Call, what: str, outcome: Outcome) -> None:
+    """After exit code 0, nothing else would show that the work is not done."""
+    if outcome.code == exit_codes.OK:
+        name = signal.Signals(outcome.stopped_by).name
+        write_message(call.verb, f"{what} was given back, because this worker got {name}")
 
 
 class Holding(NamedTuple):
@@ -66,7 +102,7 @@ class Holding(NamedTuple):
     def options(self) -> tuple[Option, ...]:
         """Those that all three have."""
         ttl = ttl_option(f"{self.when_killed} if this process is killed")
-        return WAIT, CONFLICT, VERBOSE, ttl, grace_option(f"{self.subject} is lost")
+        return WAIT, CONFLICT, VERBOSE, ttl, grace_option(f"{self.subject} is lost"), LEFTOVERS, BREAK
 
     def run(
         self,
@@ -79,22 +115,25 @@ class Holding(NamedTuple):
     ) -> int | None:
         """Returns the exit code. `what` names it for people, as "lock merge"; `describe` says what it waits for."""
         name, code, was_lost = call.arguments["NAME"], None, False
-        try:
-            acquire_patiently(call, os.fsencode(name), acquire, describe)
-            if call.rest:
-                values = {"NAME": name, "KEY": os.fsdecode(held.key), "TOKEN": str(held.token)}
-                code = run_command(call, held, {f"{self.variable}_{each}": value for each, value in values.items()})
-            else:
-                document = {**named_bytes("key", held.key), "token": held.token}
-                hold_until_signal(call, document, str(held.token), held.lost, what)
-        finally:
+        with StopSignals(call.verb) as signals:
             try:
-                release()
-            except LockLost:
-                was_lost = True
-            except NotHeld:
-                pass  # it was not acquired
-        if was_lost:
-            cause = f"its lease could not be renewed for {call.seconds('--ttl', TTL_SECONDS):g} s, or was revoked"
-            raise Failed(f"lock_lost: {self.subject} was lost: {cause}")
+                acquire_patiently(call, os.fsencode(name), acquire, describe)
+                if call.rest:
+                    values = {"NAME": name, "KEY": os.fsdecode(held.key), "TOKEN": str(held.token)}
+                    environment = {f"{self.variable}_{each}": value for each, value in values.items()}
+                    code = run_command(call, held, environment, signals).code
+                else:
+                    document = {**named_bytes("key", held.key), "token": held.token}
+                    hold_until_signal(call, document, str(held.token), held.lost, what)
+            finally:
+                try:
+                    release()
+                except LockLost:
+                    was_lost = True
+                except NotHeld:
+                    pass  # it was not acquired
+            if was_lost:
+                ttl = call.seconds("--ttl", TTL_SECONDS)
+                cause = f"its lease could not be renewed for {ttl:g} s, or was revoked, or its key was deleted"
+                raise Failed(f"lock_lost: {self.subject} was lost: {cause}")
         return code

@@ -14,21 +14,23 @@ import os
 import signal
 import sys
 import time
-from typing import Iterator
+from typing import Iterator, Sequence
 
 MARK_VARIABLE = "RAFTKV_HELD_MARK"
 POLL_SECONDS = 0.02
 DONE = b"."
 
 
-def find(group: int, mark: str) -> Iterator[int]:
-    """The pids of the group and of all processes with the mark, without zombies and this process."""
-    for name in os.listdir("/proc") if os.path.isdir("/proc/self") else ():
+def find(group: int, mark: str, among: Sequence[int] = ()) -> Iterator[int]:
+    """The pids of the group and of all processes with the mark, without zombies and this process.
+
+    With `among`, only those of these pids.
+    """
+    for name in map(str, among) if among else os.listdir("/proc") if os.path.isdir("/proc/self") else ():
         if not name.isdigit() or int(name) == os.getpid():
             continue
         try:
-            with open(f"/proc/{name}/stat", "rb") as file:
-                state, _parent, its_group = file.read().rpartition(b")")[2].split()[:3]
+            state, _parent, its_group = status(name)[:3]
             if state in b"ZX":
                 continue
             if (not group or int(its_group) != group) and not has_mark(name, mark.encode()):
@@ -36,6 +38,22 @@ def find(group: int, mark: str) -> Iterator[int]:
         except OSError:
             continue  # it has ended, or belongs to another user
         yield int(name)
+
+
+def status(pid: int | str) -> list[bytes]:
+    """The fields of /proc/PID/stat, from the state on. Raises OSError."""
+    with open(f"/proc/{pid}/stat", "rb") as file:
+        return file.read().rpartition(b")")[2].split()
+
+
+def remaining(group: int, mark: str, known: list[int]) -> list[int]:
+    """Those that still run; empty only if there is none. While all of `known` run, no others are read."""
+    if not os.path.isdir("/proc/self"):
+        return [group] if send(group, mark, 0) else []
+    if known and [*find(group, mark, known)] == known:
+        return known
+    # Twice, because one reading misses a process whose parent starts it and ends meanwhile.
+    return [*find(group, mark)] or [*find(group, mark)]
 
 
 def has_mark(pid: str, mark: bytes) -> bool:

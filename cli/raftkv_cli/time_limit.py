@@ -16,5 +16,7 @@ class TimeLimit:
     notice: threading.Event
     seconds_left: Callable[[], float]
     run_seconds: float | None = None
+    announced_ticks: int | None = None
+    """When the command got the signal, by the clock of leftovers.py."""
     was_exceeded: bool = False
     """The command did not end in time, and was killed."""

@@ -98,6 +98,21 @@ def test_every_verb_that_holds_something_runs_a_job_of_the_shell(shell, somethin
     wait_until(lambda: not pids_of(sleep), "the command to end with its holder")
 
 
+@pytest.mark.parametrize("verb", ["job claim --queue typed", "queue claim typed-items"])
+def test_work_that_exits_with_0_at_ctrl_c_is_given_back(shell, kv, verb):
+    """The command has the terminal, so that Ctrl-C does not reach its worker."""
+    kv.jobs("typed").submit("x", job_id="a")
+    kv.queue("typed-items").put("x")
+    shell.type(f"{' '.join(RAFTKV)} {verb} -- sh -c 'trap \"exit 0\" INT; echo ask; read word; echo got; read word'\n")
+    shell.wait(r"ask\r")
+    shell.type("word\n")
+    shell.wait(r"got\r")
+    shell.type("\x03")
+    assert "was given back, because this worker got SIGINT" in shell.wait(PROMPT)
+    assert kv.jobs("typed").show("a").state == "queued"
+    assert not any(item.claimed for item in kv.queue("typed-items").items())
+
+
 def test_a_stopped_command_goes_on_with_fg(shell, kv, sleep):
     shell.type(f"{LOCK} stopped --ttl 60 -- {sleep}; echo code=$?\n")
     wait_until(lambda: is_running(sleep), "the command to run")

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from raftkv.errors import NotHeld
 from raftkv_cli.call import Call
-from raftkv_cli.holding import run_command
+from raftkv_cli.holding import LEFTOVERS, run_command
 from raftkv_cli.spec import Action, Argument, Verb, integer_at_least
 from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, acquire_patiently
 
@@ -36,7 +36,7 @@ def meet(call: Call) -> int | None:
 
     try:
         acquire_patiently(call, name, point.enter, describe)
-        return run_command(call, point, {}) if call.rest else None
+        return run_command(call, point, {}).code if call.rest else None
     finally:
         with suppress(NotHeld):  # not all participants arrived, so it was not entered
             point.leave(call.options.get("--wait"))
@@ -46,7 +46,9 @@ ACTIONS = {
     "close": Action(close, ("NAME",)),
     "open": Action(open_, ("NAME",)),
     "wait": Action(wait, ("NAME",), options=("--wait", CONFLICT.name)),
-    "meet": Action(meet, ("NAME", "COUNT"), options=("--wait", CONFLICT.name, "--verbose"), command=True),
+    "meet": Action(
+        meet, ("NAME", "COUNT"), options=("--wait", CONFLICT.name, "--verbose", LEFTOVERS.name), command=True
+    ),
 }
 
 VERB = Verb(
@@ -65,6 +67,7 @@ VERB = Verb(
         WAIT.of("wait, meet"),
         CONFLICT,
         VERBOSE,
+        LEFTOVERS.of("meet"),
     ),
     examples=(
         ("raftkv barrier close maintenance", "scripts that wait for it are blocked"),

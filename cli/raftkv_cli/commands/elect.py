@@ -10,6 +10,7 @@ from raftkv.client.blocking.election import Election
 from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.election import Leader
 from raftkv_cli import exit_codes
+from raftkv_cli.breaking import break_hold
 from raftkv_cli.call import Call
 from raftkv_cli.holding import TTL_SECONDS, Holding
 from raftkv_cli.output import named_bytes, readable
@@ -21,6 +22,10 @@ LEAD = Holding("RAFTKV_ELECTION", "leadership", "another candidate can win")
 
 def run(call: Call) -> int | None:
     name = call.key("NAME")
+    if "--break" in call.options:
+        if call.flag("--listen") or call.flag("--leader") or "VALUE" in call.arguments:
+            raise UsageError("--break cannot be combined with VALUE, --listen or --leader")
+        return break_hold(call)
     if call.flag("--listen") or call.flag("--leader"):
         if call.rest or "VALUE" in call.arguments:
             raise UsageError("--listen and --leader cannot be combined with VALUE or a command")
@@ -74,6 +79,7 @@ VERB = Verb(
     examples=(
         ("raftkv elect scheduler host-a -- ./scheduler", "one scheduler at a time; if it fails, another takes over"),
         ("raftkv elect scheduler --leader", "which one leads?"),
+        ("raftkv elect scheduler --break 41", "depose a leader that hangs, by the token of --leader -o json"),
     ),
     writes=True,
     takes_command=True,

@@ -5,7 +5,6 @@ Workers in any language can use it: `claim` prints the id and the token of a job
 
 import os
 import shlex
-import signal
 import sys
 import tempfile
 import threading
@@ -15,13 +14,12 @@ from typing import Any
 
 from raftkv import Client
 from raftkv.client.blocking.jobs import JobClaim, Jobs
-from raftkv.client.recipes.base.reports import ENDING_SIGNALS
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.errors import FencingTokenStale, JobNotFound
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
-from raftkv_cli.held_command import data_variables, is_runnable
-from raftkv_cli.holding import TTL_SECONDS, grace_option, run_command, ttl_option
+from raftkv_cli.held_command import Outcome, data_variables, is_runnable
+from raftkv_cli.holding import LEFTOVERS, TTL_SECONDS, grace_option, run_command, say_given_back, ttl_option
 from raftkv_cli.input import read_text
 from raftkv_cli.local_time import local_time
 from raftkv_cli.output import at_once, clock, shortened, write_json, write_line, write_message, write_table
@@ -38,12 +36,11 @@ from raftkv_cli.spec import (
     in_seconds,
     integer_at_least,
 )
+from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
 
 DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", "--keep-failed")
 PRIORITY = integer_at_least(-(10**9), 10**9)
-DRAINING = frozenset(getattr(signal, name) for name in ENDING_SIGNALS if hasattr(signal, name))
-"""Signals that end a worker: that is no fault of its job."""
 RESULT_BYTES_MAX = 1024 * 1024
 STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
 
@@ -224,26 +221,31 @@ def claim(call: Call) -> int:
 def work(call: Call) -> int:
     """Claims a job, runs COMMAND, and reports how that has ended."""
     name, waiting = call.key("--queue", "jobs"), f"waiting for a job of {call.text('--queue', 'jobs')}"
-    with jobs_of(call) as jobs, acquire_patiently(call, name, jobs.claim, lambda: waiting) as held:
-        received: list[int] = []
-        code, report = run_job(call, held, received)
+    with (
+        StopSignals(call.verb) as signals,
+        jobs_of(call) as jobs,
+        acquire_patiently(call, name, jobs.claim, lambda: waiting) as held,
+    ):
+        outcome, report = run_job(call, held, signals)
         try:
-            if code == exit_codes.OK:
-                held.complete(report)
-            elif DRAINING & {*received, code - exit_codes.SIGNALLED}:
+            # The code does not say who wanted the end: a stopped training may exit with 0, and `kill 0` gives 143.
+            if outcome.stopped_by:
                 held.nack()
+                say_given_back(call, f"job {held.id}", outcome)
+            elif outcome.code == exit_codes.OK:
+                held.complete(report)
             else:
-                held.fail(f"exit code {code}" + (f": {report}" if report else ""))
+                held.fail(f"exit code {outcome.code}" + (f": {report}" if report else ""))
         except FencingTokenStale as error:
             if is_completed(jobs, held):
                 return exit_codes.OK
             write_message("job", f"fencing_token_stale: {error.message}")
             return exit_codes.FAILED
-        return code
+        return outcome.code
 
 
-def run_job(call: Call, held: JobClaim, received: list[int]) -> tuple[int, str]:
-    """Returns the exit code of COMMAND, and what it has written to its result file."""
+def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, str]:
+    """Returns how COMMAND has ended, and what it has written to its result file."""
     with (
         data_variables("RAFTKV_JOB", bytes_of(held.job.payload)) as variables,
         tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True) as folder,
@@ -257,12 +259,12 @@ def run_job(call: Call, held: JobClaim, received: list[int]) -> tuple[int, str]:
             "RAFTKV_JOB_RANK": str(held.rank),
             "RAFTKV_JOB_RESULT_FILE": result,
         }
-        code = run_command(call, held, environment, received=received)
+        outcome = run_command(call, held, environment, signals, is_work=True)
         try:
             with open(result, "rb") as file:  # the cluster refuses more than RESULT_BYTES_MAX
-                return code, file.read(RESULT_BYTES_MAX + 1).decode("utf-8", "replace").strip()
+                return outcome, file.read(RESULT_BYTES_MAX + 1).decode("utf-8", "replace").strip()
         except FileNotFoundError:
-            return code, ""
+            return outcome, ""
 
 
 def is_completed(jobs: Jobs, held: JobClaim) -> bool:
@@ -395,7 +397,9 @@ ACTIONS = {
     ),
     "list": Action(list_, options=("--state", "--label", "--limit")),
     "show": Action(show, ("ID",)),
-    "claim": Action(claim, options=("--wait", CONFLICT.name, "--ttl", "--grace", "--resources"), command=True),
+    "claim": Action(
+        claim, options=("--wait", CONFLICT.name, "--ttl", "--grace", LEFTOVERS.name, "--resources"), command=True
+    ),
     "heartbeat": Action(heartbeat, ("ID", "TOKEN"), ("PROGRESS",), options=("--link",)),
     "complete": Action(complete, ("ID", "TOKEN"), ("RESULT",)),
     "fail": Action(fail, ("ID", "TOKEN"), ("ERROR",), options=("--no-retry",)),
@@ -421,8 +425,9 @@ VERB = Verb(
         "RAFTKV_JOB_ID, RAFTKV_JOB_TOKEN, RAFTKV_JOB_ATTEMPT and RAFTKV_JOB_RANK in its environment. If COMMAND exits "
         "with 0, the job is completed; otherwise the attempt has failed. What COMMAND writes to the file "
         "RAFTKV_JOB_RESULT_FILE is kept as the job's result, or with its error. "
-        "If this process or COMMAND is ended by SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again, "
-        "and the attempt does not count. claim without COMMAND prints ID TOKEN PAYLOAD. "
+        "If this process gets SIGTERM, SIGINT, SIGHUP or SIGQUIT, the job is queued again whatever the exit code, once "
+        "all that COMMAND started has ended, and the attempt does not count. "
+        "claim without COMMAND prints ID TOKEN PAYLOAD. "
         "Then run heartbeat ID TOKEN at least once per --ttl, and finally complete ID TOKEN or fail ID TOKEN. "
         "An outdated token is refused. wait ID waits for the end of a job, and prints its result; exit code 1: "
         "it has not succeeded. pause starts no more jobs of the queue until resume. workers lists the workers, and "
@@ -515,6 +520,7 @@ VERB = Verb(
         CONFLICT,
         ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim"),
         grace_option("the claim is lost").of("claim"),
+        LEFTOVERS.of("claim"),
         Option("--no-retry", "fail: do not try the job again"),
     ),
     examples=(

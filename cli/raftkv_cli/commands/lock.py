@@ -10,6 +10,7 @@ from raftkv.client.blocking.lock import Lock
 from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.lock import Holder
 from raftkv.errors import NotAcquired, RaftKVError
+from raftkv_cli.breaking import advise_break, break_hold
 from raftkv_cli.call import Call
 from raftkv_cli.connect import login
 from raftkv_cli.console import answers, queue_times
@@ -21,13 +22,15 @@ LOCK = Holding("RAFTKV_LOCK", "the lock", "the lock is released")
 
 
 def run(call: Call) -> int | None:
-    if call.flag("--queue"):
+    if call.at_most_one("--queue", "--break") == "--queue":
         if call.rest:
             raise UsageError("--queue cannot be combined with a command")
         (show_queue if "NAME" in call.arguments else show_all)(call)
         return None
     if "NAME" not in call.arguments:
         raise UsageError("NAME is missing: name of the lock")
+    if "--break" in call.options:
+        return break_hold(call)
     name, owner = call.key("NAME"), process_name()
     lock = call.client.lock(name, ttl=call.seconds("--ttl", TTL_SECONDS), shared=call.flag("--shared"), owner=owner)
     whom = partial(describe, call, name, lock, owner.encode())
@@ -68,13 +71,15 @@ def held_since(call: Call, name: bytes, lock: Lock) -> str:
 def show_queue(call: Call) -> None:
     name = call.key("NAME")
     documents, rows = [], []
-    for holder, since in timed_queue(call, name, call.client.lock(name)):
+    line = timed_queue(call, name, call.client.lock(name))
+    for holder, since in line:
         entry = {"state": "held" if holder.holds else "waits", "token": holder.token, "lease": lease_name(holder.lease)}
         documents.append(
             {**entry, **named_bytes("key", holder.key), **named_bytes("owner", holder.owner), "since": since}
         )
         rows.append((*entry.values(), readable(holder.owner), clock(since) if since else "-"))
     call.show(documents, table=(("state", "token", "lease", "owner", "queued since"), rows))
+    advise_break(call, [holder.token for holder, _ in line if holder.holds])
 
 
 def show_all(call: Call) -> None:
@@ -117,7 +122,7 @@ VERB = Verb(
         ("raftkv lock merge --verbose -- ./merge.sh", "in a CI job: its log says who has the lock"),
         ("raftkv lock merge --queue", "the holders and the waiting clients"),
         ("raftkv lock --queue", "all locks, semaphores and elections that are in use"),
-        ("raftkv lease revoke LEASE", "take the lock from a holder that hangs, with the lease that --queue prints"),
+        ("raftkv lock merge --break 41", "take the lock from a holder that hangs, by the token that --queue prints"),
     ),
     writes=True,
     takes_command=True,

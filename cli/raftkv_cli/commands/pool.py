@@ -14,7 +14,7 @@ from raftkv.errors import LockLost, RaftKVError
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
 from raftkv_cli.held_command import hold_until_signal
-from raftkv_cli.holding import GRACE_SECONDS, TTL_SECONDS, grace_option, run_command, ttl_option
+from raftkv_cli.holding import GRACE_SECONDS, LEFTOVERS, TTL_SECONDS, grace_option, run_command, ttl_option
 from raftkv_cli.output import write_message
 from raftkv_cli.spec import (
     Action,
@@ -28,6 +28,7 @@ from raftkv_cli.spec import (
     positive_seconds,
     split_list,
 )
+from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.time_limit import TimeLimit
 from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
 
@@ -139,13 +140,14 @@ def used_of(used: Mapping[str, int], capacity: Mapping[str, int]) -> str:
 
 def acquire(call: Call) -> int | None:
     grant: Grant | None = None
-    try:
-        grant = request_grant(call)
-        code = hold(call, grant)
-    finally:
-        was_lost = grant is not None and release_grant(grant)
-    if was_lost:
-        raise Failed("lock_lost: the grant was revoked, or its lease expired")
+    with StopSignals(call.verb) as signals:
+        try:
+            grant = request_grant(call)
+            code = hold(call, grant, signals)
+        finally:
+            was_lost = grant is not None and release_grant(grant)
+        if was_lost:
+            raise Failed("lock_lost: the grant was revoked, or its lease expired")
     return code
 
 
@@ -169,7 +171,7 @@ def request_grant(call: Call) -> Grant:
     return acquire_patiently(call, b"raftkv.pools", lambda wait: acquire(timeout=wait), lambda: describe)
 
 
-def hold(call: Call, grant: Grant) -> int | None:
+def hold(call: Call, grant: Grant, signals: StopSignals) -> int | None:
     if not call.rest:
         document = {"id": grant.id, "token": grant.token, **({"machine": grant.machine} if grant.machine else {})}
         hold_until_signal(call, document, " ".join(map(str, document.values())), grant.lost, f"grant {grant.id}")
@@ -181,7 +183,7 @@ def hold(call: Call, grant: Grant) -> int | None:
         "RAFTKV_GRANT_MACHINE": grant.machine,
     }
     limit = time_limit(call, grant)
-    code = run_command(call, grant, environment, limit)
+    code = run_command(call, grant, environment, signals, limit).code
     if limit.was_exceeded and not grant.lost.is_set():
         write_message("pool", "lock_lost: the command went on after --max-run, and was killed before the grant ended")
     return code
@@ -281,7 +283,7 @@ ACTIONS = {
         ("NAME", "DEMAND"),
         options=(
             *("--also", "--tenant", "--as", "--weight", "--staleness", "--max-wait", "--max-run"),
-            *("--wait", CONFLICT.name, "--ttl", "--grace", "--id", "--avoid"),
+            *("--wait", CONFLICT.name, "--ttl", "--grace", LEFTOVERS.name, "--id", "--avoid"),
         ),
         command=True,
     ),
@@ -392,6 +394,7 @@ VERB = Verb(
         CONFLICT,
         ttl_option("the grant is released if this process is killed").of("acquire"),
         grace_option("the grant is lost").of("acquire"),
+        LEFTOVERS.of("acquire"),
         Option("--id", "acquire: id of the request; refused if any pool has a request with it (default random)", "ID"),
     ),
     examples=(

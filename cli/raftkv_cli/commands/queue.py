@@ -11,10 +11,11 @@ from raftkv.errors import LockLost
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.held_command import data_variables, is_runnable
-from raftkv_cli.holding import TTL_SECONDS, grace_option, run_command, ttl_option
+from raftkv_cli.holding import LEFTOVERS, TTL_SECONDS, grace_option, run_command, say_given_back, ttl_option
 from raftkv_cli.input import read_bytes
 from raftkv_cli.output import named_bytes, readable, write_line
 from raftkv_cli.spec import Action, Argument, Failed, Option, Verb, integer_at_least
+from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
 
 PRIORITY_MAX = 10**9
@@ -36,7 +37,7 @@ def claim(call: Call) -> int:
     if call.rest and (problem := is_runnable(call.rest)):
         return problem
     name = call.arguments["NAME"]
-    with queue_of(call) as queue:
+    with StopSignals(call.verb) as signals, queue_of(call) as queue:
         item = acquire_patiently(call, os.fsencode(name), queue.claim, lambda: f"waiting for an item of {name}")
         if not call.rest:
             # Acknowledge before printing. Otherwise the claim could be lost in between, and two workers would get the
@@ -51,15 +52,18 @@ def claim(call: Call) -> int:
                 "RAFTKV_ITEM_ATTEMPT": str(item.attempt),
                 "RAFTKV_ITEM_TOKEN": str(item.token),
             }
-            code = run_command(call, item, environment)
+            outcome = run_command(call, item, environment, signals, is_work=True)
         try:
-            if code == exit_codes.OK:
+            if outcome.stopped_by:  # whatever the code: many programs exit with 0 when they are stopped
+                item.nack()
+                say_given_back(call, "the item", outcome)
+            elif outcome.code == exit_codes.OK:
                 item.ack()
             else:
                 item.nack()
         except LockLost:
             raise Failed("lock_lost: the claim was lost: the item was removed, or returned to the queue") from None
-    return code
+    return outcome.code
 
 
 def document(item: Item | Claim, **more: object) -> dict[str, object]:
@@ -98,7 +102,10 @@ def change(call: Call) -> int:
 ACTIONS = {
     "put": Action(put, ("NAME", "VALUE"), options=("--priority",)),
     "claim": Action(
-        claim, ("NAME",), options=("--wait", CONFLICT.name, "--ttl", "--grace", "--attempts"), command=True
+        claim,
+        ("NAME",),
+        options=("--wait", CONFLICT.name, "--ttl", "--grace", LEFTOVERS.name, "--attempts"),
+        command=True,
     ),
     "list": Action(list_, ("NAME",)),
     "length": Action(length, ("NAME",)),
@@ -112,9 +119,9 @@ VERB = Verb(
         "put NAME VALUE appends an item (- reads it from standard input) and prints its id. "
         "claim NAME claims the next item and runs COMMAND with RAFTKV_ITEM, RAFTKV_ITEM_FILE (the path of a file with "
         "the item, for items of more than 100,000 bytes), RAFTKV_ITEM_ID, RAFTKV_ITEM_ATTEMPT and RAFTKV_ITEM_TOKEN "
-        "in its environment. If COMMAND exits with 0, the item is removed; otherwise, or if this process fails, the "
-        "item returns to the queue. Without COMMAND the item is removed and printed. Exit code 4: "
-        "no item within --wait."
+        "in its environment. If COMMAND exits with 0, the item is removed; otherwise, or if this process fails or "
+        "is stopped by a signal, the item returns to the queue. Without COMMAND the item is removed and printed. "
+        "Exit code 4: no item within --wait."
     ),
     actions=ACTIONS,
     arguments=(
@@ -139,6 +146,7 @@ VERB = Verb(
             convert=integer_at_least(1, 10**6),
         ),
         grace_option("the claim is lost").of("claim"),
+        LEFTOVERS.of("claim"),
     ),
     examples=(
         ("raftkv queue put merges model-7 --priority 5", "prints the id of the item"),

@@ -5,6 +5,7 @@ The exit codes are those of `raftkv lock`: the command's own, 4 if the semaphore
 
 from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.semaphore import Entry
+from raftkv_cli.breaking import advise_break, break_hold
 from raftkv_cli.call import Call
 from raftkv_cli.holding import TTL_SECONDS, Holding
 from raftkv_cli.output import lease_name, named_bytes, readable
@@ -17,7 +18,9 @@ SHARE = Holding("RAFTKV_SEMAPHORE", "the semaphore", "the semaphore is released"
 
 def run(call: Call) -> int | None:
     name = call.key("NAME")
-    if option := call.at_most_one("--queue", "--resize"):
+    if option := call.at_most_one("--queue", "--resize", "--break"):
+        if option == "--break":
+            return break_hold(call)
         if call.rest:
             raise UsageError(f"{option} cannot be combined with a command")
         (show_queue if option == "--queue" else resize)(call, name)
@@ -52,6 +55,7 @@ def show_queue(call: Call, name: bytes) -> None:
         {"capacity": status.capacity, "used": status.used, "queue": [document(state, entry) for state, entry in line]},
         table=(("state", "token", "weight", "priority", "owner"), rows),
     )
+    advise_break(call, [entry.created for entry in status.held])
 
 
 def document(state: str, entry: Entry) -> dict[str, object]:
@@ -97,6 +101,7 @@ VERB = Verb(
     examples=(
         ("raftkv semaphore gpu --capacity 8 --weight 2 -- python train.py", "two of eight GPUs"),
         ("raftkv semaphore gpu --queue", "the holders and the waiting requests"),
+        ("raftkv semaphore gpu --break 41", "take the share of a holder that hangs, by the token that --queue prints"),
         ("raftkv semaphore gpu --resize 16", "change the capacity to 16"),
     ),
     writes=True,

@@ -6,7 +6,7 @@ from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments
 from raftkv_cli.held_command import run_while_held
-from raftkv_cli.holding import GRACE_SECONDS, grace_option
+from raftkv_cli.holding import LEFTOVERS, grace_option, rules_of
 from raftkv_cli.output import write_line
 from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least
 
@@ -31,7 +31,7 @@ def run(call: Call) -> int:
         code = exit_codes.OK
         if call.rest:
             environment = {"TORCHFT_LIGHTHOUSE": lighthouse.address()}
-            code = run_while_held(call.rest, environment, lighthouse.lost, call.seconds("--grace", GRACE_SECONDS))
+            code = run_while_held(call.rest, environment, lighthouse.lost, rules_of(call)).code
         else:
             write_line(f"ready: TORCHFT_LIGHTHOUSE={lighthouse.address()}")
             try:
@@ -72,6 +72,7 @@ VERB = Verb(
         Option("--job", "id of the job; required, and the same on all its hosts", "ID"),
         *NUMBERS,
         grace_option("the job is closed"),
+        LEFTOVERS,
     ),
     description=(
         "Takes the place of torchft's lighthouse. Start one on each host. It serves the replicas of this host on the "

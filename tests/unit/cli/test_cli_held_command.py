@@ -13,6 +13,7 @@ import pytest
 
 from raftkv_cli import held_command, process_tree
 from raftkv_cli.call import Call
+from raftkv_cli.leftovers import Rules
 from raftkv_cli.main import signals_as_exceptions
 from raftkv_cli.settings import Settings
 
@@ -34,7 +35,7 @@ def test_a_signal_between_the_lock_and_the_command_reaches_the_command(monkeypat
 
     monkeypatch.setattr(held_command, "start", start)
     handler = signal.getsignal(number)
-    assert held_command.run_while_held(["sleep", "100"], {}, threading.Event(), 1.0) == 128 + number
+    assert held_command.run_while_held(["sleep", "100"], {}, threading.Event(), Rules(1.0)) == (128 + number, number)
     assert started[0].returncode == -number
     assert signal.getsignal(number) is handler
 
@@ -108,6 +109,6 @@ def test_scripts_run_as_in_a_shell(tmp_path, capfd, content, code, text):
     script = tmp_path / "script"
     script.write_bytes(content.encode())
     script.chmod(0o755)
-    assert held_command.run_while_held([str(script)], {}, threading.Event(), 1.0) == code
+    assert held_command.run_while_held([str(script)], {}, threading.Event(), Rules(1.0)).code == code
     assert held_command.is_runnable([str(script)]) == (0 if code == 7 else code)
     assert text in capfd.readouterr().err

@@ -1,0 +1,56 @@
+"""The signals that stop a process while it holds something for a command.
+
+The first one must not cut off the report or release that follows the command: that may have to wait for the end of an
+outage, and the work would be done again without it. The second one ends the process at once.
+"""
+
+import os
+import signal
+from contextlib import ExitStack, suppress
+from types import FrameType
+
+from raftkv.client.recipes.base.reports import ENDING_SIGNALS
+from raftkv_cli import exit_codes
+from raftkv_cli.signals import Terminated, handled
+
+STOPPING = frozenset(getattr(signal, name) for name in ENDING_SIGNALS if hasattr(signal, name))
+
+
+class StopSignals:
+    """A block around a command and its report. Until `defer` is called, signals are exceptions as in other verbs."""
+
+    def __init__(self, verb: str = "") -> None:
+        self._verb = verb
+        self._handlers = ExitStack()
+        self.received: list[int] = []
+        """Their numbers, in order. While the command runs, the handlers of held_command.py add them."""
+        self._deferred = 0
+
+    def __enter__(self) -> "StopSignals":
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._handlers.close()
+        if self._deferred and kind is None:
+            raise Terminated(self._deferred)
+
+    def defer(self) -> None:
+        """From now on, the first signal takes effect at the end of the block."""
+        self._handlers.enter_context(handled(ENDING_SIGNALS, self._handle))
+
+    def _handle(self, number: int, _frame: FrameType | None) -> None:
+        if not self.received:
+            self.received.append(number)
+            self._deferred = number
+            self._say("ending as soon as the cluster has answered; a second signal ends this process at once")
+            return
+        self._say("ended by a second signal; what was held is free after --ttl")
+        # No exception: each block that it left would wait for the cluster again.
+        if number == signal.SIGINT and os.name == "posix":  # a shell ends its loop only if the signal ends the process
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        os._exit(exit_codes.SIGNALLED + number)
+
+    def _say(self, text: str) -> None:
+        with suppress(OSError):  # not through sys.stderr, whose buffer the interrupted code may be using
+            os.write(2, f"raftkv {self._verb}: {text}\n".encode())

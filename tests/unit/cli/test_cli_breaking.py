@@ -1,0 +1,56 @@
+"""`--break TOKEN` ends the hold that was shown, and nothing else."""
+
+import pytest
+
+from raftkv_cli import breaking
+
+
+def test_a_late_break_does_not_hit_a_later_hold_on_the_same_lease(cli, cluster):
+    kv = cluster.kv
+    with kv.lease(3600) as lease:
+        with kv.lock("report", lease=lease) as report:
+            shown = str(report.token)
+        with kv.lock("merge", lease=lease), kv.lock("report", lease=lease):
+            for name in ("report", "merge"):
+                code, _, error = cli("lock", name, "--break", shown)
+                assert (code, "nothing was changed" in error, len(kv.lock(name).queue())) == (3, True, 1)
+
+
+@pytest.mark.parametrize(("verb", "place"), [("lock", ""), ("elect", ""), ("semaphore", "h/"), ("lock", "m/")])
+def test_only_one_of_several_holders_loses_it(cli, cluster, verb, place):
+    kv = cluster.kv
+    lease = kv.lease_grant(3600).id
+    first, second = (kv.put(f"x/{place}{lease:x}-{each}-r", "", lease=lease).revision for each in (1, 2))
+    assert cli(verb, "x", "--break", str(second)) == (0, b"OK\n", "")
+    assert [entry.create_revision for entry in kv.range(prefix="x/").kvs] == [first]
+
+
+def test_other_keys_below_the_name_are_not_deleted(cli, cluster):
+    kv = cluster.kv
+    with kv.lock("x/inner") as inner:
+        for token in (kv.put("x/data", "").revision, inner.token):
+            assert cli("lock", "x", "--break", str(token)).code == 3
+        assert kv.count("x/") == 2
+
+
+def test_the_queue_tells_people_the_command(cli, cluster, monkeypatch):
+    with cluster.kv.semaphore("my gpus", 2) as share:
+        assert cli("semaphore", "my gpus", "--queue").stderr == ""
+        monkeypatch.setattr(breaking, "is_interactive", lambda: True)
+        assert f"`raftkv semaphore 'my gpus' --break {share.token}`" in cli("semaphore", "my gpus", "--queue").stderr
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "lock --break 4",
+        "lock x --break 0",
+        "lock x --break 4 --queue",
+        "lock x --break 4 -- true",
+        "semaphore x --break 4 --resize 2",
+        "elect x --break 4 --leader",
+        "elect x host-a --break 4",
+    ],
+)
+def test_what_cannot_be_combined_with_it(bad_usage, line):
+    bad_usage(*line.split())
