@@ -285,8 +285,8 @@ class Verbs(Writes):
         self._options = engine.options
         self._submit = self._first_submit
         self._write_kind = WRITE if engine.options.session else WRITE_WITHOUT_SESSION
-        self._idle_leases: dict[tuple[int, float], list[Renewal]] = {}
-        """By the number of forks and the TTL: see kept_lease.py."""
+        self._idle_leases: dict[tuple[int, float, str], list[Renewal]] = {}
+        """By the number of forks, the TTL and the lock: see kept_lease.py."""
         self._lanes: dict[int, Lanes] = {}
         """By the number of forks, because a thread of the parent may have held one."""
 
@@ -456,12 +456,27 @@ class Verbs(Writes):
         timeout_s = self._timeout_s if timeout is None else timeout
         return self._engine.open_watch(WatchState(command, progress=progress), timeout_s, reconnect_timeout)
 
+    @overload
+    def wait(
+        self,
+        key: Bytes,
+        *,
+        until: Literal["exists", "changed"] = "exists",
+        after: Revision = 0,
+        timeout: float | None = None,
+    ) -> KeyValue: ...
+
+    @overload
+    def wait(
+        self, key: Bytes, *, until: Until, after: Revision = 0, timeout: float | None = None
+    ) -> KeyValue | None: ...
+
     def wait(
         self, key: Bytes, *, until: Until = "exists", after: Revision = 0, timeout: float | None = None
     ) -> KeyValue | None:
         """Wait until a key exists, is deleted, was written after revision `after` ("changed"), or either ("differs").
 
-        Returns the key at that revision.
+        Returns the key at that revision, or None if it is deleted.
 
         This is one request: the member answers when the condition holds. Raises DeadlineExceeded when it does not
         within `timeout`.
