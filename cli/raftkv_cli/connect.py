@@ -31,7 +31,9 @@ def open_client(settings: Settings, **options: Any) -> "Iterator[Client]":
     if is_etcd(settings):
         # Some verbs fork to run a command. gRPC's fork handlers, on by default, sometimes abort the child before exec.
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    client = Client(**client_arguments(settings), **options)
+    # Whatever RAFTKV_LEASE_PROCESS says: that process would free the lock of a killed verb at once, while the command
+    # still has its grace.
+    client = Client(**client_arguments(settings), **options, lease_process=False)
     with client, silence_reported(client, settings) if is_terminal() else nullcontext():
         yield client
 

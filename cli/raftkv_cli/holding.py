@@ -17,7 +17,7 @@ from raftkv_cli.output import named_bytes, write_message
 from raftkv_cli.spec import Failed, OneOf, Option, positive_seconds
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.time_limit import TimeLimit
-from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, acquire_patiently
+from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 
 TTL_SECONDS = 10.0
 """The default of --ttl."""
@@ -117,7 +117,7 @@ class Holding(NamedTuple):
         name, code, was_lost = call.arguments["NAME"], None, False
         with StopSignals(call.verb) as signals:
             try:
-                acquire_patiently(call, os.fsencode(name), acquire, describe)
+                wait_to_acquire(call, os.fsencode(name), acquire, describe)
                 if call.rest:
                     values = {"NAME": name, "KEY": os.fsdecode(held.key), "TOKEN": str(held.token)}
                     environment = {f"{self.variable}_{each}": value for each, value in values.items()}

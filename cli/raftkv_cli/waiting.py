@@ -1,15 +1,15 @@
-"""Waits for a lock, a job or the like. An outage of the cluster that begins meanwhile does not end the waiting.
+"""Waits for a lock, a job or the like. The recipe itself waits through an outage of the cluster.
 
 On a terminal, or with --verbose, it says after a second what it waits for.
 """
 
 from contextlib import contextmanager
-from time import monotonic, sleep
+from time import monotonic
 from typing import Callable, Iterator, TypeVar
 
-from raftkv.client.recipes.base.waiting import OUTAGE_PAUSE_S, is_outage
 from raftkv.errors import RaftKVError
 from raftkv_cli.call import Call
+from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.output import is_terminal, write_message
 from raftkv_cli.spec import Option, integer_at_least, waiting_seconds
 
@@ -30,16 +30,15 @@ CONFLICT = Option(
 T = TypeVar("T")
 
 
-def acquire_patiently(call: Call, name: bytes, acquire: Callable[[float | None], T], describe: Callable[[], str]) -> T:
-    """Returns what `acquire(timeout)` returns within --wait, and calls it again after an outage.
+def wait_to_acquire(call: Call, name: bytes, acquire: Callable[[float | None], T], describe: Callable[[], str]) -> T:
+    """Returns what `acquire(timeout)` returns within --wait. From now on, the client's warnings are on stderr.
 
     `name`: that of the recipe. First the cluster has to answer a read below it, so that a wrong address is not waited
     for without end. `describe` says what it waits for. It is called in a thread.
     """
     seconds = call.options.get("--wait")
     call.client.get(name + b"/")
-    deadline = float("inf") if seconds is None else monotonic() + seconds
-    remaining, is_told = seconds, False
+    call.opened.enter_context(warnings_on_stderr(call.verb))
     # In flock and consul, --timeout is the maximum time to wait. Here it would wait without end, and without a word.
     hint = (
         "; --timeout limits one request, and --wait the waiting"
@@ -48,17 +47,7 @@ def acquire_patiently(call: Call, name: bytes, acquire: Callable[[float | None],
     )
     is_wanted = VERBOSE.name in call.options or is_terminal() or bool(hint)
     with described(call.verb, lambda: describe() + hint, is_wanted=is_wanted):
-        while True:
-            try:
-                return acquire(remaining)
-            except RaftKVError as error:
-                if not is_outage(error) or monotonic() >= deadline:
-                    raise
-                if not is_told:
-                    write_message(call.verb, f"{error.code}: {error.message}; still waiting")
-                is_told = True
-            sleep(min(OUTAGE_PAUSE_S, max(0.0, deadline - monotonic())))
-            remaining = None if seconds is None else max(0.0, deadline - monotonic())
+        return acquire(seconds)
 
 
 @contextmanager

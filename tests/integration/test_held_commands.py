@@ -3,13 +3,14 @@
 import os
 import signal
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Callable, NamedTuple
 
 import pytest
 
-from raftkv_jepsen.machines.process import RAFTKV
+import raftkv
+from raftkv_jepsen.machines.process import RAFTKV, Process
 from raftkv_jepsen.machines.waiting import holds_for, wait_until
 
 from .in_process import raftkv_
@@ -28,7 +29,11 @@ with open("pid", "w") as file:
 while not os.path.exists("saved"):
     time.sleep(0.05)
 """
-VERBS = ["lock", "semaphore", "elect", "queue", "job", "pool", "barrier"]
+
+
+def long(*values):
+    """Further cases that take the same path, for the long run."""
+    return [pytest.param(value, marks=pytest.mark.long) for value in values]
 
 
 class Training:
@@ -113,7 +118,7 @@ def wait_for_leftovers(worker):
     wait_until(lambda: "waiting for processes that" in worker.log_text(), "the end of the shell", deadline_s=60)
 
 
-@pytest.mark.parametrize("verb", VERBS)
+@pytest.mark.parametrize("verb", ["lock", "job", *long("semaphore", "elect", "queue", "pool", "barrier")])
 def test_after_sigterm_it_is_held_until_the_program_of_a_script_has_ended(thing, training, start, verb):
     held = thing(verb)
     worker = start(*held.words, *training.script("TRAIN; echo done"))
@@ -167,7 +172,7 @@ def test_after_max_run_the_grant_lasts_until_the_program_of_a_script_has_ended(t
     assert (worker.wait_exit(30), training.signals, held.is_held()) == (143, ["SIGTERM"], [])
 
 
-@pytest.mark.parametrize("verb", ["lock", "queue", "job", "pool"])
+@pytest.mark.parametrize("verb", ["job", *long("lock", "queue", "pool")])
 def test_a_command_that_fails_leaves_nothing_running(thing, training, start, verb):
     worker = start(*thing(verb).words, "--grace", "0.2", *training.script("setsid TRAIN & STARTED; exit 7"))
     assert (worker.wait_exit(60), training.runs) == (7, False)
@@ -198,6 +203,16 @@ def test_a_lock_can_wait_for_what_runs_in_the_background(thing, training, start)
     assert (worker.wait_exit(30), training.signals, held.is_held()) == (0, [], [])
 
 
+def test_the_lock_of_a_killed_holder_is_not_freed_by_a_lease_process(thing, training, start):
+    held = thing("lock")
+    options = "--ttl", "600", "--grace", "300"
+    worker = start("env", "RAFTKV_LEASE_PROCESS=true", *held.words, *options, *training.script("TRAIN; true"))
+    assert training.runs
+    worker.kill()
+    wait_until(lambda: training.signals, "the training to be told")
+    holds_for(lambda: bool(held.is_held()), "the lock is held", seconds=1)
+
+
 def test_the_command_of_a_killed_holder_does_not_get_a_grace_that_outlasts_the_lease(thing, training, start):
     worker = start(*thing("lock").words, "--ttl", "3", "--grace", "600", *training.script("TRAIN; true"))
     assert training.runs
@@ -205,18 +220,18 @@ def test_the_command_of_a_killed_holder_does_not_get_a_grace_that_outlasts_the_l
     wait_until(lambda: not training.runs, "the training to be killed")
 
 
-@pytest.mark.parametrize("code", [0, 1, 143])
+@pytest.mark.parametrize("code", [0, *long(1, 143)])
 def test_the_work_of_a_stopped_worker_is_given_back_whatever_the_code(thing, start, kv, code):
     script = f"trap 'exit {code}' TERM; kill -TERM $PPID; while :; do sleep 0.05; done"
     job = thing("job")
     assert start(*job.words, "--", "sh", "-c", script).wait_exit(60) == code
     assert (kv.jobs(job.name).show("a").state, kv.jobs(job.name).show("a").attempt) == ("queued", 0)
-    kv.delete_range(prefix=f"{job.name}/")
+    kv.delete_prefix(f"{job.name}/")
     assert start(*thing("queue").words, "--", "sh", "-c", script).wait_exit(60) == code
     assert [item.claimed for item in kv.queue(job.name).items()] == [False]
 
 
-@pytest.mark.parametrize("script", ["exit 143", "trap 'kill 0' EXIT; sleep 100 &"])
+@pytest.mark.parametrize("script", ["trap 'kill 0' EXIT; sleep 100 &", *long("exit 143")])
 def test_143_is_a_failure_if_the_worker_got_no_signal(thing, start, kv, script):
     job = thing("job")
     assert start(*job.words, "--", "sh", "-c", script).wait_exit(60) == 143
@@ -234,7 +249,7 @@ def test_after_a_run_limit_the_next_attempt_waits_for_the_program_of_the_last_on
     assert start(*job.words, "--wait", "30", "--", "true").wait_exit(60) == 0
 
 
-@pytest.mark.parametrize("verb", ["lock", "semaphore", "elect"])
+@pytest.mark.parametrize("verb", ["lock", *long("semaphore", "elect")])
 def test_break_ends_the_command_of_the_holder(thing, healthy, start, tmp_path, verb):
     held, token = thing(verb), tmp_path / "token"
     variables = "$RAFTKV_LOCK_TOKEN$RAFTKV_SEMAPHORE_TOKEN$RAFTKV_ELECTION_TOKEN"
@@ -243,3 +258,41 @@ def test_break_ends_the_command_of_the_holder(thing, healthy, start, tmp_path, v
     assert raftkv_(healthy, verb, held.name, "--break", shown) == (0, "OK\n", "")
     assert not held.is_held()
     assert (worker.wait_exit(30), "lock_lost" in worker.log_text()) == (1, True)
+
+
+@pytest.mark.parametrize("verb", ["job", *long("lock", "queue", "pool")])
+def test_finished_work_is_reported_after_an_outage_unless_a_second_signal_comes(make_cluster, tmp_path, verb):
+    cluster = make_cluster(size=1).start()
+    (node,) = cluster.nodes
+    lines = {"job": "job claim", "lock": "lock x --shared", "queue": "queue claim x", "pool": "pool acquire x gpu=1"}
+    script = f"touch started.$0; until [ -e {tmp_path}/done ]; do sleep 0.05; done"
+    with raftkv.Client(cluster.endpoints, timeout=30) as kv, ExitStack() as stack:
+        kv.pool("x").create({"gpu": 2})
+        workers = []
+        for name in ("patient", "hurried"):
+            kv.jobs("jobs").submit("x", job_id=name)
+            kv.queue("x").put(name)
+            options = "--endpoints", cluster.endpoints, "--ttl", "600", "--timeout", "2", "--wait", "60"
+            words = *RAFTKV, *lines[verb].split(), *options, "--", "sh", "-c", script, name
+            workers.append(Process(words, tmp_path / f"{name}.log"))
+            stack.callback(workers[-1].kill)
+            wait_until((tmp_path / f"started.{name}").exists, "the command to run", deadline_s=60)
+        patient, hurried = workers
+        node.kill()
+        (tmp_path / "done").touch()
+        for worker in workers:
+            wait_until(lambda: "; still trying to" in worker.log_text(), "a failed report", deadline_s=60)  # noqa: B023
+            worker.send(signal.SIGTERM)
+            wait_until(lambda: "a second signal ends" in worker.log_text(), "its answer to the signal")  # noqa: B023
+        hurried.send(signal.SIGTERM)
+        assert hurried.wait_exit(30) == 143
+        node.start()
+        assert patient.wait_exit(60) == 143
+        assert [line.startswith(f"raftkv {verb}: ") for line in patient.log_text().splitlines()] == [True, True]
+        held = {
+            "job": lambda: [job for job in kv.jobs("jobs").list() if job.state != "succeeded"],
+            "lock": kv.lock("x").queue,
+            "queue": kv.queue("x").items,
+            "pool": kv.pool("x").queue,
+        }
+        assert len(held[verb]()) == 1, "only that of the hurried one"

@@ -6,9 +6,10 @@ from contextlib import suppress
 
 from raftkv.errors import NotHeld
 from raftkv_cli.call import Call
+from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.holding import LEFTOVERS, run_command
 from raftkv_cli.spec import Action, Argument, Verb, integer_at_least
-from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, acquire_patiently
+from raftkv_cli.waiting import CONFLICT, VERBOSE, WAIT, wait_to_acquire
 
 
 def close(call: Call) -> None:
@@ -22,6 +23,7 @@ def open_(call: Call) -> None:
 
 
 def wait(call: Call) -> None:
+    call.opened.enter_context(warnings_on_stderr(call.verb))
     call.client.barrier(call.key("NAME")).wait(call.options.get("--wait"))
 
 
@@ -35,7 +37,7 @@ def meet(call: Call) -> int | None:
         )
 
     try:
-        acquire_patiently(call, name, point.enter, describe)
+        wait_to_acquire(call, name, point.enter, describe)
         return run_command(call, point, {}).code if call.rest else None
     finally:
         with suppress(NotHeld):  # not all participants arrived, so it was not entered

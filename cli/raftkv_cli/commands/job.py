@@ -18,6 +18,7 @@ from raftkv.client.recipes.jobs.model import Job
 from raftkv.errors import FencingTokenStale, JobNotFound
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
+from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.held_command import Outcome, data_variables, is_runnable
 from raftkv_cli.holding import LEFTOVERS, TTL_SECONDS, grace_option, run_command, say_given_back, ttl_option
 from raftkv_cli.input import read_text
@@ -37,7 +38,7 @@ from raftkv_cli.spec import (
     integer_at_least,
 )
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
+from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
 DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", "--keep-failed")
 PRIORITY = integer_at_least(-(10**9), 10**9)
@@ -207,6 +208,7 @@ def show(call: Call) -> None:
 def claim(call: Call) -> int:
     if call.rest:
         return is_runnable(call.rest) or work(call)
+    call.opened.enter_context(warnings_on_stderr(call.verb))
     lease = BareLease(call.client, call.seconds("--ttl", TTL_SECONDS))
     try:
         held = jobs_of(call, lease).claim(call.options.get("--wait"))
@@ -224,7 +226,7 @@ def work(call: Call) -> int:
     with (
         StopSignals(call.verb) as signals,
         jobs_of(call) as jobs,
-        acquire_patiently(call, name, jobs.claim, lambda: waiting) as held,
+        wait_to_acquire(call, name, jobs.claim, lambda: waiting) as held,
     ):
         outcome, report = run_job(call, held, signals)
         try:

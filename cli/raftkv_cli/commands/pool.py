@@ -30,7 +30,7 @@ from raftkv_cli.spec import (
 )
 from raftkv_cli.stop_signals import StopSignals
 from raftkv_cli.time_limit import TimeLimit
-from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
+from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
 MARGIN_SECONDS = 1.0
 SETTINGS = {
@@ -168,7 +168,7 @@ def request_grant(call: Call) -> Grant:
         request_id=call.text("--id"),
     )
     describe = f"waiting for a grant of pool {name}: `raftkv pool queue {name}` lists the requests"
-    return acquire_patiently(call, b"raftkv.pools", lambda wait: acquire(timeout=wait), lambda: describe)
+    return wait_to_acquire(call, b"raftkv.pools", lambda wait: acquire(timeout=wait), lambda: describe)
 
 
 def hold(call: Call, grant: Grant, signals: StopSignals) -> int | None:

@@ -16,7 +16,7 @@ from raftkv_cli.input import read_bytes
 from raftkv_cli.output import named_bytes, readable, write_line
 from raftkv_cli.spec import Action, Argument, Failed, Option, Verb, integer_at_least
 from raftkv_cli.stop_signals import StopSignals
-from raftkv_cli.waiting import CONFLICT, WAIT, acquire_patiently
+from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
 PRIORITY_MAX = 10**9
 
@@ -38,7 +38,7 @@ def claim(call: Call) -> int:
         return problem
     name = call.arguments["NAME"]
     with StopSignals(call.verb) as signals, queue_of(call) as queue:
-        item = acquire_patiently(call, os.fsencode(name), queue.claim, lambda: f"waiting for an item of {name}")
+        item = wait_to_acquire(call, os.fsencode(name), queue.claim, lambda: f"waiting for an item of {name}")
         if not call.rest:
             # Acknowledge before printing. Otherwise the claim could be lost in between, and two workers would get the
             # item.

@@ -1,14 +1,17 @@
-"""Waiting for a lock or the like: an outage does not end it, everything else does, and it says whom it waits for."""
+"""Waiting for a lock or the like: errors end it, and it says whom it waits for, and that there is an outage."""
 
 from typing import Any
 
 import pytest
 
+from raftkv.client.recipes.base.waiting import OutageLog
 from raftkv.client.recipes.lock import Holder
 from raftkv.client.results import KeyValue
+from raftkv.client.sansio.debug_log import warn
 from raftkv.errors import NoQuorum, NotAcquired, PermissionDenied, RaftKVError, Unreachable
 from raftkv_cli import console, waiting
 from raftkv_cli.call import Call
+from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.probe import ProbeReply
 from raftkv_cli.settings import Settings
 
@@ -40,17 +43,29 @@ class Acquire:
 def acquire(acquire: Acquire, client: Client | None = None, **options: Any) -> str:
     call = Call({}, options, "value", Settings(), verb="lock")
     call.client = client or Client()
-    return waiting.acquire_patiently(call, b"m", acquire, lambda: "held by n7")
+    with call.opened:
+        return waiting.wait_to_acquire(call, b"m", acquire, lambda: "held by n7")
 
 
-@pytest.fixture(autouse=True)
-def _no_pauses(monkeypatch):
-    monkeypatch.setattr(waiting, "sleep", lambda seconds: None)
+def test_it_says_once_that_the_recipe_waits_through_an_outage(capfd):
+    def through_two_outages(timeout: float | None) -> str:
+        for error in (NoQuorum("no quorum"), Unreachable("no member")):
+            OutageLog("still waiting for lock 'm'").on_failure(error)
+        return "acquired"
 
-
-def test_it_goes_on_after_an_outage_and_says_so_once(capfd):
-    assert acquire(Acquire(NoQuorum("no quorum"), Unreachable("no member"))) == "acquired"
+    assert acquire(through_two_outages) == "acquired"
     assert capfd.readouterr().err == "raftkv lock: no_quorum: no quorum; still waiting\n"
+
+
+def test_repeated_reports_and_other_warnings_have_the_form_of_the_command_line(capfd):
+    with warnings_on_stderr("job"):
+        for what in ("complete job 'a'", "give job 'a' back"):
+            OutageLog(f"still trying to {what}").on_failure(NoQuorum("no quorum"))
+        warn("lease %x is lost. Use lease_process=True. Use a longer ttl", 31)
+    assert capfd.readouterr().err.splitlines() == [
+        "raftkv job: no_quorum: no quorum; still trying to complete job 'a'",
+        "raftkv job: lease 1f is lost. Use a longer ttl",
+    ]
 
 
 @pytest.mark.parametrize("error", [NotAcquired("it was not free"), PermissionDenied()])
@@ -64,9 +79,10 @@ def test_an_outage_from_the_beginning_ends_it():
         acquire(Acquire(), Client(Unreachable("no member")))
 
 
-def test_an_outage_ends_it_when_the_time_to_wait_is_over():
+def test_the_recipe_gets_the_time_to_wait_and_its_outage_is_not_repeated():
+    assert acquire(str, **{"--wait": 7.0}) == "7.0"
     with pytest.raises(NoQuorum):
-        acquire(Acquire(*[NoQuorum("no quorum")] * 10**6), **{"--wait": 0.01})
+        acquire(Acquire(NoQuorum("no quorum")), **{"--wait": 7.0})
 
 
 @pytest.mark.parametrize(
