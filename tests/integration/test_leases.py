@@ -245,8 +245,20 @@ def test_nothing_ends_while_there_is_no_majority(cluster):
         assert kv.get(KEY) == b""
 
 
-async def test_load_does_not_starve_keep_alives(cluster):
+@pytest.fixture
+def steady(make_cluster):
+    """A cluster whose leader stays on a busy machine: no lease can be renewed during an election."""
+    cluster = make_cluster()
+    for name in ("n1", "n2"):  # n3 wins the first election, and has no majority for a later one
+        cluster[name].environment["RAFTKV_ELECTION_TIMEOUT_MS"] = "60000"
+    with raftkv.Client(cluster.start().endpoints, timeout=20) as kv:
+        move_leader(kv, "n1")
+    return cluster
+
+
+async def test_load_does_not_starve_keep_alives(steady):
     """Two clients keep the write path full; a third one keeps a lease, and so does one of the two."""
+    cluster, term = steady, leading_term(steady)
     stop = asyncio.Event()
     puts_s, keep_alives_s = [], []
 
@@ -276,6 +288,7 @@ async def test_load_does_not_starve_keep_alives(cluster):
             assert not lease.lost.is_set()
             assert not loaded.lost.is_set()
         assert median(keep_alives_s) < median(puts_s), "they wait behind the writes"
+    assert leading_term(cluster) == term, "a new leader would have given the leases their whole time again"
 
 
 def test_thousands_of_leases_end_together(cluster):

@@ -3,11 +3,13 @@ blocking one.
 """
 
 import asyncio
+import time
 from typing import Any, AsyncIterator, Callable, Iterator
 
 import pytest
 
 import raftkv
+from raftkv.client.sansio import lease_schedule
 from tests.unit.client.fakeserver import FakeCluster, FakeMember
 
 
@@ -114,6 +116,21 @@ async def open_client(request: pytest.FixtureRequest) -> AsyncIterator[Callable[
 @pytest.fixture
 def kv(cluster: FakeCluster, open_client: Callable[..., Any]) -> Any:
     return open_client(cluster.endpoints, timeout=3.0)
+
+
+@pytest.fixture
+def often(monkeypatch):
+    """Leases of half a minute are renewed after 0.3 s: a test that stands still for a moment does not lose them."""
+    monkeypatch.setattr(lease_schedule, "RENEW_BEFORE_END_MIN", 0.99)
+    monkeypatch.setattr(lease_schedule, "RENEW_BEFORE_END_MAX", 0.99)
+
+
+@pytest.fixture
+def suspend(monkeypatch):
+    """Lets the clocks go on that count suspended time, as when the machine wakes up."""
+    slept_s, read = [0.0], time.clock_gettime
+    monkeypatch.setattr(time, "clock_gettime", lambda clock: read(clock) + slept_s[0])
+    return lambda seconds: slept_s.__setitem__(0, slept_s[0] + seconds)
 
 
 async def eventually(condition: Callable[[], bool], timeout_s: float = 5.0) -> None:

@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
 from typing import Any
@@ -12,7 +11,6 @@ import pytest
 import raftkv
 from raftkv.client.etcd.idempotency import is_session
 from raftkv.client.results import GrantedLease, LeaseInfo
-from raftkv.client.sansio import lease_schedule
 from raftkv.client.sansio.requests import draw_lease_id
 from raftkv.client.threads.connection import BlockingConnection
 from raftkv.errors import (
@@ -123,13 +121,6 @@ def test_several_guards_and_a_repeated_guarded_write(cluster):
 # Kept alive.
 
 
-@pytest.fixture
-def often(monkeypatch):
-    """Leases of half a minute are renewed after 0.3 s: a test that stands still for a moment does not lose them."""
-    monkeypatch.setattr(lease_schedule, "RENEW_BEFORE_END_MIN", 0.99)
-    monkeypatch.setattr(lease_schedule, "RENEW_BEFORE_END_MAX", 0.99)
-
-
 async def test_a_kept_lease_is_renewed_until_its_block_ends(cluster, first, often):
     async with raftkv.connect(cluster.endpoints) as kv:
         async with kv.lease(30.0) as lease:
@@ -202,14 +193,6 @@ async def test_without_answers_a_lease_is_at_risk_and_then_lost_on_time(cluster)
         await eventually(lambda: len(is_lost) == 2)
         assert is_lost == [False, True]
         cluster.set_mode("serve")
-
-
-@pytest.fixture
-def suspend(monkeypatch):
-    """Lets the clocks go on that count suspended time, as when the machine wakes up."""
-    slept_s, read = [0.0], time.clock_gettime
-    monkeypatch.setattr(time, "clock_gettime", lambda clock: read(clock) + slept_s[0])
-    return lambda seconds: slept_s.__setitem__(0, slept_s[0] + seconds)
 
 
 async def test_after_a_suspended_time_a_lease_is_lost_at_the_first_look(cluster, suspend):

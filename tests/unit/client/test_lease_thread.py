@@ -1,0 +1,183 @@
+"""The thread that renews the leases of both clients: blocked and stopped event loops, stalls, and late revocations."""
+
+import asyncio
+import ctypes
+import gc
+import threading
+import time
+
+import pytest
+import uvloop
+
+import raftkv
+from raftkv.client.sansio.stalls import Stalls
+from raftkv.errors import NotLeader
+from raftkv_jepsen.machines.waiting import wait_until
+from tests.unit.client.conftest import Threaded, eventually
+from tests.unit.client.test_leases import renewals
+
+DEADLINE_S = 30.0
+LOOPS = pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
+
+
+def block_until(condition, what):
+    """Without letting the event loop run."""
+    wait_until(condition, what, deadline_s=DEADLINE_S, interval_s=0.01)
+
+
+def new_threads(before):
+    return [thread for thread in threading.enumerate() if thread.name == "raftkv-leases" and thread not in before]
+
+
+@LOOPS
+@pytest.mark.usefixtures("often")
+def test_a_blocked_event_loop_keeps_its_lease_and_reads_the_truth(cluster, loop_factory):
+    async def story():
+        async with raftkv.connect(cluster.endpoints) as kv, kv.lease(30) as lease:
+            waiting = asyncio.create_task(lease.lost.wait())
+            await asyncio.sleep(0)
+            ends_at = time.monotonic() + lease.valid_for
+            block_until(lambda: time.monotonic() + lease.valid_for > ends_at + 0.5, "two renewals")
+            assert not lease.at_risk.is_set() and not lease.lost.is_set()
+            cluster.call(cluster.store.end_leases)
+            block_until(lease.lost.is_set, "the loss")
+            assert lease.at_risk.is_set() and lease.valid_for == 0
+            assert await asyncio.wait_for(waiting, DEADLINE_S)
+
+    # In debug mode, asyncio refuses calls from other threads that are not safe.
+    with asyncio.Runner(loop_factory=loop_factory, debug=True) as runner:
+        runner.run(story())
+
+
+async def test_at_risk_is_right_before_the_thread_has_run(cluster, suspend):
+    async with raftkv.connect(cluster.endpoints) as kv, kv.lease(100) as lease:
+        cluster.set_mode(NotLeader)
+        suspend(60)
+        assert lease.at_risk.is_set() and not lease.lost.is_set()
+        cluster.set_mode("serve")
+        await eventually(lambda: not lease.at_risk.is_set(), DEADLINE_S)
+
+
+@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # the loop ends before its client
+@pytest.mark.parametrize("end", ["closed", "stopped"])
+def test_the_leases_of_a_loop_that_does_not_run_expire(cluster, caplog, end):
+    before, loop, kv = threading.enumerate(), asyncio.new_event_loop(), raftkv.connect(cluster.endpoints)
+    lease = loop.run_until_complete(kv.lease(2).__aenter__())
+    if end == "closed":
+        loop.close()
+    block_until(lease.lost.is_set, "the loss")
+    block_until(lambda: "event loop of its client is stopped or closed" in caplog.text, "the cause in the log")
+    if end == "stopped":
+        loop.run_until_complete(kv.close())
+        loop.close()
+    block_until(lambda: not new_threads(before), "the end of the thread")
+    del kv, lease
+    gc.collect()
+
+
+@pytest.mark.usefixtures("often")
+def test_a_loop_that_runs_for_moments_keeps_its_leases(cluster):
+    with asyncio.Runner() as runner:
+        kv = raftkv.connect(cluster.endpoints)
+        lease = runner.run(kv.lease(30).__aenter__())
+        ends_at = time.monotonic() + lease.valid_for
+        block_until(
+            lambda: runner.run(asyncio.sleep(0)) or time.monotonic() + lease.valid_for > ends_at + 2, "renewals"
+        )
+        runner.run(kv.close())
+
+
+@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
+def test_the_thread_ends_with_a_client_that_was_never_closed(cluster, monkeypatch):
+    monkeypatch.setattr("raftkv.client.threads.lease_keepalive.IDLE_LOOK_S", 0.05)
+    before = threading.enumerate()
+    with raftkv.Client(cluster.endpoints).lease(10):
+        assert new_threads(before)
+    wait_until(lambda: gc.collect() >= 0 and not new_threads(before), "its end", deadline_s=DEADLINE_S, interval_s=0.5)
+
+
+async def enter(kv, ttl):
+    return kv.client.lease(ttl).__enter__() if isinstance(kv, Threaded) else await kv.lease(ttl).__aenter__()
+
+
+async def leave(kv, lease):
+    return lease.__exit__(None, None, None) if isinstance(kv, Threaded) else await lease.__aexit__(None, None, None)
+
+
+@pytest.mark.usefixtures("often")
+async def test_renewals_go_on_when_the_only_endpoint_has_failed(cluster, first, open_client):
+    kv = open_client(first.address)
+    lease = await enter(kv, 30)
+    first.stop()
+    cluster.leader = cluster.members[1]
+    before = renewals(cluster)
+    await eventually(lambda: renewals(cluster) > before + 1, DEADLINE_S)
+    assert not lease.lost.is_set()
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_lease_that_ends_in_an_outage_is_revoked_when_the_cluster_is_back(
+    cluster, open_client, suspend, is_lost
+):
+    kv = open_client(cluster.endpoints, timeout=20)
+    lease = await enter(kv, 300)
+    client = kv.client if isinstance(kv, Threaded) else kv
+    cluster.stop()
+    if is_lost:
+        suspend(301)
+        await eventually(lambda: lease._renewal.lost, DEADLINE_S)
+    revoke = client.lease_revoke
+    client.lease_revoke = lambda lease_id, **_: revoke(lease_id, timeout=0.1)
+    await leave(kv, lease)
+    await eventually(lambda: renewer_of(client)._revokes_fail_since is not None, DEADLINE_S)
+    assert cluster.store.leases == [lease.id]
+    for member in cluster.members:
+        member.start()
+    await eventually(lambda: not cluster.store.leases, DEADLINE_S)
+
+
+def renewer_of(client):
+    renewer = client._engine._renewer
+    return getattr(renewer, "_renewer", renewer)
+
+
+async def test_closing_an_asyncio_client_revokes_its_leases_together(cluster, first):
+    kv = raftkv.connect(cluster.endpoints, timeout=20)
+    for _ in range(20):
+        await kv.lease(300).__aenter__()
+    first.mode = "slow"
+    await kv.close()
+    await eventually(lambda: len(first.held) >= 20, DEADLINE_S)
+
+
+async def test_a_loss_by_a_call_that_keeps_the_gil_is_logged_once_with_the_option(cluster, open_client, caplog):
+    kv = open_client(cluster.endpoints, timeout=20)
+    leases = [await enter(kv, 2) for _ in range(3)]
+    ctypes.PyDLL(None).usleep(2_100_000)
+    for lease in leases:
+        assert lease.lost.is_set() and lease.at_risk.is_set()
+        await leave(kv, lease)
+    await kv.close()
+    (line,) = caplog.messages
+    assert "could not run for" in line and "lease_process=True" in line and "RAFTKV_LEASE_PROCESS" in line
+
+
+@pytest.mark.parametrize(
+    ("stalls", "cause_s"),
+    [
+        ([], 0),  # an outage
+        ([(103, 103.5)], 0),  # and a busy machine
+        ([(50, 99)], 0),  # before the last renewal
+        ([(111, 150)], 0),  # after the end
+        ([(101, 130)], 29),
+        ([(101, 103), (103.1, 105.1), (106, 108)], 6),
+    ],
+)
+def test_only_stalls_that_took_much_of_the_last_ttl_are_the_cause(stalls, cause_s):
+    measured = Stalls()
+    for start, end in stalls:
+        measured.expect(start)
+        measured.on_running(end)
+    measured.expect(201)
+    assert measured.take_cause(200, ended_at=110, ttl_s=10) == pytest.approx(cause_s)
+    assert measured.take_cause(200, ended_at=110, ttl_s=10) == 0
