@@ -96,6 +96,7 @@ class Program:
                 with suppress(OSError):
                     if any(os.readlink(each).startswith("socket") for each in Path(f"/proc/{pid}/fd").iterdir()):
                         return pid
+            return None
 
         return until(find, "a lease process")
 

@@ -98,6 +98,9 @@ def test_a_request_ends_before_a_lease_changes_its_state():
     due = [Owner(plan, lease=1).renewal, Owner(plan, ttl_s=30.0, lease=2).renewal]
     assert plan.request_timeout_s(due, 4.0, 5.0) == 1.0
     assert plan.request_timeout_s(due, 6.0, 5.0) == 4.0
+    assert plan.request_timeout_s(due[1:], 3.0, 5.0) == 2.0, "the other lease waits for the same thread"
+    assert plan.request_timeout_s(due[1:], 4.9, 5.0) == 1.0, "but leaves time for a new connection"
+    plan.remove(due[0])
     assert plan.request_timeout_s(due[1:], 4.0, 5.0) == 5.0
 
 
