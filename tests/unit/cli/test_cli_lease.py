@@ -16,7 +16,7 @@ ID = "000000000000007b"
 @pytest.fixture
 def cluster(cluster, monkeypatch):
     """A lease that is granted has the id ID, two keys, and 1.5 s less."""
-    monkeypatch.setattr("raftkv.testing.STEP_S", 0.0)
+    monkeypatch.setattr("raftkv.testing.cluster.STEP_S", 0.0)
 
     def grant(ttl: float) -> Any:
         lease = cluster.kv.lease_grant(ttl, lease_id=0x7B)
