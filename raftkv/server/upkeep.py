@@ -20,11 +20,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Callable, Final, Iterator
 
 from raftkv.errors import InvalidRequest, NotANumber, RaftKVError, RequestTooLarge
-from raftkv.server.api.local import LocalApi
 from raftkv.wire.identity import MEMBER
 
 if TYPE_CHECKING:
     from raftkv.client.recipes.jobs.upkeep import Upkeep
+    from raftkv.server.api.local import LocalApi  # it needs lmdb, which raftkv.testing does without
     from raftkv.server.member_client import MemberClient
 
 logger = logging.getLogger("raftkv.daemon.upkeep")
@@ -46,7 +46,7 @@ _LASTING: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 class JobUpkeep:
     """The upkeep by one member."""
 
-    def __init__(self, api: LocalApi, is_leading: Callable[[], bool]) -> None:
+    def __init__(self, api: "LocalApi", is_leading: Callable[[], bool]) -> None:
         self._api = api
         self._is_leading = is_leading
         self._lost: dict[bytes, float] = {}  # keys that have ended with their leases, and since when; the oldest first
