@@ -102,7 +102,7 @@ class AsyncWatch:
             return
         try:
             # Not wait_for: before Python 3.12 it loses a cancellation that comes in the same loop turn as the result.
-            async with asyncio.timeout(self._timeout_s):
+            async with self._owner.time_limit(self._timeout_s):
                 await shielded(feed.began)
         except TimeoutError:
             error = self._owner.start_error(self._timeout_s)
