@@ -7,7 +7,7 @@ A program that uses no recipe must not load any, so each method imports its own.
 from typing import TYPE_CHECKING, Any, Mapping, Self
 
 import raftkv.client.process.at_exit  # noqa: F401  # before a program adds handlers of its own
-from raftkv.client.engine_choice import Factory
+from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
 from raftkv.client.process.pickling import Remade, check_login
 from raftkv.client.sansio.requests import Bytes, LiveLease
@@ -178,6 +178,8 @@ class AsyncBaseClient(Remade, AsyncRecipes):
 
     def _open_engine(self, factory: Factory, options: Options) -> None:
         """Use a new engine of this factory from now on. An earlier engine is not closed."""
+        remember(self)
+        self._is_closed = False
         self._engine_factory = factory
         self._use_engine(factory.open_async(options))
 
@@ -199,6 +201,7 @@ class AsyncBaseClient(Remade, AsyncRecipes):
         the client's, unless that one is closed.
         """
         await self._engine.close(self._idle_lease_ids())
+        self._is_closed = True
         self._use_engine(self._engine)  # forgets the idle leases, and lets go of the engine's sessions
 
     def __repr__(self) -> str:

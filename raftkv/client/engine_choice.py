@@ -3,12 +3,14 @@
 An engine is imported when it is opened: the blocking client must start without asyncio, and both without gRPC.
 """
 
+from _weakref import ref  # `weakref` would be one more import for the command line
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Iterator, TypeAlias
+from os import environ
+from typing import TYPE_CHECKING, Any, Final, Iterator, TypeAlias
 
 from raftkv.client.options import Options, Target, speaks_etcd
 from raftkv.client.sansio.endpoints import parse_endpoints
-from raftkv.errors import MissingExtra
+from raftkv.errors import ConfigError, MissingExtra
 
 if TYPE_CHECKING:
     from raftkv.client.aio.watch import AsyncWatch
@@ -17,9 +19,26 @@ if TYPE_CHECKING:
 
 Factory: TypeAlias = "EngineFactory[AsyncWatch, Watch]"
 
+TEST_VARIABLE: Final = "RAFTKV_IN_MEMORY_TEST"
+"""The fixture of raftkv.testing sets it. Only the processes that the test starts come to read it."""
+
+clients: Final[dict[int, "ref[Any]"]] = {}
+"""All clients of this process by their ids, so that raftkv.testing can move those that are older than a test."""
+
+
+def remember(client: object) -> None:
+    """Keep a client in `clients` for as long as it exists."""
+    key, forget = id(client), clients.pop
+    clients[key] = ref(client, lambda _: forget(key, None))
+
 
 def choose_engine(target: Target) -> Factory:
     """What makes the engines for this target. Raises ConfigError."""
+    if environ.get(TEST_VARIABLE):
+        raise ConfigError(
+            "a test with raftkv_cluster has started this process, which cannot reach that cluster in memory: "
+            f"unset {TEST_VARIABLE} to let it use a real one"
+        )
     return EtcdFactory(target) if speaks_etcd(target.endpoints) else NativeFactory(target)
 
 

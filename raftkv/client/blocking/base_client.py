@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any, Mapping, Self
 
 import raftkv.client.process.at_exit  # noqa: F401  # before a program adds handlers of its own
 from raftkv.client.blocking.verbs import Verbs
-from raftkv.client.engine_choice import Factory
+from raftkv.client.engine_choice import Factory, remember
 from raftkv.client.options import Options
 from raftkv.client.process.pickling import Remade, check_login
 from raftkv.client.sansio.requests import Bytes, LiveLease
@@ -170,6 +170,8 @@ class BaseClient(Remade, Recipes):
 
     def _open_engine(self, factory: Factory, options: Options) -> None:
         """Use a new engine of this factory from now on. An earlier engine is not closed."""
+        remember(self)
+        self._is_closed = False
         self._engine_factory = factory
         self._use_engine(factory.open(options))
 
@@ -191,6 +193,7 @@ class BaseClient(Remade, Recipes):
         the client's, unless that one is closed.
         """
         self._engine.close(self._idle_lease_ids())
+        self._is_closed = True
         self._use_engine(self._engine)  # forgets the idle leases, and lets go of the engine's sessions
 
     def __repr__(self) -> str:
