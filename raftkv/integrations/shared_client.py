@@ -3,6 +3,7 @@
 import os
 
 import raftkv
+from raftkv.client.process import clock
 
 _clients: dict[object, raftkv.Client] = {}
 """By the variables that they were made with. They also work in forked children."""
@@ -10,5 +11,6 @@ _clients: dict[object, raftkv.Client] = {}
 
 def shared_client() -> raftkv.Client:
     """For the cluster that the variables name now."""
-    made_with = frozenset(item for item in os.environ.items() if item[0].startswith("RAFTKV_"))
+    variables = frozenset(item for item in os.environ.items() if item[0].startswith("RAFTKV_"))
+    made_with = variables, clock.source is clock.MACHINE  # a client of raftkv.testing cannot serve a real cluster
     return _clients.get(made_with) or _clients.setdefault(made_with, raftkv.Client())

@@ -1,6 +1,7 @@
 """The cluster in memory, and the engines by which clients use it."""
 
 import asyncio
+import threading
 from collections import deque
 from contextlib import suppress
 from functools import partial
@@ -9,6 +10,7 @@ from typing import Any, Callable, Final, Iterator, Sequence
 
 from raftkv.client import engine_choice
 from raftkv.client.aio.engine import AsyncBaseEngine
+from raftkv.client.aio.home_loop import running_loop
 from raftkv.client.aio.watch import Feed, Watches
 from raftkv.client.client import AsyncClient
 from raftkv.client.options import Options, Target
@@ -27,6 +29,10 @@ from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.store.watch.watcher import Batch
+from raftkv.server.upkeep import RETRY_S
+from raftkv.testing import earlier_clients
+from raftkv.testing.pace import Pace
+from raftkv.testing.upkeep import MemoryUpkeep
 from raftkv.wire.commands import (
     CLIENT_WRITES,
     LEASE_GRANT,
@@ -47,16 +53,23 @@ from raftkv.wire.validate import validate
 
 STEP_S: Final = 0.001
 """How long a request takes."""
-SPEED: Final = 100
+POLL_S: Final = 0.001
+"""By the machine's clock: how often a thread checks what it waits for."""
+ROUND_STEPS: Final = 100
+"""Tasks let time pass in so many steps between two checks that the whole program waits."""
 NEVER: Final = float("inf")
 ENDPOINT: Final = "memory"
 MEMBER: Final = {"id": 1, "name": "n1", "address": "127.0.0.1:2379", "peer_address": "127.0.0.1:2380"}
 
 
 class Cluster:
-    """A cluster in memory. The fixture `raftkv_cluster` makes one for a test."""
+    """A cluster in memory. The fixture `raftkv_cluster` makes one for a test.
 
-    def __init__(self, limits: Limits | None = None) -> None:
+    Without `upkeep`, only workers end the attempts of jobs and queue those that are due, as on etcd. Without `paced`,
+    time passes fast whenever a client waits, whatever the rest of the program does.
+    """
+
+    def __init__(self, limits: Limits | None = None, *, upkeep: bool = True, paced: bool = True) -> None:
         self._limits = limits or Limits(map_bytes=64 * MIB)
         self._hub = WatchHub(self._limits)
         self.store = Store.open(MemoryKeyspace(), self._limits)
@@ -72,7 +85,13 @@ class Cluster:
         self._lines: dict[_Line, None] = {}
         self._deadlines: dict[int, float] = {}  # of leases
         self._next_event_s = NEVER  # or earlier
-        self._passed_at = 0.0
+        self._upkeep = MemoryUpkeep(self._execute) if upkeep else None
+        self._pace = Pace(follows_program=paced)
+        self._fast_steps: dict[object, int] = {}  # left in this round, by event loop
+        self._slow_until: dict[object, float] = {}  # by the machine's clock
+        self._moved: list[Any] = []  # clients that are older than the test
+        self._earlier_threads: set[threading.Thread] | None = None  # None: it has not taken over
+        self._is_closed = False
 
     def connect(self, **options: Any) -> AsyncClient:
         """An asyncio client of this cluster, with the options of raftkv.connect."""
@@ -85,11 +104,13 @@ class Cluster:
     def advance(self, seconds: float) -> None:
         """Let time pass at once. Clients keep their leases alive meanwhile."""
         with self.lock:
-            ends_s = self.now_s + seconds
+            began_s, ends_s = self.now_s, self.now_s + seconds
             while self._next_event_s <= ends_s:
                 self.now_s = max(self.now_s, self._next_event_s)
                 self._run_due()
             self.now_s = ends_s
+            if ends_s // 1 != began_s // 1:
+                self._hub.tick(round(1000 * ends_s))  # for watches with `progress`
 
     def disconnect(self, kv: Client | AsyncClient | None = None) -> None:
         """From now on no call of this client (None: of any) is answered, and its leases end with their TTL.
@@ -110,21 +131,40 @@ class Cluster:
                 self._disconnected.discard(kv._engine_factory)
             else:
                 self._disconnected.add(kv._engine_factory)
+            self._pace.on_change()
             self._deliver()
 
     def take_over(self, patch: Callable[[object, str, object], None]) -> None:
-        """Use it for all clients that are opened from now on. `patch` is `setattr` of pytest's monkeypatch."""
+        """Use it for all clients of this process, old and new. `patch` is `setattr` of pytest's monkeypatch."""
         self.set_clocks(patch)
         patch(engine_choice, "choose_engine", partial(_MemoryFactory, self))
+        self._earlier_threads = set(threading.enumerate())
+        factories: dict[object, _MemoryFactory] = {}  # a client shares its factory with the client of `kv.start`
+        for kv in [each() for each in engine_choice.clients.copy().values()]:
+            if not hasattr(kv, "_engine") or kv is None or kv._is_closed:  # its constructor may have failed
+                continue
+            former = kv._engine_factory
+            is_real = not isinstance(former, _MemoryFactory)
+            if is_real or former.cluster._is_closed:
+                factory = factories.setdefault(former, _MemoryFactory(self, former.target))
+                earlier_clients.move(kv, factory, patch, is_real=is_real)
+                self._moved.append(kv)
 
     def set_clocks(self, patch: Callable[[object, str, object], None]) -> None:
         """Make all verbs, leases and recipes of this process use its time."""
         patch(clock, "source", _VirtualClock(self))
 
     def close(self) -> None:
-        """End the calls that still wait, such as those of other threads."""
-        for line in list(self._lines):
-            line.is_closed = True
+        """End the calls that still wait, such as those of other threads. What clients still hold is lost."""
+        with self.lock:
+            self._is_closed = True
+            for line in list(self._lines):
+                line.end()
+        while self._moved:
+            for background in getattr(self._moved.pop(), "_backgrounds", {}).values():
+                background.close()
+        if self._earlier_threads is not None:
+            earlier_clients.left_running.update(set(threading.enumerate()) - self._earlier_threads)
 
     def end_lease(self, lease_id: int) -> int:
         """End a lease, with its keys. Returns how many there were. Its client does not know it yet."""
@@ -136,6 +176,7 @@ class Cluster:
     def add(self, line: "_Line") -> None:
         """A client was opened."""
         self._lines[line] = None
+        line.is_closed = self._is_closed
 
     def remove(self, line: "_Line") -> None:
         """A client was closed."""
@@ -149,34 +190,38 @@ class Cluster:
         """Carry out a command that needs no waiting."""
         with self.lock:
             self.advance(STEP_S)
-            operation = command[0]
-            if operation == KEEP_ALIVE:
-                return [OK, self.store.revision, [self._renew(lease_id) for lease_id in command[1]]]
-            if operation == LEASE_TTL:
-                return self._time_to_live(command)
-            if operation == PING:
-                return [OK]
-            if operation == MEMBERS:
-                return [OK, [MEMBER]]
-            if operation == STATUS:
-                return [OK, {**MEMBER, "role": "leader", "term": 1, "leader": "n1", "revision": self.store.revision}]
-            if operation not in READS and operation not in CLIENT_WRITES:
-                return failure(Unsupported("a cluster in memory has no such request"))
-            try:
-                validate(command, self._limits)
-            except RaftKVError as error:
-                return failure(error)
-            if operation in READS:
-                return self.store.read(command)
-            return self._apply(list(command))
+            return self._execute(command)
 
     def pass_time(self) -> None:
-        """A thread waits: time passes fast, but not faster because several threads wait."""
-        sleep(STEP_S)
+        """A thread waits: let a little time pass."""
         with self.lock:
-            now = monotonic()
-            self.advance(SPEED * min(now - self._passed_at, 10 * STEP_S))
-            self._passed_at = now
+            self.advance(self._pace.begin_pause())
+        began_at = monotonic()
+        try:
+            sleep(POLL_S)
+        finally:
+            with self.lock:
+                self.advance(self._pace.end_pause(began_at))
+                self._pace.on_resumed()
+
+    async def pass_time_async(self) -> None:
+        """A task waits: let a little time pass. While that is fast, this does not suspend the task."""
+        loop, began_at = asyncio.get_running_loop(), monotonic()
+        with self.lock:
+            if not self._fast_steps.get(loop) and began_at >= self._slow_until.get(loop, 0.0):
+                if self._pace.may_loop_hurry():
+                    self._fast_steps[loop] = ROUND_STEPS
+                else:
+                    self._slow_until[loop] = began_at + POLL_S  # its other tasks need not check again
+            if self._fast_steps.get(loop):
+                self._fast_steps[loop] -= 1
+                self.advance(STEP_S)
+                return
+        paused = asyncio.Event()  # asyncio.sleep would count as a sleep of the program
+        loop.call_later(POLL_S, paused.set)
+        await paused.wait()
+        with self.lock:
+            self.advance(self._pace.elapsed_s(began_at))
 
     def wait(self, command: Command, take: Callable[[Answer], None]) -> Callable[[], None]:
         """Start a WAIT. Returns what ends it. Raises RaftKVError."""
@@ -191,9 +236,14 @@ class Cluster:
         return end
 
     def watch(self, state: WatchState, sink: "_Sink") -> Callable[[], None]:
-        """Start a watch. Returns what ends it. Raises RaftKVError."""
+        """Start a watch. Returns what ends it."""
         with self.lock:
-            watcher, revision = self._hub.create(state.command(), sink, 0)
+            self._pace.on_request()
+            try:
+                watcher, revision = self._hub.create(state.command(), sink, 0)
+            except RaftKVError as error:
+                sink.take(failure(error))  # as an answer, which the client turns into the error of a watch
+                return lambda: None
             sink.take([OK, WATCH_CREATE, revision])
             self._deliver()
 
@@ -202,6 +252,28 @@ class Cluster:
                 self._hub.cancel(watcher)
 
         return end
+
+    def _execute(self, command: Command) -> Answer:
+        operation = command[0]
+        if operation == KEEP_ALIVE:
+            return [OK, self.store.revision, [self._renew(lease_id) for lease_id in command[1]]]
+        if operation == LEASE_TTL:
+            return self._time_to_live(command)
+        if operation == PING:
+            return [OK]
+        if operation == MEMBERS:
+            return [OK, [MEMBER]]
+        if operation == STATUS:
+            return [OK, {**MEMBER, "role": "leader", "term": 1, "leader": "n1", "revision": self.store.revision}]
+        if operation not in READS and operation not in CLIENT_WRITES:
+            return failure(Unsupported("a cluster in memory has no such request"))
+        try:
+            validate(command, self._limits)
+        except RaftKVError as error:
+            return failure(error)
+        if operation in READS:
+            return self.store.read(command)
+        return self._apply(list(command))
 
     def _apply(
         self, command: Command, session: bytes | None = None, register: bool = True, ack_below: int = 0
@@ -213,6 +285,9 @@ class Cluster:
             self._renew(answer[2])
         if (pool_deadline_ms := self.store.pool_deadline_ms) is not None:
             self.expect(pool_deadline_ms / 1000 - self.started_at)
+        if self._upkeep is not None and self.store.leases.lost_keys:
+            self.expect(self.now_s)
+        self._pace.on_change()
         self._deliver()
         self.on_write()
         return answer
@@ -235,6 +310,11 @@ class Cluster:
         pool_deadline_ms = self.store.pool_deadline_ms
         if pool_deadline_ms is not None and pool_deadline_ms <= 1000 * (self.started_at + self.now_s) + 1:
             self._apply([POOL_TICK, 0])
+        if self._upkeep is not None:
+            lost_keys = list(self.store.leases.lost_keys)
+            self.store.leases.lost_keys.clear()
+            if not self._upkeep.look_at(lost_keys):
+                self.expect(self.now_s + RETRY_S)
 
     def _renew(self, lease_id: int) -> int:
         """Returns the TTL in ms; 0 if there is no such lease."""
@@ -281,7 +361,7 @@ class _VirtualClock(clock.Clock):
         ends_s = self._cluster.now_s + seconds
         while self._cluster.now_s < ends_s:
             await asyncio.sleep(0)
-            self._cluster.advance(STEP_S)
+            await self._cluster.pass_time_async()
 
 
 class _Line:
@@ -323,6 +403,7 @@ class _Line:
         """Yields None whenever the caller has to let time pass, and then the answer. Raises RaftKVError."""
         cluster, timeout_s = self.cluster, self._timeout_s if timeout_s is None else timeout_s
         ends_s = cluster.now_s + timeout_s
+        cluster._pace.on_request()
         while self._dropped:
             cluster.end_lease(self._dropped.popleft())
         while not self.is_connected:
@@ -356,13 +437,19 @@ class _Line:
             if self.is_closed:
                 return
             is_connected, self.is_closed = self.is_connected, True
-            self.cluster.remove(self)
             if is_connected:
                 for lease_id in [*self.unshared_ids(), *self._dropped]:
                     self.cluster.end_lease(lease_id)
-            for renewal in self._renewals:
+            self.end()
+
+    def end(self) -> None:
+        """Refuse all further calls, and report the leases as lost."""
+        self.is_closed = True
+        self.cluster.remove(self)
+        for renewal in list(self._renewals):
+            with suppress(RuntimeError):  # a task still waits for the loss, in an event loop that is closed
                 renewal.lose()
-            self._renewals.clear()
+        self._renewals.clear()
 
     # Leases.
 
@@ -424,7 +511,7 @@ class _AsyncLine(_Line):
             if answer is not None:
                 return answer
             await self.between()
-            self.cluster.advance(STEP_S)
+            await self.cluster.pass_time_async()
         raise AssertionError("the last one is an answer")
 
     async def ask(self, address: str, command: Command, timeout_s: float | None, kind: int) -> Answer:  # type: ignore[override]
@@ -460,24 +547,46 @@ class _Sink:
 class _MemoryWatch(Watch):
     """A watch of a blocking client."""
 
-    def __init__(self, line: _Line, state: WatchState, on_closed: Callable[[Any], None]) -> None:
-        super().__init__(state, NEVER, None, on_closed)
+    def __init__(
+        self,
+        line: _Line,
+        state: WatchState,
+        timeout_s: float,
+        reconnect_timeout_s: float | None,
+        on_closed: Callable[[Any], None],
+    ) -> None:
+        super().__init__(state, timeout_s, reconnect_timeout_s, on_closed)
         self._line = line
         self._now = lambda: line.cluster.now_s
         self._answers: deque[Answer] = deque()
         self._cancel: Callable[[], None] | None = None
+        self._unserved_since_s = NEVER
 
     def _step(self, timeout_s: float) -> None:
-        if self._cancel is None:
-            self._cancel = self._line.cluster.watch(self._state, _Sink(self._line, self._answers.append))
-        if self._answers:
-            self._batches.extend(self._state.receive(self._answers.popleft()))
-        else:
-            self._line.cluster.pass_time()
+        try:
+            if self._answers:
+                self._batches.extend(self._state.receive(self._answers.popleft()))
+            elif not self._line.is_connected:
+                self._unserved_since_s = min(self._unserved_since_s, self._now())
+                limit_s = self._reconnect_timeout_s if self._state.began else self._timeout_s
+                if self._now() - self._unserved_since_s > limit_s:
+                    raise _unserved_error(limit_s)
+                self._line.cluster.pass_time()
+            elif self._cancel is None:
+                self._cancel = self._line.cluster.watch(self._state, _Sink(self._line, self._answers.append))
+            else:
+                self._unserved_since_s = NEVER
+                self._line.cluster.pass_time()
+        except RaftKVError as error:
+            self._end(error, quietly=False)
 
     def _release(self) -> None:
         if self._cancel is not None:
             self._cancel()
+
+
+def _unserved_error(limit_s: float) -> Unreachable:
+    return Unreachable(f"no member served the watch within {limit_s:.3g} s: no answer in time")
 
 
 class _MemoryWatches(Watches):
@@ -486,7 +595,8 @@ class _MemoryWatches(Watches):
     def __init__(self, line: _AsyncLine) -> None:
         self._line = line
         self.home = line.home
-        self._cancels: dict[Feed, Callable[[], None]] = {}
+        self._cancels: dict[Feed, Callable[[], None] | None] = {}  # None: it has not reached the cluster yet
+        self._answers: deque[tuple[Feed, Answer]] = deque()
         self._ticking: asyncio.Task[None] | None = None
         self._limits: dict[asyncio.Timeout, float] = {}
 
@@ -496,33 +606,59 @@ class _MemoryWatches(Watches):
         return limit
 
     async def _tick(self) -> None:
-        """Let time pass while a task waits for events."""
+        """Let time pass while a task waits for a watch."""
+        cluster = self._line.cluster
         while self._cancels:
             await self._line.between()
-            if any(watch.wake is not None and not watch.wake.done() for watch in self._cancels):
-                self._line.cluster.advance(STEP_S)
-            for limit in [limit for limit, ends_s in self._limits.items() if ends_s <= self._line.cluster.now_s]:
+            self._receive()
+            for watch in list(self._cancels):
+                self._serve(watch)
+            if any(not each.state.began or (each.wake is not None and not each.wake.done()) for each in self._cancels):
+                await cluster.pass_time_async()
+            for limit in [limit for limit, ends_s in self._limits.items() if ends_s <= cluster.now_s]:
                 del self._limits[limit]
                 with suppress(RuntimeError):  # its event came in time
                     limit.reschedule(0)
 
     def add(self, watch: Feed) -> None:
-        def take(answer: Answer) -> None:
+        self._cancels[watch] = None
+        self._serve(watch)
+        if self._ticking is None or self._ticking.done():
+            self._ticking = asyncio.get_running_loop().create_task(self._tick())
+
+    def _serve(self, watch: Feed) -> None:
+        """Start a watch when its client is connected, and end one whose client was disconnected for too long."""
+        cluster = self._line.cluster
+        try:
+            if self._line.is_connected:
+                watch.lost_at = None
+                if self._cancels[watch] is None:
+                    self._cancels[watch] = cluster.watch(watch.state, _Sink(self._line, partial(self._take, watch)))
+            elif watch.lost_at is None:
+                watch.lost_at = cluster.now_s
+            elif cluster.now_s - watch.lost_at > watch.reconnect_timeout_s:
+                raise _unserved_error(watch.reconnect_timeout_s)
+        except RaftKVError as error:
+            watch.fail(error)
+        if watch.error is not None:
+            self.remove(watch)
+
+    def _take(self, watch: Feed, answer: Answer) -> None:
+        self._answers.append((watch, answer))
+        if running_loop() is self.home:  # any thread can write, but only this one may wake the consumer
+            self._receive()
+
+    def _receive(self) -> None:
+        while self._answers:
+            watch, answer = self._answers.popleft()
             try:
                 watch.receive(answer)
             except RaftKVError as error:
                 watch.fail(error)
 
-        try:
-            self._cancels[watch] = self._line.cluster.watch(watch.state, _Sink(self._line, take))
-            if self._ticking is None or self._ticking.done():
-                self._ticking = asyncio.get_running_loop().create_task(self._tick())
-        except RaftKVError as error:
-            watch.fail(error)
-
     def remove(self, watch: Feed) -> None:
-        if watch in self._cancels:
-            self._cancels.pop(watch)()
+        if (cancel := self._cancels.pop(watch, None)) is not None:
+            cancel()
 
     async def close(self) -> None:
         for watch in list(self._cancels):
@@ -540,7 +676,7 @@ class _MemoryEngine(BaseEngine[_Line]):
         super().close(())
 
     def _new_watch(self, state: WatchState, timeout_s: float, reconnect_timeout_s: float | None) -> Watch:
-        return _MemoryWatch(self._dispatcher, state, self._forget_watch)
+        return _MemoryWatch(self._dispatcher, state, timeout_s, reconnect_timeout_s, self._forget_watch)
 
     def _new_renewer(self) -> _Line:
         return self._dispatcher

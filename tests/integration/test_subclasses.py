@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 import raftkv
-from raftkv.testing import raftkv_cluster  # noqa: F401
+from raftkv.testing import Cluster
 
 pytestmark = pytest.mark.integration
 
@@ -46,10 +46,10 @@ async def done(result):
 )
 async def test_a_subclass_uses_the_engine_of_its_endpoints(request, healthy, scheme, engine, cls, is_pickled):
     key, endpoints = request.node.name, scheme + healthy.endpoints
-    with raftkv.Client(healthy.endpoints, timeout=20) as real:
+    with raftkv.Client(healthy.endpoints, timeout=20) as real, pytest.MonkeyPatch.context() as patch:
         real.put(key, "precious")
         if engine == "Memory":
-            request.getfixturevalue("raftkv_cluster")
+            Cluster().take_over(patch.setattr)
         kv = cls("ml", {"cluster": endpoints}) if issubclass(cls, OwnInit) else cls(endpoints, timeout=20)
         if is_pickled:
             original, kv = kv, pickle.loads(pickle.dumps(kv))
@@ -75,4 +75,5 @@ async def test_a_subclass_uses_the_engine_of_its_endpoints(request, healthy, sch
             assert [pair.value for pair in await done(kv.take(f"{key}/in/"))] == [b"started"]
         finally:
             await done(kv.close())
+        patch.undo()
         assert real.get(key) == (b"precious" if engine == "Memory" else b"changed")

@@ -64,7 +64,7 @@ class Data(Cluster):
     """The data of all members: those of raftkv.testing, and the sessions of clients."""
 
     def __init__(self) -> None:
-        super().__init__(Limits(map_bytes=64 * MIB, range_reply_bytes_max=64 * MIB))
+        super().__init__(Limits(map_bytes=64 * MIB, range_reply_bytes_max=64 * MIB), upkeep=False)
         self.applied: list[Command] = []
         """Every write that took effect, in order: what exactly-once is judged by."""
         self.sessions: Any = self.store._state.sessions.by_id

@@ -12,8 +12,8 @@ from raftkv.testing import Cluster, raftkv_cluster  # noqa: F401
 
 
 def new_cluster(monkeypatch, chance, **limits):
-    """Random bytes come from `chance`."""
-    cluster = Cluster(Limits(map_bytes=64 * MIB, **limits))
+    """Random bytes come from `chance`. Recipes must work without the leader's upkeep, as they do on etcd."""
+    cluster = Cluster(Limits(map_bytes=64 * MIB, **limits), upkeep=False, paced=False)
     cluster.started_at = 1_700_000_000.0
     cluster.set_clocks(monkeypatch.setattr)
     monkeypatch.setattr(os, "urandom", chance.randbytes)

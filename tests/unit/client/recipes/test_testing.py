@@ -2,6 +2,8 @@
 
 import asyncio
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -118,6 +120,94 @@ def test_times_of_jobs_and_pools_pass(raftkv_cluster):
             grant.release()
 
 
-def test_afterwards_clients_are_as_before():
-    with raftkv.Client("127.0.0.1:1", timeout=0.1) as kv, pytest.raises(raftkv.Unreachable):
+def test_a_job_is_repeated_without_a_worker(raftkv_cluster):
+    with raftkv.Client() as kv:
+        kv.jobs("x").submit("x", job_id="nightly", every=86_400, after=3600)
+        raftkv_cluster.advance(3601)
+        assert kv.jobs("x").show("nightly.1").state == "queued"
+
+
+def time_out(kv, seconds):
+    with pytest.raises(raftkv.DeadlineExceeded):
+        kv.wait("never", timeout=seconds)
+
+
+def in_a_thread(kv, seconds):
+    thread = threading.Thread(target=time_out, args=(kv, seconds))
+    thread.start()
+    thread.join(2 * seconds)
+
+
+def in_a_pool(kv, seconds):
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(time_out, [kv] * 3, [0.1, seconds / 2, seconds]))
+
+
+def in_the_background(kv, seconds):
+    with pytest.raises(raftkv.DeadlineExceeded):
+        kv.start(lambda kv: kv.wait("never", timeout=seconds)).result(2 * seconds)
+
+
+def beside_an_idle_event_loop(kv, seconds):
+    kv.start(lambda kv: kv.ping()).result()
+    time_out(kv, seconds)
+
+
+def beside_an_event_loop_that_waits(kv, seconds):
+    kv.start(lambda kv: kv.wait("never", timeout=10 * seconds))
+    time_out(kv, seconds)
+
+
+@pytest.mark.parametrize(
+    "wait", [in_a_thread, in_a_pool, in_the_background, beside_an_idle_event_loop, beside_an_event_loop_that_waits]
+)
+def test_time_is_fast_while_all_threads_wait(raftkv_cluster, wait):
+    with raftkv.Client() as kv:
+        began_at = time.monotonic()
+        wait(kv, 30)
+        assert time.monotonic() - began_at < 25 < 30 <= raftkv_cluster.now_s
+
+
+def compute(seconds):
+    ends_at = time.monotonic() + seconds
+    while time.monotonic() < ends_at:
+        pass
+
+
+@pytest.mark.parametrize(
+    "work",
+    [time.sleep, compute, lambda seconds: threading.Event().wait(seconds), lambda s: asyncio.run(asyncio.sleep(s))],
+)
+@pytest.mark.parametrize("is_task", [False, True], ids=["thread", "task"])
+def test_time_is_that_of_the_machine_while_a_thread_works(raftkv_cluster, work, is_task):
+    with raftkv.Client() as kv, ThreadPoolExecutor() as threads:
+        if is_task:
+            waiting = kv.start(lambda kv: kv.wait("end", timeout=600))
+        else:
+            waiting = threads.submit(kv.wait, "end", timeout=600)
+        began_s, began_at = raftkv_cluster.now_s, time.monotonic()
+        work(0.2)
+        assert raftkv_cluster.now_s - began_s < time.monotonic() - began_at + 1.5
+        kv.put("end", "")
+        waiting.result()
+
+
+def test_a_timeout_ends_although_a_thread_never_waits(raftkv_cluster):
+    over = threading.Event()
+    threading.Thread(target=over.wait, args=(600,)).start()
+    with raftkv.Client() as kv:
+        time_out(kv, 0.1)
+    over.set()
+
+
+async def test_a_thread_wakes_the_watch_of_a_task(raftkv_cluster):
+    asyncio.get_running_loop().set_debug(True)  # it refuses calls from other threads
+    async with raftkv.connect() as kv, kv.watch("a") as watch:
+        with raftkv.Client() as blocking:
+            event, _ = await asyncio.gather(watch.poll(60), asyncio.to_thread(blocking.put, "a", "b"))
+    assert event.value == b"b"
+
+
+def test_afterwards_clients_are_as_before(closed_address):
+    with raftkv.Client(closed_address, timeout=0.1) as kv, pytest.raises(raftkv.Unreachable):
         kv.get("a")

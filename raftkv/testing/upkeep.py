@@ -1,0 +1,38 @@
+"""The leader's upkeep of jobs and queues in memory: the code of a member, run to its end at once."""
+
+from types import SimpleNamespace
+from typing import Any, Callable
+
+from raftkv.client.options import Options
+from raftkv.client.threads.dispatcher import run
+from raftkv.client.verbs import AsyncVerbs
+from raftkv.server.upkeep import _KEY, JobUpkeep
+from raftkv.wire.commands import OK, Answer, Command, error_of
+
+
+class MemoryUpkeep(JobUpkeep):
+    """`execute` carries out a command without letting time pass."""
+
+    def __init__(self, execute: Callable[[Command], Answer]) -> None:
+        async def submit(command: Command, kind: int, timeout_s: float | None) -> Answer:
+            if (answer := execute(command))[0] != OK:
+                raise error_of(answer)
+            return answer
+
+        async def has_key(key: bytes) -> bool:
+            return await kv.get_kv(key) is not None
+
+        # All that the upkeep uses of an engine, and of a member's API.
+        engine: Any = SimpleNamespace(options=Options(session=False), bind=lambda: submit)
+        api: Any = SimpleNamespace(view=SimpleNamespace(has_key=has_key))
+        kv: Any = AsyncVerbs()
+        kv._use_engine(engine)
+        super().__init__(api, is_leading=lambda: True)
+        self._client = kv
+
+    def look_at(self, lost_keys: list[bytes]) -> bool:
+        """Do what is due because these keys have ended with their leases. False: some of it has to be tried again."""
+        self._lost.update((key, 0.0) for key in lost_keys if _KEY.fullmatch(key))
+        for key in list(self._lost):
+            run(self._look_at(key))
+        return not self._lost
