@@ -76,7 +76,7 @@ async def async_error_of(awaitable):
     return raised.type.__name__
 
 
-@answers(2, b"12", False, [b"k/a"], "NotANumber", "LeaseNotFound", "InvalidRequest", "DeadlineExceeded", "Compacted")
+@answers(2, b"12", False, [b"k/a"], "NotANumber", "LeaseNotFound", "KeyEmpty", "DeadlineExceeded", "Compacted")
 def keys_and_their_errors(kv, place):
     first = kv.put("k/a", "1").revision
     kv.append("k/a", "2")

@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 import raftkv
-from raftkv.testing import Cluster
+from raftkv.testing import Cluster, raftkv_cluster  # noqa: F401
 
 pytestmark = pytest.mark.integration
 
