@@ -170,11 +170,13 @@ OLD ?=
 test-upgrade: $(STAMP) ## members and clients of the last release beside this version (OLD=COMMIT for another)
 	OLD="$(OLD)" $(PYTEST) $(PARALLEL) tests/upgrade
 
-test-lowest: $(STAMP) ## unit tests with the lowest versions that pyproject.toml allows; ten minutes
-	$(PYTHON) -m venv $(VENV)/lowest
+test-lowest: $(STAMP) ## unit tests and adapters with the lowest versions that pyproject.toml allows; ten minutes
+	$(PYTHON) -m venv --clear $(VENV)/lowest
 	$(BIN)/python tools/lowest_versions.py > $(VENV)/lowest/requirements.txt
-	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt pytest pytest-asyncio hypothesis trustme h2
-	$(VENV)/lowest/bin/python -m pytest -q $(addprefix tests/unit/,server wire client)
+	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt -e . \
+		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk
+	$(VENV)/lowest/bin/python -m pytest -q -m "not long" $(addprefix tests/unit/,server wire client integrations) \
+		$(addprefix tests/integration/test_,celery.py filelock.py opentelemetry.py)
 
 test-compose: $(STAMP) network-tools ## the compose cluster; needs a Docker engine, or RAFTKV_E2E_ENGINE=1 as root
 	$(LONG_PYTEST) tests/e2e
