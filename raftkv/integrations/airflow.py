@@ -11,11 +11,13 @@ import secrets
 import signal
 import threading
 from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import Any, AsyncIterator, Callable, Final, Mapping, Sequence
 
 import raftkv
-from raftkv.client.recipes.base.waiting import OUTAGE_PAUSE_S, is_outage
+from raftkv.client.recipes.base.outages import through_outages
+from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.errors import InvalidRequest, LockLost, MissingExtra, NotAcquired, RaftKVError
 from raftkv.integrations.waiting import new_request_id, report
 
@@ -38,6 +40,11 @@ If the task runs again by then, the scheduler fails it.
 HANDOVERS_MAX: Final = 6
 """Each one has twice the time of the one before."""
 OPTIONS: Final = ("also", "avoid", "tenant", "priority_class", "weight", "staleness", "max_wait", "max_run", "ttl")
+LOST_CHECK_S: Final = 1.0
+
+
+class _GrantLost(SystemExit):
+    """Stops a task. `except Exception` does not catch it, and an event loop passes it on from any callback."""
 
 
 class GrantTrigger(BaseTrigger):
@@ -55,33 +62,33 @@ class GrantTrigger(BaseTrigger):
     async def run(self) -> AsyncIterator[TriggerEvent]:
         event = {}
         earliest_at = monotonic() + DEFERRED_S_MIN
-        while True:
-            try:
-                await self._wait(earliest_at)
-                break
-            except RaftKVError as error:
-                if not is_outage(error):
-                    event["error"] = str(error)
-                    await asyncio.sleep(earliest_at - monotonic())
-                    break
-                self.log.warning("the request is made again: %s", error)
-                await asyncio.sleep(OUTAGE_PAUSE_S)
-        yield TriggerEvent(event)
-
-    async def _wait(self, earliest_at: float) -> None:
         tasks: list[asyncio.Task[Any]] = []
         try:
-            async with raftkv.connect() as kv, kv.lease(self.ttl, shared_id=self.lease_id) as lease:
-                tasks.append(asyncio.create_task(report(kv, self.pool, self.arguments["request_id"], self.log.info)))
-                tasks.append(asyncio.create_task(kv.pool(self.pool).acquire(**self.arguments, lease=lease)))
-                # A cancelled `acquire` withdraws its request, but the next triggerer is to find it at its place. So it
-                # is cancelled only after the client is closed.
-                await asyncio.shield(tasks[-1])
-                await asyncio.sleep(earliest_at - monotonic())  # here, where the lease is renewed
+            async with raftkv.connect() as kv:
+                kv._engine.cluster_view.was_reached = True  # by the worker, so a new triggerer waits in an outage, too
+                request_id = self.arguments["request_id"]
+                tasks.append(asyncio.create_task(report(kv, self.pool, request_id, self.log.info)))
+                wait = partial(self._wait, kv, tasks, earliest_at)
+                await through_outages(kv, Deadline(None), f"a grant of pool {self.pool!r}", wait)
+        except RaftKVError as error:
+            event["error"] = str(error)
         finally:
+            # A cancelled `acquire` withdraws its request, but the next triggerer is to find it at its place. So it is
+            # cancelled only after the client is closed.
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.sleep(earliest_at - monotonic())
+        yield TriggerEvent(event)
+
+    async def _wait(self, kv: raftkv.AsyncClient, tasks: list[asyncio.Task[Any]], earliest_at: float) -> None:
+        while True:
+            with suppress(LockLost):  # `acquire` cannot replace this lease, whose id the worker has to know
+                async with kv.lease(self.ttl, shared_id=self.lease_id) as lease:
+                    tasks.append(asyncio.create_task(kv.pool(self.pool).acquire(**self.arguments, lease=lease)))
+                    await asyncio.shield(tasks[-1])
+                    await asyncio.sleep(earliest_at - monotonic())  # here, where the lease is renewed
+                    return
 
     async def on_kill(self) -> None:
         """A user has cleared the task, or set its state."""
@@ -95,10 +102,11 @@ class PoolMixin(BaseOperator):
     """Makes another operator run with a grant: `class GpuBash(PoolMixin, BashOperator)`.
 
     `raftkv_pool`: the name of the pool. `demand`: the amounts. `pool_options`: other arguments of `Pool.acquire`, out
-    of OPTIONS. All three can be templates, or results of other tasks. The grant is `context["grant"]`.
+    of OPTIONS. All three can be templates, or results of other tasks. The grant is `context["grant"]`, and
+    commands find it in RAFTKV_GRANT_ID, RAFTKV_GRANT_KEY, RAFTKV_GRANT_TOKEN and RAFTKV_GRANT_MACHINE.
 
-    The task fails with NotAcquired after `max_wait`. If the grant is lost, `on_kill` is called, and LockLost is raised
-    in the task. The other operator must not defer itself.
+    The task fails with NotAcquired after `max_wait`. If the grant is lost, `on_kill` is called, an exception that is
+    no `Exception` stops the task, and it fails with LockLost. The other operator must not defer itself.
     """
 
     template_fields: Sequence[str] = ("raftkv_pool", "demand", "pool_options")
@@ -129,7 +137,7 @@ class PoolMixin(BaseOperator):
         self.pool_options = pool_options
 
     def execute(self, context: Any) -> Any:
-        return self._run_or_defer(context, *self._new_request(), handovers=0)
+        return self._run_or_defer(context, *self._new_request(context), handovers=0)
 
     def execute_granted(self, context: Any, event: dict[str, str], ids: Sequence[Any], handovers: int) -> Any:
         """Airflow calls this on a worker when the trigger has fired."""
@@ -137,9 +145,12 @@ class PoolMixin(BaseOperator):
             raise NotAcquired(event["error"])
         return self._run_or_defer(context, *ids, handovers=handovers)
 
-    def _new_request(self) -> tuple[str, int]:
+    def _new_request(self, context: Any) -> tuple[str, int]:
         """The ids of a request and of its lease."""
-        return new_request_id("airflow", self.dag_id, self.task_id), 1 + secrets.randbits(62)
+        names = ["airflow", self.dag_id, self.task_id]
+        if (instance := context.get("ti")) is not None:
+            names += [instance.run_id, *([] if instance.map_index in (None, -1) else [str(instance.map_index)])]
+        return new_request_id(*names), 1 + secrets.randbits(62)
 
     def _arguments(self) -> tuple[dict[str, Any], float]:
         """Those of `acquire`, and the TTL. Raises InvalidRequest."""
@@ -167,7 +178,7 @@ class PoolMixin(BaseOperator):
             )
         if handovers:
             self.log.warning("%s has ended before a worker started the task, so the task waits again", request_id)
-        request_id, lease_id = self._new_request()
+        request_id, lease_id = self._new_request(context)
         trigger = GrantTrigger(
             self.raftkv_pool, {**arguments, "request_id": request_id}, lease_id, ttl_s * 2**handovers
         )
@@ -175,12 +186,17 @@ class PoolMixin(BaseOperator):
         return self.defer(trigger=trigger, method_name="execute_granted", kwargs=state)
 
     def _run(self, context: Any, grant: raftkv.Grant) -> Any:
+        variables = {"ID": grant.id, "KEY": os.fsdecode(grant.key), "TOKEN": grant.token, "MACHINE": grant.machine}
         with grant:
             try:
+                # Templates are rendered before the grant exists. The task has this process to itself.
+                os.environ.update({f"RAFTKV_GRANT_{name}": str(value) for name, value in variables.items()})
                 context["grant"] = self._grant = grant
                 self.log.info("%s is granted, with token %d", grant.id, grant.token)
                 threading.Thread(target=self._stop_when_lost, args=(grant,), name="raftkv-lost", daemon=True).start()
                 return super().execute(context)
+            except _GrantLost as stop:
+                raise LockLost(str(stop)) from stop
             except TaskDeferred:
                 raise InvalidRequest(
                     "an operator that defers itself would go on without its grant: set deferrable=False"
@@ -189,7 +205,8 @@ class PoolMixin(BaseOperator):
                 self._grant = None
 
     def _stop_when_lost(self, grant: raftkv.Grant) -> None:
-        grant.lost.wait()  # also set after the release
+        while self._grant is grant and not grant.lost.wait(LOST_CHECK_S):
+            pass
         if self._grant is grant and callable(signal.getsignal(signal.SIGTERM)):
             os.kill(os.getpid(), signal.SIGTERM)  # Airflow's handler calls `on_kill` in the thread of the task
 
@@ -199,9 +216,13 @@ class PoolMixin(BaseOperator):
         Airflow would kill its process, which leaves the grant until its lease ends.
         """
         grant, self._grant = self._grant, None
-        super().on_kill()
-        if grant is not None:
-            raise LockLost(f"grant {grant.id!r} was lost") if grant.lost.is_set() else SystemExit("the task was killed")
+        try:
+            super().on_kill()
+        finally:  # the task could catch an error of that, and go on
+            if grant is not None and grant.lost.is_set():
+                raise _GrantLost(f"grant {grant.id!r} was lost")
+            if grant is not None:
+                raise SystemExit("the task was killed")
 
 
 def _numbers(value: Any) -> Any:

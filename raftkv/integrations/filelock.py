@@ -9,7 +9,8 @@ from time import perf_counter
 from typing import Any, Callable
 
 import raftkv
-from raftkv.errors import MissingExtra, NotAcquired, NotHeld
+from raftkv.client.recipes.base.outages import is_temporary
+from raftkv.errors import MissingExtra, NotAcquired, NotHeld, RaftKVError
 from raftkv.integrations.shared_client import shared_client
 
 try:
@@ -53,12 +54,19 @@ class FileLock(BaseFileLock):
         return lock
 
     def _take(self, timeout: float | None) -> None:
-        lock = shared_client().lock(lock_name(self._lock_path), ttl=self.ttl)
+        kv = shared_client()
+        lock = kv.lock(lock_name(self._lock_path), ttl=self.ttl)
+        state: Any = self._hold_state()
+        state.raftkv_error = None
         try:
             lock.acquire(timeout)
         except NotAcquired:
             return
-        state: Any = self._hold_state()
+        except RaftKVError as error:
+            if not (is_temporary(error) and kv._was_reached):
+                raise
+            state.raftkv_error = error  # only `_check_give_up` knows how long the caller waits
+            return
         state.raftkv_lock = lock
         # The base class knows a held lock by its descriptor. This one does not exist, so a forked child closes nothing.
         self._mark_descriptor_owned(-1, (0, 0))
@@ -70,6 +78,8 @@ class FileLock(BaseFileLock):
         self, *, blocking: bool, cancel_check: Callable[[], bool] | None, timeout: float, start_time: float
     ) -> bool:
         if super()._check_give_up(blocking=blocking, cancel_check=cancel_check, timeout=timeout, start_time=start_time):
+            if (error := getattr(self._hold_state(), "raftkv_error", None)) is not None:
+                raise error  # filelock.Timeout would say that another owner has the lock
             return True
         left_s = None if timeout < 0 else max(0.0, start_time + timeout - perf_counter())
         if cancel_check is not None:

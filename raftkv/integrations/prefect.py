@@ -10,7 +10,7 @@ from typing import Any, Final, Iterator, Mapping, NamedTuple
 import raftkv
 from raftkv.errors import DeadlineExceeded, LockLost, MissingExtra, NotAcquired, RaftKVError
 from raftkv.integrations.shared_client import shared_client
-from raftkv.integrations.waiting import Log, hold, hold_async
+from raftkv.integrations.waiting import Log, PoolBlocks
 
 try:
     from prefect.context import FlowRunContext, TaskRunContext
@@ -25,28 +25,14 @@ WAIT_S: Final = 60.0
 logger = get_logger("raftkv")
 
 
-class PoolGrant:
-    """`with PoolGrant("gpu", {"gpu": 2}, weight=10) as grant:`, or `async with`. One object is for one block at a time.
+class PoolGrant(PoolBlocks):
+    """`with PoolGrant("gpu", {"gpu": 2}, weight=10) as grant:`, or `async with`. Each block gets a grant of its own.
 
     The options, the grant and the errors are those of `Pool.acquire`. The log of the run says why it waits.
     """
 
     def __init__(self, pool: str, demand: Mapping[str, int], **options: Any) -> None:
-        self._request = pool, demand, options
-
-    def __enter__(self) -> raftkv.Grant:
-        self._block = hold(*self._request, *_owner_and_log())
-        return self._block.__enter__()
-
-    def __exit__(self, *error: Any) -> bool | None:
-        return self._block.__exit__(*error)
-
-    async def __aenter__(self) -> raftkv.AsyncGrant:
-        self._async_block = hold_async(*self._request, *_owner_and_log())
-        return await self._async_block.__aenter__()
-
-    async def __aexit__(self, *error: Any) -> bool | None:
-        return await self._async_block.__aexit__(*error)
+        super().__init__(pool, demand, options, _owner_and_log)
 
 
 def _owner_and_log() -> tuple[list[str], Log]:

@@ -1,18 +1,19 @@
-"""How the tasks of Airflow, Prefect and Dagster wait for a pool: under a name that people know, through outages, and
-with the reason in their log.
+"""How the tasks of Airflow, Prefect and Dagster wait for a pool and hold their grant: under a name that people know,
+and with the reason for the wait in their log.
 """
 
 import asyncio
 import os
 import re
-import time
+import threading
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, AsyncIterator, Callable, Final, Iterator, Mapping
 
 import raftkv
-from raftkv.client.recipes.base.waiting import OUTAGE_PAUSE_S, is_outage
-from raftkv.errors import LockLost, NotAcquired, RaftKVError
+from raftkv.client.aio.home_loop import running_loop
+from raftkv.client.process import clock
+from raftkv.errors import NotHeld, RaftKVError
 
 FIRST_REPORT_S: Final = 1.0
 REPORT_S: Final = 30.0
@@ -22,7 +23,7 @@ Log = Callable[[str], object]
 
 
 def new_request_id(*names: str) -> str:
-    """An id by which `raftkv pool queue` shows who asks, such as airflow/DAG/TASK/5f0c2a91."""
+    """An id by which `raftkv pool queue` shows who asks, such as airflow/DAG/TASK/RUN/5f0c2a91."""
     name = re.sub(r"[^A-Za-z0-9_.:@+/-]", "_", "/".join(names))
     return f"{name[:NAME_CHARS_MAX]}/{os.urandom(4).hex()}"
 
@@ -30,7 +31,7 @@ def new_request_id(*names: str) -> str:
 async def report(kv: raftkv.AsyncClient, name: str, request_id: str, log: Log) -> None:
     """Log why the request waits, and again when the reason or its place changes. Runs until it is cancelled."""
     reported = None
-    await asyncio.sleep(FIRST_REPORT_S)
+    await clock.sleep_async(FIRST_REPORT_S)
     while True:
         with suppress(RaftKVError):  # `acquire` raises what matters
             request = await kv.pool(name).explain(request_id)
@@ -38,73 +39,99 @@ async def report(kv: raftkv.AsyncClient, name: str, request_id: str, log: Log) -
                 reported = request.reason, request.ahead
                 details = "".join(f", {what} {value}" for what, value in request.details.items())
                 log(f"{request_id} waits: {request.reason}{details}; weight {request.weight:g}, {request.ahead} ahead")
-        await asyncio.sleep(REPORT_S)
+        await clock.sleep_async(REPORT_S)
 
 
-class _Attempts:
-    """Decides whether a failed `acquire` is repeated, and with which timeout."""
+class PoolBlocks:
+    """Holds a grant of its own during each `with` or `async with` block. Threads and tasks can share it.
 
-    def __init__(self, timeout: float | None, log: Log) -> None:
-        self._ends_at = None if timeout is None else time.monotonic() + timeout
-        self._log = log
-        self._has_waited = False
-        self.timeout = timeout
+    `options` are those of `Pool.acquire`. `describe` is called when a block begins: it returns the parts of the
+    request's id, and the log.
+    """
 
-    def check(self, error: RaftKVError) -> None:
-        """Raises the error, unless another attempt is to follow."""
-        # A cluster that has never answered may be a wrong address, and waiting would hide that.
-        self._has_waited |= isinstance(error, LockLost)
-        if not (self._has_waited and is_outage(error)):
-            raise error
-        if self._ends_at is not None:
-            self.timeout = self._ends_at - time.monotonic() - OUTAGE_PAUSE_S
-            if self.timeout <= 0:
-                raise NotAcquired(f"the request was not granted within the timeout: {error.message}") from error
-        self._log(f"the request is made again: {error}")
+    def __init__(
+        self,
+        pool: str,
+        demand: Mapping[str, int],
+        options: Mapping[str, Any],
+        describe: Callable[[], tuple[list[str], Log]],
+    ) -> None:
+        self._request = pool, demand, options
+        self._describe = describe
+        self._open: list[tuple[object, Any]] = []  # the blocks with their threads or tasks, in order
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_open": []}  # a copy holds nothing
+
+    def __enter__(self) -> raftkv.Grant:
+        block = _hold(*self._request, *self._describe())
+        grant = block.__enter__()
+        self._open.append((_owner(), block))
+        return grant
+
+    def __exit__(self, *error: Any) -> None:
+        if (block := self._take_own()) is not None:
+            block.__exit__(*error)
+
+    async def __aenter__(self) -> raftkv.AsyncGrant:
+        block = _hold_async(*self._request, *self._describe())
+        grant = await block.__aenter__()
+        self._open.append((_owner(), block))
+        return grant
+
+    async def __aexit__(self, *error: Any) -> None:
+        if (block := self._take_own()) is not None:
+            await block.__aexit__(*error)
+
+    def _take_own(self) -> Any:
+        """The innermost block of this thread or task. None if it was abandoned."""
+        owner, all_open = _owner(), list(self._open)
+        own = [each for each in all_open if each[0] is owner]
+        # A generator may be resumed by another thread or task than the one that has begun its block.
+        if not own and len(all_open) > 1:
+            raise NotHeld("this block began in another thread or task: give it a grant object of its own")
+        for each in (own or all_open)[-1:]:
+            self._open.remove(each)
+            return each[1]
+        return None
+
+    def _abandon(self) -> None:
+        """Release the grants of `with` blocks that will never go on."""
+        for each in [each for each in self._open if hasattr(each[1], "__exit__")]:
+            self._open.remove(each)
+            with suppress(RaftKVError):  # it was lost, or ends with its lease
+                each[1].__exit__(None, None, None)
+
+
+def _owner() -> object:
+    return (running_loop() and asyncio.current_task()) or threading.current_thread()
 
 
 @contextmanager
-def hold(
+def _hold(
     name: str, demand: Mapping[str, int], options: Mapping[str, Any], owner: list[str], log: Log
 ) -> Iterator[raftkv.Grant]:
-    """Holds a grant of the pool `name` during the block. `options` are those of `Pool.acquire`."""
-    attempts = _Attempts(options.get("timeout"), log)
+    request_id = options.get("request_id") or new_request_id(*owner)
     with raftkv.Client() as kv:
-        while True:
-            # A new id each time: the last request is there until its lease has expired.
-            request_id = options.get("request_id") or new_request_id(*owner)
-            reporting = kv.start(partial(report, name=name, request_id=request_id, log=log))
-            try:
-                changed = {"request_id": request_id, "timeout": attempts.timeout}
-                grant = kv.pool(name).acquire(demand, **{**options, **changed})
-                break
-            except RaftKVError as error:
-                attempts.check(error)
-            finally:
-                reporting.cancel()
-            time.sleep(OUTAGE_PAUSE_S)
+        reporting = kv.start(partial(report, name=name, request_id=request_id, log=log))
+        try:
+            grant = kv.pool(name).acquire(demand, **{**options, "request_id": request_id})
+        finally:
+            reporting.cancel()
         with grant:
             yield grant
 
 
 @asynccontextmanager
-async def hold_async(
+async def _hold_async(
     name: str, demand: Mapping[str, int], options: Mapping[str, Any], owner: list[str], log: Log
 ) -> AsyncIterator[raftkv.AsyncGrant]:
-    """As `hold`."""
-    attempts = _Attempts(options.get("timeout"), log)
+    request_id = options.get("request_id") or new_request_id(*owner)
     async with raftkv.connect() as kv:
-        while True:
-            request_id = options.get("request_id") or new_request_id(*owner)
-            reporting = asyncio.create_task(report(kv, name, request_id, log))
-            try:
-                changed = {"request_id": request_id, "timeout": attempts.timeout}
-                grant = await kv.pool(name).acquire(demand, **{**options, **changed})
-                break
-            except RaftKVError as error:
-                attempts.check(error)
-            finally:
-                reporting.cancel()
-            await asyncio.sleep(OUTAGE_PAUSE_S)
+        reporting = asyncio.create_task(report(kv, name, request_id, log))
+        try:
+            grant = await kv.pool(name).acquire(demand, **{**options, "request_id": request_id})
+        finally:
+            reporting.cancel()
         async with grant:
             yield grant

@@ -102,8 +102,9 @@ def test_the_grant_lasts_as_long_as_the_process_of_the_task(airflow, kv, pool, n
 
 def test_a_lost_grant_ends_the_command(airflow, pool, name):
     run, file = airflow.trigger("bash", name), airflow.directory / f"{name}.pid"
-    pid = int(wait_until(lambda: file.exists() and file.read_text(), "the command", run.log))
+    pid, token = map(int, wait_until(lambda: file.exists() and file.read_text(), "the command", run.log).split())
     (grant,) = pool.queue()
+    assert grant.token == token and grant.id.startswith(f"airflow/bash/bash/{name}/")
     pool.release(grant.id, grant.token)
     run.wait("failed")
     assert "LockLost" in run.log()

@@ -42,3 +42,7 @@ def test_a_cancelled_run_frees_the_pool_at_once(dagster, kv, pool, name, state):
     process.send(signal.SIGINT)
     assert process.wait_exit(120) != 0
     assert request.id not in [row.id for row in pool.queue()]
+
+
+def test_coroutines_and_abandoned_generators(dagster, pool, name):
+    dagster.run("python", HERE / "scripts" / "dagster_blocks.py", name)

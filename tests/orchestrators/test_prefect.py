@@ -20,7 +20,7 @@ def test_a_flow_waits_through_an_outage_and_then_holds_its_grant(prefect, cluste
         for node in cluster.nodes:
             node.kill()
         try:
-            wait_until(lambda: process.log_text().count("is made again") >= 2, "two attempts", process.log_text)
+            wait_until(lambda: "still waiting for" in process.log_text(), "the outage", process.log_text)
         finally:
             cluster.start()
     granted = wait_until(lambda: kv.get_text(f"{name}/began"), "the block", process.log_text)
@@ -48,6 +48,11 @@ def test_the_grant_of_a_killed_flow_ends(prefect, kv, pool, name):
 
 def test_timeouts_and_exceptions_leave_nothing_in_the_pool(prefect, pool, name):
     prefect.run("python", FLOWS, "giving_up", name)
+
+
+def test_tasks_share_one_object(prefect, pool, name):
+    prefect.run("python", FLOWS, "sharing", name)
+    assert pool.queue() == []
 
 
 def test_the_protocol_of_lock_managers(prefect, name):

@@ -1,6 +1,7 @@
 """The DAGs of test_airflow.py. A run has the name of its pool, and its task ends when a key is written."""
 
 import os
+from contextlib import suppress
 
 from airflow.providers.standard.operators.bash import BashOperator
 from airflow.providers.standard.sensors.time_delta import WaitSensor
@@ -22,7 +23,7 @@ class Deferring(PoolMixin, WaitSensor):
 
 
 with DAG("bash"):
-    command = 'echo $$ > "$AIRFLOW_HOME/{{ run_id }}.pid"; exec sleep 600'
+    command = 'echo $$ $RAFTKV_GRANT_TOKEN > "$AIRFLOW_HOME/{{ run_id }}.pid"; exec sleep 600'
     GpuBash(task_id="bash", bash_command=command, raftkv_pool=POOL, demand={"gpu": 1})
 
 with DAG("mapped"):
@@ -54,7 +55,11 @@ with DAG("hold", params=LIMITS):
     def hold(run_id=None, grant=None):
         with raftkv.Client() as kv:
             grant.guard().put(f"{run_id}/pid", str(os.getpid()))
-            if kv.wait(f"{run_id}/end", timeout=600).value == b"fail":
+            end = None
+            while end is None:
+                with suppress(Exception):  # as a task that skips a failed batch
+                    end = kv.wait(f"{run_id}/end", timeout=600).value
+            if end == b"fail":
                 raise ValueError("as asked")
         return grant.id
 

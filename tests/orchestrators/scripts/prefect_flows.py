@@ -68,6 +68,24 @@ def giving_up():
     assert kv.pool(NAME).queue() == []
 
 
+@flow
+def sharing():
+    shared = PoolGrant(NAME, {"gpu": 1})
+
+    @task
+    def hold(name, after, until):
+        kv.wait(f"{NAME}/{after}", timeout=600)
+        with shared as grant:
+            kv.put(f"{NAME}/{name} began", "")
+            kv.wait(f"{NAME}/{until}", timeout=600)
+            grant.guard().put(f"{NAME}/{name} held", "")
+        kv.put(f"{NAME}/{name} ended", "")
+
+    kv.put(f"{NAME}/start", "")
+    for each in [hold.submit("a", "start", "b began"), hold.submit("b", "a began", "a ended")]:
+        each.result()
+
+
 @task(cache_policy=once)
 async def compute(name):
     number = kv.counter(f"{name}/runs").add()
