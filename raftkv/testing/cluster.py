@@ -131,6 +131,7 @@ class Cluster:
                 self._disconnected.discard(kv._engine_factory)
             else:
                 self._disconnected.add(kv._engine_factory)
+            self.expect(self.now_s)  # leases that were dropped meanwhile
             self._pace.on_change()
             self._deliver()
 
@@ -349,9 +350,6 @@ class _VirtualClock(clock.Clock):
     def lease_clock(self) -> float:
         return self._cluster.now_s
 
-    def lease_clock_of(self, loop: asyncio.AbstractEventLoop) -> float:
-        return self._cluster.now_s
-
     def sleep(self, seconds: float) -> None:
         ends_s = self._cluster.now_s + seconds
         while self._cluster.now_s < ends_s:
@@ -404,8 +402,6 @@ class _Line:
         cluster, timeout_s = self.cluster, self._timeout_s if timeout_s is None else timeout_s
         ends_s = cluster.now_s + timeout_s
         cluster._pace.on_request()
-        while self._dropped:
-            cluster.end_lease(self._dropped.popleft())
         while not self.is_connected:
             if cluster.now_s >= ends_s:
                 raise Unreachable(f"no member answered within {timeout_s:g} s")
@@ -466,8 +462,9 @@ class _Line:
         self._renewals.pop(renewal, None)
 
     def drop(self, lease_id: int) -> None:
-        """Revoke a lease with the next call. The garbage collector may call this in the middle of one."""
+        """Revoke a lease when time next passes with a connection. The garbage collector may call this at any point."""
         self._dropped.append(lease_id)
+        self.cluster.expect(self.cluster.now_s)
 
     def unshared_ids(self) -> list[int]:
         """The ids of the leases that are not shared."""
@@ -476,6 +473,8 @@ class _Line:
     def renew_due(self) -> None:
         """Renew the leases for which that is due, and report the others at risk or lost."""
         now = self.cluster.now_s
+        while self._dropped and self.is_connected:
+            self.cluster.end_lease(self._dropped.popleft())
         for renewal in [each for each in self._renewals if each.released or each.next_at <= now]:
             if renewal.released:
                 self.remove(renewal)

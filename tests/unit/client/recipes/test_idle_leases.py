@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.client import kept_lease
 from raftkv.client.process import fork
-from raftkv.errors import LockLost
+from raftkv.errors import LockLost, Unreachable
 
 TTL_S = 10
 
@@ -136,3 +136,14 @@ async def test_few_leases_stay_idle_and_none_for_long(kv):
     for held in reversed(many):
         await held.release()
     assert [(await kv.lease_ttl(lease)).ttl for lease in await kv.leases()] == [TTL_S] * kept_lease.IDLE_MAX
+
+
+async def test_a_lease_that_ends_in_an_outage_is_revoked_after_it_without_another_call(cluster, kv):
+    other = cluster.connect()
+    async with kv.lease(300) as lease:
+        cluster.disconnect(kv)
+    with pytest.raises(Unreachable):
+        await kv.get("k")
+    assert await other.leases() == [lease.id]
+    cluster.reconnect(kv)
+    assert await other.leases() == []
