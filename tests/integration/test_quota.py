@@ -50,3 +50,12 @@ def test_the_quota_refuses_and_deleting_and_compacting_make_room(make_cluster):
         for node in cluster.nodes:
             wait_until(lambda: "within its quota again" in node.daemon.log_text(), "a line in its log")  # noqa: B023 - used at once
     cluster.wait_applied_equal()
+
+
+def test_a_job_ends_above_the_quota(make_cluster):
+    cluster = make_cluster(size=1, environment=QUOTA).start()
+    with raftkv.Client(cluster.endpoints, timeout=30) as kv, kv.jobs("x", ttl=60) as jobs:
+        jobs.submit("x", job_id="a", keep=600)
+        with jobs.claim(), pytest.raises(NoSpace):
+            fill(kv, b"v" * 64 * 1024)
+        assert jobs.show("a").state == "succeeded"

@@ -36,10 +36,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     if job.state == QUEUED:
         if await kv.get_kv(table.paused_key) is not None:
             return "The queue is paused."
-        claims = {claim.create_revision for claim in await table.claims(job.id)}
-        at_work = [entry for entry in await table.at_work(job.id) if entry.create_revision not in claims]
-        if at_work:
-            names = sorted({entry.value.decode(errors="replace") for entry in at_work})
+        if job.has_run and (names := await _still_at_work(table, job)):
             return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
         others = WorkerTable(table, {})
         if job.resources and not await others.count(job.resources):
@@ -57,6 +54,13 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
     if job.state == SUBMITTED:
         return _why_submitted(job)
     return _why_ended(job)
+
+
+async def _still_at_work(table: JobTable, job: Job) -> list[str]:
+    """The names of the workers that have lost their claims of a job, and have not ended their work."""
+    at_work = await table.at_work(job.id)
+    tokens = {claim.create_revision for claim in await table.claims(job.id)}
+    return sorted({entry.value.decode(errors="replace") for entry in at_work if entry.create_revision not in tokens})
 
 
 async def _look(kv: ClientOperations, prefix: bytes, job: Job) -> tuple[int, Workers]:

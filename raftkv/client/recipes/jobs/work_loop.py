@@ -27,6 +27,7 @@ from typing import (
     Sequence,
     TypeAlias,
     TypeVar,
+    cast,
 )
 
 from raftkv.client.recipes.base.adapter import ClientOperations, run
@@ -489,7 +490,7 @@ class _Tasks(Generic[A]):
         claiming_for.set(None)
         handling_for.set(self._call)
         try:
-            result: object = self._handler(claim)
+            result = cast(object, self._handler(claim))  # a program without a type checker can pass any function
             if inspect.isawaitable(result):
                 _on_returned(claim, await result)
             else:

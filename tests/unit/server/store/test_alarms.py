@@ -20,6 +20,7 @@ from raftkv.wire.commands import (
     LEASE_GRANT,
     LEASE_REVOKE,
     RANGE,
+    RESERVED,
     SET_ALARM,
     TAKE,
     TXN,
@@ -49,6 +50,16 @@ def test_an_alarm_stays_until_it_is_cleared() -> None:
     assert driver.store.cluster.all_alarms() == []
 
 
+def test_the_reserve_takes_transactions_and_leases() -> None:
+    driver = new_cluster()
+    driver.apply([SET_ALARM, 0, 2, True])
+    for inner in ([TXN, 0, [], [put(b"k")], []], [LEASE_GRANT, 0, 9, 60_000]):
+        assert driver.apply(inner)[0][1] == "no_space"
+        assert driver.apply([RESERVED, 0, inner])[0][0] == 0
+    for wrong in (put(b"k"), [TXN, 1, [], [], []], [TXN, 0], [], None, [RESERVED, 0, [TXN, 0, [], [], []]]):
+        assert driver.apply([RESERVED, 0, wrong])[0][1] == "invalid_request"
+
+
 def test_an_operator_can_clear_the_alarm_that_a_member_raised() -> None:
     driver = new_cluster()
     driver.apply([SET_ALARM, 0, 2, True])
@@ -68,6 +79,7 @@ def test_an_operator_can_clear_the_alarm_that_a_member_raised() -> None:
         [LEASE_GRANT, 0, 9, 60_000],
         [LEASE_REVOKE, 0, 9],
         [GUARDED, 0, [[b"k", 2]], DELETE],
+        [RESERVED, 0, [TXN, 0, [], [put(b"k")], []]],
     ],
 )
 def test_a_corrupt_alarm_refuses_writes_but_no_reads(command: Any) -> None:

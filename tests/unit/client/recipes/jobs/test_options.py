@@ -1,6 +1,7 @@
 """Many jobs by one call, time limits, jobs that follow others, priorities, paused queues and how long jobs are kept."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -162,3 +163,26 @@ async def test_failed_jobs_are_removed_after_their_time(jobs, cluster):
     }
     cluster.advance(100)
     assert [job.id for job in await jobs.list()] == ["done"]
+
+
+@pytest.mark.parametrize("payload", [{"model": "größe", "parts": [1, 2.5, None]}, ["a", {}], 7, False])
+async def test_a_payload_can_be_a_json_value(kv, jobs, payload):
+    await jobs.submit_all([payload])
+    job = (await jobs.claim(0)).job
+    assert job.data == payload
+    assert json.loads(await kv.get(f"jobs/j/{job.id}"))["payload"] == job.payload, "older workers read text"
+
+
+async def test_an_equal_dict_is_the_same_job(jobs):
+    assert await jobs.submit({"a": 1, "b": 2}, job_id="a") == await jobs.submit({"b": 2, "a": 1}, job_id="a")
+
+
+@pytest.mark.parametrize("payload", [None, b"bytes", {"a": {1}}, float("nan")])
+async def test_other_payloads_are_refused(jobs, payload):
+    with pytest.raises(InvalidRequest, match="text or a JSON value"):
+        await jobs.submit(payload)
+
+
+async def test_a_text_that_is_not_json_has_no_data(jobs):
+    with pytest.raises(InvalidRequest, match="not JSON"):
+        _ = (await jobs.submit("train --fast")).data

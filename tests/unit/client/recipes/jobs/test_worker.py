@@ -62,25 +62,35 @@ def test_a_signal_ends_it_in_an_orderly_way(work, jobs):
     """One job ends in time, another one does not, and a third one does not begin."""
     for name in ("quick", "slow", "next"):
         jobs.submit(name, job_id=name)
-    both, former, over = threading.Barrier(2, timeout=10), signal.getsignal(signal.SIGTERM), threading.Event()
+    both, former = threading.Barrier(2, timeout=60), signal.getsignal(signal.SIGTERM)
 
     def handler(claim):
         both.wait()
-        if claim.id == "slow":
-            over.wait(20)
-        else:
+        if claim.id == "quick":
             signal.raise_signal(signal.SIGTERM)
+        while claim.id == "slow" and claim.valid_for:
+            threading.Event().wait(0.01)
 
-    ending = threading.Timer(1, over.set)  # asyncio.run waits for its threads
-    ending.start()
-    work(handler, concurrency=2, grace=0.3)
-    ending.join()
+    work(handler, concurrency=2, grace=1)
     assert {job.id: (job.state, job.attempt) for job in jobs.list()} == {
         "quick": ("succeeded", 1),
         "slow": ("queued", 0),
         "next": ("queued", 0),
     }
     assert signal.getsignal(signal.SIGTERM) is former
+
+
+def test_it_returns_only_when_no_job_is_left(work, jobs):
+    """The queue is empty while the first job runs."""
+    jobs.submit("x", job_id="first")
+    jobs.submit("x", job_id="second", needs=["first"])
+
+    def handler(claim):
+        threading.Event().wait(0.05)
+        assert claim.job.attempt > 1
+
+    work(handler, concurrency=4, timeout=0)
+    assert [(job.state, job.attempt) for job in jobs.list()] == [("succeeded", 2)] * 2
 
 
 def test_an_idle_worker_ends_at_a_signal(work, jobs):
@@ -109,7 +119,7 @@ def test_it_waits_for_the_end_of_an_outage(work, jobs, raftkv_cluster):
 def test_without_a_cluster_it_fails(work, raftkv_cluster):
     raftkv_cluster.disconnect()
     with pytest.raises(raftkv.Unreachable):
-        work(print)
+        work(print, timeout=0)
 
 
 @pytest.mark.parametrize("options", [{"concurrency": 0}, {"grace": -1}])

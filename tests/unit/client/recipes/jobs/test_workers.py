@@ -104,6 +104,7 @@ async def test_a_machine_whose_workers_are_lost_or_hang_is_set_aside(worker, clu
             lose_lease(broken.kv)
         cluster.advance(5)
         assert await good.reap() == [f"j{number}"]
+        await broken.close()  # the job waits while a worker that hangs may still be at work
         await (await good.claim(0)).complete()
     again = worker("broken:9")
     await good.submit("x")

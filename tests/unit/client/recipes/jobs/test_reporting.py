@@ -1,0 +1,254 @@
+"""The end of a job through outages and at the quota, and the wait for the worker of the last attempt."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from raftkv.errors import FencingTokenStale, NoSpace, NotAcquired, OutcomeUnknown, Unreachable, Unsupported
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM, RESERVED, TXN
+from tests.unit.client.recipes.conftest import lose_lease
+
+REPORTS = {
+    "complete": (lambda claim: claim.complete("done"), "succeeded", 1),
+    "fail": (lambda claim: claim.fail("boom"), "queued", 1),
+    "nack": (lambda claim: claim.nack(), "queued", 0),
+    "nack later": (lambda claim: claim.nack(delay=600), "submitted", 0),
+    "heartbeat": (lambda claim: claim.heartbeat("half"), "running", 1),
+}
+reports = pytest.mark.parametrize(("report", "state", "attempt"), REPORTS.values(), ids=REPORTS)
+
+
+def intercept(kv, function):
+    """`function(command, send)` answers the requests of this client."""
+    real = kv._engine.bind()
+    kv._submit = lambda command, kind, timeout: function(command, lambda: real(command, kind, timeout))
+
+
+def outage(cluster, kv, seconds, *, from_request=0, is_applied=False):
+    """No request is answered for so long. With `is_applied`, the first one of them is carried out."""
+    seen, ends = [], []
+
+    async def answer(command, send):
+        seen.append(command)
+        if len(seen) == from_request + 1:
+            ends.append(cluster.now_s + seconds)
+            if is_applied:
+                await send()
+        if ends and cluster.now_s < ends[0]:
+            await asyncio.sleep(0)
+            cluster.advance(5)
+            raise OutcomeUnknown if len(seen) == from_request + 1 else Unreachable
+        return await send()
+
+    intercept(kv, answer)
+
+
+async def set_full(kv, is_full):
+    await kv._write([ALARM, 0, 1, NOSPACE, is_full], None)
+
+
+async def until_state(jobs, job_id, state):
+    for _ in range(5_000):
+        if (await jobs.show(job_id)).state == state:
+            return
+        jobs.kv._engine_factory.cluster.advance(0.05)
+    raise AssertionError(f"it is not {state}")
+
+
+@reports
+@pytest.mark.parametrize("from_request", range(3))
+@pytest.mark.parametrize("is_applied", [False, True])
+async def test_a_report_outlasts_an_outage(cluster, kv, report, state, attempt, from_request, is_applied):
+    jobs, observer = kv.jobs("x", ttl=300), cluster.connect().jobs("x")
+    await jobs.submit("x", job_id="a", keep=3600)
+    await jobs.submit("x", job_id="other")
+    claim, other = await jobs.claim(0), await jobs.claim(0)
+    outage(cluster, kv, 9, from_request=from_request, is_applied=is_applied)
+    assert (await report(claim)).state == state
+    job = await observer.show("a")
+    assert (job.state, job.attempt, len(job.history)) == (state, attempt, 3 if state == "running" else 4)
+    assert (await other.complete()).state == "succeeded", "the claims share a lease"
+
+
+async def test_an_unanswered_report_of_one_of_several_workers(cluster, kv):
+    await kv.jobs("x").submit("x", job_id="a", workers=2)
+    first, second = await asyncio.gather(kv.jobs("x", ttl=300).claim(60), cluster.connect().jobs("x").claim(60))
+    outage(cluster, kv, 1, from_request=1, is_applied=True)
+    assert (await first.complete()).state == "running"
+    assert (await second.complete()).state == "succeeded"
+
+
+async def test_an_unanswered_report_is_not_mistaken_for_a_cancellation(cluster, kv, jobs):
+    await jobs.submit("x", job_id="a")
+    claim = await jobs.claim(0)
+    await cluster.connect().jobs("jobs").cancel("a")
+    outage(cluster, kv, 1)
+    with pytest.raises(FencingTokenStale, match="cancelled"):
+        await claim.complete()
+
+
+@pytest.mark.parametrize("error", [None, ValueError("its own")])
+async def test_an_outage_beyond_the_ttl_adds_no_exception_to_the_block(cluster, kv, caplog, error):
+    jobs, raised = kv.jobs("x", ttl=2), None
+    await jobs.submit("x", job_id="a")
+    try:
+        async with jobs.claim(0):
+            cluster.disconnect(kv)
+            if error is not None:
+                raise error
+    except Exception as caught:
+        raised = caught
+    assert raised is error
+    assert "the end of job a was not recorded" in caplog.text
+
+
+async def test_a_claim_that_arrives_after_its_withdrawal_fails(cluster, kv, jobs):
+    """As when it has waited in the socket of a member that stood still."""
+    await jobs.submit("x", job_id="a")
+    late = []
+
+    async def answer(command, send):
+        if not late and command[0] == TXN and "jobs/c/a/" in repr(command):
+            late.append(send)
+            raise OutcomeUnknown
+        return await send()
+
+    intercept(kv, answer)
+    with pytest.raises(OutcomeUnknown):
+        await jobs.claim(0)
+    await late[0]()
+    assert (await jobs.show("a")).state == "queued"
+
+
+@pytest.mark.parametrize(("is_finished", "state"), [(False, "queued"), (True, "succeeded")])
+async def test_a_cancel_scope_does_not_keep_the_job(cluster, kv, is_finished, state):
+    """Such a scope cancels every wait, also those at the end of the block."""
+    jobs, begun = kv.jobs("x", ttl=300), asyncio.Event()
+    await jobs.submit("x", job_id="a", attempts=1)
+
+    async def work():
+        async with jobs.claim(0):
+            outage(cluster, kv, 6)
+            begun.set()
+            if not is_finished:
+                await asyncio.Event().wait()
+
+    task = asyncio.create_task(work())
+    await begun.wait()
+    while task.cancel():
+        await asyncio.sleep(0)
+    await until_state(cluster.connect().jobs("x"), "a", state)
+
+
+# At the quota.
+
+
+@reports
+async def test_a_job_ends_above_the_quota(kv, jobs, report, state, attempt):
+    await jobs.submit("x", job_id="a", keep=3600, run_limit=60)
+    claim = await jobs.claim(0)
+    await set_full(kv, True)
+    await report(claim)
+    job = await jobs.show("a")
+    assert (job.state, job.attempt) == (state, attempt)
+
+
+async def test_above_the_quota_jobs_are_cancelled_but_not_begun(kv, jobs):
+    await jobs.submit("x", job_id="a", keep=60)
+    await set_full(kv, True)
+    for call in (jobs.claim(0), jobs.submit("x"), jobs.prioritize("a", 1)):
+        with pytest.raises(NoSpace):
+            await call
+    assert (await jobs.cancel("a")).state == "cancelled"
+
+
+async def test_the_reserve_is_used_only_after_a_refusal(kv, jobs):
+    """Otherwise members could not go back to the version before."""
+    sent = []
+    intercept(kv, lambda command, send: sent.append(command[0]) or send())
+    await jobs.submit("x", keep=60)
+    await (await jobs.claim(0)).complete()
+    assert TXN in sent
+    assert RESERVED not in sent
+
+
+async def test_without_a_reserve_the_report_waits_for_space(cluster, kv, jobs):
+    await jobs.submit("x", job_id="a")
+    claim, operator, refused = await jobs.claim(0), cluster.connect(), []
+    await set_full(operator, True)
+
+    async def answer(command, send):
+        if command[0] != RESERVED:
+            return await send()
+        refused.append(command)
+        await set_full(operator, len(refused) < 2)
+        raise Unsupported
+
+    intercept(kv, answer)
+    assert (await claim.complete()).state == "succeeded"
+    assert len(refused) == 2
+
+
+# The worker of the last attempt.
+
+TAKEN_AWAY = {
+    "run limit": {"run_limit": 5, "retry_timed_out": True},
+    "progress limit": {"progress_limit": 5},
+    "cancel and retry": {},
+}
+
+
+@pytest.mark.parametrize("options", TAKEN_AWAY.values(), ids=TAKEN_AWAY)
+@pytest.mark.parametrize("end", ["block", "exception", "interrupt", "nack", "lease"])
+async def test_the_next_attempt_waits_for_the_end_of_the_last_one(cluster, kv, options, end):
+    jobs, others = kv.jobs("x", worker="old", ttl=60), cluster.connect().jobs("x", worker="old")
+    await jobs.submit("x", job_id="a", **options)
+    with suppress(FencingTokenStale, ValueError, KeyboardInterrupt):
+        async with jobs.claim(0) as claim:
+            if options:
+                cluster.advance(6)
+                await others.reap()
+            else:
+                await others.cancel("a")
+                await others.retry("a")
+            await claim.lost.wait()
+            await others.submit("x", job_id="behind")
+            assert (await others.claim(0)).id == "behind"
+            for worker in (others, jobs):
+                with pytest.raises(NotAcquired):
+                    await worker.claim(0)
+            assert await others.explain("a") == "Its last attempt was told to stop, but has not ended yet on old."
+            if end in ("exception", "interrupt"):
+                raise ValueError if end == "exception" else KeyboardInterrupt
+            if end != "block":
+                with pytest.raises(FencingTokenStale):
+                    await claim.nack() if end == "nack" else lose_lease(kv) or await claim.heartbeat()
+                assert (await others.claim(0)).id == "a"
+                return
+    assert (await others.claim(0)).id == "a"
+
+
+async def test_a_job_for_several_waits_for_all_workers_of_its_last_attempt(cluster):
+    slow, first, second = (cluster.connect().jobs("x") for _ in range(3))
+    await slow.submit("x", job_id="a", workers=2)
+    held, failing = await asyncio.gather(slow.claim(60), first.claim(60))
+    with pytest.raises(FencingTokenStale):  # noqa: PT012
+        async with held:
+            await failing.fail("boom")
+            found = await asyncio.gather(first.claim(1), second.claim(1), return_exceptions=True)
+            assert list(map(type, found)) == [NotAcquired] * 2
+    assert {claim.job.attempt for claim in await asyncio.gather(first.claim(60), second.claim(60))} == {2}
+
+
+@pytest.mark.parametrize("worker", ["of version 0.3.0", "without a block"])
+async def test_a_worker_that_does_not_confirm_holds_up_no_job(cluster, kv, jobs, worker):
+    await jobs.submit("x", job_id="a")
+    await jobs.claim(0)
+    if worker == "of version 0.3.0":
+        await kv.delete_prefix("jobs/u/")
+        jobs = cluster.connect().jobs("jobs")
+    await jobs.cancel("a")
+    await jobs.retry("a")
+    assert (await jobs.claim(0)).id == "a"
