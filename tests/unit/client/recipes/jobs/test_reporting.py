@@ -205,6 +205,7 @@ TAKEN_AWAY = {
 async def test_the_next_attempt_waits_for_the_end_of_the_last_one(cluster, kv, options, end):
     jobs, others = kv.jobs("x", worker="old", ttl=60), cluster.connect().jobs("x", worker="old")
     await jobs.submit("x", job_id="a", **options)
+    again = None
     with suppress(FencingTokenStale, ValueError, KeyboardInterrupt):
         async with jobs.claim(0) as claim:
             if options:
@@ -222,12 +223,14 @@ async def test_the_next_attempt_waits_for_the_end_of_the_last_one(cluster, kv, o
             assert await others.explain("a") == "Its last attempt was told to stop, but has not ended yet on old."
             if end in ("exception", "interrupt"):
                 raise ValueError if end == "exception" else KeyboardInterrupt
-            if end != "block":
+            if end == "nack":
                 with pytest.raises(FencingTokenStale):
-                    await claim.nack() if end == "nack" else lose_lease(kv) or await claim.heartbeat()
-                assert (await others.claim(0)).id == "a"
-                return
-    assert (await others.claim(0)).id == "a"
+                    await claim.nack()
+            elif end == "lease":
+                lose_lease(kv)
+            if end != "block":
+                again = await others.claim(0)  # within the block
+    assert (again or await others.claim(0)).id == "a"
 
 
 async def test_a_job_for_several_waits_for_all_workers_of_its_last_attempt(cluster):

@@ -13,14 +13,14 @@ import raftkv
 def work(request, raftkv_cluster):
     """Calls `work` of a client of its own. The handler is blocking, and asyncio runs it in a thread."""
 
-    def work(handler, **options):
+    def work(handler, ttl=10, **options):
         if request.param == "blocking":
             with raftkv.Client() as kv:
-                return kv.jobs("x").work(handler, **options)
+                return kv.jobs("x", ttl=ttl).work(handler, **options)
 
         async def run():
             async with raftkv.connect() as kv:
-                await kv.jobs("x").work(lambda claim: asyncio.to_thread(handler, claim), **options)
+                await kv.jobs("x", ttl=ttl).work(lambda claim: asyncio.to_thread(handler, claim), **options)
 
         return asyncio.run(run())
 
@@ -64,14 +64,20 @@ def test_a_signal_ends_it_in_an_orderly_way(work, jobs):
         jobs.submit(name, job_id=name)
     both, former = threading.Barrier(2, timeout=60), signal.getsignal(signal.SIGTERM)
 
+    is_stopping = threading.Event()
+
     def handler(claim):
         both.wait()
         if claim.id == "quick":
-            signal.raise_signal(signal.SIGTERM)
-        while claim.id == "slow" and claim.valid_for:
+            assert is_stopping.wait(60)
+            return
+        signal.raise_signal(signal.SIGTERM)
+        while claim.valid_for:
+            if claim.stopping.is_set():
+                is_stopping.set()
             threading.Event().wait(0.01)
 
-    work(handler, concurrency=2, grace=1)
+    work(handler, ttl=1e6, concurrency=2, grace=1)
     assert {job.id: (job.state, job.attempt) for job in jobs.list()} == {
         "quick": ("succeeded", 1),
         "slow": ("queued", 0),
