@@ -24,7 +24,7 @@ async def idle(kv, make):
     assert await kv.leases() == [], "a program with a single lock leaves nothing behind"
     async with make("x") as second:
         lost = second.lost
-    assert lost.is_set(), "a caller that waits for the end of the lock wakes up"
+    assert not lost.is_set(), "a release is no loss"
     (lease_id,) = await kv.leases()
     return lease_id
 

@@ -4,9 +4,8 @@ import asyncio
 
 import pytest
 
-from raftkv import AsyncKeptLease
 from raftkv.errors import DemandTooLarge, InvalidRequest, LockLost, NotAcquired, PoolRequestExists
-from tests.unit.client.recipes.conftest import queued
+from tests.unit.client.recipes.conftest import lose_lease, queued
 
 GPU = {"gpu": 1}
 
@@ -20,8 +19,20 @@ async def pool(kv):
 @pytest.mark.parametrize("owner", ["the grant", "the caller"])
 async def test_a_grant_whose_answer_arrives_after_its_lease_has_expired_is_released(kv, pool, monkeypatch, owner):
     lease = None if owner == "the grant" else await kv.lease(10).__aenter__()
-    with monkeypatch.context() as late:
-        late.setattr(AsyncKeptLease, "valid_for", 0.0)
+    ask, late = pool._ask, []
+
+    async def ask_slowly(name, held, *args, **options):
+        answer = await ask(name, held, *args, **options)
+        if not late:
+            late.append(answer[0])
+            lose_lease(kv, has_ended=False)
+        return answer
+
+    monkeypatch.setattr(pool, "_ask", ask_slowly)
+    if lease is None:
+        async with pool.acquire({"gpu": 1}) as grant:
+            assert [request.token for request in await pool.queue()] == [grant.token] != late, "it has asked again"
+    else:
         with pytest.raises(LockLost):
             await pool.acquire({"gpu": 1}, lease=lease)
     assert await pool.queue() == []

@@ -13,7 +13,7 @@ import pytest
 
 import raftkv
 from raftkv.client.sansio.retry import WRITE
-from raftkv.errors import FencingTokenStale, OutcomeUnknown, RaftKVError
+from raftkv.errors import FencingTokenStale, Internal, OutcomeUnknown, RaftKVError
 
 LONG_S = 100.0
 SOON_S = 30.0
@@ -44,10 +44,11 @@ def deaf(kv: raftkv.AsyncClient, key: str, error: type[BaseException]) -> Iterat
     assert lost, "there was no such write"
 
 
-lost_answers = pytest.mark.parametrize("error", [OutcomeUnknown, asyncio.CancelledError])
+# A caller that has time left repeats a write after OutcomeUnknown: see test_faults_at_each_request.py.
+lost_answers = pytest.mark.parametrize("error", [Internal, asyncio.CancelledError])
 
 
-@lost_answers
+@pytest.mark.parametrize("error", [OutcomeUnknown, Internal, asyncio.CancelledError])
 async def test_an_item_of_a_queue(kv, error):
     async with kv.queue("x", ttl=LONG_S) as queue, kv.queue("x") as other:
         await queue.put("first")

@@ -1,0 +1,236 @@
+"""`lost` is set when the key is gone for any reason, and only then. What ends a hold ends nothing else."""
+
+import asyncio
+import gc
+import logging
+
+import pytest
+
+import raftkv
+from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, Unreachable
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
+from tests.unit.client.recipes.conftest import until
+
+
+async def acquired(held):
+    await held.acquire(5)
+    return held
+
+
+async def leading(election):
+    await election.campaign(timeout=5)
+    return election
+
+
+TAKE = {
+    "lock": lambda kv: acquired(kv.lock("x")),
+    "semaphore": lambda kv: acquired(kv.semaphore("x", 1)),
+    "election": lambda kv: leading(kv.election("x")),
+}
+
+
+async def revoke(kv, held):
+    await kv.lease_revoke((await kv.get_kv(held.key)).lease)
+
+
+TAKE_AWAY = {
+    "deleted": lambda kv, held: kv.delete(held.key),
+    "overwritten": lambda kv, held: kv.put(held.key, "by hand"),
+    "revoked": revoke,
+    "broken": lambda kv, held: held.break_hold(held.token),
+}
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+@pytest.mark.parametrize("how", TAKE_AWAY)
+@pytest.mark.parametrize("recipe", TAKE)
+async def test_the_holder_is_told_and_only_the_next_one_writes(cluster, kv, recipe, how, is_waiting):
+    old = await TAKE[recipe](cluster.connect())
+    lost, guard = old.lost, old.guard()
+
+    async def take_and_write():
+        new = await TAKE[recipe](cluster.connect())
+        await new.guard().put("data", "new")
+        return new
+
+    if is_waiting:
+        taking, end = asyncio.create_task(take_and_write()), cluster.now_s + 0.1
+        await until(lambda: cluster.now_s > end)
+    assert not lost.is_set()
+    await TAKE_AWAY[how](kv, old)
+    await (taking if is_waiting else take_and_write())
+    with pytest.raises(FencingTokenStale):
+        await guard.put("data", "old")
+    await until(lost.is_set)
+    assert old.valid_for == 0
+    with pytest.raises(LockLost):
+        await (old.resign() if recipe == "election" else old.release())
+
+
+async def test_an_overwritten_key_does_not_outlast_its_release(kv):
+    lock = await acquired(kv.lock("x"))
+    await kv.put(lock.key, "by hand")
+    with pytest.raises(LockLost):
+        await lock.release()
+    assert await kv.get_prefix("x/") == []
+
+
+async def test_data_whose_name_looks_like_an_entry_is_left_alone(kv):
+    await kv.put("x/2024-0a1b2c3d-w", "data")
+    for value in ("1", "2"):
+        await kv.put("x/cafe", value)
+    async with kv.lock("x", timeout=0):
+        assert await kv.count("x/") == 3
+
+
+async def test_a_new_value_of_the_holder_is_no_loss(cluster, kv):
+    leader, group = await leading(kv.election("x")), kv.group("g")
+    name = await group.join()
+    events = [leader.lost, group.lost]
+    await leader.proclaim("other")
+    await group.update("other")
+    end = cluster.now_s + 0.1
+    await until(lambda: cluster.now_s > end)
+    assert not any(event.is_set() for event in events)
+    await kv.delete(b"g/" + name)
+    await until(group.lost.is_set)
+    with pytest.raises(LeaseNotFound):
+        await group.update("back")
+    assert await group.members() == []
+
+
+def test_a_blocking_holder_learns_it_from_each_of_its_views(raftkv_cluster):
+    with raftkv.Client() as kv:
+        locks = [kv.lock(name) for name in "abc"]
+        for lock in locks:
+            lock.acquire()
+            kv.delete(lock.key)
+        raftkv_cluster.advance(2)
+        assert locks[0].lost.is_set()
+        assert locks[1].valid_for == 0
+        with pytest.raises(LockLost):
+            locks[2].check()
+
+
+def test_a_release_is_no_loss_for_a_blocking_client(raftkv_cluster):
+    with raftkv.Client() as kv:
+        kv.pool("p").create({"gpu": 1})
+        kv.queue("q").put("x")
+        events = []
+        for block in (kv.lock("x"), kv.pool("p").acquire({"gpu": 1}), kv.queue("q").claim()):
+            with block as held:
+                events.append(held.lost)
+        raftkv_cluster.advance(60)
+        assert not any(event.wait(0.05) for event in events)
+
+
+async def test_breaking_ends_only_the_hold_with_this_token(kv):
+    lock, below = kv.lock("x"), await acquired(kv.lock("x/y"))
+    assert not await lock.locked()
+    async with lock:
+        earlier = lock.token
+    await lock.acquire()
+    data = (await kv.put("x/data", "")).revision
+    assert [await lock.break_hold(token) for token in (earlier, below.token, data, 0)] == [False] * 4
+    assert await kv.lock("x").locked()
+    assert await kv.lock("x").break_hold(lock.token)
+    assert not await lock.locked()
+    assert await below.locked()
+
+
+async def test_a_leader_is_cancelled_at_the_loss_and_leads_again(kv):
+    election, tokens = kv.election("x"), []
+
+    async def work():
+        tokens.append(election.token)
+        if len(tokens) == 3:
+            return "done"
+        await kv.delete(election.key)
+        await (asyncio.Event().wait() if len(tokens) == 1 else election.guard().put("data", ""))
+        raise AssertionError("it has gone on")
+
+    assert await election.keep_leading(work) == "done"
+    assert len(set(tokens)) == 3
+    assert await election.leader() is None
+
+
+def test_a_blocking_leader_leads_again(raftkv_cluster):
+    with raftkv.Client() as kv:
+        election, tokens = kv.election("x"), []
+
+        def work():
+            tokens.append(election.token)
+            if len(tokens) == 2:
+                raise ValueError("its own")
+            kv.delete(election.key)
+            assert election.lost.wait(30)
+
+        with pytest.raises(ValueError, match="its own"):
+            election.keep_leading(work)
+        with pytest.raises(TypeError, match="plain function"):
+            election.keep_leading(lambda: asyncio.sleep(0))
+        assert election.leader() is None
+
+
+async def test_a_dropped_item_is_free_and_the_other_claims_stay(kv):
+    queue = kv.queue("q")
+    for value in ("kept", "dropped"):
+        await queue.put(value)
+    kept = await queue.claim(0)
+    await queue.claim(0)
+    gc.collect()
+    assert (await kv.queue("q").claim(5)).text == "dropped"
+    await kept.ack()
+
+
+async def test_items_are_acknowledged_and_returned_above_the_quota(kv):
+    queue = kv.queue("q")
+    for value in ({"model": "ü"}, [1], 7):
+        await queue.put(value)
+    first, second, third = [await queue.claim(0) for _ in range(3)]
+    await kv._write([ALARM, 0, 1, NOSPACE, True], None)
+    assert first.json() == {"model": "ü"}
+    await first.ack()
+    await second.nack()
+    await third.nack(delay=0.5)
+    assert [(item.json(), item.claimed) for item in await queue.items()] == [([1], False), (7, False)]
+
+
+@pytest.mark.parametrize("error", [None, ValueError("its own")])
+@pytest.mark.parametrize("recipe", ["lock", "pool", "queue"])
+async def test_an_outage_that_outlasts_the_lease_changes_no_outcome_of_a_block(cluster, recipe, error):
+    kv = cluster.connect(timeout=0.3)
+    await kv.pool("p").create({"gpu": 1})
+    await kv.queue("q").put("x")
+    blocks = {
+        "lock": lambda: kv.lock("x", ttl=2),
+        "pool": lambda: kv.pool("p").acquire({"gpu": 1}, ttl=2),
+        "queue": lambda: kv.queue("q", ttl=2).claim(),
+    }
+
+    async def work():
+        async with blocks[recipe]():
+            cluster.disconnect()
+            if error:
+                raise error
+
+    assert await asyncio.gather(work(), return_exceptions=True) == [error]
+
+
+async def test_waiting_through_an_outage_gets_one_line_and_ends_at_the_timeout(cluster, caplog):
+    kv = cluster.connect(timeout=0.3)
+    cluster.disconnect()
+    with caplog.at_level(logging.WARNING), pytest.raises(Unreachable):
+        await kv.lock("x").acquire(4)
+    assert 4 <= cluster.now_s < 5
+    assert [record.getMessage().partition(":")[0] for record in caplog.records] == ["still waiting for lock 'x'"]
+
+
+async def test_a_cluster_that_has_never_answered_is_not_waited_for(cluster):
+    kv = cluster.connect(timeout=0.3)
+    kv._engine.cluster_view.was_reached = False
+    cluster.disconnect()
+    for call in (kv.lock("x").acquire, kv.queue("q").claim, lambda: kv.pool("p").acquire({"gpu": 1})):
+        with pytest.raises(Unreachable):
+            await call()
