@@ -14,6 +14,7 @@ puts its next key deletes that one, so that nobody is counted twice.
 `blocking/barrier.py` forwards to this file.
 """
 
+from contextlib import suppress
 from functools import partial
 from typing import Any, Coroutine
 
@@ -27,7 +28,8 @@ from raftkv.client.recipes.base.paging import ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, own_timeout, wait_keys
 from raftkv.client.sansio.requests import Bytes, LeaseId, as_bytes, as_integer
 from raftkv.client.sansio.txn import Compare, Delete, Get, Put, Range, Version, exists, missing
-from raftkv.errors import InvalidRequest, NotAcquired
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted, InvalidRequest, NotAcquired
 
 
 class AsyncBarrier(Remade):
@@ -65,6 +67,17 @@ class AsyncBarrier(Remade):
         wait = partial(wait_keys, self._kv, [self._name], until="deleted", deadline=deadline)
         if await through_outages(self._kv, deadline, f"barrier {printable(self._name)!r}", wait) is None:
             raise NotAcquired(f"barrier {printable(self._name)!r} did not open in time", details={"name": self._name})
+
+
+class _Arrival:
+    """What one call of `enter` keeps from attempt to attempt."""
+
+    def __init__(self, former: list[bytes]) -> None:
+        self.former = former
+        """Keys that the participant may still have."""
+        self.tried: set[bytes] = set()
+        """All keys that this call has tried to write."""
+        self.began_at: Revision = 0
 
 
 class AsyncDoubleBarrier(AsyncParticipant):
@@ -113,20 +126,46 @@ class AsyncDoubleBarrier(AsyncParticipant):
     async def _enter(self, participant: object, timeout: float | None) -> None:
         former, self._former_keys = self._former_keys, []
         try:
-            await self._take(participant, Deadline(timeout), partial(self._join, former))
+            await self._take(participant, Deadline(timeout), partial(self._join, _Arrival(former)))
         except BaseException:
             self._former_keys += former
             raise
 
-    async def _join(self, former: list[bytes], place: Place, deadline: Deadline) -> None:
-        """Wait until all have entered. `former`: keys that this participant may still have; updated."""
-        lease = place.lease
+    async def _join(self, arrival: _Arrival, place: Place, deadline: Deadline) -> None:
+        """Wait until all have entered."""
+        lease, former = place.lease, arrival.former
         place.key = place.key or self._members + f"{lease.new_name()}-{self._count}".encode()
+        arrival.began_at = arrival.began_at or (await read(self._kv, Get(self._ready)))[0].revision
+        arrival.tried.add(place.key)
         is_inside = bool(place.token) or await self._arrive(place, former, deadline)
+        # If its round is over, it would wait for participants that have left.
+        if is_inside and len(arrival.tried) > 1 and await self._has_missed_round(arrival, place.token):
+            former.clear()
+            raise self._cut_off_error()
         arrived = is_inside and await self._wait_for_all(lease, deadline)
         former.clear()
         if not arrived:
             raise NotAcquired(f"not all {self._count} participants entered barrier {self._name!r} in time")
+
+    async def _has_missed_round(self, arrival: _Arrival, arrived_at: Revision) -> bool:
+        """Whether a round has counted an earlier key of this participant, and has ended. Only the history shows it."""
+        present: set[bytes] = set()
+        is_counted = False
+        with suppress(Compacted):
+            async with self._kv.watch(prefix=self._prefix, start_revision=arrival.began_at + 1) as watch:
+                async for event in watch:
+                    if event.revision >= arrived_at:
+                        break
+                    if event.key in arrival.tried:
+                        (present.add if event.type == "put" else present.discard)(event.key)
+                    elif event.key == self._ready and event.type == "put":
+                        is_counted = bool(present)
+                    elif event.key == self._ready and is_counted:
+                        return True
+        return False
+
+    def _cut_off_error(self) -> NotAcquired:
+        return NotAcquired(f"the others entered barrier {self._name!r} while this participant was cut off")
 
     async def _withdraw(self, place: Place) -> None:
         if not (place.lease.is_own and place.lease.lost.is_set()):  # ending a lost lease would revoke it
@@ -185,7 +224,7 @@ class AsyncDoubleBarrier(AsyncParticipant):
                 is_cut_off = former != [place.key]  # otherwise only a write has failed, and it waits for the next round
                 former.clear()
                 if is_cut_off:
-                    raise NotAcquired(f"the others entered barrier {self._name!r} while this participant was cut off")
+                    raise self._cut_off_error()
             inside = (await self._kv.range(prefix=self._members, limit=1, keys_only=True)).kvs
             if not inside:
                 await self._end_round()

@@ -16,7 +16,7 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
-from raftkv.client.recipes.base.outages import is_temporary, release, through_outages
+from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages
 from raftkv.client.recipes.base.reports import is_success
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds
 from raftkv.client.sansio.debug_log import warn
@@ -139,6 +139,7 @@ class AsyncHold:
         self._lease.check_owner()
         self._close()
         was_held, may_have_happened = not self._watch.is_lost, False
+        certain = Expiring(self._lease.valid_for)
 
         async def repeated() -> None:
             nonlocal may_have_happened
@@ -152,15 +153,14 @@ class AsyncHold:
 
         try:
             await release(self._lease.kv, self._lease, what, repeated, waits=waits)
-        except LockLost:
-            self._watch.lose()
-            raise
         except RaftKVError as error:
-            if self._lease.valid_for <= 0:
+            is_expired = self._lease.valid_for <= 0
+            self._is_late |= was_held and certain.valid_for <= 0  # also one request can outlast the lease
+            if not self._is_late and (is_expired or isinstance(error, LockLost)):
                 self._watch.lose()
-                if not was_held and is_temporary(error):
+                if is_temporary(error):
                     raise LockLost(f"{self._lease.what}: its lease has ended") from error
-            self._is_open = waits or not is_temporary(error)
+            self._is_open = not isinstance(error, LockLost) and (waits or not is_temporary(error))
             raise
 
     def _on_block_failed(self, failure: RaftKVError, error: BaseException | None) -> None:

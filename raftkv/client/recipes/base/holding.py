@@ -448,7 +448,9 @@ class AsyncParticipant(Remade):
         place.lease.check_owner()
         place.watch.end()
         self._holdings.remove(owner)
-        if await place.leave(waits=waits):
+        certain = Expiring(place.lease.valid_for)
+        # An answer that comes after that time does not show that it was lost before the release.
+        if await place.leave(waits=waits) and certain.valid_for > 0:
             place.watch.lose()
         return place.watch.is_lost
 

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from raftkv.errors import FencingTokenStale, LockLost, NotAcquired, RaftKVError
+from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, NotAcquired, RaftKVError
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 
 WORK_S = 1.5
@@ -60,7 +60,7 @@ def test_holders(monkeypatch, recipe, lease_of, fault):
                         del valid_until[kv]
                     was_valid = held.valid_for > 0
                 assert not lost.is_set(), "a release is no loss"
-            except LockLost:
+            except (LockLost, LeaseNotFound):
                 # A waiter cannot replace the lease of its caller.
                 assert not was_valid and fault.ends_leases and lease is not None
 
@@ -144,7 +144,8 @@ def test_a_double_barrier(monkeypatch, fault):
             try:
                 await take_part(world.victim, 0)
             except NotAcquired as error:
-                assert fault.ends_leases and "cut off" in error.message
+                if not (fault.ends_leases and "cut off" in error.message):
+                    raise
 
         async def other():
             with suppress(*[NotAcquired] * fault.cancels):  # it waits in vain for one that is cancelled
