@@ -10,7 +10,13 @@ from subprocess import CompletedProcess
 import pytest
 
 import raftkv
+from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import ClusterMismatch, Compacted
+from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
+from raftkv.server.store.store import Store
+from raftkv.server.wal.disk import RealDisk
+from raftkv.server.wal.recovery import contents
+from raftkv.server.wal.wal import Wal
 from raftkv_jepsen.machines.cluster import SMALL_LOG, Cluster
 from raftkv_jepsen.machines.disk import DiskFaultUnavailable, SmallDisk
 from raftkv_jepsen.machines.node import Node
@@ -69,6 +75,46 @@ def test_a_survivor_becomes_a_cluster_that_others_join(make_cluster):
         wait_until(lambda: all(member.voter for member in kv.members()), "n4 to vote", deadline_s=20)
         assert {member.name for member in kv.members()} == {survivor.name, "n4"}
     cluster.wait_applied_equal()
+
+
+def store_of_first_entry(file: Path) -> None:
+    """As after a crash in the cluster's first second: the store is from before the entry that creates the cluster."""
+    shutil.rmtree(file.parent)
+    file.parent.mkdir()
+    keyspace = LmdbKeyspace.open(str(file), DEFAULT_LIMITS)
+    store = Store.open(keyspace, DEFAULT_LIMITS)
+    store.apply(contents(Wal.read(RealDisk(), str(file.parent.parent / "wal"))).entries[0])
+    store.start_commit().run()
+    keyspace.close()
+
+
+STORE_LOSSES = {
+    "deleted": Path.unlink,
+    "emptied": lambda file: file.write_bytes(b""),
+    "overwritten": lambda file: file.write_bytes(b"?" * file.stat().st_size),
+}
+
+
+def test_a_log_from_the_first_entry_replaces_any_lost_store(make_cluster, tmp_path):
+    cluster = make_cluster().start()
+    survivor = lose_two(cluster)
+    original = shutil.copytree(survivor.data_directory, tmp_path / "original")
+    for name, lose in {**STORE_LOSSES, "young": store_of_first_entry}.items():
+        shutil.rmtree(survivor.data_directory)
+        shutil.copytree(original, survivor.data_directory)
+        file = survivor.data_directory / "store" / "store.lmdb"
+        lose(file)
+        before = file.exists() and file.read_bytes()
+        checked = run_in_process("doctor", "--data-dir", str(survivor.data_directory), environment={})
+        assert (b"has lost its store" in checked.stdout) == (name in STORE_LOSSES), (name, checked.stdout)
+        assert (file.exists() and file.read_bytes()) == before
+        done = recover(survivor.data_directory, "--yes")
+        assert done.returncode == 0, (name, done.stderr)
+        survivor.start()
+        survivor.wait_ready()
+        with raftkv.Client(survivor.client_endpoint) as kv:
+            check_recovered(kv)
+        survivor.kill()
 
 
 def damage_a_frame(log: list[Path]) -> None:

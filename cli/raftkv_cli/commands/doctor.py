@@ -91,6 +91,9 @@ def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
             survivor = inspect_survivor(path, DEFAULT_LIMITS)
             subject = f"{path}: {membership.name}, log up to index {survivor.last_index}, revision {survivor.revision}"
             findings += check_log(survivor, subject)
+            if survivor.store_loss and survivor.has_data:
+                repair = f"start it: a majority of the other members repairs it. {RECOVER}"
+                findings.append(Finding(PROBLEM, subject, f"has lost its store: {survivor.store_loss}", repair))
     except DataDirectoryInUse as error:
         text = f"in use by process {error.details['pid']}: its log was not read"
         findings.append(Finding(NOTICE, subject, text, "stop the member to have it checked"))
@@ -162,7 +165,7 @@ VERB = Verb(
     description=(
         "Checks the members in --endpoints and the others of their cluster, or the data directory in --data-dir. "
         "Each finding comes with the\n"
-        "command or step that repairs it. Nothing is changed. Exit code 0: no problems; 1: problems were found; 4: "
+        "command or step that repairs it. No data is changed. Exit code 0: no problems; 1: problems were found; 4: "
         "no member answered."
     ),
     run=run,

@@ -49,7 +49,10 @@ def run(call: Call) -> None:
         confirm(survivor, path, keep_users, keep_log)
     elif survivor.lacks_entries:
         write_message(call.verb, f"the log is damaged: acknowledged writes behind index {survivor.last_index} are lost")
-    report(call, recovery.recover(path, DEFAULT_LIMITS, keep_users=keep_users, keep_log=keep_log))
+    if survivor.store_loss:
+        write_message(call.verb, f"{survivor.store_loss}: the store is built from the log, which has all entries")
+    keep = {"keep_users": keep_users, "keep_log": keep_log, "keep_store": not survivor.store_loss}
+    report(call, recovery.recover(path, DEFAULT_LIMITS, **keep))
 
 
 def given_tls(call: Call) -> Tls | None:

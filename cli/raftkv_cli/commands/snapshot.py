@@ -21,6 +21,7 @@ from raftkv_cli.spec import Argument, Failed, Option, UsageError, Verb, age
 CONNECTION_LIFETIME_SECONDS = 7 * 86_400
 BARE_SECONDS_MIN = 3600
 PROGRESS_SECONDS = 0.25
+NO_CHECKSUM = "this file has no checksum, so a changed value in it cannot be noticed"
 STEPS = {"copy": "the member copies and verifies its store", "download": "downloading"}
 
 
@@ -139,7 +140,7 @@ def status(call: Call) -> None:
 
     info = inspect(existing_file(call.arguments["FILE"]))
     if not info.has_checksum:
-        write_message(call.verb, "this file has no checksum, so a changed value in it cannot be noticed")
+        write_message(call.verb, NO_CHECKSUM)
     document: dict[str, Any] = {
         "revision": info.revision,
         "records": info.records,
@@ -173,6 +174,8 @@ def restore(call: Call) -> None:
         keep_users=not call.flag("--without-users"),
         replaces=call.flag("--replace"),
     )
+    if not done.is_verified:
+        write_message(call.verb, NO_CHECKSUM)
     member, data_dir = done.membership, call.text("--data-dir")
     document = {
         "name": member.name,

@@ -281,7 +281,11 @@ def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str,
         lost = max(row["last_index"] for row in answering) - best["last_index"]
         loss = f"loses at least {lost} entries" if lost else "may lose the last writes"
         choices.append(f"run `raftkv recover --data-dir DIR` on {best['name']}, which has an intact store, and {loss}")
-    if without_store:
+    whole_logs = [row for row in answering if row["name"] in without_store and row.get("first_index") == 1]
+    if whole_logs:
+        name = max(whole_logs, key=lambda row: row["last_index"])["name"]
+        choices.append(f"run `raftkv recover --data-dir DIR` on {name}, which builds its store from its whole log")
+    elif without_store:
         choices.append(
             f"delete store/store.lmdb-sums on {max(answering, key=_log_without_store)['name']} and recover that one, "
             "which keeps its whole log, but gives wrong data where its store is damaged"

@@ -67,6 +67,7 @@ class Survivor:
     has_data: bool
     log_damage: str = ""  # what was found in the log
     lacks_entries: bool = False  # the member may have acknowledged entries behind `last_index`
+    store_loss: str = ""  # why the store cannot be used; the log then goes back to the first entry
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +79,13 @@ class Recovery:
     applied_index: Index
     backup: Path | None
     source_cluster: str  # name of the cluster that the data is from
+    is_verified: bool = True  # False for a backup without a checksum
 
 
 def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Survivor:
     """Summarize a data directory that no process uses. Raises ConfigError, DataDirectoryInUse, Corruption."""
     with _opened(path, keep_log) as (membership, directory):
-        store = _open_store(directory, limits)
+        store, store_loss = _open_usable_store(directory, membership, limits, keep_log)
         stored_index = store.applied_index
         try:
             recovered = _read_log(directory, membership, store) if keep_log else None
@@ -106,18 +108,42 @@ def inspect_survivor(path: Path, limits: Limits, *, keep_log: bool = True) -> Su
                 has_data=store.cluster_id != 0,
                 log_damage=recovered.damage.details["found"] if recovered and recovered.damage else "",
                 lacks_entries=bool(recovered and recovered.lacks_before),
+                store_loss=store_loss,
             )
         finally:
             store.close()
 
 
-def _open_store(directory: DataDirectory, limits: Limits) -> Store:
-    """The store of a stopped member.
+def _open_usable_store(
+    directory: DataDirectory, membership: Membership, limits: Limits, keep_log: bool
+) -> tuple[Store, str]:
+    """The store of a stopped member, or an empty one in memory if the log has to take its place, and the reason.
 
-    If it has none, an empty one in memory, so that no file is created. Raises Corruption.
+    Raises Corruption if the store is damaged, and the log does not go back to the first entry.
     """
-    if not directory.store_file.exists():
-        return Store.open(MemoryKeyspace(), limits)
+    empty = Store.open(MemoryKeyspace(), limits)
+    if not _has_store_file(directory):
+        return empty, f"{directory.store_file} is missing or empty"  # opening it would create one
+    try:
+        store = _open_store(directory, limits)
+    except Corruption as error:
+        recovered = _read_log(directory, membership, empty) if keep_log else None
+        if recovered is None or recovered.log_start_index or recovered.lacks_before:
+            raise
+        return empty, error.details.get("found", error.message)
+    if store.cluster_id:
+        return store, ""
+    # It has applied at most the entries before the cluster's creation. The log is then applied from its start.
+    store.close()
+    return empty, ""
+
+
+def _has_store_file(directory: DataDirectory) -> bool:
+    return directory.store_file.exists() and directory.store_file.stat().st_size > 0
+
+
+def _open_store(directory: DataDirectory, limits: Limits) -> Store:
+    """Raises Corruption."""
     # LMDB reads page by page, without read-ahead. From the disk that takes thirty times as long as this pass, which
     # brings the file into the page cache.
     with directory.store_file.open("rb") as file:
@@ -136,17 +162,19 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
     return Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
 
 
-def recover(path: Path, limits: Limits, *, keep_users: bool = True, keep_log: bool = True) -> Recovery:
+def recover(
+    path: Path, limits: Limits, *, keep_users: bool = True, keep_log: bool = True, keep_store: bool = True
+) -> Recovery:
     """Turn a data directory into that of the only member of a new cluster. The old data is kept.
 
     Without `keep_users` the new cluster has no users and roles, and authentication is off. Without `keep_log` it has
-    what the store has: the log is not read.
+    what the store has: the log is not read. Without `keep_store` it has what the log has.
 
     Raises ConfigError, DataDirectoryInUse, Corruption, NoSpace, DiskFailure; the directory is unchanged then.
     """
     with _opened(path, keep_log) as (membership, directory):
         with _building(path) as fresh:
-            recovery = _build(membership, directory, fresh, limits, keep_users, keep_log)
+            recovery = _build(membership, directory, fresh, limits, keep_users, keep_log, keep_store)
         return replace(recovery, backup=begin_replacement(path))
 
 
@@ -179,7 +207,7 @@ def _opened(path: Path, keep_log: bool) -> Iterator[tuple[Membership, DataDirect
         raise ConfigError(f"{path} is not the data directory of a member: it has no member.json, and no log")
     with contextlib.closing(DataDirectory(path)) as directory:
         try:
-            if not keep_log and not directory.store_file.exists():
+            if not keep_log and not _has_store_file(directory):
                 raise no_data_error(path, keep_log=False)
             if keep_log and directory.is_new():
                 raise ConfigError(f"{path} has no log: there is nothing to recover")
@@ -216,10 +244,16 @@ def _read_log(directory: DataDirectory, membership: Membership, store: Store) ->
 
 
 def _build(
-    membership: Membership, old: DataDirectory, fresh: DataDirectory, limits: Limits, keep_users: bool, keep_log: bool
+    membership: Membership,
+    old: DataDirectory,
+    fresh: DataDirectory,
+    limits: Limits,
+    keep_users: bool,
+    keep_log: bool,
+    keep_store: bool,
 ) -> Recovery:
     """Build the new directory durably: a copy of the store with the rest of the old log applied."""
-    if old.store_file.exists():
+    if keep_store and _has_store_file(old):
         write(str(old.store_file), str(fresh.store_file))
     sync_directory(str(fresh.store_path))
     new = _new_membership(membership)
@@ -339,7 +373,7 @@ def _extract(
         start = SnapshotMeta(index, term, Configuration(frozenset({node_id})))
         _begin_log(fresh, new, term, start, limits)
         save_membership(fresh.path, new)
-    return Recovery(new, revision, index, None, info.cluster_name)
+    return Recovery(new, revision, index, None, info.cluster_name, info.has_checksum)
 
 
 def _reset_to_new_cluster(keyspace: LmdbKeyspace, new: Membership, limits: Limits, *, keep_users: bool) -> None:

@@ -86,6 +86,12 @@ def test_a_healthy_cluster_has_no_findings():
             "on n2, which has an intact store, and loses at least 50 entries; or delete store/store.lmdb-sums on n1",
         ),
         (
+            [row(1, lacks="store", first_index=1, last_index=9), row(2, **SILENT), row(3, **SILENT)],
+            MEMBERS,
+            "n1 has its whole log, but no store",
+            "`raftkv recover --data-dir DIR` on n1, which builds its store from its whole log",
+        ),
+        (
             [row(1, revision=7), row(2, **SILENT | {"errors": [f"{DIRECTORY_LOST}. Its data is saved"]})],
             MEMBERS,
             "n2 lost the data directory",

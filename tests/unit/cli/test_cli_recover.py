@@ -78,13 +78,13 @@ def test_allowed_if_the_quorum_is_lost(monkeypatch):
 def test_users_and_log_are_kept_unless_told_otherwise(cli, tmp_path, monkeypatch, words):
     asked: list[tuple[bool, bool]] = []
 
-    def rebuild(path: Path, limits: object, *, keep_users: bool, keep_log: bool) -> Any:
+    def rebuild(path: Path, limits: object, *, keep_users: bool, keep_log: bool, keep_store: bool) -> Any:
         asked.append((keep_users, keep_log))
         return SimpleNamespace(
             membership=SimpleNamespace(name="n1", node_id=1), revision=7, applied_index=9, backup=path
         )
 
-    survivor = SimpleNamespace(members=[], has_data=True, lacks_entries=False)
+    survivor = SimpleNamespace(members=[], has_data=True, lacks_entries=False, store_loss="")
     monkeypatch.setattr(recovery, "inspect_survivor", lambda path, limits, keep_log: survivor)
     monkeypatch.setattr(recovery, "recover", rebuild)
     code, stdout, _ = cli("recover", "--data-dir", str(tmp_path), "--yes", *words)
