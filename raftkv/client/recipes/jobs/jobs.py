@@ -47,7 +47,7 @@ from raftkv.client.recipes.jobs.reason import reason
 from raftkv.client.recipes.jobs.reporting import Report, Reporter
 from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, Attempt, JobTable
 from raftkv.client.recipes.jobs.upkeep import Upkeep
-from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall
+from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, handling_for
 from raftkv.client.recipes.jobs.work_loop import HandlerResult, work_async
 from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
 from raftkv.client.sansio.requests import Bytes
@@ -639,9 +639,12 @@ class AsyncJobs(AsyncWorkQueue):
         """
         calls = [call for call in list(self._work_calls) if call.process_id == os.getpid()]
         for call in calls:
+            call.closes = True
             call.stop()
+        if handling_for.get() in calls:
+            return  # `work` waits for the caller
         for call in calls:
-            await call.close()
+            await call.wait()
         if all(call.ended.is_set() for call in calls):
             await super().close()
 

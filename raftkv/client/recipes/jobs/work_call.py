@@ -41,15 +41,11 @@ class WorkCall:
         """Takes no lock, so a signal handler can call it."""
         self._is_stopped = True
 
-    async def close(self) -> None:
-        """Stop it, and wait for its end unless that end waits for the caller."""
-        self.closes = True
-        self.stop()
-        if handling_for.get() is self:
-            return
+    async def wait(self) -> None:
+        """Wait for its end, unless the caller is a signal handler inside of it."""
         if not is_blocking(self._kv):
             await self.ended.wait()
-        elif threading.current_thread() is not self._thread:  # otherwise this is a signal handler inside of `work`
+        elif threading.current_thread() is not self._thread:
             _ = self.ended.wait()
 
 

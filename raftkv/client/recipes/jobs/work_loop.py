@@ -12,6 +12,7 @@ import os
 import threading
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
+from queue import Empty, Queue
 from time import monotonic
 from typing import (
     TYPE_CHECKING,
@@ -235,18 +236,25 @@ class _Threads(Generic[C]):
         self._running: set[_AsyncClaim] = set()
         self._ended = 0
         """How many jobs have ended."""
-        self._claims_no_more = threading.Event()
+        self._is_claiming = True
+        self._claimer_ends: Queue[None] = Queue()
         self._error: BaseException | None = None
 
     def supervise(self, grace: float) -> None:
         try:
             self._start("raftkv-claims", self._claim_all)
-            while not self._call.is_stopped and not self._claims_no_more.wait(POLL_S):
-                pass
+            while not self._call.is_stopped and self._is_claiming:
+                self._wait_for_claimer(POLL_S)
         finally:  # also when the program's own signal handler raises
             self._stop(grace)
         if self._error is not None:
             raise self._error
+
+    def _wait_for_claimer(self, seconds: float) -> None:
+        # Not by an event: raftkv.testing takes its timeout for a sleep, and would not let time pass fast.
+        if self._is_claiming:
+            with suppress(Empty):
+                self._claimer_ends.get(timeout=seconds)
 
     def _start(self, name: str, target: Callable[..., None], *arguments: object) -> None:
         # Daemons, so that a second Ctrl-C ends the program.
@@ -256,7 +264,7 @@ class _Threads(Generic[C]):
         jobs = self._jobs._async
         self._call.stop()
         gives_up_at = monotonic() + jobs.kv._timeout_s
-        if not self._claims_no_more.is_set():
+        if self._is_claiming:
             self._start("raftkv-stop", lambda: run(self._wake_claimer()))
         with self._changed:
             self._changed.notify_all()
@@ -266,7 +274,7 @@ class _Threads(Generic[C]):
                 _take_back(self._running, grace)
                 self._changed.wait_for(lambda: not self._running)
         # A job that is being claimed just now has to be given back before the lease ends, or it would lose an attempt.
-        self._claims_no_more.wait(max(0.0, gives_up_at - monotonic()))
+        self._wait_for_claimer(max(0.0, gives_up_at - monotonic()))
         run(_close_if_last(jobs, self._call))
 
     async def _wake_claimer(self) -> None:
@@ -286,7 +294,8 @@ class _Threads(Generic[C]):
             if not self._call.is_stopped:
                 self._error = error
         finally:
-            self._claims_no_more.set()
+            self._is_claiming = False
+            self._claimer_ends.put(None)
 
     def _claim_next(self) -> bool:
         """False when no more jobs are to be claimed."""

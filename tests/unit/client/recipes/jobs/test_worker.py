@@ -122,7 +122,7 @@ def test_it_waits_for_the_end_of_an_outage(work, jobs, raftkv_cluster):
     assert jobs.show(last[0].id).state == "succeeded"
 
 
-def test_without_a_cluster_it_fails(work, raftkv_cluster):
+def test_an_outage_ends_it_when_its_timeout_is_over(work, raftkv_cluster):
     raftkv_cluster.disconnect()
     with pytest.raises(raftkv.Unreachable):
         work(print, timeout=0)
