@@ -26,6 +26,10 @@ WRONG = {
     'KV.queue("x").put(3)': "put",
     'KV.queue("x").claim().acknowledge()': "acknowledge",
     'KV.jobs("x").claim(timeout="3")': "claim",
+    'KV.jobs("x").list(state="suceeded")': "state",
+    'KV.jobs("x").work(async_handler)': "work",
+    'KV.jobs("x").work(generator)': "work",
+    'raftkv.connect().jobs("x").work(plain_handler).close()': "work",
     'KV.election("x").campaign(3)': "campaign",
     'KV.counter("x").add("1")': "add",
     'KV.pool("x").acquire("gpu")': "acquire",
@@ -36,6 +40,7 @@ WRONG = {
     'KV.pool("x").acquire({"gpu": 1}).preempted.wait("3")': "wait",
 }
 RIGHT = """
+from typing import Iterator
 import raftkv
 
 def merge(lock: raftkv.Lock, job: raftkv.AsyncJobClaim, error: raftkv.Unreachable) -> None:
@@ -59,6 +64,17 @@ async def block(kv: raftkv.AsyncClient) -> None:
 async def same(kv: raftkv.AsyncClient) -> None:
     token: int = await kv.lock("x").acquire(5)
     is_held: bool = await kv.lock("x").acquire(blocking=False)
+
+async def async_handler(claim: object) -> dict[str, float]:
+    await raftkv.connect().jobs("x").work(async_handler)
+    return {"loss": 0.07}
+
+def generator(claim: object) -> Iterator[str]:
+    yield "a"
+
+def plain_handler(claim: object) -> None:
+    raftkv.Client().jobs("x").work(plain_handler)
+    raftkv.Client().jobs("x").submit({"model": 7})
 
 KV = raftkv.Client("a:1")
 """
