@@ -14,8 +14,9 @@ from functools import lru_cache, partial
 
 import pytest
 
-from raftkv.client.recipes.base import claims, entry_choice
-from raftkv.client.recipes.jobs import choice, claiming
+from raftkv.client.recipes.base import block, claims, entry_choice, outages
+from raftkv.client.recipes.base.adapter import run
+from raftkv.client.recipes.jobs import choice, claiming, reporting
 from raftkv.client.recipes.jobs import jobs as job_queue
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs import table as job_table
@@ -41,7 +42,7 @@ GPUS = 3
 LOST_ANSWERS = 0.01
 CLOCKS_S = (0, 0, 0, -300, 300)
 STEPS_MAX = 200_000
-INTERRUPTED = (job_queue, claiming, choice, entry_choice, job_table, job_workers, claims)
+INTERRUPTED = (job_queue, reporting, claiming, choice, entry_choice, job_table, job_workers, claims)
 """Threads can be interrupted at any line of these."""
 
 action = ContextVar("action", default="")
@@ -133,6 +134,9 @@ class Watcher:
         assert {name.split("/")[1] for name in self.read("s")} == waiting
         assert self.read("d").keys() <= waiting
         assert set(self.read("w")) == {f"{needed}/{name}" for name, job in jobs.items() for needed in job.waits_for}
+        at_work = {name.replace("/raftkv.", "/") for name in self.read("u")}
+        assert self.read("c").keys() <= at_work
+        assert {name for name in at_work if name.split("/")[0] in running} <= self.read("c").keys(), "attempts overlap"
         for name in set(claims):
             assert jobs[name].state in ("queued", "running"), f"{name} is {jobs[name].state} and has workers"
             unfinished = int(running[name].value.split()[0]) if name in running else jobs[name].workers
@@ -149,6 +153,10 @@ class Story:
         self.cluster = new_cluster(monkeypatch, self.chance, range_reply_bytes_max=reply_bytes_max)
         for module in (job_model, job_table, job_upkeep, job_workers):
             monkeypatch.setattr(module, "time", lambda: self.cluster.started_at + self.cluster.now_s + clock.get())
+        if threads:  # they use the asyncio client without an event loop, so nothing may suspend
+            monkeypatch.setattr(block, "is_blocking", lambda kv: True)
+            monkeypatch.setattr(outages, "pause", lambda kv, seconds: self.between())
+            monkeypatch.setattr(outages, "start", lambda kv, coroutine, name: run(coroutine))
         self.watcher = Watcher(self.cluster)
         self.cluster.on_write = self.watcher.check
         self.is_calm = False
