@@ -46,7 +46,7 @@ async def test_it_is_counted_once(cluster, new):
 
 async def test_it_belongs_to_the_round_that_has_counted_it(cluster, new, monkeypatch):
     cut, others = new(), [new(), new()]
-    entering = asyncio.create_task(cut.enter(3))
+    entering = asyncio.create_task(cut.enter(15))
     await present(cluster, 1)
 
     async def fail(*_, **options):

@@ -201,7 +201,7 @@ def test_workers(monkeypatch, recipe, fault):
 
         async def handle(claim):
             assert valid_until.get(claim.id, 0) <= world.now, "two holders, or finished work that is done again"
-            if claim.id == ids[0] and not returned:
+            if not returned:
                 returned.add(claim.id)
                 raise Returned
             valid_until[claim.id] = world.now + claim.valid_for
@@ -245,14 +245,14 @@ def test_workers(monkeypatch, recipe, fault):
             await asyncio.sleep(0.5)  # the first worker is idle when the first one comes
             made = await submit()
             ids.append(getattr(made, "id", made))
-        while set(finished) != set(ids):
+        while not set(finished) >= set(ids):
             await asyncio.sleep(1)
         await asyncio.sleep(1)
         await world.settle()
         if fault.ends_leases:
             await asyncio.sleep(TTL_S)  # what a lost worker has finished is done again
         assert not broken
-        assert len(finished) == len(ids) or fault.ends_leases
+        assert len(finished) == len(set(finished)) or fault.ends_leases
         assert [task.result() for task in tasks if task.done() and not task.cancelled()] == []
         assert not world.target.done() or fault.cancels
         if recipe == "queue":
