@@ -5,12 +5,12 @@ The event loop and the cluster have one virtual time, which jumps to the next ti
 
 import asyncio
 import selectors
-from contextlib import suppress
 from random import Random
 from typing import NamedTuple
 
 from raftkv.client.process import clock
 from raftkv.client.recipes.base import claim_watch
+from raftkv.client.recipes.base.outages import PAUSE_S
 from raftkv.errors import DeadlineExceeded, SessionExpired, Unreachable
 from raftkv.server.store.alarms import modifies_data
 from raftkv.wire.alarms import NOSPACE
@@ -18,11 +18,11 @@ from raftkv.wire.commands import ALARM, OK, error_of
 from raftkv.wire.protocol import WAIT
 from tests.unit.client.recipes.conftest import new_cluster
 
-TTL_S = 30.0
-SHORT_S = 12.0
+TTL_S = 8.0
+SHORT_S = 2.5
 """Longer than two timeouts of a request, and shorter than what a lease has left at any time."""
-LONG_S = 45.0
-TIMEOUT_S = 5.0
+LONG_S = 10.0
+TIMEOUT_S = 1.0
 LATENCY_S = 0.01
 
 
@@ -93,14 +93,14 @@ class World:
         return self.cluster.now_s
 
     def connect(self):
-        kv = self.cluster.connect()
+        kv = self.cluster.connect(timeout=TIMEOUT_S)
         kv._engine.bind = lambda: lambda command, kind, timeout: self._send(kv, command, timeout or TIMEOUT_S)
         return kv
 
     async def settle(self):
         """Begin no fault any more, and wait until that which has begun is over, and for much less than a TTL."""
         self._at = None
-        await asyncio.sleep(max((self.ends_at or 0) - self.now, 0) + 2 * TIMEOUT_S)
+        await asyncio.sleep(max((self.ends_at or 0) - self.now, 0) + TIMEOUT_S + PAUSE_S + 0.5)
 
     async def _send(self, kv, command, timeout):
         kind, line, ends_at = "", kv._engine._bound(), self.now + timeout
@@ -171,15 +171,14 @@ def at_each_request(monkeypatch, fault, scenario):
 
             async def run(cluster=cluster, at=at):
                 world = World(cluster, fault, at)
-                async with asyncio.timeout(10 * LONG_S):
+                async with asyncio.timeout(300):
                     await scenario(world)
                 return world
 
             try:
                 with asyncio.Runner(loop_factory=lambda cluster=cluster: _Loop(cluster)) as runner:
                     world = runner.run(run())
-                    with suppress(RuntimeError):
-                        cluster.close()
+                    cluster.close()
             except BaseException as error:
                 error.add_note(f"{fault}, from request {at} on")
                 raise

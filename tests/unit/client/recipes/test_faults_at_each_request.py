@@ -12,9 +12,14 @@ import pytest
 from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, NotAcquired, RaftKVError
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 
-WORK_S = 1.5
+WORK_S = 1.1  # so long that a hold is watched
 
-faults = pytest.mark.parametrize("fault", FAULTS, ids=str)
+# One of each kind is in `make test`. With the other lengths, the test takes twice as long.
+LONG = {"request lost for 2.5 s", "answer lost for 10 s", "quota for 2.5 s", "cluster away for 10 s", "cancel"}
+
+faults = pytest.mark.parametrize(
+    "fault", [pytest.param(fault, marks=[pytest.mark.long] * (str(fault) in LONG)) for fault in FAULTS], ids=str
+)
 
 
 async def finish(world, tasks):
@@ -117,10 +122,10 @@ def test_a_gate(monkeypatch, fault):
 
         async def wait():
             await world.victim.barrier("x").wait()
-            assert world.now >= 100
+            assert world.now >= 61
 
         world.target = asyncio.create_task(wait())
-        await asyncio.sleep(100)
+        await asyncio.sleep(61)  # a wait is repeated after a minute
         await world.settle()
         await gate.open()
         await finish(world, [world.target])
@@ -237,34 +242,39 @@ def test_workers(monkeypatch, recipe, fault):
                     return await (own.put("x") if recipe == "queue" else own.submit("x", job_id=str(len(ids))))
                 await asyncio.sleep(1)
 
+        async def is_unfinished():
+            if recipe == "queue":
+                return bool(await own.items())
+            return {(await own.show(each)).state for each in ids} != {"succeeded"}
+
         own, ids, broken = open_(world.connect()), [], []
         queues = [open_(world.victim), open_(world.connect())]  # their leases stay to the end
         world.target = asyncio.create_task(work(queues[0], 0))
-        tasks = [world.target, asyncio.create_task(work(queues[1], 2))]
+        tasks = [world.target, asyncio.create_task(work(queues[1], 1.5))]
         for _ in range(2):
             await asyncio.sleep(0.5)  # the first worker is idle when the first one comes
             made = await submit()
             ids.append(getattr(made, "id", made))
         while not set(finished) >= set(ids):
-            await asyncio.sleep(1)
-        await asyncio.sleep(1)
+            await asyncio.sleep(0.5)
+        await asyncio.sleep(0.2)
         await world.settle()
         if fault.ends_leases:
-            await asyncio.sleep(TTL_S)  # what a lost worker has finished is done again
+            while await is_unfinished():  # what a lost worker has finished is done again
+                await asyncio.sleep(1)
         assert not broken
         assert len(finished) == len(set(finished)) or fault.ends_leases
         assert [task.result() for task in tasks if task.done() and not task.cancelled()] == []
         assert not world.target.done() or fault.cancels
-        if recipe == "queue":
-            assert await own.items() == []
-        else:
-            assert [(await own.show(each)).state for each in ids] == ["succeeded"] * len(ids)
+        assert not await is_unfinished()
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-        await world.settle()
+        await asyncio.sleep(0.5)
         # A worker's registration lasts as long as its lease.
-        assert [key for key in await leased_keys(world) if key.split(b"/")[1] in (b"c", b"idle", b"lookout")] == []
+        assert [
+            key for key in await leased_keys(world) if key.split(b"/")[1] in (b"c", b"u", b"idle", b"lookout")
+        ] == []
 
     assert at_each_request(monkeypatch, fault, scenario) >= 10
 
