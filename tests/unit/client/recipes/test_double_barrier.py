@@ -46,18 +46,16 @@ async def test_it_is_counted_once(cluster, new):
 
 async def test_it_belongs_to_the_round_that_has_counted_it(cluster, new, monkeypatch):
     cut, others = new(), [new(), new()]
-    entering = asyncio.create_task(cut.enter(15))
-    await present(cluster, 1)
 
     async def fail(*_, **options):
+        outage.setattr(cut._kv, "lease", lambda *_, **options: Failing())
+        cut_off(cut)
         raise Unreachable("no member")
 
     with monkeypatch.context() as outage:
         outage.setattr(cut._kv, "wait_for", fail)
-        outage.setattr(cut._kv, "lease", lambda *_, **options: Failing())
-        cut_off(cut)
         with pytest.raises(Unreachable):
-            await entering
+            await cut.enter(2)  # the outage outlasts the timeout, but not the key
     await asyncio.gather(*(other.enter(50) for other in others))
     await cut.enter(50)
     assert await cluster.connect().count("b/m/") == 3
