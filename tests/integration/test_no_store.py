@@ -107,6 +107,13 @@ def check_recover_refuses(node):
         assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr
         assert b"has lost its store" in done.stderr and b"restore a backup" in done.stderr
     assert sorted(node.data_directory.iterdir()) == before
+    # Its last advice cannot help this store, and is not given a second time.
+    sums = node.data_directory / "store" / "store.lmdb-sums"
+    assert str(sums).encode() in done.stderr
+    aside = sums.rename(node.data_directory.with_name("sums"))
+    done = run_in_process("recover", "--data-dir", str(node.data_directory), "--yes", environment={})
+    assert done.returncode == 1 and b"restore a backup" in done.stderr and b"last resort" not in done.stderr
+    aside.rename(sums)
 
 
 def test_a_member_without_a_store_refuses_everything(make_cluster):

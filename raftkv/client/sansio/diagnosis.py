@@ -88,8 +88,8 @@ CLIENT_REPAIRS = {
 
 
 START_AGAIN = (
-    "start it again. If it is a service: `systemctl start raftkv`; in compose: `docker compose up -d`; in Kubernetes, "
-    "its pod restarts by itself; with raftkv dev, its terminal shows the command"
+    "start it again. If it is a service: `systemctl restart raftkv`; in compose: `docker compose up -d`; "
+    "in Kubernetes, its pod restarts by itself; with raftkv dev, its terminal shows the command"
 )
 
 
@@ -287,8 +287,8 @@ def _damaged(answering: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str,
         choices.append(f"run `raftkv recover --data-dir DIR` on {name}, which builds its store from its whole log")
     elif without_store:
         choices.append(
-            f"delete store/store.lmdb-sums on {max(answering, key=_log_without_store)['name']} and recover that one, "
-            "which keeps its whole log, but gives wrong data where its store is damaged"
+            f"as a last resort, move store/store.lmdb-sums aside on {max(answering, key=_log_without_store)['name']} "
+            "and recover that one: that works only if the damage is within values, which are then wrong"
         )
     repair = f"stop all members, save their data directories, and {'; or '.join(choices)}"
     if any(row["role"] == UNREACHABLE for row in rows):

@@ -154,11 +154,13 @@ def _open_store(directory: DataDirectory, limits: Limits) -> Store:
     except Corruption as error:
         # Recovery is for a cluster without a majority, in which this member cannot be replaced.
         found = error.message.partition(f": {REPLACE_MEMBER}")[0]
-        raise Corruption(
-            f"{found}, so this member has lost its store: {OTHER_SOURCES}. To go on with the damaged store, which"
-            f" may then give wrong data, delete {directory.store_file}{SUMS_SUFFIX} and run this command again",
-            details={"found": found},
-        ) from error
+        message = f"{found}, so this member has lost its store: {OTHER_SOURCES}"
+        if (sums := Path(f"{directory.store_file}{SUMS_SUFFIX}")).exists():
+            message += (
+                f". As a last resort, move {sums} aside and run this command again: that works only if the damage is"
+                " within values, which are then wrong"
+            )
+        raise Corruption(message, details={"found": found}) from error
     return Store.open(LmdbKeyspace.open(str(directory.store_file), limits), limits)
 
 

@@ -83,7 +83,7 @@ def test_a_healthy_cluster_has_no_findings():
             [row(1, "leader", lacks="store", first_index=50, last_index=90), row(2, leader="n1", last_index=40)],
             MEMBERS,
             "cannot serve",
-            "on n2, which has an intact store, and loses at least 50 entries; or delete store/store.lmdb-sums on n1",
+            "on n2, which has an intact store, and loses at least 50 entries; or as a last resort, move store/",
         ),
         (
             [row(1, lacks="store", first_index=1, last_index=9), row(2, **SILENT), row(3, **SILENT)],
