@@ -81,7 +81,7 @@ class Event(asyncio.Event):
         self._is_set = False
 
     async def wait(self) -> Literal[True]:
-        self._waiting_loop = asyncio.get_running_loop()
+        self._waiting_loop = running_loop()  # None in a forked child
         return self.is_set() or await super().wait()
 
     def _wake_tasks(self) -> None:

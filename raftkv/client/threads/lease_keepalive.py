@@ -140,7 +140,8 @@ class LeaseRenewer:
             self._schedule.add(renewal)
             if self._process is not None:
                 self._process.add(renewal)
-            if self._stalls.expect_by(renewal.next_at):
+            # After a slow grant it is overdue at once, which is not the thread's fault.
+            if self._stalls.expect_by(max(renewal.next_at, _now())):
                 self._wake()
         if self._process is not None:
             self._process.keep_running()  # here, because the thread may not get to run before the lease is due

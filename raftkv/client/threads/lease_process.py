@@ -23,6 +23,7 @@ from raftkv.client.threads.dispatcher import Dispatcher
 from raftkv.errors import ConfigError
 
 MAIN: Final = "raftkv.client.threads.lease_process_main"
+CHECK_EVERY_S: Final = 0.05
 RESTART_S_MIN: Final = 1.0
 RESTART_S_MAX: Final = 60.0
 OUTPUT_BYTES_MAX: Final = 65_536
@@ -44,6 +45,7 @@ class LeaseProcess:
         """This side's ends of the standard error and the standard input of the process; empty while there is none."""
         self._last_line = ""
         self._is_starting = False
+        self._checks_at = 0.0
         self._starts_at = 0.0
         self._restart_s = RESTART_S_MIN
         self._closed = False
@@ -61,6 +63,8 @@ class LeaseProcess:
 
     def keep_running(self) -> None:
         """Start the process unless it runs. A failure is logged, and a later call tries again."""
+        if (now := monotonic()) < self._checks_at:  # a loop over one lock needs no system call in each turn
+            return
         with self._lock:
             if self._closed or self._is_starting:
                 return
@@ -68,7 +72,8 @@ class LeaseProcess:
                 self._close_pipes()
                 warn("the lease process has ended (%s), and is started again", self._last_line or "by a signal")
                 self._last_line = ""
-            if self._pipes or (now := monotonic()) < self._starts_at:
+            if self._pipes or now < self._starts_at:
+                self._checks_at = now + CHECK_EVERY_S
                 return
             # One that ends at once is started less and less often.
             has_lasted = now > self._starts_at + RESTART_S_MAX

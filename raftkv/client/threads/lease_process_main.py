@@ -91,7 +91,8 @@ class Keeper:
 
     def revoke_all(self) -> None:
         """Revoke the leases that the program has left in the table, unless other clients keep them alive, too."""
-        for lease in self._table.leases():
+        # The one that would block others for the longest time comes first.
+        for lease in sorted(self._table.leases(), reverse=True):
             if not lease.is_shared and not self._revoke(lease.lease_id):
                 return
 

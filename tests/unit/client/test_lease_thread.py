@@ -162,6 +162,20 @@ async def test_a_loss_by_a_call_that_keeps_the_gil_is_logged_once_with_the_optio
     assert "could not run for" in line and "lease_process=True" in line and "RAFTKV_LEASE_PROCESS" in line
 
 
+async def test_a_slow_grant_is_not_blamed_on_the_program(cluster, caplog, suspend):
+    async with raftkv.connect(cluster.endpoints, timeout=20) as kv:
+        grant = kv.lease_grant
+
+        async def slow(*args, **options):
+            suspend(101)
+            return await grant(*args, **options)
+
+        kv.lease_grant = slow
+        async with kv.lease(100) as lease:
+            assert lease.lost.is_set()
+    assert caplog.messages == []
+
+
 @pytest.mark.parametrize(
     ("stalls", "cause_s"),
     [

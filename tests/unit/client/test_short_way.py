@@ -48,10 +48,10 @@ def test_a_request_takes_few_calls(cluster, name):
 
 def test_a_free_lock_takes_two_requests_with_its_release_and_few_files(cluster, first):
     with raftkv.Client(cluster.endpoints) as kv:
-        for name in ("first", "second"):
-            with kv.lock(name, ttl=60):
+        for _ in range(2):
+            with kv.lock("x", ttl=60):
                 pass
-        lock, before = kv.lock("third", ttl=60), len(first.requests)
+        lock, before = kv.lock("x", ttl=60), len(first.requests)
         ways = [[path.name for path in way_of(step) if "raftkv" in path.parts] for step in (lock.acquire, lock.release)]
         assert len(first.requests) - before == 2
     assert sum(map(len, ways)) <= 220, ways
