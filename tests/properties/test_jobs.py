@@ -14,8 +14,7 @@ from functools import lru_cache, partial
 
 import pytest
 
-from raftkv.client.recipes.base import block, claims, entry_choice, outages
-from raftkv.client.recipes.base.adapter import run
+from raftkv.client.recipes.base import claims, entry_choice
 from raftkv.client.recipes.jobs import choice, claiming, reporting
 from raftkv.client.recipes.jobs import jobs as job_queue
 from raftkv.client.recipes.jobs import model as job_model
@@ -153,10 +152,6 @@ class Story:
         self.cluster = new_cluster(monkeypatch, self.chance, range_reply_bytes_max=reply_bytes_max)
         for module in (job_model, job_table, job_upkeep, job_workers):
             monkeypatch.setattr(module, "time", lambda: self.cluster.started_at + self.cluster.now_s + clock.get())
-        if threads:  # they use the asyncio client without an event loop, so nothing may suspend
-            monkeypatch.setattr(block, "is_blocking", lambda kv: True)
-            monkeypatch.setattr(outages, "pause", lambda kv, seconds: self.between())
-            monkeypatch.setattr(outages, "start", lambda kv, coroutine, name: run(coroutine))
         self.watcher = Watcher(self.cluster)
         self.cluster.on_write = self.watcher.check
         self.is_calm = False

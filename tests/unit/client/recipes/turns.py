@@ -8,7 +8,9 @@ never suspend.
 import asyncio
 import sys
 import threading
+from unittest.mock import patch
 
+from raftkv.client.recipes.base import block, outages
 from raftkv.client.recipes.base.adapter import run
 
 
@@ -33,11 +35,16 @@ class Turns:
         threads = [threading.Thread(target=self._work, args=(number, work)) for number, work in enumerate(works)]
         self._waiting = {number: threading.Semaphore(0) for number in range(len(threads))}
         self._current = 0
-        for thread in threads:
-            thread.start()
-        self._waiting[0].release()
-        for thread in threads:
-            thread.join()
+        with (
+            patch.object(block, "is_blocking", lambda kv: True),
+            patch.object(outages, "pause", lambda kv, seconds: self.between()),
+            patch.object(outages, "start", lambda kv, coroutine, name: run(coroutine)),
+        ):
+            for thread in threads:
+                thread.start()
+            self._waiting[0].release()
+            for thread in threads:
+                thread.join()
         self._loop.close()
         if self._errors:
             raise self._errors[0]
