@@ -119,7 +119,8 @@ class Renewal:
         """The lease has expired, or may have."""
         if not self.lost:
             self.lost = True
-            self.stop_sharing()
+            if self.shared_times is not None:
+                self.stop_sharing()
             self.on_change()
 
     def stop_sharing(self) -> None:
@@ -134,7 +135,7 @@ class Renewal:
 
         Once it says so, it always does.
         """
-        if now >= self.ends_at:
+        if now >= (self.valid_until if self.shared_times is None else self.ends_at):
             self._was_over = True  # other threads ask, too, while the one that renews may take an answer for timely
         return self._was_over
 
@@ -156,7 +157,7 @@ class Renewal:
         """The next time at which it is at risk or lost; NEVER once it is lost."""
         if self.lost:
             return NEVER
-        return self.valid_until if self.at_risk else self.risk_at
+        return self.valid_until if self.at_risk else self.valid_until - AT_RISK_BEFORE_END * self.ttl_s
 
     @property
     def next_at(self) -> float:
@@ -190,7 +191,8 @@ class RenewalSchedule:
     def remove(self, renewal: Renewal) -> None:
         """Stop renewing a lease. Does nothing if it was removed before."""
         self._renewals.pop(id(renewal), None)
-        renewal.stop_sharing()
+        if renewal.shared_times is not None:
+            renewal.stop_sharing()
 
     def unshared_ids(self) -> list[int]:
         """The ids of the leases that are not shared."""

@@ -16,26 +16,16 @@ class Stalls:
     """The recent stalls of one thread. Times are those of `lease_clock`."""
 
     def __init__(self) -> None:
-        self._expected_at = float("inf")
+        self.expected_at = float("inf")
+        """When the thread should run again."""
         self._past: deque[tuple[float, float]] = deque(maxlen=STALLS_MAX)  # start and end
         self._reported_until = float("-inf")
 
-    def expect(self, at: float) -> None:
-        """The thread should run again at this time."""
-        self._expected_at = at
-
-    def expect_by(self, at: float) -> bool:
-        """The thread should run at this time at the latest. Returns whether that is earlier than it has planned."""
-        is_earlier = at < self._expected_at
-        if is_earlier:
-            self._expected_at = at
-        return is_earlier
-
     def on_running(self, now: float) -> None:
         """The thread runs."""
-        if now - self._expected_at >= STALL_S_MIN:
-            self._past.append((self._expected_at, now))
-        self._expected_at = now
+        if now - self.expected_at >= STALL_S_MIN:
+            self._past.append((self.expected_at, now))
+        self.expected_at = now
 
     def take_cause(self, now: float, ended_at: float, ttl_s: float) -> float:
         """The seconds of the stalls that have cost a lease its life, or 0.
@@ -45,7 +35,7 @@ class Stalls:
         renewed_at = ended_at - ttl_s
         if renewed_at < self._reported_until:
             return 0.0
-        stalls = [(start, end) for start, end in (*self._past, (self._expected_at, now)) if start < ended_at]
+        stalls = [(start, end) for start, end in (*self._past, (self.expected_at, now)) if start < ended_at]
         if sum(max(0.0, min(end, ended_at) - max(start, renewed_at)) for start, end in stalls) < CAUSE * ttl_s:
             return 0.0
         self._reported_until = now

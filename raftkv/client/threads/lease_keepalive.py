@@ -69,7 +69,8 @@ class Event(threading.Event):
             raise fork.inherited_error(what)
 
     def is_set(self) -> bool:
-        return self.is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock()))
+        is_inherited = fork.generation != self._generation  # without a call: each lock asks several times
+        return is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock()))
 
     def wait(self, timeout: float | None = None) -> bool:
         return self.is_set() or super().wait(timeout)
@@ -140,8 +141,9 @@ class LeaseRenewer:
             self._schedule.add(renewal)
             if self._process is not None:
                 self._process.add(renewal)
-            # After a slow grant it is overdue at once, which is not the thread's fault.
-            if self._stalls.expect_by(max(renewal.next_at, _now())):
+            if renewal.renew_at < self._stalls.expected_at:
+                # After a slow grant it is overdue at once, which is not the thread's fault.
+                self._stalls.expected_at = min(self._stalls.expected_at, max(renewal.renew_at, _now()))
                 self._wake()
         if self._process is not None:
             self._process.keep_running()  # here, because the thread may not get to run before the lease is due
@@ -151,7 +153,7 @@ class LeaseRenewer:
         if not self.is_of_another_process:
             with self._lock:
                 self._schedule.remove(renewal)
-            if not renewal.lost:
+            if not renewal.lost and _now() >= renewal.valid_until:
                 self._explain([renewal])  # its holder may be the first to run after a stall
 
     def drop(self, lease_id: int) -> None:
@@ -242,7 +244,7 @@ class LeaseRenewer:
                     step_s = min(REVOKE_S, max(REVOKE_S_MIN, step_s))
                 elif self._dropped:
                     step_s = min(step_s, self._revokes_at - now)
-            self._stalls.expect(now + step_s)
+            self._stalls.expected_at = now + step_s
         self._explain(lost)
         if due:
             self._renew(due, step_s)

@@ -190,8 +190,8 @@ async def test_a_slow_grant_is_not_blamed_on_the_program(cluster, caplog, suspen
 def test_only_stalls_that_took_much_of_the_last_ttl_are_the_cause(stalls, cause_s):
     measured = Stalls()
     for start, end in stalls:
-        measured.expect(start)
+        measured.expected_at = start
         measured.on_running(end)
-    measured.expect(201)
+    measured.expected_at = 201
     assert measured.take_cause(200, ended_at=110, ttl_s=10) == pytest.approx(cause_s)
     assert measured.take_cause(200, ended_at=110, ttl_s=10) == 0
