@@ -41,5 +41,8 @@ class Group(Participant):
         return run(self._async.members())
 
     def changes(self) -> Iterator[list[GroupMember]]:
-        """Yield the current members, and the whole list again after each change."""
+        """Yield the current members, and the whole list again after each change. This goes on through outages.
+
+        One that observes so slowly that the cluster has compacted the history goes on with the current members.
+        """
         return iterate(self._async.changes())

@@ -15,7 +15,7 @@ from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine, NamedTupl
 from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
 from raftkv.client.recipes.base.holding import TTL_S, AsyncHeld, Place
 from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, is_entry, oldest_entry
-from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause
+from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause, wait_out
 from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, OutageLog
 from raftkv.client.recipes.lock import LockQueue
@@ -163,6 +163,7 @@ class AsyncElection(AsyncHeld):
         """
         last: Leader | None = None
         revision: Revision = 0
+        forever = Deadline(None)
         while True:
             try:
                 # As of the revision at which the last leader ended: until now there may have been several.
@@ -182,6 +183,8 @@ class AsyncElection(AsyncHeld):
                         yield last
             except Compacted:
                 revision = 0
+            except RaftKVError as error:
+                await wait_out(self._kv, forever, f"the leader of election {self._name!r}", error)
 
     async def _next_entry(self, revision: Revision) -> Revision:
         """The next revision at which a key below the name was written."""

@@ -17,13 +17,14 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, Holdings, Place
 from raftkv.client.recipes.base.key_queue import mark_of
 from raftkv.client.recipes.base.names import nonce, printable
+from raftkv.client.recipes.base.outages import wait_out
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.client.sansio.txn import CreateRevision, Get, Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LeaseNotFound
+from raftkv.errors import Compacted, InvalidRequest, LeaseNotFound, RaftKVError
 
 _QUEUE_TABLES: Final = frozenset({b"a", b"c", b"d", b"f", b"idle", b"j", b"k", b"lookout", b"p", b"t", b"u", b"v"})
 """Below which names jobs and queues have keys with a lease (job_table.py, job_workers.py, queue.py, idle_workers.py).
@@ -94,20 +95,29 @@ class AsyncGroup(AsyncParticipant):
         return self._in_order(await self._kv.get_prefix(self._prefix))
 
     async def changes(self) -> AsyncIterator[list[GroupMember]]:
-        """Yield the current members, and the whole list again after each change."""
-        found = await self._kv.range(prefix=self._prefix)
-        current = {kv.key: kv for kv in found.kvs}
-        yield self._in_order(found.kvs)
-        async with self._kv.watch(prefix=self._prefix, start_revision=found.revision + 1) as watch:
-            async for event in watch:
-                before = current.pop(event.key, None)
-                if event.type == "put":
-                    current[event.key] = event.kv
-                queues = queues_of(current.values())
-                if any(
-                    kv is not None and is_member(kv, self._prefix, queues) for kv in (before, current.get(event.key))
-                ):
-                    yield self._in_order(list(current.values()))
+        """Yield the current members, and the whole list again after each change. This goes on through outages.
+
+        One that observes so slowly that the cluster has compacted the history goes on with the current members.
+        """
+        forever = Deadline(None)
+        while True:
+            try:
+                found = await self._kv.range(prefix=self._prefix)
+                current = {kv.key: kv for kv in found.kvs}
+                yield self._in_order(found.kvs)
+                async with self._kv.watch(prefix=self._prefix, start_revision=found.revision + 1) as watch:
+                    async for event in watch:
+                        before = current.pop(event.key, None)
+                        if event.type == "put":
+                            current[event.key] = event.kv
+                        queues, changed = queues_of(current.values()), (before, current.get(event.key))
+                        if any(kv is not None and is_member(kv, self._prefix, queues) for kv in changed):
+                            yield self._in_order(list(current.values()))
+                return  # the client was closed
+            except Compacted:
+                continue
+            except RaftKVError as error:
+                await wait_out(self._kv, forever, f"the members of group {self._name!r}", error)
 
     def _in_order(self, kvs: list[KeyValue]) -> list[GroupMember]:
         start, queues = len(self._prefix), queues_of(kvs)

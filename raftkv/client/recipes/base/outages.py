@@ -71,18 +71,24 @@ async def through_outages(
 
     `attempt` must be safe to repeat although its last write may have happened. `what` is waited for, for the log.
     """
-    log = deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
+    deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
     while True:
         try:
             return await attempt()
         except RaftKVError as error:
-            # A cluster that has never answered may be a wrong address, and waiting would hide that.
-            if not (is_temporary(error) and kv._was_reached) or deadline.has_passed:
-                raise
-            log.on_failure(error)
-            await pause(kv, min(PAUSE_S, deadline.remaining_s))
-            if deadline.has_passed:
-                raise
+            await wait_out(kv, deadline, what, error)
+
+
+async def wait_out(kv: ClientOperations, deadline: Deadline, what: str, error: RaftKVError) -> None:
+    """Pause before the next attempt of a waiter, or raise the error. For loops that `through_outages` cannot run."""
+    # A cluster that has never answered may be a wrong address, and waiting would hide that.
+    if not (is_temporary(error) and kv._was_reached) or deadline.has_passed:
+        raise error
+    deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
+    deadline.log.on_failure(error)
+    await pause(kv, min(PAUSE_S, deadline.remaining_s))
+    if deadline.has_passed:
+        raise error
 
 
 async def while_valid(kv: ClientOperations, held: Valid, what: str, attempt: Callable[[], Awaitable[T]]) -> T:

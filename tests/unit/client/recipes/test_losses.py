@@ -234,3 +234,23 @@ async def test_a_cluster_that_has_never_answered_is_not_waited_for(cluster):
     for call in (kv.lock("x").acquire, kv.queue("q").claim, lambda: kv.pool("p").acquire({"gpu": 1})):
         with pytest.raises(Unreachable):
             await call()
+
+
+async def test_observers_go_on_after_an_outage_and_a_compaction(cluster, kv):
+    election, observer = await leading(kv.election("x")), cluster.connect(timeout=0.3)
+    leaders, members = observer.election("x").observe(), observer.group("g").changes()
+    assert (await anext(leaders)).token == election.token
+    assert await anext(members) == []
+    cluster.disconnect(observer)
+    await election.resign()
+    await election.campaign()
+    name = await kv.group("g").join()
+    await kv.compact((await kv.put("other", "")).revision)
+    seen, end = asyncio.gather(anext(leaders), anext(members)), cluster.now_s + 2
+    while cluster.now_s < end and not seen.done():
+        await asyncio.sleep(0)
+    cluster.reconnect(observer)
+    leader, (member,) = await seen
+    assert (leader.token, member.name) == (election.token, name)
+    await leaders.aclose()
+    await members.aclose()
