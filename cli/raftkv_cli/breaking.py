@@ -3,8 +3,6 @@
 A token names one hold, and no later one. A lease does not: a client uses the same lease for one lock after the other.
 """
 
-from raftkv.client.recipes.base.key_queue import is_entry
-from raftkv.client.sansio.txn import CreateRevision, Delete
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.output import is_interactive, readable, write_message
@@ -16,23 +14,19 @@ BREAK = Option(
     "TOKEN",
     convert=integer_at_least(1, 2**63 - 1),
 )
-PLACES = b"", b"h/", b"m/"
-"""Where the holders of locks and elections, of semaphores, and of double barriers have their keys, below NAME/."""
 
 
 def break_hold(call: Call) -> int:
-    """Deletes the key whose create revision is the token. Returns the exit code."""
+    """Ends the hold with the token, of whichever kind: `raftkv lock --queue` lists all kinds. Returns the exit code."""
     if call.rest:
         raise UsageError("--break cannot be combined with a command")
     name, token = call.key("NAME"), call.number(BREAK.name)
-    prefix = name + b"/"
-    for entry in call.client.range(prefix=prefix, keys_only=True).kvs:
-        if entry.create_revision == token and any(is_entry(entry, prefix + place) for place in PLACES):
-            # The holder may have released it since the read, and etcd's clients use the same key again.
-            deletion = call.client.txn().if_(CreateRevision(entry.key) == token).then(Delete(entry.key))
-            if deletion.commit().succeeded:
-                call.show_ok()
-                return exit_codes.OK
+    client = call.client
+    # An election has the keys of a lock, and so have the participants of a double barrier, below NAME/m/.
+    kinds = client.lock(name), client.semaphore(name, 1), client.lock(name + b"/m")
+    if any(kind.break_hold(token) for kind in kinds):
+        call.show_ok()
+        return exit_codes.OK
     write_message(call.verb, f"nobody holds {readable(name)} with token {token}: nothing was changed")
     return exit_codes.NOT_FOUND
 
