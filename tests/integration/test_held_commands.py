@@ -118,7 +118,7 @@ def wait_for_leftovers(worker):
     wait_until(lambda: "waiting for processes that" in worker.log_text(), "the end of the shell", deadline_s=60)
 
 
-@pytest.mark.parametrize("verb", ["lock", "job", *long("semaphore", "elect", "queue", "pool", "barrier")])
+@pytest.mark.parametrize("verb", ["job", *long("lock", "semaphore", "elect", "queue", "pool", "barrier")])
 def test_after_sigterm_it_is_held_until_the_program_of_a_script_has_ended(thing, training, start, verb):
     held = thing(verb)
     worker = start(*held.words, *training.script("TRAIN; echo done"))
@@ -133,7 +133,11 @@ def test_after_sigterm_it_is_held_until_the_program_of_a_script_has_ended(thing,
 
 @pytest.mark.parametrize(
     ("script", "number"),
-    [("setsid TRAIN & wait", signal.SIGTERM), ("TRAIN & wait", signal.SIGINT), ("nohup TRAIN; true", signal.SIGHUP)],
+    [
+        ("setsid TRAIN & wait", signal.SIGTERM),
+        ("TRAIN & wait", signal.SIGINT),
+        pytest.param("nohup TRAIN; true", signal.SIGHUP, marks=pytest.mark.long),
+    ],
 )
 def test_a_program_that_the_signal_misses_is_told_once(thing, training, start, script, number):
     worker = start(*thing("lock").words, *training.script(script))
@@ -183,7 +187,7 @@ def test_a_command_that_fails_leaves_nothing_running(thing, training, start, ver
     [
         ("", "TRAIN &", 0, True),
         ("--leftovers keep", "TRAIN &", 7, True),
-        ("", "env -u RAFTKV_HELD_MARK setsid TRAIN &", 7, True),
+        pytest.param("", "env -u RAFTKV_HELD_MARK setsid TRAIN &", 7, True, marks=pytest.mark.long),
         ("--leftovers end --grace 0.2", "TRAIN &", 0, False),
     ],
 )
@@ -194,6 +198,7 @@ def test_a_command_can_leave_a_daemon(thing, training, start, options, script, c
     assert not (survives and training.signals)
 
 
+@pytest.mark.long
 def test_a_lock_can_wait_for_what_runs_in_the_background(thing, training, start):
     held = thing("lock")
     worker = start(*held.words, "--leftovers", "wait", *training.script("TRAIN & STARTED"))
@@ -213,6 +218,7 @@ def test_the_lock_of_a_killed_holder_is_not_freed_by_a_lease_process(thing, trai
     holds_for(lambda: bool(held.is_held()), "the lock is held", seconds=1)
 
 
+@pytest.mark.long
 def test_the_command_of_a_killed_holder_does_not_get_a_grace_that_outlasts_the_lease(thing, training, start):
     worker = start(*thing("lock").words, "--ttl", "3", "--grace", "600", *training.script("TRAIN; true"))
     assert training.runs
@@ -238,6 +244,7 @@ def test_143_is_a_failure_if_the_worker_got_no_signal(thing, start, kv, script):
     assert kv.jobs(job.name).show("a").state == "failed"
 
 
+@pytest.mark.long
 def test_after_a_run_limit_the_next_attempt_waits_for_the_program_of_the_last_one(thing, training, start, kv):
     job = thing("job", attempts=2, run_limit=3, retry_timed_out=True)
     worker = start(*job.words, "--grace", "600", *training.script("TRAIN; true"))
