@@ -54,6 +54,7 @@ from raftkv.client.sansio.requests import Bytes
 from raftkv.client.sansio.txn import Delete, Put
 from raftkv.common.units import Revision
 from raftkv.errors import (
+    Compacted,
     FencingTokenStale,
     InvalidRequest,
     JobNotFound,
@@ -586,7 +587,10 @@ class AsyncJobs(AsyncWorkQueue):
         return await self._claim(timeout, self._next, AsyncJobClaim._withdraw)
 
     async def _next(self, idle: IdleWorker) -> AsyncJobClaim:
-        started = await self._claimer.claim(idle)
+        started = None
+        while started is None:
+            with suppress(Compacted):  # between two reads at one revision: the next try reads a newer one
+                started = await self._claimer.claim(idle)
         try:
             return AsyncJobClaim(self, started)
         except BaseException:  # out of a signal handler: the job must not stay claimed without an object for it

@@ -436,10 +436,7 @@ class _Tasks(Generic[A]):
             self._running[claim] = None
             try:
                 async with claim:
-                    if self._call.is_stopped:
-                        claim._is_cut_short = True
-                    else:
-                        await self._do(claim)
+                    await self._do(claim)
             except _WrongHandler as error:
                 self._refuse(*error.args)
             except (KeyboardInterrupt, SystemExit, asyncio.CancelledError, GeneratorExit):
@@ -476,6 +473,9 @@ class _Tasks(Generic[A]):
         """Run the handler to its end, whatever happens. Raises what it has raised."""
         import asyncio
 
+        if self._call.is_stopped:  # while the job was being claimed
+            claim._is_cut_short = True
+            return
         task = self._running[claim] = asyncio.create_task(self._handle(claim))
         lost = None
         try:
