@@ -163,7 +163,7 @@ class StandInTorch(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """
 
     def find_spec(self, name, path=None, target=None):
-        if name.partition(".")[0] in ("torch", "airflow", "prefect", "dagster"):
+        if name.partition(".")[0] in ("torch", "airflow", "prefect", "dagster", "pydantic"):
             return importlib.machinery.ModuleSpec(name, self, is_package=True)
         return None
 
