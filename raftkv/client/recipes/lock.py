@@ -30,13 +30,12 @@ from raftkv.client.recipes.base.key_queue import (
     oldest_entry,
 )
 from raftkv.client.recipes.base.names import printable, process_name
-from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
-from raftkv.client.results import KeyValue
+from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import Bytes, as_bytes
-from raftkv.client.sansio.txn import Get, Put, missing
+from raftkv.client.sansio.txn import Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import NotAcquired
+from raftkv.errors import LockLost, NotAcquired
 
 if TYPE_CHECKING:
     import asyncio
@@ -91,13 +90,16 @@ class LockQueue:
         key = place.key = place.key or self._prefix + lease.new_name().encode() + self._mark
         if not place.token:
             put = Put(key, process_name() if value is None else value, lease=lease.id)
-            done = await self._kv.txn().if_(missing(key)).then(put, self._last_two).else_(Get(key)).commit()
-            (found,) = ranges_of(done)
-            # If the key exists, an attempt whose answer was lost has written it.
-            place.token = done.revision if done.succeeded else found.kvs[0].create_revision
+            done = await self._kv.txn().if_(missing(key)).then(put, self._last_two).commit()
             if done.succeeded:
+                place.token, found = done.revision, done.responses[1]
+                assert isinstance(found, RangeResult), "a put and a range"
                 older = next((entry for entry in found.kvs if entry.key != key and self._is_ahead(entry)), None)
                 is_all_read = not found.more
+            elif own := await self._kv.get_kv(key):  # an attempt whose answer was lost has written it
+                place.token = own.create_revision
+            else:
+                raise LockLost(f"{lease.what}: its lease has ended")
         ahead = older if older is not None or is_all_read else await self._entry_ahead(key, place.token)
         if not await self._wait_turn(key, place.token, ahead, lease, deadline):
             holder = f": {printable(older.value)} holds it" if older is not None and is_all_read else ""

@@ -215,7 +215,7 @@ class AsyncSemaphore(AsyncAcquirable):
             if place.key and not place.token and not place.lease.is_own:
                 waiting = Place(place.lease)
                 waiting.key = self._waiting_key(place)
-                await waiting.leave(waits=False)  # before `place`, which a move may have written
+                await waiting.leave()  # before `place`, which a move may have written
         finally:
             await super()._withdraw(place)
 

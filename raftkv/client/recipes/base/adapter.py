@@ -199,7 +199,7 @@ class LeaseHandle:
 
     def check(self) -> None:
         """Raise LockLost if the lease is lost, or may have expired."""
-        if self.lost.is_set() or self.valid_for <= 0:
+        if self.valid_for <= 0 or (not self.is_own and self.lost.is_set()):  # that of an own lease is 0 then
             raise LockLost(f"{self.what}: its lease has ended")
 
     def check_process(self) -> None:

@@ -33,7 +33,7 @@ class ClaimWatch:
     The hold is lost when one of them is deleted, or when the first one is not on the lease any more.
     """
 
-    def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision]) -> None:
+    def __init__(self, lease: LeaseHandle, keys: Mapping[bytes, Revision], acquired_at: float | None = None) -> None:
         self._kv = lease.kv
         self._lease = lease
         self._keys = keys
@@ -43,7 +43,7 @@ class ClaimWatch:
         self._is_lost = False
         self.is_over = False
         """Whether the holder has begun to give it up."""
-        self._short_until = monotonic() + WATCHED_AFTER_S
+        self._short_until = (monotonic() if acquired_at is None else acquired_at) + WATCHED_AFTER_S
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: Any = None
         if not is_blocking(self._kv):

@@ -24,16 +24,17 @@ from typing import (
     overload,
 )
 
+from raftkv.client.process.clock import monotonic
 from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import Remade
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, is_blocking
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
 from raftkv.client.recipes.base.key_queue import is_entry, newest
 from raftkv.client.recipes.base.names import prefix_of, printable
-from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages, while_valid
+from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages, wait_out, while_valid
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.base.reports import is_interrupt
-from raftkv.client.recipes.base.waiting import Deadline, check_seconds, own_timeout
+from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_seconds, own_timeout
 from raftkv.client.sansio.requests import Bytes, as_integer, check_number
 from raftkv.client.sansio.txn import CreateRevision, Delete
 from raftkv.client.sansio.txn import Lease as LeaseOf
@@ -107,8 +108,11 @@ async def acquire_on_lease(
     while True:
         # Until the cluster has answered once, the grant is not repeated. So it gets all the time that is left.
         timeout = None if deadline.timeout_s is None or kv._was_reached else deadline.remaining_s
-        enter = partial(enter_lease, kv, ttl, given, what, timeout, reuses=reuses)
-        lease = await through_outages(kv, deadline, what, enter)
+        try:
+            lease = await enter_lease(kv, ttl, given, what, timeout, reuses=reuses)
+        except RaftKVError as error:
+            await wait_out(kv, deadline, what, error)
+            continue
         try:
             return await acquire(lease)
         except (LockLost, LeaseNotFound) as error:
@@ -143,8 +147,18 @@ class Place:
         """How often the owner has acquired it."""
         self.is_in_doubt = False
         """Whether a write may still be under way. Then the lease serves no later holder."""
-        self.watch: ClaimWatch
-        """Set when it is acquired."""
+        self.acquired_at = 0.0
+        self.is_left = False
+        self.watches: dict[int, ClaimWatch] = {}
+        """One at most, from the first use of `watch` on. setdefault is atomic between threads."""
+
+    @property
+    def watch(self) -> ClaimWatch:
+        """What tells the owner of a loss."""
+        if not self.watches:
+            made = ClaimWatch(self.lease, {self.key: self.token}, self.acquired_at)
+            self.watches.setdefault(0, made).is_over |= self.is_left
+        return self.watches[0]
 
     def check(self) -> None:
         """Raise LockLost if it is lost, or may be."""
@@ -152,13 +166,15 @@ class Place:
         if self.watch.valid_for <= 0:
             raise LockLost(f"{self.lease.what}: its key was deleted or overwritten")
 
-    async def leave(self, *, waits: bool) -> bool:
+    async def leave(self, *, repeats_until: float = 0.0) -> bool:
         """Delete the key. Returns whether it was gone already, because somebody has revoked its lease or deleted it.
 
-        This costs no request: the answer to the one that deletes the key says it. That request is repeated until the
-        lease has expired, in the background unless the caller `waits`. A forked child leaves the key to its parent.
+        This costs no request: the answer to the one that deletes the key says it. During an outage it is repeated in
+        the background. With `repeats_until`, the time at which an own lease expires, the caller waits for that instead.
+        A forked child leaves the key to its parent.
         """
         lease, what = self.lease, f"release {self.lease.what}"
+        waits = repeats_until > 0
         if lease.is_inherited:
             return False
         if not lease.is_own:
@@ -173,12 +189,11 @@ class Place:
                 return bool(self.key) and await release(lease.kv, lease, what, delete, waits=waits) and self.token > 0
             return False
 
-        expiring = Expiring(lease.valid_for)
         keys = await lease.end(self.key, 0 if self.is_in_doubt else self.token)
         with suppress(RaftKVError):
             # The client goes on revoking the lease in the background. But a program may end after its block.
-            if keys is None and waits and expiring.valid_for > 0:
-                await while_valid(lease.kv, expiring, what, partial(revoke, lease))
+            if keys is None and (left_s := repeats_until - monotonic()) > 0:
+                await while_valid(lease.kv, Expiring(left_s), what, partial(revoke, lease))
             elif keys == 0 and self.token:
                 await self._delete()  # a key that was overwritten does not end with the lease
         return keys == 0
@@ -195,7 +210,7 @@ class Place:
 
         The cluster may still have the key: then the owner would wait for itself.
         """
-        await self.leave(waits=False)
+        await self.leave()
         if self.lease.is_own:
             await revoke(self.lease)
 
@@ -392,20 +407,21 @@ class AsyncParticipant(Remade):
         with the same place, whose key may have been written. So an owner keeps its position while its lease lasts.
         """
         kv, what = self._kv, self._what
-
-        async def attempt(place: Place) -> None:
-            if place.is_in_doubt:
-                place.lease.check()
-            try:
-                await join(place, deadline)
-            except BaseException as error:
-                place.is_in_doubt |= not isinstance(error, NotAcquired)
-                raise
+        deadline.log = deadline.log or OutageLog(f"still waiting for {what}")
 
         async def acquire(lease: LeaseHandle) -> Place:
             place = Place(lease)
             try:
-                await through_outages(kv, deadline, what, partial(attempt, place))
+                while True:
+                    try:
+                        await join(place, deadline)
+                        break
+                    except BaseException as error:
+                        place.is_in_doubt |= not isinstance(error, NotAcquired)
+                        if not isinstance(error, RaftKVError):
+                            raise
+                        await wait_out(kv, deadline, what, error)
+                    lease.check()
                 self._check_not_held(owner)  # two calls at once
             except BaseException:
                 await self._withdraw(place)
@@ -429,13 +445,15 @@ class AsyncParticipant(Remade):
             )
         except RaftKVError as error:
             fail_acquisition(error, what)
-        place.watch = ClaimWatch(place.lease, {place.key: place.token})
+        place.acquired_at = monotonic()
+        if not is_blocking(kv):
+            place.watch  # noqa: B018 (it begins by itself when the hold is not short)
         self._holdings.add(owner, place)
         return place.token
 
     async def _withdraw(self, place: Place) -> None:
         """Leave a place that was not acquired."""
-        await place.leave(waits=False)
+        await place.leave()
 
     def _check_not_held(self, owner: object) -> None:
         if self._holdings.of(owner) is not None:
@@ -444,15 +462,22 @@ class AsyncParticipant(Remade):
             )
 
     async def _leave(self, owner: object, place: Place, *, waits: bool = True) -> bool:
-        """Give up a place. Returns whether it was lost before. `waits`: see `Place.leave`."""
+        """Give up a place. Returns whether it was lost before. `waits`: for an outage to end."""
         place.lease.check_owner()
-        place.watch.end()
+        lease, valid_s = place.lease, place.lease.valid_for
+        was_lost = valid_s <= 0 or (not lease.is_own and lease.lost.is_set())
+        place.is_left = True
+        if place.watches:
+            place.watch.end()
+            was_lost |= place.watch.is_lost
         self._holdings.remove(owner)
-        certain = Expiring(place.lease.valid_for)
+        valid_until = monotonic() + valid_s
         # An answer that comes after that time does not show that it was lost before the release.
-        if await place.leave(waits=waits) and certain.valid_for > 0:
+        if await place.leave(repeats_until=valid_until if waits else 0.0) and monotonic() < valid_until:
+            was_lost = True
+        if was_lost:
             place.watch.lose()
-        return place.watch.is_lost
+        return was_lost
 
     async def _release(self, owner: object, place: Place, *, waits: bool = True) -> None:
         """What the end of a `with` block does."""
