@@ -11,7 +11,7 @@ class Claim(Hold):
     """A claimed item.
 
     Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another
-    exception. An item whose claim the program drops without either returns to the queue, too.
+    exception. An item whose claim the program drops without either returns to the queue within `ttl` seconds.
     """
 
     _async: AsyncClaim

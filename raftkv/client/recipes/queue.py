@@ -14,11 +14,13 @@ to another program, or to a queue below this one.
 
 import json
 import re
+import threading
+from collections import deque
 from contextlib import suppress
 from functools import partial
-from typing import Any, AsyncIterator, Container, NamedTuple, Sequence, TypeAlias
+from typing import Any, AsyncIterator, Awaitable, Callable, Container, NamedTuple, Sequence, TypeAlias
 
-from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, start
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX as PRIORITY_MAX
@@ -26,10 +28,18 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice, checked_priorit
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, repeat_in_background, through_outages
+from raftkv.client.recipes.base.outages import (
+    PAUSE_S,
+    Expiring,
+    is_temporary,
+    pause,
+    release,
+    through_outages,
+    while_valid,
+)
 from raftkv.client.recipes.base.paging import page, ranges_of
 from raftkv.client.recipes.base.reports import is_interrupt, is_success
-from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.base.waiting import Deadline, check_duration
 from raftkv.client.results import KeyValue, TxnResult
 from raftkv.client.sansio.requests import Bytes, as_bytes, as_integer, put_keeping_value
 from raftkv.client.sansio.txn import (
@@ -128,16 +138,53 @@ async def free_claim(kv: ClientOperations, prefix: bytes, claim: bytes, ours: Co
     return (await kv.txn().if_(ours).then(Delete(claim)).commit()).succeeded
 
 
+class DroppedClaims:
+    """Frees the claims of one lease that the program has dropped. One task or thread does that for all of them.
+
+    Each lasts for as long as that of a failed worker would. Otherwise a worker that skips an item would get it again at
+    once, and so would a program that only reads the values of its claims.
+    """
+
+    def __init__(self, lease: LeaseHandle) -> None:
+        self.lease = lease
+        self._due: deque[tuple[Deadline, Callable[[], Awaitable[bool]]]] = deque()
+        self._lock = threading.Lock()
+
+    def add(self, free: Callable[[], Awaitable[bool]]) -> None:
+        with self._lock:
+            self._due.append((Deadline(self.lease.valid_for), free))
+            is_first = len(self._due) == 1
+        if is_first:
+            start(self.lease.kv, self._free_all(), "raftkv-dropped")
+
+    async def _free_all(self) -> None:
+        lease = self.lease
+        while lease.valid_for > 0:  # otherwise they end with it
+            deadline, free = self._due[0]
+            if not deadline.has_passed:
+                await pause(lease.kv, min(PAUSE_S, deadline.remaining_s))
+                continue
+            with suppress(RaftKVError):
+                await while_valid(lease.kv, lease, "return a dropped item", free)
+            with self._lock:
+                self._due.popleft()
+                if not self._due:
+                    return
+
+
 class AsyncClaim(AsyncHold):
     """A claimed item.
 
     Its `with` block acknowledges it at the end or after `sys.exit(0)`, and returns it to the queue after another
-    exception. An item whose claim the program drops without either returns to the queue, too.
+    exception. An item whose claim the program drops without either returns to the queue within `ttl` seconds.
     """
 
     def __init__(self, queue: "AsyncQueue", item: KeyValue, claim: bytes, token: Revision, lease: LeaseHandle) -> None:
         super().__init__(lease, {claim: token})
         self._queue = queue
+        if queue._dropped is None or queue._dropped.lease is not lease:
+            queue._dropped = DroppedClaims(lease)
+        self._dropped = queue._dropped
         self._item = item
         self._claim = claim
         self.value: bytes = item.value
@@ -240,7 +287,7 @@ class AsyncClaim(AsyncHold):
             lease = self._lease
             # Only the key and the token are passed on, so that the queue object and its lease can end, too.
             free = partial(free_claim, lease.kv, self._queue._prefix, self._claim, self._is_ours)
-            self._watch.after_drop(partial(repeat_in_background, lease.kv, lease, "return a dropped item", free))
+            self._watch.after_drop(partial(self._dropped.add, free))
 
 
 class AsyncQueue(AsyncWorkQueue):
@@ -257,6 +304,7 @@ class AsyncQueue(AsyncWorkQueue):
         if attempts < 0:
             raise InvalidRequest(f"the number of attempts must be 0 (no limit) or more, not {attempts}")
         self._attempts = attempts
+        self._dropped: DroppedClaims | None = None
         self._read_max = ITEMS_READ
         self._choice = EntryChoice(self._prefix)
 

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 import raftkv
-from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, Unreachable
+from raftkv.errors import FencingTokenStale, LeaseNotFound, LockLost, NotAcquired, Unreachable
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.conftest import until
@@ -174,12 +174,14 @@ def test_a_blocking_leader_leads_again(raftkv_cluster):
 
 
 async def test_a_dropped_item_is_free_and_the_other_claims_stay(kv):
-    queue = kv.queue("q")
+    queue = kv.queue("q", ttl=2)
     for value in ("kept", "dropped"):
         await queue.put(value)
     kept = await queue.claim(0)
     await queue.claim(0)
     gc.collect()
+    with pytest.raises(NotAcquired):  # a worker that skips an item does not get it again at once
+        await queue.claim(0.1)
     assert (await kv.queue("q").claim(5)).text == "dropped"
     await kept.ack()
 
