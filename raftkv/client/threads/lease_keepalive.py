@@ -219,7 +219,8 @@ class LeaseRenewer:
     def _run(self) -> None:
         while not self._closed:
             self._step()
-            if self._owner.is_gone and not len(self._schedule) and not self._dropped:
+            # `_closed` last: `stop` empties the schedule, too, and its caller still needs the connection.
+            if self._owner.is_gone and not len(self._schedule) and not self._dropped and not self._closed:
                 self.close()  # the program has not closed its client, and cannot do so any more
 
     def _step(self) -> None:
