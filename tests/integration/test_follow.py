@@ -14,6 +14,7 @@ FORKS = """
 import os, sys, raftkv
 kv = raftkv.Client(sys.argv[1])
 config = kv.follow("forked/")
+assert not config
 is_child = os.fork() == 0
 if is_child:
     config.get("forked/rate")

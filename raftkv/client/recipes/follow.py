@@ -97,20 +97,21 @@ class _Following(Mapping[Bytes, bytes]):
         return self.copy().values()
 
     def __repr__(self) -> str:
-        state = "closed" if self._is_closed else f"{len(self._values)} keys at revision {self._revision}"
+        state = f"{len(self._values)} keys at revision {self._revision}" if self._is_started else "not read yet"
+        state = "closed" if self._is_closed else state
         return f"<{type(self).__name__} {printable(self._prefix)!r}: {state}>"
 
     def _check(self) -> None:
         """Raise if the mapping is not followed: an old value must not pass for a current one."""
         if self._generation != fork.generation:
-            self._on_inherited()
+            self._start_in_this_process()
         if self._error is not None:
             raise self._error.with_traceback(None)
         if self._is_closed or not self._is_started:
             state = "are not followed any more: keep a `copy()`" if self._is_closed else "are not read yet: await it"
             raise InvalidRequest(f"{self._what} {state}")
 
-    def _on_inherited(self) -> None:
+    def _start_in_this_process(self) -> None:
         raise InvalidRequest(f"{self._what} are followed by the parent process: call `follow` in this one")
 
     async def _start(self) -> Any:
@@ -241,15 +242,16 @@ class Follow(_Following):
     """The keys below a prefix and their values, as a mapping that stays current; made by `kv.follow(prefix)`.
 
     Keys can be looked up as text or bytes. Reading it sends no request. During an outage it keeps the last values.
-    All threads can use it, and so can a forked child, which reads the keys again at its first use.
+    Its first use reads the keys. All threads can use it, and so can a forked child, which reads them again.
     """
 
     def __init__(self, kv: object, prefix: Bytes) -> None:
         super().__init__(blocking(kv), prefix)
-        self._restarting: dict[int, SignalSafeLock] = {}  # by process; setdefault is atomic between threads
-        run(self._start())
+        self._starting: dict[int, SignalSafeLock] = {}  # by process; setdefault is atomic between threads
+        self._generation = -1  # no process follows it yet
 
     def __enter__(self) -> Self:
+        self._check()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -271,16 +273,16 @@ class Follow(_Following):
         """Stop following, from any thread. From then on, reading the mapping raises InvalidRequest."""
         self._is_closed = True
         if self._generation != fork.generation:
-            return  # the watch belongs to the parent
+            return  # there is no watch, or it belongs to the parent
         self._wake_readers()
         if self._watch is not None:
             run(self._watch.__aexit__(None, None, None))
 
-    def _on_inherited(self) -> None:
-        """The thread that follows has stayed in the parent, so the child starts its own."""
-        with self._restarting.setdefault(fork.generation, SignalSafeLock()):
+    def _start_in_this_process(self) -> None:
+        """At the first use, and at the first one in a forked child: the thread that follows stays in the parent."""
+        with self._starting.setdefault(fork.generation, SignalSafeLock()):
             if self._generation != fork.generation:
-                # That thread may have held the lock at the time of the fork.
+                # A thread of the parent may have held the lock at the time of the fork.
                 self._lock, self._watch, self._readers = SignalSafeLock(), None, []
                 if not self._is_closed:
                     run(self._start())
