@@ -6,7 +6,7 @@ import asyncio
 import os
 import re
 import threading
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, AsyncIterator, Callable, Final, Iterator, Mapping
 
@@ -42,7 +42,7 @@ async def report(kv: raftkv.AsyncClient, name: str, request_id: str, log: Log) -
         await clock.sleep_async(REPORT_S)
 
 
-class PoolBlocks:
+class PoolBlocks(AbstractContextManager[raftkv.Grant]):
     """Holds a grant of its own during each `with` or `async with` block. Threads and tasks can share it.
 
     `options` are those of `Pool.acquire`. `describe` is called when a block begins: it returns the parts of the
