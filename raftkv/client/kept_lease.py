@@ -2,10 +2,10 @@
 
 The renewals are sent by lease_keepalive.py and planned by lease_schedule.py.
 
-A program that takes one lock after the other would grant and revoke a lease for each. So a released lock leaves its
-lease idle, without keys and without renewals, and the client's next lock with that TTL takes it over. No two locks have
-one lease at the same time: revoking it takes away one lock, and a lock whose release has failed still ends with its
-lease.
+A program that takes a lock again and again would grant and revoke a lease each time. So a released lock leaves its
+lease idle, without keys and without renewals, and the client's next hold of that lock takes it over. A lease serves
+only one name, and one holder at a time: revoking it, however late, takes away no other lock than the one it was seen
+with, and a lock whose release has failed still ends with its lease.
 
 `blocking/kept_lease.py` is generated from this file.
 """
@@ -26,7 +26,8 @@ from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError
 
 WITHDRAW_S: Final = 2.0  # for revoking a lease that is not needed any more; it also expires by itself
-IDLE_MAX: Final = 8  # leases for each TTL, and TTLs
+IDLE_MAX: Final = 8  # leases for each name and TTL
+IDLE_NAMES_MAX: Final = 64
 IDLE_TTL_S_MAX: Final = 60.0  # only `close` revokes an idle lease, so it has to expire soon
 FRESH: Final = 0.9
 """Of its TTL: an idle lease with less time left is renewed first, because holders count on nearly all of it."""
@@ -35,7 +36,7 @@ FRESH: Final = 0.9
 class AsyncLeaseClient(Protocol):
     """What a kept lease uses of its client."""
 
-    _idle_leases: dict[tuple[int, float], list[Renewal]]
+    _idle_leases: dict[tuple[int, float, str], list[Renewal]]
 
     @property
     def _timeout_s(self) -> float: ...
@@ -87,6 +88,8 @@ class AsyncKeptLease:
         """Where it stays for the next lock; None: it is revoked."""
         self._former: Renewal | None = None
         """The idle lease that it takes over."""
+        self._is_ended = False
+        """It was revoked, dropped or left idle. Its id may belong to a later lock, so none of that happens twice."""
 
     @property
     def id(self) -> int:
@@ -105,7 +108,7 @@ class AsyncKeptLease:
         Time for which the machine was suspended counts.
         """
         renewal = self._entered()
-        return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.valid_until - clock())
+        return 0.0 if renewal.lost or self.lost.is_set() else max(0.0, renewal.ends_at - clock())
 
     async def __aenter__(self) -> "AsyncKeptLease":
         if self._renewal is not None:
@@ -120,7 +123,8 @@ class AsyncKeptLease:
             else:
                 ttl, renewed_at = await self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
-            self.lost.renewal = self._renewal
+            self.lost.is_due = self._renewal.is_over
+            self.at_risk.is_due = self._renewal.is_at_risk
             self._renewer = self._get_renewer()
             self._renewer.add(self._renewal)
         except ANY_FAILURE as error:
@@ -141,18 +145,19 @@ class AsyncKeptLease:
         finally:
             self._let_expire()
 
-    def _reuse(self) -> None:
-        """Before it is entered, for a holder of one key: take over an idle lease, if there is one, and stay idle at the
-        end.
+    def _reuse(self, name: str) -> None:
+        """Before it is entered, for a holder of one key: take over an idle lease of the lock with this name, if there
+        is one, and stay idle at the end.
         """
         self._client._check_loop()
-        by_ttl, kind = self._client._idle_leases, (fork.generation, self._ttl)  # a child leaves its parent's alone
-        self._idle = by_ttl.get(kind)
+        # A forked child leaves its parent's alone.
+        by_kind, kind = self._client._idle_leases, (fork.generation, self._ttl, name)
+        self._idle = by_kind.get(kind)
         if self._idle is None and self._ttl <= IDLE_TTL_S_MAX:
-            # Only from the second lock on, so that a program with a single one leaves nothing behind.
-            if len(by_ttl) >= IDLE_MAX:
-                by_ttl.clear()
-            by_ttl[kind] = []
+            # Only from the second hold on, so that a lock that is taken once leaves nothing behind.
+            if len(by_kind) >= IDLE_NAMES_MAX:
+                by_kind.clear()
+            by_kind[kind] = []
         while self._idle and self._former is None:
             try:
                 former = self._idle.pop()
@@ -188,7 +193,7 @@ class AsyncKeptLease:
     async def revoke(self) -> None:
         """Stop renewing the lease, and end it with its keys unless it is shared.
 
-        If the cluster is unreachable, it expires by itself.
+        If the cluster is unreachable, the client revokes it in the background as soon as the cluster is back.
 
         Raises NotHeld in a forked child: the lease belongs to the parent process.
         """
@@ -205,21 +210,31 @@ class AsyncKeptLease:
         renewal, renewer = self._entered(), self._renewer
         assert renewer is not None, "it was entered"
         renewer.remove(renewal)
-        if self._shared_id or renewal.lost:
-            return None  # other clients need it, or it has expired
+        if self._shared_id or self._is_ended:
+            return None  # other clients need a shared one
+        self._is_ended = True
+        if renewal.lost:
+            renewer.drop(renewal.lease_id)  # no lease expires without a leader, so the cluster may still have it
+            return None
         keys: int | None = None
+        is_settled = False
         try:
             if create_revision and self._idle is not None and len(self._idle) < IDLE_MAX:
                 delete = self._client.txn().if_(CreateRevision(key) == create_revision).then(Delete(key))
                 keys = int((await delete.commit()).succeeded)
                 if keys:
+                    is_settled = True  # first: the next lock may have it at once
                     self._idle.append(renewal)
             if not keys:
                 keys = await self._client.lease_revoke(renewal.lease_id)
+                is_settled = True
         except LeaseNotFound:
-            keys = 0  # somebody has revoked it
+            keys, is_settled = 0, True  # somebody has revoked it
         except RaftKVError:
-            pass  # it expires by itself
+            keys = None
+        finally:
+            if not is_settled:  # also after a cancellation. Others would have to wait until it expires
+                renewer.drop(renewal.lease_id)
         renewal.lose()
         return keys
 
@@ -227,10 +242,12 @@ class AsyncKeptLease:
         """Stop renewing it, also if an exception out of a signal handler kept `revoke` from doing so."""
         if self._renewal is not None:
             self._renewal.released = True
+            self._renewal.stop_sharing()
 
     def _drop(self) -> None:
         """As `revoke`, in the background: nobody can use it any more."""
-        if self._renewer is not None and not self.lost.is_set():
+        if self._renewer is not None and not (self._is_ended or self._shared_id or self.lost.is_inherited):
+            self._is_ended = True
             self._let_expire()
             self._renewer.drop(self.id)
 

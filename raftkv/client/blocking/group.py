@@ -18,6 +18,7 @@ class Group(Participant):
         """Join the group under the name `member`, or a random one.
 
         Returns the name. Raises InvalidRequest when the name is taken. A lost member can join again.
+        While the cluster is away or full, it waits.
         """
         return run(self._async.join(value, member=member))
 
@@ -40,5 +41,8 @@ class Group(Participant):
         return run(self._async.members())
 
     def changes(self) -> Iterator[list[GroupMember]]:
-        """Yield the current members, and the whole list again after each change."""
+        """Yield the current members, and the whole list again after each change. This goes on through outages.
+
+        One that observes so slowly that the cluster has compacted the history goes on with the current members.
+        """
         return iterate(self._async.changes())

@@ -26,8 +26,12 @@ class Lock(Acquirable):
     """The older name of `at_risk`."""
 
     def check(self) -> None:
-        """Raise LockLost if the lock is lost, NotHeld if it was not acquired. This sends no request."""
+        """Raise LockLost if the lock is lost, NotHeld if it was not acquired. It looks at what `valid_for` knows."""
         self._async.check()
+
+    def locked(self) -> bool:
+        """Whether any client holds the lock now, alone or shared. This asks the cluster; `held` does not."""
+        return run(self._async.locked())
 
     def queue(self) -> list[Holder]:
         """The holders of the lock and then the waiters, in order.

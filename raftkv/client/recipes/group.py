@@ -17,14 +17,16 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.holding import TTL_S, AsyncParticipant, Holdings, Place
 from raftkv.client.recipes.base.key_queue import mark_of
 from raftkv.client.recipes.base.names import nonce, printable
+from raftkv.client.recipes.base.outages import wait_out
+from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import Bytes, as_bytes
-from raftkv.client.sansio.txn import Put, missing
+from raftkv.client.sansio.txn import CreateRevision, Get, Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest
+from raftkv.errors import Compacted, InvalidRequest, LeaseNotFound, RaftKVError
 
-_QUEUE_TABLES: Final = frozenset({b"a", b"c", b"d", b"f", b"idle", b"j", b"k", b"lookout", b"p", b"t", b"v"})
+_QUEUE_TABLES: Final = frozenset({b"a", b"c", b"d", b"f", b"idle", b"j", b"k", b"lookout", b"p", b"t", b"u", b"v"})
 """Below which names jobs and queues have keys with a lease (job_table.py, job_workers.py, queue.py, idle_workers.py).
 """
 
@@ -50,6 +52,7 @@ class AsyncGroup(AsyncParticipant):
         """Join the group under the name `member`, or a random one.
 
         Returns the name. Raises InvalidRequest when the name is taken. A lost member can join again.
+        While the cluster is away or full, it waits.
         """
         name = as_bytes(member) or (nonce() + nonce()).encode()  # a lock waits for keys that begin with their lease
         await self._take(None, Deadline(None), partial(self._join, name, value))
@@ -57,11 +60,17 @@ class AsyncGroup(AsyncParticipant):
 
     async def _join(self, name: bytes, value: Bytes, place: Place, _: Deadline) -> None:
         key = place.key = self._prefix + name
-        done = await self._kv.txn().if_(missing(key)).then(Put(key, value, lease=place.lease.id)).commit()
-        if not done.succeeded:
-            place.key = b""  # it belongs to another member, which may have the same lease
+        # Members may share a lease, so a key on it is this member's only if an earlier attempt may have written it.
+        put = Put(key, value, lease=place.lease.id)
+        done = await self._kv.txn().if_(missing(key)).then(put).else_(Get(key)).commit()
+        if done.succeeded:
+            place.token = done.revision
+            return
+        (found,) = ranges_of(done)[0].kvs
+        if not (place.is_in_doubt and found.lease == place.lease.id and found.value == as_bytes(value)):
+            place.key = b""  # it belongs to another member
             raise InvalidRequest(f"group {self._name!r} already has a member {printable(name)!r}")
-        place.token = done.revision
+        place.token = found.create_revision
 
     async def update(self, value: Bytes) -> None:
         """Replace the value that this member joined with.
@@ -69,7 +78,10 @@ class AsyncGroup(AsyncParticipant):
         Raises NotHeld, or LeaseNotFound when the membership has ended.
         """
         place = self._owned()
-        await self._kv.put(place.key, value, lease=place.lease.id)
+        put = Put(place.key, value, lease=place.lease.id)
+        # Without the condition, it would bring back a member that was removed, or overwrite its successor.
+        if not (await self._kv.txn().if_(CreateRevision(place.key) == place.token).then(put).commit()).succeeded:
+            raise LeaseNotFound(f"{self._what} has ended: join again")
 
     say = update
     """The older name of `update`."""
@@ -83,20 +95,29 @@ class AsyncGroup(AsyncParticipant):
         return self._in_order(await self._kv.get_prefix(self._prefix))
 
     async def changes(self) -> AsyncIterator[list[GroupMember]]:
-        """Yield the current members, and the whole list again after each change."""
-        found = await self._kv.range(prefix=self._prefix)
-        current = {kv.key: kv for kv in found.kvs}
-        yield self._in_order(found.kvs)
-        async with self._kv.watch(prefix=self._prefix, start_revision=found.revision + 1) as watch:
-            async for event in watch:
-                before = current.pop(event.key, None)
-                if event.type == "put":
-                    current[event.key] = event.kv
-                queues = queues_of(current.values())
-                if any(
-                    kv is not None and is_member(kv, self._prefix, queues) for kv in (before, current.get(event.key))
-                ):
-                    yield self._in_order(list(current.values()))
+        """Yield the current members, and the whole list again after each change. This goes on through outages.
+
+        One that observes so slowly that the cluster has compacted the history goes on with the current members.
+        """
+        forever = Deadline(None)
+        while True:
+            try:
+                found = await self._kv.range(prefix=self._prefix)
+                current = {kv.key: kv for kv in found.kvs}
+                yield self._in_order(found.kvs)
+                async with self._kv.watch(prefix=self._prefix, start_revision=found.revision + 1) as watch:
+                    async for event in watch:
+                        before = current.pop(event.key, None)
+                        if event.type == "put":
+                            current[event.key] = event.kv
+                        queues, changed = queues_of(current.values()), (before, current.get(event.key))
+                        if any(kv is not None and is_member(kv, self._prefix, queues) for kv in changed):
+                            yield self._in_order(list(current.values()))
+                return  # the client was closed
+            except Compacted:
+                continue
+            except RaftKVError as error:
+                await wait_out(self._kv, forever, f"the members of group {self._name!r}", error)
 
     def _in_order(self, kvs: list[KeyValue]) -> list[GroupMember]:
         start, queues = len(self._prefix), queues_of(kvs)

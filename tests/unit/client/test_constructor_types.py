@@ -15,6 +15,7 @@ WRONG = {
     "raftkv.Nonsense": "Nonsense",
     'KV.put("k", 3)': "put",
     "KV.count(5)": "count",
+    'KV.wait("k", until="differs").value': "None",
     'KV.take("in/", "3")': "take",
     'KV.lock("x").guard().take("in/", moveto="out/")': "moveto",
     'KV.watch("k").poll("3")': "poll",
@@ -25,6 +26,10 @@ WRONG = {
     'KV.queue("x").put(3)': "put",
     'KV.queue("x").claim().acknowledge()': "acknowledge",
     'KV.jobs("x").claim(timeout="3")': "claim",
+    'KV.jobs("x").list(state="suceeded")': "state",
+    'KV.jobs("x").work(async_handler)': "work",
+    'KV.jobs("x").work(generator)': "work",
+    'raftkv.connect().jobs("x").work(plain_handler).close()': "work",
     'KV.election("x").campaign(3)': "campaign",
     'KV.counter("x").add("1")': "add",
     'KV.pool("x").acquire("gpu")': "acquire",
@@ -35,6 +40,7 @@ WRONG = {
     'KV.pool("x").acquire({"gpu": 1}).preempted.wait("3")': "wait",
 }
 RIGHT = """
+from typing import Iterator
 import raftkv
 
 def merge(lock: raftkv.Lock, job: raftkv.AsyncJobClaim, error: raftkv.Unreachable) -> None:
@@ -45,6 +51,7 @@ def types(kv: raftkv.Client) -> None:
     is_held: bool = kv.lock("x").acquire(blocking=False)
     kv.lock("x", lease=kv.lease(10))
     watch: raftkv.Watch = kv.watch("k")
+    found: list[raftkv.KeyValue] = [kv.wait("k"), kv.wait("k", until="changed", after=7)]
     guarded: raftkv.Guarded = kv.lock("x").guard()
     has_share: bool = kv.semaphore("x", 2).acquire(blocking=False)
 
@@ -57,6 +64,17 @@ async def block(kv: raftkv.AsyncClient) -> None:
 async def same(kv: raftkv.AsyncClient) -> None:
     token: int = await kv.lock("x").acquire(5)
     is_held: bool = await kv.lock("x").acquire(blocking=False)
+
+async def async_handler(claim: object) -> dict[str, float]:
+    await raftkv.connect().jobs("x").work(async_handler)
+    return {"loss": 0.07}
+
+def generator(claim: object) -> Iterator[str]:
+    yield "a"
+
+def plain_handler(claim: object) -> None:
+    raftkv.Client().jobs("x").work(plain_handler)
+    raftkv.Client().jobs("x").submit({"model": 7})
 
 KV = raftkv.Client("a:1")
 """

@@ -6,6 +6,7 @@ Grants of a pool are held as claims are.
 """
 
 import os
+from functools import partial
 from typing import TYPE_CHECKING, Any, Awaitable, Callable, Mapping, Self, TypeVar, cast
 
 from raftkv.client.process.pickling import Remade, refuse_pickle
@@ -15,10 +16,13 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice
 from raftkv.client.recipes.base.holding import enter_lease
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
+from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages
+from raftkv.client.recipes.base.reports import is_success
 from raftkv.client.recipes.base.waiting import Deadline, check_seconds
+from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
-from raftkv.errors import LeaseNotFound, LockLost, NotAcquired
+from raftkv.errors import LeaseNotFound, LockLost, NotAcquired, RaftKVError
 
 if TYPE_CHECKING:
     import asyncio
@@ -77,7 +81,9 @@ class SharedLease:
 def _shown(hold: Any) -> str:
     """`<JobClaim 'a': token 41>`, for either client. It does not use `lost`, which would begin to watch the claim."""
     name = printable(hold.id) if isinstance(hold.id, bytes) else hold.id
-    return f"<{type(hold).__name__} {name!r}: {f'token {hold.token}' if hold.valid_for else 'lost'}>"
+    own = getattr(hold, "_async", hold)
+    is_held = not own._watch.is_lost and own._lease.valid_for
+    return f"<{type(hold).__name__} {name!r}: {f'token {hold.token}' if is_held else 'lost'}>"
 
 
 class AsyncHold:
@@ -92,6 +98,8 @@ class AsyncHold:
         self._keys = keys
         self._watch = ClaimWatch(lease, keys)
         self._is_open = True
+        self._is_late = False
+        """Whether it was still held when it was given up, and an outage has delayed that."""
         self.token: Revision = next(iter(keys.values()))
         """The fencing token."""
 
@@ -100,13 +108,14 @@ class AsyncHold:
         """An event, set when it was taken away, or when its lease has ended or may have expired without a renewal.
 
         An item can be removed, a job can be cancelled or exceed a time limit, and the cluster can end a grant.
+        Giving it up does not set the event.
         """
         return self._watch.lost
 
     @property
     def valid_for(self) -> float:
         """Seconds from now for which it is certainly held, unless it is taken away: see `lost`."""
-        return 0.0 if self._watch.is_lost else self._lease.valid_for
+        return self._watch.valid_for
 
     def guard(self, kv: Any = None) -> "AsyncGuarded":
         """The writes of `kv` (default: this object's client), which the cluster refuses once it is lost."""
@@ -120,6 +129,48 @@ class AsyncHold:
         """It was given up in an orderly way."""
         self._is_open = False
         self._watch.end()
+
+    async def _give_up(self, what: str, attempt: Callable[[bool], Awaitable[None]], *, waits: bool) -> None:
+        """Close it, and repeat the request that ends it while its lease is valid. `what` and `waits`: see `release`.
+
+        `attempt` is told whether an earlier one may have happened, and raises LockLost if the hold was gone before.
+        Raises that, or the last error. Then it is still open, unless the repetitions go on in the background.
+        """
+        self._lease.check_owner()
+        self._close()
+        was_held, may_have_happened = not self._watch.is_lost, False
+        certain = Expiring(self._lease.valid_for)
+
+        async def repeated() -> None:
+            nonlocal may_have_happened
+            was_sent, may_have_happened = may_have_happened, True
+            try:
+                await attempt(was_sent)
+            except RaftKVError as error:
+                may_have_happened = was_sent or error.may_have_happened
+                self._is_late |= was_held and is_temporary(error)
+                raise
+
+        try:
+            await release(self._lease.kv, self._lease, what, repeated, waits=waits)
+        except RaftKVError as error:
+            is_expired = self._lease.valid_for <= 0
+            self._is_late |= was_held and certain.valid_for <= 0  # also one request can outlast the lease
+            if not self._is_late and (is_expired or isinstance(error, LockLost)):
+                self._watch.lose()
+                if is_temporary(error):
+                    raise LockLost(f"{self._lease.what}: its lease has ended") from error
+            self._is_open = not isinstance(error, LockLost) and (waits or not is_temporary(error))
+            raise
+
+    def _on_block_failed(self, failure: RaftKVError, error: BaseException | None) -> None:
+        """`_give_up` has failed at the end of a block, which `error` has ended. Raises `failure` if that is news."""
+        if error is not None and not is_success(error):
+            return  # the program has to see its own exception
+        if not self._is_late:
+            raise failure
+        # The work was done while it was held, so the block has not failed.
+        warn("the end of %s did not reach the cluster in time: %s: %s", _shown(self), failure.code, failure.message)
 
 
 class AsyncWorkQueue(Remade):
@@ -149,13 +200,26 @@ class AsyncWorkQueue(Remade):
         find: Callable[[IdleWorker], Awaitable[C]],
         withdraw: Callable[[C], Awaitable[None]],
     ) -> C:
-        """The claim that `find` waits for. When the worker's own lease ends meanwhile, it goes on with a new one."""
+        """The claim that `find` waits for. When the worker's own lease ends meanwhile, it goes on with a new one.
+
+        `find` is called again after a temporary error. Whenever it raises, it has withdrawn what it may have claimed.
+        """
         deadline, is_first = Deadline(timeout), True
+        what = f"work from {printable(self._prefix[:-1])!r}"
+
+        async def attempt(idle: IdleWorker) -> C:
+            try:
+                return await find(idle)
+            except RaftKVError as error:
+                if is_temporary(error):
+                    self._choice.forget()  # the entry that it has tried may still be the next one
+                raise
+
         while True:
-            lease = await self._shared_lease.enter()
+            lease = await through_outages(self.kv, deadline, what, self._shared_lease.enter)
             idle = IdleWorker(lease, self._prefix, deadline)
             try:
-                claim = await find(idle)
+                claim = await through_outages(self.kv, deadline, what, partial(attempt, idle))
                 break
             except (LockLost, LeaseNotFound) as error:
                 # The keys of this call end with the lease. Earlier claims have set their `lost`.

@@ -6,6 +6,7 @@
 | `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
 | `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
 | `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token |
+| `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |
 | `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
 | `p/ID`, `h/ID` | `h/ID`: it has a progress limit. `p/ID`: that has not passed. Its lease is renewed by reports of progress |
 | `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` is on a lease that is never renewed, and TIME is only for the order |
@@ -13,7 +14,8 @@
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, job_upkeep.py, job_leases.py and job_workers.py |
 
-Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs.
+Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
+version 0.3.0 neither write nor read `u`: they hold up no job, and they do not wait for the worker before them.
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
 import re
@@ -22,6 +24,7 @@ from itertools import groupby
 from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.names import printable
@@ -30,9 +33,28 @@ from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.client.results import KeyValue, RangeResult
-from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Range, missing
+from raftkv.client.sansio.txn import (
+    Compare,
+    CreateRevision,
+    Delete,
+    Get,
+    ModRevision,
+    Operation,
+    Put,
+    Range,
+    exists,
+    missing,
+)
 from raftkv.common.units import Revision
-from raftkv.errors import FencingTokenStale, InvalidRequest, JobNotFound, LeaseNotFound, RaftKVError, TooManyKeys
+from raftkv.errors import (
+    FencingTokenStale,
+    InvalidRequest,
+    JobNotFound,
+    LeaseNotFound,
+    NoSpace,
+    RaftKVError,
+    TooManyKeys,
+)
 
 NO_WORKER: Final = "-"
 """Stands in the history for changes that no client has asked for."""
@@ -84,6 +106,12 @@ class JobTable:
 
     def claims_prefix(self, job_id: str) -> bytes:
         return self.prefix + b"c/" + job_id.encode() + b"/"
+
+    def at_work_prefix(self, job_id: str) -> bytes:
+        return self.prefix + b"u/" + job_id.encode() + b"/raftkv."
+
+    def at_work_key(self, job_id: str, claim_key: bytes) -> bytes:
+        return self.at_work_prefix(job_id) + claim_key.rpartition(b"/")[2]
 
     def need_prefix(self, needed: str) -> bytes:
         return self.prefix + b"w/" + needed.encode() + b"/"
@@ -160,6 +188,16 @@ class JobTable:
             return await self.claims(job_id, revision)
         return self.claims_among(first.kvs)
 
+    async def at_work(self, job_id: str) -> Sequence[KeyValue]:
+        """The workers that have claimed a job and have not ended their work, also those whose claims are lost.
+
+        The value of each key is the worker's name, and its create revision is the token of the claim.
+        """
+        return (await self.kv.range(prefix=self.at_work_prefix(job_id))).kvs
+
+    def is_nobody_at_work(self, job_id: str) -> Compare:
+        return CreateRevision(self.at_work_prefix(job_id), prefix=True) == 0
+
     async def read_attempt(self, job_id: str, token: Revision) -> Attempt:
         """The attempt that a claim belongs to. Raises JobNotFound, or FencingTokenStale when the claim is lost."""
         keys = (self.job_key(job_id), self.running_key(job_id), self.timer_key(job_id), self.progress_key(job_id))
@@ -210,11 +248,13 @@ class JobTable:
         also: Sequence[Operation] = (),
         reads: dict[str, KeyValue | None] | None = None,
         claims: Sequence[KeyValue] | None = None,
+        ends_claim: bool = False,
     ) -> Job | None:
         """One change of a job (old None: a new one): its document, its indexes, and the end of its claims.
 
         None when it has changed meanwhile, or when one of `conditions` does not hold. `reads`: ids of other jobs, to
-        which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them.
+        which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them. `ends_claim`:
+        `also` deletes a claim.
         """
         before = missing(self.job_key(new.id)) if old is None else self.unchanged(old)
         superfluous = await self._timers_of(old, new)
@@ -223,10 +263,15 @@ class JobTable:
         # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is
         # harmless.
         await self._commit_all(added[WAITS_AT_ONCE:])
+        # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
+        ends_work = old is not None and (ends_claim or new.has_ended or RUNNING == old.state != new.state)
         while True:
-            timers = {key: await grant_for(self.kv, key, time_s) for key, time_s in self._new_timers(old, new).items()}
+            timers = {
+                key: await grant_for(self.kv, key, time_s, ends_work=ends_work)
+                for key, time_s in self._new_timers(old, new).items()
+            }
             granted = [timer.id for timer in timers.values()]
-            expiry = await self.expiry_leases.get(new.kept_s) if new.kept_s else 0
+            expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
             operations = [
                 Put(self.job_key(new.id), new.pack(), lease=expiry),
                 *self.index(old, new, timers),
@@ -241,7 +286,8 @@ class JobTable:
                 operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
             operations += [Get(self.job_key(job_id)) for job_id in reads or ()]
             try:
-                done = await self.kv.txn().if_(before, *conditions, *claims_unchanged).then(*operations).commit()
+                txn = self.kv.txn().if_(before, *conditions, *claims_unchanged).then(*operations)
+                done = await reserve.commit(self.kv, txn, ends_work=ends_work)
                 break
             except (LeaseNotFound, TooManyKeys):
                 if expiry:
@@ -262,6 +308,19 @@ class JobTable:
         except RaftKVError:
             pass  # any worker does it later
         return replace(new, revision=done.revision)
+
+    async def confirm_end(self, job_id: str, token: Revision) -> None:
+        """The worker of a lost claim has ended its work, so the next attempt may start."""
+        for entry in await self.at_work(job_id):
+            if entry.create_revision == token:
+                await self.end_work(entry.key)
+
+    async def end_work(self, at_work_key: bytes) -> None:
+        """As `confirm_end`, by the key."""
+        try:
+            await self.kv.txn().if_(exists(at_work_key)).then(Delete(at_work_key), wake_workers(self.prefix)).commit()
+        except NoSpace:
+            await self.kv.delete(at_work_key)  # workers also poll while they skip a job
 
     async def time_out(self, job: Job, who: str) -> Job | None:
         """End the attempt of a running job whose run limit has passed."""

@@ -1,0 +1,41 @@
+"""`--break TOKEN` of `raftkv lock`, `semaphore` and `elect`: takes it from a holder that hangs.
+
+A token names one hold, and no later one. A lease does not: a client uses the same lease for one lock after the other.
+"""
+
+from raftkv_cli import exit_codes
+from raftkv_cli.call import Call
+from raftkv_cli.output import is_interactive, readable, write_message
+from raftkv_cli.spec import Option, UsageError, integer_at_least
+
+BREAK = Option(
+    "--break",
+    "take it from the holder with this fencing token; exit code 3 if that hold has ended",
+    "TOKEN",
+    convert=integer_at_least(1, 2**63 - 1),
+)
+
+
+def break_hold(call: Call) -> int:
+    """Ends the hold with the token, of whichever kind: `raftkv lock --queue` lists all kinds. Returns the exit code."""
+    if call.rest:
+        raise UsageError("--break cannot be combined with a command")
+    name, token = call.key("NAME"), call.number(BREAK.name)
+    client = call.client
+    # An election has the keys of a lock, and so have the participants of a double barrier, below NAME/m/.
+    kinds = client.lock(name), client.semaphore(name, 1), client.lock(name + b"/m")
+    if any(kind.break_hold(token) for kind in kinds):
+        call.show_ok()
+        return exit_codes.OK
+    write_message(call.verb, f"nobody holds {readable(name)} with token {token}: nothing was changed")
+    return exit_codes.NOT_FOUND
+
+
+def advise_break(call: Call, tokens: list[int]) -> None:
+    """Below a table of the holders with these tokens. Only for people: scripts read that table."""
+    if tokens and call.output != "json" and is_interactive():
+        import shlex
+
+        token = str(tokens[0]) if len(tokens) == 1 else "TOKEN"
+        line = shlex.join(["raftkv", call.verb, call.arguments["NAME"], BREAK.name, token])
+        write_message("", f"if a holder hangs, `{line}` takes it away")
