@@ -20,7 +20,7 @@ from typing import (
 )
 
 from raftkv.client.process import fork
-from raftkv.client.process.pickling import refuse_pickle
+from raftkv.client.process.pickling import Remade
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.recipes.base.adapter import ClientOperations, blocking, new_event, run, start
 from raftkv.client.recipes.base.names import printable
@@ -43,10 +43,8 @@ class _Reader:
         self.has_news.set()  # the first step yields the current keys, even if there are none
 
 
-class _Following(Mapping[Bytes, bytes]):
+class _Following(Remade, Mapping[Bytes, bytes]):
     """The base of AsyncFollow and Follow."""
-
-    __reduce__ = refuse_pickle
 
     def __init__(self, kv: ClientOperations, prefix: Bytes) -> None:
         self._kv = kv
@@ -97,9 +95,8 @@ class _Following(Mapping[Bytes, bytes]):
         return self.copy().values()
 
     def __repr__(self) -> str:
-        state = f"{len(self._values)} keys at revision {self._revision}" if self._is_started else "not read yet"
-        state = "closed" if self._is_closed else state
-        return f"<{type(self).__name__} {printable(self._prefix)!r}: {state}>"
+        state = f": {len(self._values)} keys at revision {self._revision}" if self._is_started else ""
+        return f"<{type(self).__name__} {printable(self._prefix)!r}{': closed' if self._is_closed else state}>"
 
     def _check(self) -> None:
         """Raise if the mapping is not followed: an old value must not pass for a current one."""

@@ -18,6 +18,7 @@ MADE = {
     "queue": ("q",),
     "counter": ("c",),
     "group": ("g",),
+    "follow": ("f",),
     "pool": ("p",),
     "jobs": ("j",),
     "rendezvous": ("r", 1),
