@@ -55,6 +55,7 @@ class Loads:
             text = process.log_text()
             assert process.exit_code is None, f"the client {name!r} ended with {process.exit_code}:\n{text[-5000:]}"
             whole_lines = text.split("\n")[:-1]
+            assert all(map(str.isdigit, whole_lines)), f"the client {name!r} reports an error:\n{text[-5000:]}"
             found[name] = int(whole_lines[-1]) if whole_lines else 0
         return found
 
