@@ -54,6 +54,20 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=CLOSE_S_MAX)
 
+    def open_stream(self, address: str, requests: list[Any], timeout_s: float | None = None) -> Any:
+        """A stream of watches that sends these requests, and stays open until it fails or its reader cancels it."""
+        has_ended = asyncio.Event()
+
+        async def kept_open() -> AsyncGenerator[Any, None]:
+            for request in requests:
+                yield request
+            await has_ended.wait()
+
+        stream = self.stream(address, kept_open(), timeout_s)
+        # gRPC reads the requests in a task, which it leaves waiting if the member ends the stream.
+        stream.add_done_callback(lambda _: has_ended.set())
+        return stream
+
     async def _send(self, step: Send) -> Any:
         try:
             call = self._start(step)
@@ -63,7 +77,7 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
             raise
 
     async def _watch(self, address: str, requests: list[Any], timeout_s: float) -> AsyncGenerator[Any, None]:
-        stream = self.stream(address, kept_open(requests), timeout_s)
+        stream = self.open_stream(address, requests, timeout_s)
         try:
             async for response in stream:
                 yield response
@@ -82,10 +96,3 @@ class AsyncEtcdDispatcher(BaseEtcdDispatcher):
                 return bool(await lock.acquire())
         except TimeoutError:
             return False
-
-
-async def kept_open(requests: list[Any]) -> Any:
-    """The requests of a stream that stays open until its reader cancels it."""
-    for request in requests:
-        yield request
-    await asyncio.get_running_loop().create_future()

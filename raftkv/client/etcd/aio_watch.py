@@ -10,7 +10,7 @@ from typing import NoReturn
 import grpc
 
 from raftkv.client.aio.watch import Feed, Watches
-from raftkv.client.etcd.aio_dispatcher import AsyncEtcdDispatcher, kept_open
+from raftkv.client.etcd.aio_dispatcher import AsyncEtcdDispatcher
 from raftkv.client.etcd.answers import watch_answer, watch_request
 from raftkv.client.etcd.retry import WatchRetry
 from raftkv.client.etcd.rpcs import log_in
@@ -75,7 +75,7 @@ class EtcdWatches(Watches):
         dispatcher = self._dispatcher
         if dispatcher.rotation.needs_login:
             await dispatcher.run(log_in(), dispatcher.timeout_s)
-        stream = dispatcher.stream(address, kept_open([watch_request(watch.command())]))
+        stream = dispatcher.open_stream(address, [watch_request(watch.command())])
         try:
             async with asyncio.timeout(dispatcher.options.attempt_timeout_s) as timeout:
                 async for response in stream:
