@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Mapping, Sequence, TypeAlias
+from typing import TYPE_CHECKING, Any, Mapping, Sequence, TypeAlias
 
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.waiting import check_duration
@@ -19,7 +19,7 @@ Payload: TypeAlias = str | Mapping[str, Any] | list[Any] | tuple[Any, ...] | flo
 class NewJob:
     """A job to submit. All times are in seconds, and 0 is none.
 
-    `payload`: text, or a JSON value, which is stored as its JSON text.
+    `payload`: text, or a JSON value, of which the attribute has the JSON text. Raises InvalidRequest for any other.
     `job_id`: submitting the same job with the same id again returns the existing one. `priority`: jobs with a larger
     one are claimed first. `attempts`: the most that it can have. `workers`: how many work on it at once. `labels`: to
     find it by.
@@ -35,7 +35,7 @@ class NewJob:
     it has succeeded or was cancelled, `keep_failed`: after it has failed or timed out.
     """
 
-    payload: Payload
+    payload: str
     _: KW_ONLY
     job_id: str = ""
     priority: int = 0
@@ -55,6 +55,34 @@ class NewJob:
     progress_limit: float = 0.0
     resources: Mapping[str, object] | None = None
 
+    if TYPE_CHECKING:  # the argument `payload` has a wider type than the attribute
+
+        def __init__(
+            self,
+            payload: Payload,
+            *,
+            job_id: str = "",
+            priority: int = 0,
+            attempts: int = 3,
+            run_limit: float = 0.0,
+            workers: int = 1,
+            labels: Mapping[str, str] | None = None,
+            hold: bool = False,
+            after: float = 0.0,
+            every: float = 0.0,
+            needs: Sequence[str] = (),
+            follows: Sequence[str] = (),
+            pause: float = 0.0,
+            keep: float = 0.0,
+            keep_failed: float = 0.0,
+            retry_timed_out: bool = False,
+            progress_limit: float = 0.0,
+            resources: Mapping[str, object] | None = None,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "payload", _payload_text(self.payload))
+
     def made(self, job_id: str) -> Job:
         """The job with this id, which nobody has submitted yet. Raises InvalidRequest."""
         job_model.check_id(job_id)
@@ -62,7 +90,7 @@ class NewJob:
         starts_in = self.after or self.every
         job = Job(
             job_id,
-            _payload_text(self.payload),
+            self.payload,
             priority=checked_priority(self.priority),
             attempts_max=as_integer(self.attempts, "attempts"),
             run_limit=float(self.run_limit),
