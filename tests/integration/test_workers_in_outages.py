@@ -30,12 +30,12 @@ def note(claim):
 
 def handler(claim):
     note(claim)
-    time.sleep(claim.job.data)
+    time.sleep(claim.job.json())
     claim.heartbeat("nearly done")
 
 async def async_handler(claim):
     note(claim)
-    await asyncio.sleep(claim.job.data)
+    await asyncio.sleep(claim.job.json())
 
 async def main():
     async with raftkv.connect() as kv:

@@ -336,7 +336,7 @@ class AsyncJobs(AsyncWorkQueue):
     ) -> Job:
         """Submit a job. It is queued at once, unless it has to wait for something.
 
-        `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.data`.
+        `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.json()`.
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
         options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an
         id in `needs` or `follows`.

@@ -125,13 +125,9 @@ class Job:
     resources: dict[str, Any] = field(default_factory=dict)
     failed_on: list[str] = field(default_factory=list)
 
-    @property
-    def data(self) -> Any:
-        """The payload as a JSON value, such as the dict that was submitted. Raises InvalidRequest if it is not JSON."""
-        try:
-            return json.loads(self.payload)
-        except (ValueError, RecursionError) as error:
-            raise InvalidRequest(f"the payload of job {self.id!r} is not JSON ({error}): read `payload`") from None
+    def json(self) -> Any:
+        """The payload, parsed as JSON, such as the dict that was submitted. Raises ValueError if it is not JSON."""
+        return json.loads(self.payload)
 
     @property
     def has_ended(self) -> bool:

@@ -169,7 +169,7 @@ async def test_failed_jobs_are_removed_after_their_time(jobs, cluster):
 async def test_a_payload_can_be_a_json_value(kv, jobs, payload):
     await jobs.submit_all([payload])
     job = (await jobs.claim(0)).job
-    assert job.data == payload
+    assert job.json() == payload
     assert json.loads(await kv.get(f"jobs/j/{job.id}"))["payload"] == job.payload, "older workers read text"
 
 
@@ -183,6 +183,7 @@ async def test_other_payloads_are_refused(jobs, payload):
         await jobs.submit(payload)
 
 
-async def test_a_text_that_is_not_json_has_no_data(jobs):
-    with pytest.raises(InvalidRequest, match="not JSON"):
-        _ = (await jobs.submit("train --fast")).data
+async def test_a_text_that_is_not_json_is_not_parsed(jobs):
+    job = await jobs.submit("train --fast")
+    with pytest.raises(json.JSONDecodeError):
+        job.json()
