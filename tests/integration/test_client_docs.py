@@ -24,7 +24,9 @@ def work_a_little() -> None:
     raise WorkIsDone
 
 
-@pytest.mark.parametrize("code", [code for code in SNIPPETS if not re.search("kv.watch|multiprocessing", code)])
+@pytest.mark.parametrize(
+    "code", [code for code in SNIPPETS if not re.search("kv.watch|kv.follow|multiprocessing", code)]
+)
 async def test_snippet(healthy, code, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     compiled = compile(code, str(PAGE), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

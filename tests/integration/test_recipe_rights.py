@@ -113,6 +113,11 @@ def group(kv: Client, name: str) -> None:
     members.leave()
 
 
+def follow(kv: Client, name: str) -> None:
+    with kv.follow(f"{name}/") as followed:
+        assert next(followed.changes()) == set()
+
+
 def jobs(kv: Client, name: str) -> None:
     with kv.jobs(name, ttl=TTL_S) as work:
         work.submit("a", job_id="1", run_limit=60)
@@ -148,6 +153,7 @@ def rendezvous(kv: Client, name: str) -> None:
 STORIES = {
     "lock": lock,
     "semaphore": semaphore,
+    "follow": follow,
     "election": election,
     "barrier": barrier,
     "double_barrier": double_barrier,

@@ -14,13 +14,11 @@ from raftkv.client.results import WaitResult
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, Until, check_number
 from raftkv.common.units import Revision
-from raftkv.errors import DeadlineExceeded, InvalidRequest, LockLost, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
 
 WAIT_S_MAX: Final = 60.0
 SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
 """Failures that follow each other within this time belong to one outage, which gets one line in the log."""
-OUTAGE_PAUSE_S: Final = 1.0
-"""The pause before a caller repeats an acquisition that has failed because of an outage."""
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -134,12 +132,3 @@ async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline,
             if deadline.log is not None and not isinstance(error, DeadlineExceeded) and not deadline.has_passed:
                 deadline.log.on_failure(error)
     return None
-
-
-def is_outage(error: RaftKVError, *, gets_new_lease: bool = True) -> bool:
-    """Whether an acquisition has failed only because the cluster did not answer, so that it can be repeated.
-
-    An outage that is longer than the TTL ends the waiter's lease, which raises LockLost. Another try can then succeed
-    only if it `gets_new_lease`. Callers repeat only if the cluster has answered before: its address may be wrong.
-    """
-    return error.retryable or (gets_new_lease and isinstance(error, LockLost))
