@@ -14,6 +14,7 @@ SECONDS = {"timeout", "ttl", "reconnect_timeout", "patience", "run_limit", "afte
 SECONDS |= {"max_wait", "max_run", "grace"}
 SKIPPED = {"proclaim", "leave", "lead"}  # they raise NotHeld; `lead` is a block, which begins with `campaign`
 ARGUMENTS = {
+    "handler": lambda claim: None,
     "payload": "p",
     "demand": {"gpu": 1},
     "capacity": {"gpu": 1},
