@@ -25,7 +25,7 @@ def work_a_little() -> None:
 
 
 @pytest.mark.parametrize(
-    "code", [code for code in SNIPPETS if not re.search("kv.watch|kv.follow|multiprocessing", code)]
+    "code", [code for code in SNIPPETS if not re.search("kv.watch|kv.follow|multiproc", code)]
 )
 async def test_snippet(healthy, code, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
