@@ -43,7 +43,7 @@ def silence_reported(client: "Client", settings: Settings) -> Iterator[None]:
     """Says once on stderr that the cluster does not answer, if that takes longer than a second."""
     import threading
 
-    view = client._engine.cluster_view  # the engine for etcd notes no silence in it
+    view = client._kv_engine.cluster_view  # the engine for etcd notes no silence in it
     is_over = threading.Event()
 
     def tell() -> None:

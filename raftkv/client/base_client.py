@@ -197,7 +197,7 @@ class AsyncBaseClient(Remade, AsyncRecipes):
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The endpoints that the client was given."""
-        return self._engine.cluster_view.endpoints
+        return self._kv_engine.cluster_view.endpoints
 
     async def __aenter__(self) -> Self:
         return self
@@ -211,9 +211,9 @@ class AsyncBaseClient(Remade, AsyncRecipes):
         With asyncio, nothing stays pending in the event loop, and InvalidRequest is raised in another event loop than
         the client's, unless that one is closed.
         """
-        await self._engine.close(self._idle_lease_ids())
+        await self._kv_engine.close(self._idle_lease_ids())
         self._is_closed = True
-        self._use_engine(self._engine)  # forgets the idle leases, and lets go of the engine's sessions
+        self._use_engine(self._kv_engine)  # forgets the idle leases, and lets go of the engine's sessions
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {','.join(self.endpoints)}>"

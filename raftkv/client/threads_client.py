@@ -89,7 +89,7 @@ class Client(BaseClient):
         from raftkv.client.background import Background
 
         with self._background_lock():
-            self._engine.bind()  # raises ClientClosed
+            self._kv_engine.bind()  # raises ClientClosed
             if fork.generation not in self._backgrounds:
                 self._backgrounds[fork.generation] = Background(self)
         return self._backgrounds[fork.generation].start(call)

@@ -299,7 +299,7 @@ class AsyncVerbs(AsyncWrites):
 
     def _use_engine(self, engine: "AsyncEngine[AsyncWatch]") -> None:
         """Send everything through this engine from now on. All state that depends on the engine is set here."""
-        self._engine = engine
+        self._kv_engine = engine
         self._options = engine.options
         self._submit = self._first_submit
         self._write_kind = WRITE if engine.options.session else WRITE_WITHOUT_SESSION
@@ -310,23 +310,23 @@ class AsyncVerbs(AsyncWrites):
 
     def _first_submit(self, command: Command, kind: int, timeout_s: float | None) -> Awaitable[Answer]:
         """Replaces itself by the engine's function, so that later calls take no detour."""
-        self._submit = self._engine.bind()
+        self._submit = self._kv_engine.bind()
         return self._submit(command, kind, timeout_s)
 
     def _lane(self, prefix: bytes) -> "AsyncLane":
         from raftkv.client.lanes import AsyncLanes
 
-        self._engine.bind()  # a take that cannot be sent must not wait for its lane first
-        return self._lanes.setdefault(fork.generation, AsyncLanes(self._engine.new_session)).of(prefix)
+        self._kv_engine.bind()  # a take that cannot be sent must not wait for its lane first
+        return self._lanes.setdefault(fork.generation, AsyncLanes(self._kv_engine.new_session)).of(prefix)
 
     @property
     def _was_reached(self) -> bool:
         """Whether the cluster has ever answered this client."""
-        return self._engine.cluster_view.was_reached
+        return self._kv_engine.cluster_view.was_reached
 
     def _check_loop(self) -> None:
         """Raise InvalidRequest where this client cannot be used: in another event loop than its own."""
-        self._engine.check_loop()
+        self._kv_engine.check_loop()
 
     def _idle_lease_ids(self) -> list[int]:
         """The idle leases of this process, for `close` to revoke."""
@@ -475,7 +475,7 @@ class AsyncVerbs(AsyncWrites):
         requests.check_number(timeout)
         requests.check_number(reconnect_timeout, "reconnect_timeout")
         timeout_s = self._timeout_s if timeout is None else timeout
-        return self._engine.open_watch(WatchState(command, progress=progress), timeout_s, reconnect_timeout)
+        return self._kv_engine.open_watch(WatchState(command, progress=progress), timeout_s, reconnect_timeout)
 
     @overload
     async def wait(
@@ -557,7 +557,7 @@ class AsyncVerbs(AsyncWrites):
 
         requests.check_number(ttl, "ttl")
         requests.check_number(timeout)
-        return AsyncKeptLease(self, self._engine.lease_renewer, ttl, timeout, shared_id)
+        return AsyncKeptLease(self, self._kv_engine.lease_renewer, ttl, timeout, shared_id)
 
     async def lease_grant(self, ttl: float, *, lease_id: int = 0, timeout: float | None = None) -> GrantedLease:
         """Grant a lease that expires after `ttl` seconds unless it is kept alive. Its keys are deleted when it expires.
@@ -598,9 +598,9 @@ class AsyncVerbs(AsyncWrites):
         from raftkv.client.sansio.status_collector import StatusCollector
 
         requests.check_number(timeout)  # an InvalidRequest of a member would be part of its status
-        collector = StatusCollector(self._engine.cluster_view)
+        collector = StatusCollector(self._kv_engine.cluster_view)
         while addresses := collector.next_addresses():
-            for address, reply in zip(addresses, await self._engine.ask_status(addresses, timeout), strict=True):
+            for address, reply in zip(addresses, await self._kv_engine.ask_status(addresses, timeout), strict=True):
                 collector.add(address, reply)
         return collector.rows()
 
@@ -665,7 +665,7 @@ class AsyncVerbs(AsyncWrites):
         copy does not fit on the disk, Overloaded when writes are faster than the copy or a snapshot is being installed;
         then the database file is unchanged.
         """
-        answer = await self._engine.ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
+        answer = await self._kv_engine.ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
         return cast(Mapping[str, Any], answer[1])
 
     async def backup(
@@ -695,16 +695,16 @@ class AsyncVerbs(AsyncWrites):
         from raftkv.client.backup import AsyncDownload, is_of_another_cluster, two_clusters_error
 
         requests.check_number(timeout)
-        addresses = list(self._engine.cluster_view.endpoints)
+        addresses = list(self._kv_engine.cluster_view.endpoints)
         if stale and len(addresses) > 1:
-            replies = list(zip(addresses, await self._engine.ask_status(addresses, timeout), strict=True))
+            replies = list(zip(addresses, await self._kv_engine.ask_status(addresses, timeout), strict=True))
             for _, row in replies:
                 if isinstance(row, RaftKVError) and is_of_another_cluster(row):
                     raise two_clusters_error(row.message)
             applied = {at: 0 if isinstance(row, RaftKVError) else row.get("applied_index", 0) for at, row in replies}
             addresses.sort(key=applied.__getitem__, reverse=True)
         timeout_s = self._options.timeout_s if timeout is None else timeout
-        download = AsyncDownload(self._engine.ask, write, restart, progress, stale=bool(stale), timeout_s=timeout_s)
+        download = AsyncDownload(self._kv_engine.ask, write, restart, progress, stale=bool(stale), timeout_s=timeout_s)
         return await download.run(addresses)
 
     # Users and roles: docs/auth.md.
@@ -726,7 +726,7 @@ class AsyncVerbs(AsyncWrites):
 
         Only a hash of the password leaves this process. Raises UserExists.
         """
-        password_hash = None if password is None else await self._engine.hash(password)
+        password_hash = None if password is None else await self._kv_engine.hash(password)
         await self._write(auth_requests.user_add(name, password_hash), timeout)
 
     async def user_delete(self, name: str, *, timeout: float | None = None) -> None:
@@ -735,7 +735,7 @@ class AsyncVerbs(AsyncWrites):
 
     async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
         """Change a user's password and end its logins. Raises UserNotFound."""
-        await self._write([USER_CHANGE_PASSWORD, 0, name, await self._engine.hash(password)], timeout)
+        await self._write([USER_CHANGE_PASSWORD, 0, name, await self._kv_engine.hash(password)], timeout)
 
     async def user_get(self, name: str, *, timeout: float | None = None) -> list[str]:
         """The roles of a user. Raises UserNotFound."""
@@ -799,7 +799,7 @@ class AsyncVerbs(AsyncWrites):
     # Commands by kind.
 
     def _wait(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
-        return self._engine.wait(command, timeout)
+        return self._kv_engine.wait(command, timeout)
 
     def _ask_leader(self, command: Command, timeout: float | None) -> Awaitable[Answer]:
         return self._submit(command, LEADER_READ, timeout)

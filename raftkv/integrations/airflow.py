@@ -65,7 +65,9 @@ class GrantTrigger(BaseTrigger):
         tasks: list[asyncio.Task[Any]] = []
         try:
             async with raftkv.connect() as kv:
-                kv._engine.cluster_view.was_reached = True  # by the worker, so a new triggerer waits in an outage, too
+                kv._kv_engine.cluster_view.was_reached = (
+                    True  # by the worker, so a new triggerer waits in an outage, too
+                )
                 request_id = self.arguments["request_id"]
                 tasks.append(asyncio.create_task(report(kv, self.pool, request_id, self.log.info)))
                 wait = partial(self._wait, kv, tasks, earliest_at)

@@ -142,7 +142,7 @@ class Cluster:
         self._earlier_threads = set(threading.enumerate())
         factories: dict[object, _MemoryFactory] = {}  # a client shares its factory with the client of `kv.start`
         for kv in [each() for each in engine_choice.clients.copy().values()]:
-            if not hasattr(kv, "_engine") or kv is None or kv._is_closed:  # its constructor may have failed
+            if not hasattr(kv, "_kv_engine") or kv is None or kv._is_closed:  # its constructor may have failed
                 continue
             former = kv._engine_factory
             is_real = not isinstance(former, _MemoryFactory)

@@ -19,8 +19,8 @@ left_running: Final[WeakSet[threading.Thread]] = WeakSet()
 
 def move(kv: Any, factory: Factory, patch: Patch, *, is_real: bool) -> None:
     """Give a client an engine of this factory, until what `patch` does is undone. Its own engine stays open."""
-    if is_real and not isinstance(kv._engine, _GuardedEngine):
-        kv._engine = _GuardedEngine(kv._engine)
+    if is_real and not isinstance(kv._kv_engine, _GuardedEngine):
+        kv._kv_engine = _GuardedEngine(kv._kv_engine)
         kv._submit = kv._first_submit
     before = dict(vars(kv))
     kv._open_engine(factory, kv._options)

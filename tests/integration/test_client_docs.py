@@ -24,9 +24,7 @@ def work_a_little() -> None:
     raise WorkIsDone
 
 
-@pytest.mark.parametrize(
-    "code", [code for code in SNIPPETS if not re.search("kv.watch|kv.follow|multiproc", code)]
-)
+@pytest.mark.parametrize("code", [code for code in SNIPPETS if not re.search("kv.watch|kv.follow|multiproc", code)])
 async def test_snippet(healthy, code, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
     compiled = compile(code, str(PAGE), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

@@ -162,7 +162,7 @@ def test_guards_and_leases(kv: raftkv.Client) -> None:
 def test_after_a_suspended_time_leases_have_ended(kv: raftkv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """That of a lock, and that of the client's own session."""
     kv.put("suspended", "1")
-    sessions = kv._engine._dispatcher._sessions
+    sessions = kv._kv_engine._dispatcher._sessions
     with kv.lock("suspended-lock", ttl=10) as lock:
         assert (lock.lost.is_set(), sessions.lease_id is None) == (False, False)
         read = time.clock_gettime

@@ -228,7 +228,7 @@ def test_writes_of_parent_and_children_are_done_exactly_once(kv):
             thread.start()
         for thread in threads:
             thread.join()
-        return kv._engine._dispatcher._sessions.current.id
+        return kv._kv_engine._dispatcher._sessions.current.id
 
     kv.put("fork-n", "0")
     stop = threading.Event()
@@ -243,7 +243,7 @@ def test_writes_of_parent_and_children_are_done_exactly_once(kv):
     sessions = [result() for result in [start(count) for _ in range(4)]]
     stop.set()
     writer.join()
-    assert len({*sessions, kv._engine._dispatcher._sessions.current.id}) == 5
+    assert len({*sessions, kv._kv_engine._dispatcher._sessions.current.id}) == 5
     assert int(kv.get("fork-n")) == 4 * 4 * 20 + len(written)
 
 

@@ -57,7 +57,7 @@ async def test_a_subclass_uses_the_engine_of_its_endpoints(request, healthy, sch
         try:
             assert type(kv) is cls
             assert getattr(kv, "team", None) == ("ml" if issubclass(cls, OwnInit) else None)
-            assert engine in type(kv._engine).__name__
+            assert engine in type(kv._kv_engine).__name__
 
             lock = kv.lock(f"{key}/lock")
             await done(lock.acquire(20))
@@ -68,7 +68,7 @@ async def test_a_subclass_uses_the_engine_of_its_endpoints(request, healthy, sch
 
             async def put_in_background(other):
                 await other.put(f"{key}/in/1", "started")
-                return type(other._engine).__name__
+                return type(other._kv_engine).__name__
 
             started = kv.start(put_in_background)
             assert engine in (await started if inspect.isawaitable(started) else started.result(20))
@@ -82,6 +82,7 @@ async def test_a_subclass_uses_the_engine_of_its_endpoints(request, healthy, sch
 class Confined(raftkv.Client):
     def __init__(self, secret=""):
         super().__init__(user="team" if secret else None, password=secret)
+        self._engine = "the program's own"
 
     def put(self, key, value, **options):
         return super().put(f"team/{key}", value, **options)

@@ -167,7 +167,7 @@ class Story:
         kv = self.cluster.connect()
 
         async def submit(command, kind, timeout):
-            line = kv._engine._bound()  # only now is there an event loop
+            line = kv._kv_engine._bound()  # only now is there an event loop
             line.between = self.between
             answer = await line.submit(command, kind, timeout)
             is_lost = self.chance.random() < LOST_ANSWERS and command[0] != WAIT
@@ -175,7 +175,7 @@ class Story:
                 raise OutcomeUnknown("lost by the test")
             return answer
 
-        kv._engine.bind = lambda: submit
+        kv._kv_engine.bind = lambda: submit
         return kv
 
     async def do(self, name, call):

@@ -223,7 +223,7 @@ async def test_a_member_that_does_not_read_delays_only_its_own_calls(connected, 
     cluster.call(lambda: [c.transport.pause_reading() for c in first.connections])
     value = b"x" * 60_000
     writes = [asyncio.create_task(kv.put(f"k{number}", value)) for number in range(300)]
-    connection = kv._engine._dispatcher._fast_connection
+    connection = kv._kv_engine._dispatcher._fast_connection
     assert connection is not None
     await eventually(lambda: not connection.usable)
     late = asyncio.create_task(kv.put("late", "v"))

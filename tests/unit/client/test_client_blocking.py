@@ -89,14 +89,14 @@ def test_nothing_starts_on_a_closed_client(cluster):
     for begin in (
         lambda: kv.wait("k"),
         lambda: kv.watch("k"),
-        kv._engine.lease_renewer,
+        kv._kv_engine.lease_renewer,
         kv.lease(10).__enter__,
         started,
     ):
         with pytest.raises(ClientClosed):
             begin()
-    assert kv._engine._waits is None
-    assert kv._engine._renewer is None
+    assert kv._kv_engine._waits is None
+    assert kv._kv_engine._renewer is None
 
 
 def test_started_calls_run_side_by_side_and_can_be_cancelled(cluster):
@@ -127,7 +127,7 @@ def test_a_forked_child_does_not_wait_for_a_lock_of_its_parent(cluster):
         kv.put("k", "v")
 
         def hold() -> None:
-            with kv._engine._dispatcher.lock:
+            with kv._kv_engine._dispatcher.lock:
                 held.set()
                 over.wait(60)
 
@@ -178,7 +178,7 @@ def test_a_write_in_flight_is_not_acknowledged_by_later_ones(cluster, first):
 def test_writes_wait_for_a_full_window(cluster):
     member = cluster.members[0]
     with raftkv.Client(cluster.endpoints, timeout=30.0, attempt_timeout=30.0) as kv:
-        kv._engine._dispatcher._sessions.current.window = 1
+        kv._kv_engine._dispatcher._sessions.current.window = 1
         member.script.append("slow")
         with ThreadPoolExecutor() as threads:
             first = threads.submit(kv.put, "k", "first")

@@ -77,7 +77,7 @@ def test_the_password_of_a_given_user_is_read(environment):
 def test_the_endpoints_of_the_environment_can_be_those_of_etcd(environment, closed_address):
     environment(ENDPOINTS=f"etcd://{closed_address}", USER="ann:secret")
     with raftkv.Client() as kv:
-        assert type(kv._engine).__name__ == "EtcdEngine"
+        assert type(kv._kv_engine).__name__ == "EtcdEngine"
         assert kv.endpoints == (closed_address,)
         assert kv._options.login == ("ann", "secret")
 

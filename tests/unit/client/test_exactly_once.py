@@ -141,4 +141,4 @@ def test_a_process_stalled_past_the_deadline_marks_no_member_unreachable(cluster
         leader.script.append("hang")
         with pytest.raises(DeadlineExceeded):
             kv.get("k", timeout=0.1)
-        assert not kv._engine.cluster_view.is_unreachable(leader.address, monotonic())
+        assert not kv._kv_engine.cluster_view.is_unreachable(leader.address, monotonic())

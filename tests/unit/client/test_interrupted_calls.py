@@ -114,7 +114,7 @@ def open_client(cluster):
     stays in use.
     """
     kv = raftkv.Client(cluster.endpoints, connections_max=1, timeout=5.0)
-    kv._engine._dispatcher._sessions.current.window = 1
+    kv._kv_engine._dispatcher._sessions.current.window = 1
     return kv
 
 
@@ -227,12 +227,12 @@ def test_what_an_interrupted_program_held_is_not_kept_alive(cluster, kept, holde
                 interrupted = interrupt(AtSignalChecks, place, hold, kept)
             except AssertionError:
                 continue  # the exception ended a generator, whose destructor only reports it
-            if kv._engine._renewer._schedule.unshared_ids():
+            if kv._kv_engine._renewer._schedule.unshared_ids():
                 # By its lines: on a busy machine, a call has more places than the last one, and the same line comes
                 # again.
                 stays.add(tuple(frame.lineno for frame in traceback.extract_tb(kept[-1].__traceback__)[2:-1]))
-                for renewal in list(kv._engine._renewer._schedule._renewals.values()):
-                    kv._engine._renewer.remove(renewal)
+                for renewal in list(kv._kv_engine._renewer._schedule._renewals.values()):
+                    kv._kv_engine._renewer.remove(renewal)
             if not interrupted:
                 break
     assert place > 30

@@ -137,7 +137,7 @@ async def test_a_lease_that_ends_in_an_outage_is_revoked_when_the_cluster_is_bac
 
 
 def renewer_of(client):
-    renewer = client._engine._renewer
+    renewer = client._kv_engine._renewer
     return getattr(renewer, "_renewer", renewer)
 
 

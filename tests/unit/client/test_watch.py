@@ -250,8 +250,8 @@ async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster):
     async with raftkv.connect(cluster.endpoints) as kv:
 
         def is_over() -> bool:
-            assert kv._engine._watches is not None
-            return kv._engine._watches._task is None
+            assert kv._kv_engine._watches is not None
+            return kv._kv_engine._watches._task is None
 
         for _ in range(2):
             async with kv.watch("k") as watch:
@@ -259,7 +259,7 @@ async def test_the_end_of_the_last_watch_marks_no_member_unreachable(cluster):
                 assert await watched_by(cluster) is cluster.leader
             await eventually(is_over)
             now = asyncio.get_running_loop().time()
-            assert not any(kv._engine.cluster_view.is_unreachable(member.address, now) for member in cluster.members)
+            assert not any(kv._kv_engine.cluster_view.is_unreachable(member.address, now) for member in cluster.members)
 
 
 async def test_many_watches_share_a_connection_and_a_slow_one_delays_none(cluster, monkeypatch):

@@ -85,6 +85,6 @@ async def test_a_process_stalled_while_connecting_marks_no_member_unreachable(cl
             stand_still_once_it_connects()
             await watch.started()
         assert not any(
-            kv._engine.cluster_view.is_unreachable(member.address, loop.time()) for member in cluster.members
+            kv._kv_engine.cluster_view.is_unreachable(member.address, loop.time()) for member in cluster.members
         )
         assert cluster.members[0].connections_seen == 2

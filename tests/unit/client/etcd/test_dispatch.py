@@ -15,10 +15,10 @@ from tests.forked import in_child
 async def test_a_call_on_a_closed_channel_ends_with_client_closed(closed_address: str) -> None:
     """The client is closed between two attempts of a call."""
     kv = raftkv.connect(f"etcd://{closed_address}", timeout=0.5)
-    assert isinstance(kv._engine, AsyncEtcdEngine)
+    assert isinstance(kv._kv_engine, AsyncEtcdEngine)
     with pytest.raises(RaftKVError):
         await kv.get("k")  # there is a channel
-    begun = kv._engine.bind()(requests.get(b"k"), READ, 5.0)
+    begun = kv._kv_engine.bind()(requests.get(b"k"), READ, 5.0)
     await kv.close()
     with pytest.raises(ClientClosed):
         await begun

@@ -55,7 +55,7 @@ async def queued(recipe, call):
 
 def lose_lease(kv, *, has_ended=True):
     """The client finds its newest lease lost. If it has not ended, the cluster still has its keys."""
-    lease = kv._engine._dispatcher.newest_lease
+    lease = kv._kv_engine._dispatcher.newest_lease
     lease.lose()
     if has_ended:
         kv._engine_factory.cluster.end_lease(lease.lease_id)

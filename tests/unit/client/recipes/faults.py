@@ -94,7 +94,7 @@ class World:
 
     def connect(self):
         kv = self.cluster.connect(timeout=TIMEOUT_S)
-        kv._engine.bind = lambda: lambda command, kind, timeout: self._send(kv, command, timeout or TIMEOUT_S)
+        kv._kv_engine.bind = lambda: lambda command, kind, timeout: self._send(kv, command, timeout or TIMEOUT_S)
         return kv
 
     async def settle(self):
@@ -103,7 +103,7 @@ class World:
         await asyncio.sleep(max((self.ends_at or 0) - self.now, 0) + TIMEOUT_S + PAUSE_S + 0.5)
 
     async def _send(self, kv, command, timeout):
-        kind, line, ends_at = "", kv._engine._bound(), self.now + timeout
+        kind, line, ends_at = "", kv._kv_engine._bound(), self.now + timeout
         if kv is self.victim:
             self.requests += 1
             if self.requests == self._at:

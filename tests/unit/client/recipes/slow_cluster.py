@@ -41,7 +41,7 @@ def slow_client(cluster, delay):
         await asyncio.sleep(delay())
         try:
             cluster.advance(max(0.0, time() - cluster.now_s))
-            for answer in kv._engine._bound().answers(command, timeout):
+            for answer in kv._kv_engine._bound().answers(command, timeout):
                 if answer is not None:
                     return answer
                 await asyncio.sleep(POLL_S)
@@ -49,7 +49,7 @@ def slow_client(cluster, delay):
         finally:
             await asyncio.sleep(delay())
 
-    kv._engine.bind = lambda: submit
+    kv._kv_engine.bind = lambda: submit
     return kv
 
 

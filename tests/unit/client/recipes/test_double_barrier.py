@@ -31,9 +31,9 @@ async def test_it_is_counted_once(cluster, new):
     entering = [asyncio.create_task(first.enter(50)), asyncio.create_task(second.enter(50))]
     await present(cluster, 2)
     for _ in range(3):
-        lost = first._kv._engine._dispatcher.newest_lease
+        lost = first._kv._kv_engine._dispatcher.newest_lease
         cut_off(first)
-        while first._kv._engine._dispatcher.newest_lease is lost:
+        while first._kv._kv_engine._dispatcher.newest_lease is lost:
             await asyncio.sleep(0)
         for _ in range(50):
             await asyncio.sleep(0)

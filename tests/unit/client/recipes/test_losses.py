@@ -231,7 +231,7 @@ async def test_waiting_through_an_outage_gets_one_line_and_ends_at_the_timeout(c
 
 async def test_a_cluster_that_has_never_answered_is_not_waited_for(cluster):
     kv = cluster.connect(timeout=0.3)
-    kv._engine.cluster_view.was_reached = False
+    kv._kv_engine.cluster_view.was_reached = False
     cluster.disconnect()
     for call in (kv.lock("x").acquire, kv.queue("q").claim, lambda: kv.pool("p").acquire({"gpu": 1})):
         with pytest.raises(Unreachable):

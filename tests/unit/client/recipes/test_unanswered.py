@@ -23,7 +23,7 @@ SOON_S = 30.0
 def deaf(kv: raftkv.AsyncClient, key: str, error: type[BaseException]) -> Iterator[None]:
     """The next write that names a key which begins like this is done, and its answer does not reach the client."""
     lost: list[Any] = []
-    real: Any = kv._engine.bind()
+    real: Any = kv._kv_engine.bind()
 
     async def lose(answer: "asyncio.Future[Any]") -> Any:
         await answer

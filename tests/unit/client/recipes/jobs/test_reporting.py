@@ -22,7 +22,7 @@ reports = pytest.mark.parametrize(("report", "state", "attempt"), REPORTS.values
 
 def intercept(kv, function):
     """`function(command, send)` answers the requests of this client."""
-    real = kv._engine.bind()
+    real = kv._kv_engine.bind()
     kv._submit = lambda command, kind, timeout: function(command, lambda: real(command, kind, timeout))
 
 
