@@ -55,7 +55,8 @@ async def test_the_retry_of_a_transaction_is_in_its_span(spans, cluster, open_cl
 def test_the_watch_of_a_claim_has_no_spans(spans, cluster):
     with raftkv.Client(cluster.endpoints) as kv, kv.queue("q") as queue:
         item = queue.put("x")
-        lost = queue.claim(0).lost
+        claim = queue.claim(0)
+        lost = claim.lost
         queue.remove(item)
         assert lost.wait(20)
     assert "raftkv wait_for" not in {span.name for span in spans()}

@@ -101,6 +101,7 @@ class ClaimWatch:
         """
 
         def call() -> None:
+            self.lose()  # the program may have kept the event alone
             self.end()
             clean_up()
 

@@ -2,6 +2,7 @@
 and no claim leaves a lease behind.
 """
 
+import asyncio
 import gc
 
 import pytest
@@ -24,6 +25,14 @@ async def test_an_item_of_a_queue(kv):
     del again
     gc.collect()
     assert await kv.leases() == []
+
+
+async def test_a_program_that_keeps_only_the_event_is_told(kv):
+    queue = AsyncQueue(kv, "q")
+    await queue.put("x")
+    lost = (await queue.claim(0)).lost
+    gc.collect()
+    await asyncio.wait_for(lost.wait(), 20)
 
 
 async def test_a_job(kv):
