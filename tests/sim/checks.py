@@ -36,6 +36,7 @@ from raftkv.server.raft.state import State
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.server.wal.recovery import Recovered
+from raftkv.server.wal.vote import Vote
 
 if TYPE_CHECKING:
     from .journal import Save
@@ -105,6 +106,7 @@ class ObservedMember:
         "name",
         "node_id",
         "pending",
+        "pending_votes",
         "saved_term",
         "term",
         "written",
@@ -119,6 +121,7 @@ class ObservedMember:
         self.durable_vote: NodeId = NO_NODE
         self.saved_term: Term = 0  # the last that it has saved; a mark alone does not count
         self.pending: list[Save] = []  # handed to the journal and not durable
+        self.pending_votes: set[tuple[Term, NodeId]] = set()  # terms and votes that were pending at an earlier end
         self.configurations: list[tuple[Index, Configuration]] = []
         self.configuration: Configuration | None = None  # seen last
         self.lost: list[LogCopy] = []  # what it held before each damage of its log
@@ -232,6 +235,9 @@ class Checks:
                 f"{recovered.log_start_index + 1}..{last}: its disk had reported term {observed.durable_term}, "
                 f"vote {observed.durable_vote}, entries to {observed.durable.last}"
             )
+        observed.pending_votes |= {
+            (save.hard_state.term, save.hard_state.vote) for save in observed.pending if save.hard_state
+        }
         observed.pending.clear()
         observed.durable_term, observed.durable_vote = recovered.hard_state.term, recovered.hard_state.vote
         for log in (observed.durable, observed.written):
@@ -268,7 +274,9 @@ class Checks:
         hard = (observed.durable_term, observed.durable_vote)
         found = (recovered.hard_state.term, recovered.hard_state.vote)
         has_log = self._is_same(log, recovered)
-        if has_log and hard == found:
+        # An old version ignores that copy, so a vote that was never given can be found only after the next upgrade.
+        is_later = Vote(*found).is_newer_than(Vote(*hard))
+        if has_log and (hard == found or (is_later and found in observed.pending_votes)):
             return True
         for save in observed.pending:
             if save.snapshot is not None:
