@@ -25,11 +25,12 @@ from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.names import prefix_of, printable, process_name
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.paging import ranges_of, read
+from raftkv.client.recipes.base.reports import is_interrupt
 from raftkv.client.recipes.base.waiting import Deadline, own_timeout, wait_keys
 from raftkv.client.sansio.requests import Bytes, LeaseId, as_bytes, as_integer
 from raftkv.client.sansio.txn import Compare, Delete, Get, Put, Range, Version, exists, missing
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted, InvalidRequest, NotAcquired
+from raftkv.errors import Compacted, InvalidRequest, NotAcquired, RaftKVError
 
 
 class AsyncBarrier(Remade):
@@ -209,7 +210,13 @@ class AsyncDoubleBarrier(AsyncParticipant):
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        await self._end_block(error)
+        if error is None or is_interrupt(error):
+            await self._end_block(error)
+        elif (found := self._holdings.exit_block()) is not None:
+            # The program's own exception waits for the others, but not for the end of an outage.
+            with suppress(RaftKVError):
+                await self._leave(*found, waits=False)
+                await self._wait_until_empty(Deadline(self._timeout))
 
     async def _arrive(self, place: Place, former: list[bytes], deadline: Deadline) -> bool:
         """Put this participant's key once the previous round has ended. False when the deadline passed."""

@@ -106,9 +106,11 @@ class AsyncElection(AsyncHeld):
 
     async def _until_lost(self, work: Callable[[], Awaitable[T]], place: Place) -> T:
         """What `work` returns. Raises LockLost if it was cancelled because of the loss."""
-        from inspect import isawaitable, iscoroutine
+        from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
 
         called: Any = work()
+        if isgenerator(called) or isasyncgen(called):
+            raise TypeError("`work` has a `yield`, so calling it runs none of its lines: use `return`")
         if isawaitable(called) == is_blocking(self._kv):
             if iscoroutine(called):
                 called.close()

@@ -72,3 +72,14 @@ async def test_it_does_not_wait_for_another_round_when_the_others_went_on(cluste
 class Failing:
     async def __aenter__(self):
         raise Unreachable("no member")
+
+
+async def test_the_exception_of_a_block_does_not_wait_for_the_end_of_an_outage(cluster, kv):
+    async def fail():
+        async with kv.double_barrier("b", 1):
+            cluster.disconnect()
+            raise ValueError
+
+    with pytest.raises(ValueError, match=r"^$"):
+        await fail()
+    assert cluster.now_s < 20

@@ -34,3 +34,11 @@ async def test_lost_leadership_is_told_at_the_end(kv):
 
     with pytest.raises(LockLost):
         await work()
+
+
+async def test_keep_leading_refuses_a_generator(kv):
+    async def work():
+        yield
+
+    with pytest.raises(TypeError, match="yield"):
+        await kv.election("e").keep_leading(work)
