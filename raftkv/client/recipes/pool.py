@@ -284,7 +284,8 @@ class AsyncGrant(AsyncHold):
                 await pause(lease.kv, min(PAUSE_S, lease.valid_for))
                 continue
             kv = found.kvs[0] if found is not None else None
-            if kv is None or kv.create_revision != self.token:
+            # A plain put takes the key off the lease, and its value is no record of a grant.
+            if kv is None or kv.create_revision != self.token or kv.lease != lease.id:
                 break
             seen = kv.mod_revision
             record = json.loads(kv.value)

@@ -256,3 +256,11 @@ async def test_observers_go_on_after_an_outage_and_a_compaction(cluster, kv):
     assert (leader.token, member.name) == (election.token, name)
     await leaders.aclose()
     await members.aclose()
+
+
+async def test_a_grant_whose_key_is_overwritten_is_lost(kv):
+    await kv.pool("p").create({"gpu": 1})
+    grant = await kv.pool("p").acquire({"gpu": 1})
+    lost = grant.lost
+    await kv.put(grant.key, "no record")
+    await asyncio.wait_for(lost.wait(), 20)
