@@ -188,3 +188,23 @@ __all__ = [
     "NotHeld",
     "__version__",
 ]
+
+# ruff: noqa: F405 (the errors come from a star import)
+if TYPE_CHECKING:
+    # pyright takes a name for private unless it stands here. A star import of a program does not get these.
+    __all__ += [
+        "AnswerDropped", "AuthFailed", "AuthFull", "AuthNotEnabled", "AuthOldRevision", "ClientClosed",
+        "ClusterMismatch", "Compacted", "ConfigError", "CorruptAlarm", "Corruption", "DataDirectoryInUse",
+        "DeadlineExceeded", "DemandTooLarge", "DiskFailure", "Diverged", "DuplicateKey", "FutureRevision",
+        "IncarnationMismatch", "InsecurePeers", "Internal", "InvalidAuthManagement", "InvalidAuthToken",
+        "InvalidRequest", "JobNotFound", "JobState", "KeyEmpty", "KeyNotFound", "KeyTooLarge", "LeadershipLost",
+        "LearnerNotReady", "LeaseExists", "LeaseNotFound", "LeaseProvided", "LeaseTtlTooLarge", "MemberNotFound",
+        "MembershipBusy", "MembershipRefused", "MissingExtra", "NoPasswordUser", "NoQuorum", "NoSpace", "NotALearner",
+        "NotANumber", "NotLeader", "OutcomeUnknown", "Overloaded", "PeerAddressTaken", "PermissionDenied",
+        "PermissionNotGiven", "PermissionNotGranted", "PoolBusy", "PoolExists", "PoolNotFound", "PoolRequestExists",
+        "PoolRequestNotFound", "ProtocolError", "QueueEmpty", "QuorumWouldBeLost", "RequestTooLarge", "RoleEmpty",
+        "RoleExists", "RoleNotFound", "RoleNotGranted", "RootRoleMissing", "RootUserMissing", "SessionExpired",
+        "SessionWindow", "ShuttingDown", "TooManyKeys", "TooManyLeases", "TooManyOperations", "TooManyPoolRequests",
+        "TooManySessions", "TransferRefused", "Unreachable", "Unsupported", "UserEmpty", "UserExists", "UserNotFound",
+        "ValueProvided", "ValueTooLarge", "WrongDataDirectory",
+    ]  # fmt: skip

@@ -2,9 +2,11 @@
 
 import pickle
 import traceback
+from pathlib import Path
 
 import pytest
 
+import raftkv
 from raftkv import errors
 
 
@@ -18,3 +20,8 @@ def test_every_error_survives_a_pickle():
     for cls in (errors.RaftKVError, *errors.all_codes().values()):
         copy = pickle.loads(pickle.dumps(cls("text", details={"key": b"k"}, may_have_happened=True)))
         assert (type(copy), copy.message, copy.details, copy.may_have_happened) == (cls, "text", {"key": b"k"}, True)
+
+
+def test_type_checkers_find_each_error_among_the_exported_names():
+    source = Path(raftkv.__file__).read_text()
+    assert not [cls for cls in errors.all_codes().values() if f'"{cls.__name__}",' not in source]
