@@ -3,7 +3,8 @@
 It reads the keys at one revision and watches from the next one, so it misses nothing in between. If the history that
 the watch needs is compacted, as after a long outage, it reads them again and reports the difference.
 
-`_Following` does this for both clients. The two public classes differ in how they start, wait and end.
+`_Copy` does this for both clients, in one process and on one cluster. A mapping gets a new one after a fork, and when
+raftkv.testing has moved its client. The two public classes differ in how they start, wait and end.
 """
 
 from contextlib import suppress
@@ -28,7 +29,7 @@ from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.sansio.requests import Bytes, as_bytes
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted, InvalidRequest
+from raftkv.errors import ClientClosed, Compacted, InvalidRequest
 
 if TYPE_CHECKING:
     from raftkv.client.aio.watch import AsyncWatch
@@ -43,43 +44,167 @@ class _Reader:
         self.has_news.set()  # the first step yields the current keys, even if there are none
 
 
+class _Copy:
+    """The keys and values of the cluster that a client is on now, and what keeps them current in this process."""
+
+    def __init__(self, client: object, kv: ClientOperations, prefix: bytes, what: str) -> None:
+        self._client = client
+        self._kv = kv
+        self._prefix = prefix
+        self._what = what
+        self._factory = _factory_of(client)
+        self._has_left_cluster = False
+        self.generation = fork.generation
+        self.values: dict[bytes, bytes] = {}
+        self.revision: Revision = 0
+        self.readers: list[_Reader] = []
+        self.lock = SignalSafeLock()
+        self.watch: AsyncWatch | None = None
+        self.task: Any = None  # the blocking client has a thread instead
+        self.error: Exception | None = None
+        self.is_closed = False
+
+    @property
+    def is_current(self) -> bool:
+        """Whether it belongs to this process, and to the cluster that its client is on."""
+        is_moved = self._has_left_cluster or self._factory is not _factory_of(self._client)
+        return self.generation == fork.generation and not is_moved
+
+    def check(self) -> None:
+        """Raise the error that has ended the following."""
+        if self.error is not None:
+            raise self.error.with_traceback(None)
+
+    def close(self) -> None:
+        """End the iterations. The caller ends the watch."""
+        self.is_closed = True
+        self._wake_readers()
+
+    def _check_cluster(self) -> None:
+        """After a request: the keys and revisions of two clusters must not mix."""
+        if self._factory is not _factory_of(self._client):
+            self._has_left_cluster = True  # also if the client comes back
+            raise ClientClosed(f"{self._what} were followed on another cluster than the client is on now")
+
+    async def start(self) -> None:
+        """Read the keys, and go on in the background."""
+        await self._read()
+        # A watch opens nothing before its first use. This one is made so that the caller imports its modules: a fork
+        # in the middle of an import by another thread would leave the child with half of a module.
+        await self._kv.watch(prefix=self._prefix).__aexit__(None, None, None)
+        self.task = start(self._kv, self._follow(), "raftkv-follow")
+
+    async def _read(self) -> None:
+        found = await self._kv.range(prefix=self._prefix)
+        self._check_cluster()
+        changes: dict[bytes, bytes | None] = dict.fromkeys(self.values)
+        changes.update((kv.key, kv.value) for kv in found.kvs)
+        self._apply(changes, found.revision)
+
+    async def _follow(self) -> None:
+        try:
+            while not self.is_closed:
+                try:
+                    await through_outages(self._kv, Deadline(None), self._what, self._receive)
+                except Compacted:
+                    await through_outages(self._kv, Deadline(None), self._what, self._read)
+        except Exception as error:  # such as a closed client, or a right that was taken away
+            if not self.is_closed:
+                self.error = error
+        finally:
+            self._wake_readers()
+
+    async def _receive(self) -> None:
+        """Apply the changes until the watch is closed. Once it has started, it goes on through outages by itself."""
+        watch = self.watch = self._kv.watch(prefix=self._prefix, start_revision=self.revision + 1)
+        self._check_cluster()
+        async with watch:
+            if self.is_closed:  # another thread has closed the previous watch
+                return
+            async for batch in watch.batches():
+                changes = {event.key: event.value if event.type == "put" else None for event in batch.events}
+                self._apply(changes, batch.revision)
+
+    def _apply(self, changes: Mapping[bytes, bytes | None], revision: Revision) -> None:
+        """`changes` has None for a deleted key."""
+        with self.lock:
+            changed = {key: value for key, value in changes.items() if self.values.get(key) != value}
+            for key, value in changed.items():
+                if value is None:
+                    del self.values[key]
+                else:
+                    self.values[key] = value
+            self.revision = revision
+            for reader in list(self.readers) if changed else ():
+                reader.keys.update(changed)
+                reader.has_news.set()
+
+    def _wake_readers(self) -> None:
+        with self.lock:
+            for reader in list(self.readers):
+                reader.has_news.set()
+
+    def add_reader(self) -> _Reader:
+        self.check()
+        with self.lock:
+            reader = _Reader(self._kv, set(self.values))
+            self.readers.append(reader)
+        return reader
+
+    def take_news(self, reader: _Reader) -> set[bytes] | None:
+        """None: the iteration ends. Raises the error that has ended the following."""
+        if self.is_closed:
+            return None
+        self.check()
+        with self.lock:
+            reader.has_news.clear()
+            keys, reader.keys = reader.keys, set()
+        if self.is_closed or self.error is not None:  # it has just ended, and nobody sets the event again
+            reader.has_news.set()
+        return keys
+
+    def remove_reader(self, reader: _Reader) -> None:
+        # Without the lock, because the garbage collector ends an abandoned iteration in any thread and at any time.
+        with suppress(ValueError):  # it is one of the parent process
+            self.readers.remove(reader)
+
+
+def _factory_of(client: object) -> object:
+    """It changes when the client is moved to another cluster. The client inside of a member has none."""
+    return getattr(client, "_engine_factory", None)
+
+
 class _Following(Remade, Mapping[Bytes, bytes]):
     """The base of AsyncFollow and Follow."""
 
     def __init__(self, kv: ClientOperations, prefix: Bytes) -> None:
+        self._client: object = kv
         self._kv = kv
         self._prefix = as_bytes(prefix)
         self._what = f"the keys below {printable(self._prefix)!r}"
-        self._values: dict[bytes, bytes] = {}
-        self._revision: Revision = 0
-        self._readers: list[_Reader] = []
-        self._lock = SignalSafeLock()
-        self._generation = fork.generation
-        self._watch: AsyncWatch | None = None
-        self._error: Exception | None = None
-        self._is_started = self._is_closed = False
+        self._copies: list[_Copy] = []  # the mapping shows the last one; the others may still serve iterations
+        self._is_closed = False
 
     @property
     def revision(self) -> Revision:
         """The revision of the cluster that the mapping shows."""
-        self._check()
-        return self._revision
+        return self._checked().revision
 
     def copy(self) -> dict[bytes, bytes]:
         """All keys and values at one revision, as a dict that does not change."""
-        self._check()
-        with self._lock:
-            return dict(self._values)
+        shown = self._checked()
+        with shown.lock:
+            return dict(shown.values)
 
     def __getitem__(self, key: Bytes) -> bytes:
-        self._check()
-        with self._lock:  # so that a revision is seen whole or not at all
-            return self._values[as_bytes(key)]
+        shown = self._checked()
+        with shown.lock:  # so that a revision is seen whole or not at all
+            return shown.values[as_bytes(key)]
 
     def __len__(self) -> int:
-        self._check()
-        with self._lock:
-            return len(self._values)
+        shown = self._checked()
+        with shown.lock:
+            return len(shown.values)
 
     # Iterations work on a copy, because the keys can change between their steps.
 
@@ -95,102 +220,40 @@ class _Following(Remade, Mapping[Bytes, bytes]):
         return self.copy().values()
 
     def __repr__(self) -> str:
-        state = f": {len(self._values)} keys at revision {self._revision}" if self._is_started else ""
+        shown = self._current()
+        state = "" if shown is None else f": {len(shown.values)} keys at revision {shown.revision}"
         return f"<{type(self).__name__} {printable(self._prefix)!r}{': closed' if self._is_closed else state}>"
 
-    def _check(self) -> None:
-        """Raise if the mapping is not followed: an old value must not pass for a current one."""
-        if self._generation != fork.generation:
-            self._start_in_this_process()
-        if self._error is not None:
-            raise self._error.with_traceback(None)
-        if self._is_closed or not self._is_started:
-            state = "are not followed any more: keep a `copy()`" if self._is_closed else "are not read yet: await it"
-            raise InvalidRequest(f"{self._what} {state}")
+    def _checked(self) -> _Copy:
+        """Raises if the mapping is not followed: an old value must not pass for a current one."""
+        shown = self._current()
+        if shown is None and not self._is_closed:
+            shown = self._start_at_use()
+        if shown is not None:
+            shown.check()
+        if shown is None or self._is_closed:
+            raise InvalidRequest(f"{self._what} are not followed any more: keep a `copy()`")
+        return shown
 
-    def _start_in_this_process(self) -> None:
-        raise InvalidRequest(f"{self._what} are followed by the parent process: call `follow` in this one")
+    def _current(self) -> _Copy | None:
+        copies = self._copies
+        return copies[-1] if copies and copies[-1].is_current else None
 
-    async def _start(self) -> Any:
-        """Read the keys, and go on in the background. Returns the task, if the client has tasks."""
-        await self._read()
-        # A watch opens nothing before its first use. This one is made so that the caller imports its modules: a fork
-        # in the middle of an import by another thread would leave the child with half of a module.
-        await self._kv.watch(prefix=self._prefix).__aexit__(None, None, None)
-        self._is_started = True
-        return start(self._kv, self._follow(), "raftkv-follow")
+    def _start_at_use(self) -> _Copy:
+        if self._copies and self._copies[-1].generation != fork.generation:
+            raise InvalidRequest(f"{self._what} are followed by the parent process: call `follow` in this one")
+        raise InvalidRequest(f"{self._what} are not read yet: await it")
 
-    async def _read(self) -> None:
-        found = await self._kv.range(prefix=self._prefix)
-        changes: dict[bytes, bytes | None] = dict.fromkeys(self._values)
-        changes.update((kv.key, kv.value) for kv in found.kvs)
-        self._apply(changes, found.revision)
+    def _own_copies(self) -> list[_Copy]:
+        """Those of the parent process are left alone: one of its threads may have held their locks at the fork."""
+        return [each for each in self._copies if each.generation == fork.generation]
 
-    async def _follow(self) -> None:
-        try:
-            while not self._is_closed:
-                try:
-                    await through_outages(self._kv, Deadline(None), self._what, self._receive)
-                except Compacted:
-                    await through_outages(self._kv, Deadline(None), self._what, self._read)
-        except Exception as error:  # such as a closed client, or a right that was taken away
-            if not self._is_closed:
-                self._error = error
-        finally:
-            self._wake_readers()
-
-    async def _receive(self) -> None:
-        """Apply the changes until the watch is closed. Once it has started, it goes on through outages by itself."""
-        watch = self._watch = self._kv.watch(prefix=self._prefix, start_revision=self._revision + 1)
-        async with watch:
-            if self._is_closed:  # another thread has closed the previous watch
-                return
-            async for batch in watch.batches():
-                changes = {event.key: event.value if event.type == "put" else None for event in batch.events}
-                self._apply(changes, batch.revision)
-
-    def _apply(self, changes: Mapping[bytes, bytes | None], revision: Revision) -> None:
-        """`changes` has None for a deleted key."""
-        with self._lock:
-            changed = {key: value for key, value in changes.items() if self._values.get(key) != value}
-            for key, value in changed.items():
-                if value is None:
-                    del self._values[key]
-                else:
-                    self._values[key] = value
-            self._revision = revision
-            for reader in list(self._readers) if changed else ():
-                reader.keys.update(changed)
-                reader.has_news.set()
-
-    def _wake_readers(self) -> None:
-        with self._lock:
-            for reader in list(self._readers):
-                reader.has_news.set()
-
-    def _add_reader(self) -> _Reader:
-        self._check()
-        with self._lock:
-            reader = _Reader(self._kv, set(self._values))
-            self._readers.append(reader)
-        return reader
-
-    def _take_news(self, reader: _Reader) -> set[bytes] | None:
-        """None: the iteration ends. Raises the error that has ended the following."""
-        if self._is_closed:
-            return None
-        self._check()
-        with self._lock:
-            reader.has_news.clear()
-            keys, reader.keys = reader.keys, set()
-        if self._is_closed or self._error is not None:  # it has just ended, and nobody sets the event again
-            reader.has_news.set()
-        return keys
-
-    def _remove_reader(self, reader: _Reader) -> None:
-        # Without the lock, because the garbage collector ends an abandoned iteration in any thread and at any time.
-        with suppress(ValueError):  # it is one of the parent process
-            self._readers.remove(reader)
+    async def _start(self) -> _Copy:
+        started = _Copy(self._client, self._kv, self._prefix, self._what)
+        await started.start()
+        running = [each for each in self._own_copies() if not each.is_closed and each.error is None]
+        self._copies = [*running, started]
+        return started
 
 
 class AsyncFollow(_Following):
@@ -199,14 +262,14 @@ class AsyncFollow(_Following):
     Keys can be looked up as text or bytes. Reading it sends no request. During an outage it keeps the last values.
     """
 
-    _task: Any = None
-
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        if not self._is_started:
-            self._task = await self._start()
+        if self._current() is None and not self._is_closed:
+            await self._start()
+        if self._is_closed:  # another task may have closed it during the first read
+            await self.close()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -217,22 +280,27 @@ class AsyncFollow(_Following):
 
         It ends with `close`. Raises the error that has ended the following, such as PermissionDenied or ClientClosed.
         """
-        reader = self._add_reader()
+        shown = self._checked()
+        reader = shown.add_reader()
         try:
-            while await reader.has_news.wait() and (keys := self._take_news(reader)) is not None:
+            while await reader.has_news.wait() and (keys := shown.take_news(reader)) is not None:
                 yield keys
         finally:
-            self._remove_reader(reader)
+            shown.remove_reader(reader)
 
     async def close(self) -> None:
         """Stop following. From then on, reading the mapping raises InvalidRequest."""
         import asyncio
 
         self._is_closed = True
-        self._wake_readers()
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        copies = self._own_copies()
+        for each in copies:
+            each.close()
+        # That of another cluster may be in another event loop. It ends with that loop, or with its client.
+        if tasks := [each.task for each in copies if each.task.get_loop() is asyncio.get_running_loop()]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
 
 
 class Follow(_Following):
@@ -244,11 +312,11 @@ class Follow(_Following):
 
     def __init__(self, kv: object, prefix: Bytes) -> None:
         super().__init__(blocking(kv), prefix)
+        self._client = kv
         self._starting: dict[int, SignalSafeLock] = {}  # by process; setdefault is atomic between threads
-        self._generation = -1  # no process follows it yet
 
     def __enter__(self) -> Self:
-        self._check()
+        self._checked()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -259,28 +327,32 @@ class Follow(_Following):
 
         It ends with `close`. Raises the error that has ended the following, such as PermissionDenied or ClientClosed.
         """
-        reader = self._add_reader()
+        shown = self._checked()
+        reader = shown.add_reader()
         try:
-            while bool(reader.has_news.wait()) and (keys := self._take_news(reader)) is not None:
+            while bool(reader.has_news.wait()) and (keys := shown.take_news(reader)) is not None:
                 yield keys
         finally:
-            self._remove_reader(reader)
+            shown.remove_reader(reader)
 
     def close(self) -> None:
         """Stop following, from any thread. From then on, reading the mapping raises InvalidRequest."""
         self._is_closed = True
-        if self._generation != fork.generation:
-            return  # there is no watch, or it belongs to the parent
-        self._wake_readers()
-        if self._watch is not None:
-            run(self._watch.__aexit__(None, None, None))
+        for each in self._own_copies():
+            self._end(each)
 
-    def _start_in_this_process(self) -> None:
-        """At the first use, and at the first one in a forked child: the thread that follows stays in the parent."""
+    def _start_at_use(self) -> _Copy:
+        """At the first use in a process, and on a cluster. After a fork, the thread that follows is the parent's."""
         with self._starting.setdefault(fork.generation, SignalSafeLock()):
-            if self._generation != fork.generation:
-                # A thread of the parent may have held the lock at the time of the fork.
-                self._lock, self._watch, self._readers = SignalSafeLock(), None, []
-                if not self._is_closed:
-                    run(self._start())
-                self._generation = fork.generation
+            shown = self._current() or run(self._start())
+            for each in self._own_copies():
+                # An iteration stays on its cluster, as a watch does. Another thread may have closed the mapping.
+                if self._is_closed or (each is not shown and not each.readers):
+                    self._end(each)
+            return shown
+
+    @staticmethod
+    def _end(ended: _Copy) -> None:
+        ended.close()
+        if ended.watch is not None:
+            run(ended.watch.__aexit__(None, None, None))
