@@ -21,6 +21,8 @@ Factory: TypeAlias = "EngineFactory[AsyncWatch, Watch]"
 
 TEST_VARIABLE: Final = "RAFTKV_IN_MEMORY_TEST"
 """The fixture of raftkv.testing sets it. Only the processes that the test starts come to read it."""
+TEST_ENDPOINTS: Final = "raftkv-in-memory-test.invalid:1"
+"""The fixture puts it into RAFTKV_ENDPOINTS. It is an address, for programs that parse it, but no host has it."""
 
 clients: Final[dict[int, "ref[Any]"]] = {}
 """All clients of this process by their ids, so that raftkv.testing can move those that are older than a test."""
@@ -37,7 +39,12 @@ def choose_engine(target: Target) -> Factory:
     if environ.get(TEST_VARIABLE):
         raise ConfigError(
             "a test with raftkv_cluster has started this process, which cannot reach that cluster in memory: "
-            f"unset {TEST_VARIABLE} to let it use a real one"
+            f"to let it use a real one, unset {TEST_VARIABLE} and give it the endpoints"
+        )
+    if TEST_ENDPOINTS in str(target.endpoints):  # a text, or several
+        raise ConfigError(
+            "these endpoints were copied from RAFTKV_ENDPOINTS during a test with raftkv_cluster, whose cluster in "
+            "memory cannot be reached from here: to use a real one, give its endpoints"
         )
     return EtcdFactory(target) if speaks_etcd(target.endpoints) else NativeFactory(target)
 
