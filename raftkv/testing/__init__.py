@@ -12,11 +12,12 @@ fast as usual (pace.py). For asyncio it does so in steps of a millisecond for ea
 without threads and sleeps takes the same course each time.
 """
 
+import os
 from typing import Iterator
 
 import pytest
 
-from raftkv.client.engine_choice import TEST_VARIABLE
+from raftkv.client.engine_choice import TEST_ENDPOINTS, TEST_VARIABLE
 from raftkv.testing.cluster import STEP_S, Cluster, _AsyncLine, _Line
 
 __all__ = ["Cluster", "raftkv_cluster", "STEP_S", "_AsyncLine", "_Line"]
@@ -29,6 +30,8 @@ def raftkv_cluster() -> Iterator[Cluster]:
     with pytest.MonkeyPatch.context() as patch:  # not the test's own, which the test may undo
         cluster.take_over(patch.setattr)
         patch.setenv(TEST_VARIABLE, "1")
+        if os.environ.get("RAFTKV_ENDPOINTS"):  # a program may pass only this variable on to a process
+            patch.setenv("RAFTKV_ENDPOINTS", TEST_ENDPOINTS)
         yield cluster
         cluster.close()
 

@@ -14,7 +14,7 @@ from raftkv.client.aio.home_loop import running_loop
 from raftkv.client.aio.watch import Feed, Watches
 from raftkv.client.client import AsyncClient
 from raftkv.client.options import Options, Target
-from raftkv.client.process import clock
+from raftkv.client.process import clock, pickling
 from raftkv.client.process.signal_safe_lock import SignalSafeLock
 from raftkv.client.sansio.endpoints import ClusterView, parse_endpoints
 from raftkv.client.sansio.lease_schedule import Renewal
@@ -30,7 +30,7 @@ from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.store.watch.watcher import Batch
 from raftkv.server.upkeep import RETRY_S
-from raftkv.testing import earlier_clients
+from raftkv.testing import earlier_clients, refusals
 from raftkv.testing.pace import Pace
 from raftkv.testing.upkeep import MemoryUpkeep
 from raftkv.wire.commands import (
@@ -139,6 +139,7 @@ class Cluster:
         """Use it for all clients of this process, old and new. `patch` is `setattr` of pytest's monkeypatch."""
         self.set_clocks(patch)
         patch(engine_choice, "choose_engine", partial(_MemoryFactory, self))
+        patch(pickling, "_make", refusals.remake)  # a pickle names the function that makes its client
         self._earlier_threads = set(threading.enumerate())
         factories: dict[object, _MemoryFactory] = {}  # a client shares its factory with the client of `kv.start`
         for kv in [each() for each in engine_choice.clients.copy().values()]:
@@ -165,7 +166,7 @@ class Cluster:
             for background in getattr(self._moved.pop(), "_backgrounds", {}).values():
                 background.close()
         if self._earlier_threads is not None:
-            earlier_clients.left_running.update(set(threading.enumerate()) - self._earlier_threads)
+            refusals.left_running.update(set(threading.enumerate()) - self._earlier_threads)
 
     def end_lease(self, lease_id: int) -> int:
         """End a lease, with its keys. Returns how many there were. Its client does not know it yet."""

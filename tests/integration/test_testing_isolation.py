@@ -17,16 +17,26 @@ lock, jobs, queue, put = kv.lock("app/lock"), kv.jobs("app/jobs"), kv.queue("app
 closed = raftkv.Client()
 closed.close()
 made_later = []
+kv.put("config/a", "real")
+read, unread, afollowed = kv.follow("config/"), kv.follow("config/"), akv.follow("config/")
+changes = read.changes()
+next(changes)
 """
 
 TESTS = """
-import asyncio, subprocess, sys, threading
-from concurrent.futures import Future
+import asyncio, multiprocessing, operator, os, subprocess, sys, threading
+from concurrent.futures import Future, ThreadPoolExecutor
 import pytest, raftkv
 import app
 
 twice = pytest.mark.parametrize("time", range(2))
-go_on, refused = threading.Event(), Future()
+go_on, refused, refused_new = threading.Event(), Future(), Future()
+shared_threads = ThreadPoolExecutor(1)
+
+@pytest.fixture(scope="module")
+def earlier_processes():
+    with multiprocessing.get_context("forkserver").Pool(1) as pool:
+        yield pool
 
 @pytest.fixture(autouse=True)
 def clean(request):
@@ -77,27 +87,64 @@ def test_a_process_is_refused(raftkv_cluster):
     program = "import raftkv; raftkv.Client().delete_prefix('app/')"
     assert "ConfigError" in subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr
 
+def test_copied_endpoints_are_refused(raftkv_cluster):
+    program = "import raftkv; raftkv.Client().delete_prefix('app/')"
+    copied = {name: os.environ[name] for name in ("RAFTKV_ENDPOINTS", "PYTHONPATH") if name in os.environ}
+    assert b"were copied" in subprocess.run([sys.executable, "-c", program], env=copied, capture_output=True).stderr
+
+def test_pickled_clients_are_refused(earlier_processes, raftkv_cluster):
+    for thing, call in [(app.kv, ("delete_prefix", "app/")), (app.queue, ("put", "x"))]:
+        with pytest.raises(raftkv.ConfigError, match="pickled during a test"):
+            earlier_processes.apply_async(operator.methodcaller(*call), [thing]).get(60)
+
+@twice
+def test_followed_keys_of_a_module(raftkv_cluster, time):
+    app.kv.put("config/b", str(time))
+    for followed in (app.read, app.unread):
+        assert followed == {b"config/b": b"%d" % time}
+    news = app.read.changes()
+    next(news)
+    app.kv.put("config/c", "")
+    assert next(news) == {b"config/c"}
+
+    async def follow():
+        with pytest.raises(raftkv.InvalidRequest, match="await it"):
+            app.afollowed.copy()
+        assert (await app.afollowed)["config/b"] == b"%d" % time
+    asyncio.run(follow())
+
 def test_a_thread_is_left_running(raftkv_cluster):
-    def late():
+    def late(client, outcome):
         go_on.wait()
         try:
-            refused.set_result(app.kv.delete_prefix("app/"))
+            outcome.set_result(client().delete_prefix("app/"))
         except raftkv.RaftKVError as error:
-            refused.set_result(error)
-    threading.Thread(target=late, daemon=True).start()
+            outcome.set_result(error)
+    threading.Thread(target=late, args=(lambda: app.kv, refused), daemon=True).start()
+    threading.Thread(target=late, args=(raftkv.Client, refused_new), daemon=True).start()
+    shared_threads.submit(app.kv.get, "a").result()
 
 def test_the_real_one_afterwards():
     assert app.kv.get("app/precious") == b"kept"
     go_on.set()
     assert isinstance(refused.result(60), raftkv.ClientClosed)
+    assert isinstance(refused_new.result(60), raftkv.ClientClosed)
+    with pytest.raises(raftkv.ClientClosed, match="started during a test.*a pool of their own"):
+        shared_threads.submit(app.kv.get, "a").result()
     assert app.kv.start(lambda kv: kv.get("app/precious")).result() == b"kept"
     with pytest.raises(raftkv.ClientClosed):
         app.made_later[0].get("app/precious")
 
 def test_a_real_file_lock():
-    assert app.kv.get_kv("app/precious").mod_revision == app.kv.range(prefix="app/").revision, "nothing was written"
+    assert app.kv.get_kv("config/a").mod_revision == app.kv.range(prefix="app/").revision, "nothing was written"
     with raftkv.FileLock("/app.lock"):
         assert app.kv.lock("/app.lock").queue()
+
+def test_real_followed_keys_and_pickles(earlier_processes):
+    assert app.read == app.unread == {b"config/a": b"real"}
+    app.kv.delete("config/a")
+    assert next(app.changes) == {b"config/a"}, "an iteration has stayed on its cluster"
+    assert earlier_processes.apply_async(operator.methodcaller("get", "app/precious"), [app.kv]).get(60) == b"kept"
 """
 
 
@@ -108,5 +155,5 @@ def test_the_tests_of_a_program_leave_its_cluster_alone(kv, start, tmp_path):
     (tmp_path / "test_app.py").write_text(TESTS)
     run = start(sys.executable, "-m", "pytest", "-q", "--rootdir", str(tmp_path), str(tmp_path / "test_app.py"))
     assert run.wait_exit(200) == 0, run.log_text()
-    assert "14 passed" in run.log_text()
+    assert "19 passed" in run.log_text()
     assert [pair.key for pair in kv.range(prefix="app/").kvs] == [b"app/precious"]

@@ -19,6 +19,8 @@ def test_all_clients_are_on_one_cluster(raftkv_cluster):
         assert first.ping() < 1
         with pytest.raises(raftkv.Unsupported):
             first.move_leader()
+        with pytest.raises(raftkv.Unsupported):
+            first.backup(lambda data: None)
 
 
 def test_a_wait_ends_soon(raftkv_cluster):
@@ -206,6 +208,12 @@ async def test_a_thread_wakes_the_watch_of_a_task(raftkv_cluster):
         with raftkv.Client() as blocking:
             event, _ = await asyncio.gather(watch.poll(60), asyncio.to_thread(blocking.put, "a", "b"))
     assert event.value == b"b"
+
+
+async def test_timeouts_of_asyncio_count_the_time_of_the_machine(raftkv_cluster):
+    async with raftkv.connect() as kv:
+        with pytest.raises(raftkv.DeadlineExceeded):
+            await asyncio.wait_for(kv.wait("never", timeout=30), 29)
 
 
 def test_afterwards_clients_are_as_before(closed_address):
