@@ -40,6 +40,8 @@ class Event(asyncio.Event):
         super().__init__()
         self.is_due: Callable[[float], bool] | None = None
         """Whether it counts as set at this time. While the process could not run, nobody could set it."""
+        self.was_seen_set = False
+        """Whether `is_set` or `wait` has returned True."""
         self._is_set = False
         self._waiting_loop: asyncio.AbstractEventLoop | None = None
         self.adopt()
@@ -64,6 +66,12 @@ class Event(asyncio.Event):
         check_loop(self._home, what)
 
     def is_set(self) -> bool:
+        if self._counts_as_set():
+            self.was_seen_set = True
+            return True
+        return False
+
+    def _counts_as_set(self) -> bool:
         return self.is_inherited or self._is_set or (self.is_due is not None and self.is_due(clock()))
 
     def set(self) -> None:
@@ -81,8 +89,15 @@ class Event(asyncio.Event):
         self._is_set = False
 
     async def wait(self) -> Literal[True]:
+        await self.wait_unseen()
+        self.was_seen_set = True
+        return True
+
+    async def wait_unseen(self) -> None:
+        """As `wait`, for the client's own tasks: it leaves `was_seen_set` alone."""
         self._waiting_loop = running_loop()  # None in a forked child
-        return self.is_set() or await super().wait()
+        if not self._counts_as_set():
+            await super().wait()
 
     def _wake_tasks(self) -> None:
         super().set()

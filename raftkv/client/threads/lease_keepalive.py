@@ -52,6 +52,8 @@ class Event(threading.Event):
         self._cond = threading.Condition(SignalSafeLock())
         self.is_due: Callable[[float], bool] | None = None
         """Whether it counts as set at this time. While the process could not run, nobody could set it."""
+        self.was_seen_set = False
+        """Whether `is_set` or `wait` has returned True."""
         self.adopt()
 
     def adopt(self) -> None:
@@ -70,10 +72,16 @@ class Event(threading.Event):
 
     def is_set(self) -> bool:
         is_inherited = fork.generation != self._generation  # without a call: each lock asks several times
-        return is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock()))
+        if is_inherited or super().is_set() or (self.is_due is not None and self.is_due(clock())):
+            self.was_seen_set = True
+            return True
+        return False
 
     def wait(self, timeout: float | None = None) -> bool:
-        return self.is_set() or super().wait(timeout)
+        if self.is_set() or super().wait(timeout):
+            self.was_seen_set = True
+            return True
+        return False
 
 
 class Owner:
