@@ -187,6 +187,9 @@ class AsyncRecipes(AsyncVerbs):
 class AsyncBaseClient(Remade, AsyncRecipes):
     """The base of the asyncio client."""
 
+    _end_work: Any = None
+    """Set by `work` of jobs. It ends the calls of `work`, or returns False if one of them closes the client later."""
+
     def _open_engine(self, factory: Factory, options: Options) -> None:
         """Use a new engine of this factory from now on. An earlier engine is not closed."""
         remember(self)
@@ -208,12 +211,21 @@ class AsyncBaseClient(Remade, AsyncRecipes):
     async def close(self) -> None:
         """Release what is still held, and close all connections. Calls in flight end with ClientClosed.
 
+        First it stops the calls of `work` on its jobs, and waits for their handlers. In a handler it returns at once,
+        and `work` closes the client at its end.
+
         With asyncio, nothing stays pending in the event loop, and InvalidRequest is raised in another event loop than
         the client's, unless that one is closed.
         """
-        await self._kv_engine.close(self._idle_lease_ids())
-        self._is_closed = True
-        self._use_engine(self._kv_engine)  # forgets the idle leases, and lets go of the engine's sessions
+        closes_now = True  # also when the wait is interrupted
+        try:
+            if self._end_work is not None:
+                closes_now = await self._end_work(self)
+        finally:
+            if closes_now:
+                await self._kv_engine.close(self._idle_lease_ids())
+                self._is_closed = True
+                self._use_engine(self._kv_engine)  # forgets the idle leases, and lets go of the engine's sessions
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {','.join(self.endpoints)}>"

@@ -95,8 +95,14 @@ class Client(BaseClient):
         return self._backgrounds[fork.generation].start(call)
 
     def close(self) -> None:
-        """Release what is still held, and close all connections. Calls of other threads end with ClientClosed."""
+        """Release what is still held, and close all connections. Calls of other threads end with ClientClosed.
+
+        First it stops the calls of `work` on its jobs, and waits for their handlers. In a handler it returns at once,
+        and `work` closes the client at its end.
+        """
         super().close()
+        if not self._is_closed:
+            return
         with self._background_lock():  # another thread may have found the client open just before
             background = self._backgrounds.get(fork.generation)
         if background is not None:
