@@ -46,7 +46,7 @@ class JobClaim(Hold):
     def stopping(self) -> "threading.Event":
         """An event, set when `work` is stopped. The claim is still valid, so the handler can save its state.
 
-        A handler that uses this event and ends after it was set gives its job back, unless it has called `complete`.
+        A handler that has seen this event set gives its job back when it ends, unless it has called `complete`.
         """
         return cast("threading.Event", self._async.stopping)
 
@@ -303,10 +303,11 @@ class Jobs(WorkQueue):
         coroutine function, and is cancelled when its claim is lost. This call returns when no job runs and there was
         none for `timeout` seconds. With None it waits for jobs through any outage, until it is stopped.
 
-        It is stopped by the event `stop`, by `close`, and in the main thread by SIGTERM or Ctrl-C. The program's own
-        handler gets the signal, too; `signals=False` leaves the signals alone. After a stop it claims no more jobs, and
-        sets `claim.stopping`. After `grace` seconds it sets `claim.lost`. It returns when all handlers have ended, and
-        gives back the jobs of those that have stopped early.
+        It is stopped by the event `stop`, by `close` of this object or its client, and in the main thread by SIGTERM or
+        Ctrl-C. The program's own handler gets the signal, too; `signals=False` leaves the signals alone. After a stop
+        it claims no more jobs, and sets `claim.stopping`. After `grace` seconds it sets `claim.lost`. It returns when
+        all handlers have ended. It gives back the jobs of those that have seen one of these events set, were cancelled,
+        or have failed after the signal.
 
         Raises TypeError for the wrong kind of handler, and the errors of `claim`.
         """

@@ -99,7 +99,8 @@ class AsyncJobClaim(AsyncHold):
         self._attempt = attempt
         self._stopping = new_event(jobs.kv)
         self._is_taken_back = self._is_cut_short = False
-        self._has_asked_stopping = self._has_asked_lost = False
+        self._is_told_lost = False
+        """Whether `valid_for` or `heartbeat` has told the handler that the claim is taken back."""
         self.job: Job = attempt.job
         """The job as it was when it started."""
         self.rank: int = started.rank
@@ -116,9 +117,8 @@ class AsyncJobClaim(AsyncHold):
     def stopping(self) -> "asyncio.Event":
         """An event, set when `work` is stopped. The claim is still valid, so the handler can save its state.
 
-        A handler that uses this event and ends after it was set gives its job back, unless it has called `complete`.
+        A handler that has seen this event set gives its job back when it ends, unless it has called `complete`.
         """
-        self._has_asked_stopping = True
         return self._stopping
 
     @property
@@ -126,14 +126,14 @@ class AsyncJobClaim(AsyncHold):
         """An event, set when the work has to stop: the job was cancelled or exceeded a time limit, its lease has ended
         or may have expired, or `work` was stopped more than `grace` seconds ago.
         """
-        self._has_asked_lost = True
         return super().lost
 
     @property
     def valid_for(self) -> float:
         """Seconds from now for which it is certainly held, unless it is taken away: see `lost`."""
-        self._has_asked_lost = True
-        return super().valid_for
+        seconds = super().valid_for
+        self._is_told_lost |= self._is_taken_back and seconds <= 0
+        return seconds
 
     async def heartbeat(self, progress: object = "", *, link: str = "") -> Job:
         """Report the progress as text, and a link to more of it, such as the job's log.
@@ -141,7 +141,7 @@ class AsyncJobClaim(AsyncHold):
         Raises FencingTokenStale when the claim is lost: the job was cancelled, timed out, or queued again.
         """
         self._lease.check_owner()
-        self._has_asked_lost |= self._is_taken_back  # the error tells the handler to stop
+        self._is_told_lost |= self._is_taken_back  # the error tells the handler to stop
         self._check_not_taken_back()
         return await self._jobs.heartbeat(self.id, self.token, progress, link=link)
 
@@ -252,7 +252,8 @@ class AsyncJobClaim(AsyncHold):
     # For `work`.
 
     async def _until_lost(self) -> None:
-        await self._watch.lost.wait()
+        lost: Any = self._watch.lost
+        await lost.wait_unseen()
 
     def _take_back(self) -> None:
         """Tell the handler that the claim is lost. The cluster keeps it until the block ends."""
@@ -260,22 +261,27 @@ class AsyncJobClaim(AsyncHold):
         self._watch.lose()
 
     def _check_not_taken_back(self) -> None:
-        if self._is_taken_back and self._has_asked_lost:
+        if self._has_seen_take_back:
             raise FencingTokenStale(f"job {self.id!r} is given back, because its worker stops")
 
     @property
+    def _has_seen_take_back(self) -> bool:
+        return self._is_taken_back and (self._is_told_lost or _was_seen_set(self._watch.lost))
+
+    @property
     def _was_stopped(self) -> bool:
-        """Whether the work may have ended early because of a stop. Work that could not know of it has run in full."""
-        return (
-            self._is_cut_short
-            or (self._has_asked_lost and self._is_taken_back)
-            or (self._has_asked_stopping and self._stopping.is_set())
-        )
+        """Whether the work may have ended early because of a stop. Work that has not seen it has run in full."""
+        return self._is_cut_short or self._has_seen_take_back or _was_seen_set(self._stopping)
 
     def _on_returned(self, result: object) -> None:
         """The work is done. From now on, neither a stop nor a cancellation gives the job back."""
         if self._is_unreported and not self._was_stopped:
             self._unfinished_report = self._reporter.success(self.id, self.token, result, self._known)
+
+
+def _was_seen_set(event: Any) -> bool:
+    """Of an event that `new_event` has made."""
+    return bool(event.was_seen_set)
 
 
 class AsyncJobs(AsyncWorkQueue):
@@ -627,10 +633,11 @@ class AsyncJobs(AsyncWorkQueue):
         coroutine function, and is cancelled when its claim is lost. This call returns when no job runs and there was
         none for `timeout` seconds. With None it waits for jobs through any outage, until it is stopped.
 
-        It is stopped by the event `stop`, by `close`, and in the main thread by SIGTERM or Ctrl-C. The program's own
-        handler gets the signal, too; `signals=False` leaves the signals alone. After a stop it claims no more jobs, and
-        sets `claim.stopping`. After `grace` seconds it sets `claim.lost`. It returns when all handlers have ended, and
-        gives back the jobs of those that have stopped early.
+        It is stopped by the event `stop`, by `close` of this object or its client, and in the main thread by SIGTERM or
+        Ctrl-C. The program's own handler gets the signal, too; `signals=False` leaves the signals alone. After a stop
+        it claims no more jobs, and sets `claim.stopping`. After `grace` seconds it sets `claim.lost`. It returns when
+        all handlers have ended. It gives back the jobs of those that have seen one of these events set, were cancelled,
+        or have failed after the signal.
 
         Raises TypeError for the wrong kind of handler, and the errors of `claim`.
         """

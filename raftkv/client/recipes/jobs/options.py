@@ -142,7 +142,7 @@ def _payload_text(payload: object) -> str:
     if isinstance(payload, str):
         return payload
     if payload is None:
-        raise InvalidRequest("the payload of a job must be text or a JSON value, not None")
+        raise InvalidRequest('the payload of a job cannot be None: pass "" for a job that needs none')
     try:
         # With sorted keys, an equal dict is the same job when it is submitted again.
         value = dict(payload) if isinstance(payload, Mapping) else payload

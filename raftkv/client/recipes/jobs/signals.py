@@ -2,7 +2,7 @@
 
 The first signal is passed on to the program's own handler, if it has one. The next one does what it would do without
 `work`. Handlers of asyncio's `add_signal_handler` need nothing: the interpreter wakes their loop for any handler.
-A forked child has the handlers that the program had before.
+An ignored signal stays ignored. A forked child has the handlers that the program had before.
 """
 
 import os
@@ -52,7 +52,9 @@ def listening(listener: Callable[[], None]) -> Iterator[None]:
     _listeners[listener] = is_main
     try:
         for number in SIGNALS if is_main else ():
-            if not isinstance(former := signal.getsignal(number), _Handler):
+            former = signal.getsignal(number)
+            # A shell starts background commands with SIGINT ignored, so that Ctrl-C does not end them.
+            if not isinstance(former, _Handler) and former != signal.SIG_IGN:
                 signal.signal(number, _Handler(former))
         yield
     finally:

@@ -3,9 +3,9 @@
 import os
 import threading
 from contextvars import ContextVar
-from typing import Protocol
+from typing import Any, Protocol, cast
 
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, new_event
+from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, new_event, run
 from raftkv.client.recipes.base.idle_workers import IdleWorker
 
 
@@ -23,10 +23,16 @@ class WorkCall:
         self._stop = stop
         self._is_stopped = False
         self._thread = threading.current_thread()
+        self._loop = _running_loop(kv)
+        self.client: Any = cast(Any, kv).kv if is_blocking(kv) else kv
+        self.is_signalled = False
+        """Whether SIGTERM or Ctrl-C has reached it."""
         self.process_id = os.getpid()
         self.ended = new_event(kv)
         self.closes = is_blocking(kv)
         """Whether it revokes the worker's lease at its end."""
+        self.closes_client = False
+        """Whether it closes the client at its end, for a caller of `close` that could not wait for it."""
         self.idle: IdleWorker | None = None
         """Its latest wait for a job."""
 
@@ -41,6 +47,29 @@ class WorkCall:
         """Takes no lock, so a signal handler can call it."""
         self._is_stopped = True
 
+    def on_signal(self) -> None:
+        self.is_signalled = True
+        self.stop()
+
+    def begin(self) -> None:
+        """From now on, closing the client ends this call first."""
+        self.client._end_work = _end_calls_blocking if is_blocking(self._kv) else _end_calls
+        _calls.add(self)
+
+    def end(self) -> None:
+        _calls.discard(self)
+        self.ended.set()
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether it runs in this process and, with asyncio, in this event loop."""
+        return self.process_id == os.getpid() and self._loop is _running_loop(self._kv)
+
+    @property
+    def waits_for_caller(self) -> bool:
+        """Whether the caller is one of its handlers, or a signal handler inside of it."""
+        return handling_for.get() is self or (is_blocking(self._kv) and threading.current_thread() is self._thread)
+
     async def wait(self) -> None:
         """Wait for its end, unless the caller is a signal handler inside of it."""
         if not is_blocking(self._kv):
@@ -49,10 +78,41 @@ class WorkCall:
             _ = self.ended.wait()
 
 
+_calls: set[WorkCall] = set()
+"""Those that run, of all clients."""
 claiming_for: ContextVar[WorkCall | None] = ContextVar("claiming_for", default=None)
 """The call for which this thread or task claims a job."""
 handling_for: ContextVar[WorkCall | None] = ContextVar("handling_for", default=None)
 """The call whose handler runs in this thread or task."""
+
+
+def _running_loop(kv: ClientOperations) -> object:
+    if is_blocking(kv):
+        return None
+    import asyncio
+
+    return asyncio.get_running_loop()
+
+
+async def _end_calls(client: object) -> bool:
+    """Stop the calls of a client that is being closed, and wait for their end.
+
+    Returns False if one of them waits for the caller. That one closes the client at its end.
+    """
+    calls = [call for call in list(_calls) if call.client is client and call.is_reachable]
+    for call in calls:
+        call.stop()
+    for call in calls:
+        if call.waits_for_caller:
+            call.closes_client = True
+            return False
+    for call in calls:
+        await call.wait()
+    return True
+
+
+def _end_calls_blocking(client: object) -> bool:
+    return run(_end_calls(client))
 
 
 def is_claiming_stopped() -> bool:

@@ -36,8 +36,10 @@ from raftkv.client.recipes.base.block import Holding
 from raftkv.client.recipes.base.claim_watch import WATCHED_AFTER_S
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.base.reports import is_interrupt, is_success
+from raftkv.client.recipes.base.reports import as_text, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.jobs.handler_forks import ending_children
+from raftkv.client.recipes.jobs.handler_threads import handler_mark, running_threads
 from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, claiming_for, handling_for
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
@@ -154,6 +156,13 @@ def _as_failure(error: BaseException) -> BaseException:
     return failure
 
 
+def _on_raised(claim: _AsyncClaim, error: BaseException, call: WorkCall) -> None:
+    """A signal for the whole process group also ends the handler's children. That is no fault of the job."""
+    if call.is_signalled and claim._is_unreported and not (is_success(error) or claim._was_stopped):
+        claim._is_cut_short = True
+        warn("job %s is given back, because its handler has failed after a signal: %s", claim.id, as_text(error))
+
+
 def _log(claim: _AsyncClaim, error: BaseException) -> None:
     if not (is_success(error) or is_interrupt(error) or claim._was_stopped):
         import logging
@@ -180,17 +189,17 @@ def _may_try_again(error: RaftKVError, is_busy: bool) -> bool:
 
 
 @contextmanager
-def _work_call(jobs: _AsyncQueue[Any], stop: StopEvent | None, signals: bool) -> Iterator[WorkCall]:
+def _running(jobs: _AsyncQueue[Any], call: WorkCall, signals: bool) -> Iterator[None]:
     from raftkv.client.recipes.jobs.signals import listening  # only now, because it adds hooks to each fork
 
-    call = WorkCall(jobs.kv, stop)
     jobs._work_calls.add(call)
     try:
-        with listening(call.stop) if signals else nullcontext():
-            yield call
+        call.begin()
+        with listening(call.on_signal) if signals else nullcontext():
+            yield
     finally:
         jobs._work_calls.discard(call)
-        call.ended.set()
+        call.end()
 
 
 async def _close_if_last(jobs: _AsyncQueue[Any], call: WorkCall) -> None:
@@ -216,8 +225,13 @@ def work(
             "the handler is an `async def`, which the blocking client cannot await: use a plain function, "
             "or `await kv.jobs(...).work(handler)` of raftkv.connect()"
         )
-    with _work_call(jobs._async, stop, signals) as call:
-        _Threads(jobs, handler, concurrency, timeout, call).supervise(grace)
+    call = WorkCall(jobs._async.kv, stop)
+    try:
+        with _running(jobs._async, call, signals):
+            _Threads(jobs, handler, concurrency, timeout, call).supervise(grace)
+    finally:
+        if call.closes_client:
+            call.client.close()
 
 
 class _Threads(Generic[C]):
@@ -237,24 +251,40 @@ class _Threads(Generic[C]):
         self._ended = 0
         """How many jobs have ended."""
         self._is_claiming = True
-        self._claimer_ends: Queue[None] = Queue()
+        self._wake_ups: Queue[None] = Queue()
+        """Ends a wait of the caller."""
+        self._unchecked: set[_AsyncClaim] = set()
+        """The claims whose handlers have failed, until the caller has checked for signals."""
         self._error: BaseException | None = None
 
     def supervise(self, grace: float) -> None:
         try:
             self._start("raftkv-claims", self._claim_all)
             while not self._call.is_stopped and self._is_claiming:
-                self._wait_for_claimer(POLL_S)
+                self._wait(POLL_S)
+                self._confirm_checks()
         finally:  # also when the program's own signal handler raises
             self._stop(grace)
         if self._error is not None:
             raise self._error
 
-    def _wait_for_claimer(self, seconds: float) -> None:
+    def _wait(self, seconds: float) -> None:
         # Not by an event: raftkv.testing takes its timeout for a sleep, and would not let time pass fast.
-        if self._is_claiming:
-            with suppress(Empty):
-                self._claimer_ends.get(timeout=seconds)
+        with suppress(Empty):
+            self._wake_ups.get(timeout=seconds)
+
+    def _check_signals(self, claim: _AsyncClaim) -> None:
+        """Python handles a signal only when the main thread runs, which can be after a child has ended by it."""
+        with self._changed:
+            self._unchecked.add(claim)
+            self._wake_ups.put(None)
+            self._changed.wait_for(lambda: claim not in self._unchecked or self._call.is_stopped)
+
+    def _confirm_checks(self) -> None:
+        if self._unchecked:
+            with self._changed:
+                self._unchecked.clear()
+                self._changed.notify_all()
 
     def _start(self, name: str, target: Callable[..., None], *arguments: object) -> None:
         # Daemons, so that a second Ctrl-C ends the program.
@@ -274,7 +304,8 @@ class _Threads(Generic[C]):
                 _take_back(self._running, grace)
                 self._changed.wait_for(lambda: not self._running)
         # A job that is being claimed just now has to be given back before the lease ends, or it would lose an attempt.
-        self._wait_for_claimer(max(0.0, gives_up_at - monotonic()))
+        while self._is_claiming and (left_s := gives_up_at - monotonic()) > 0:
+            self._wait(left_s)
         run(_close_if_last(jobs, self._call))
 
     async def _wake_claimer(self) -> None:
@@ -295,7 +326,7 @@ class _Threads(Generic[C]):
                 self._error = error
         finally:
             self._is_claiming = False
-            self._claimer_ends.put(None)
+            self._wake_ups.put(None)
 
     def _claim_next(self) -> bool:
         """False when no more jobs are to be claimed."""
@@ -333,8 +364,11 @@ class _Threads(Generic[C]):
         try:
             with claim:
                 try:
-                    result = self._handler(claim)
+                    with ending_children():
+                        result = self._handler(claim)
                 except BaseException as error:
+                    self._check_signals(claim._async)
+                    _on_raised(claim._async, error, self._call)
                     raise _as_failure(error)  # noqa: B904 (it is the same error, or has it as its cause)
                 _on_returned(claim._async, result)
         except _WrongHandler as error:
@@ -360,11 +394,16 @@ async def work_async(
 ) -> None:
     """As AsyncJobs.work."""
     _check(handler, concurrency, grace, stop)
-    with _work_call(jobs, stop, signals) as call:
-        try:
-            await _Tasks(jobs, handler, concurrency, timeout, call).supervise(grace)
-        finally:
-            await _close_if_last(jobs, call)
+    call = WorkCall(jobs.kv, stop)
+    try:
+        with _running(jobs, call, signals):
+            try:
+                await _Tasks(jobs, handler, concurrency, timeout, call).supervise(grace)
+            finally:
+                await _close_if_last(jobs, call)
+    finally:
+        if call.closes_client:
+            await call.client.close()
 
 
 class _Tasks(Generic[A]):
@@ -413,6 +452,8 @@ class _Tasks(Generic[A]):
             await asyncio.wait(tasks)
         except asyncio.CancelledError:
             self._call.stop()
+            for claim in self._running:
+                claim._stopping.set()
             for task in tasks:
                 task.cancel()
             await _wait_out(tasks)
@@ -476,7 +517,8 @@ class _Tasks(Generic[A]):
         if self._call.is_stopped:  # while the job was being claimed
             claim._is_cut_short = True
             return
-        task = self._running[claim] = asyncio.create_task(self._handle(claim))
+        mark = object()
+        task = self._running[claim] = asyncio.create_task(self._handle(claim, mark))
         lost = None
         try:
             await asyncio.wait([task], timeout=WATCHED_AFTER_S)  # a short job needs no watch
@@ -489,25 +531,31 @@ class _Tasks(Generic[A]):
             if lost is not None:
                 lost.cancel()
             self._cancel_handler(claim)
-            await _wait_out([task])
+            try:
+                await _wait_out([task])
+            finally:
+                if claim._is_cut_short or task.cancelled() or (task.done() and is_interrupt(task.result())):
+                    await _wait_for_threads(claim, mark)
         error = asyncio.CancelledError() if task.cancelled() else task.result()
         if error is not None:
+            _on_raised(claim, error, self._call)
             raise _as_failure(error)
 
-    async def _handle(self, claim: A) -> BaseException | None:
+    async def _handle(self, claim: A, mark: object) -> BaseException | None:
         """Returns what the handler has raised: SystemExit out of a task would end the loop before the report."""
+        handler_mark.set(mark)
         claiming_for.set(None)
         handling_for.set(self._call)
         try:
-            result = cast(object, self._handler(claim))  # a program without a type checker can pass any function
-            if inspect.isawaitable(result):
-                _on_returned(claim, await result)
-            else:
-                # Only its result tells a plain function from a lambda around a coroutine. Its work is done by now.
-                _on_returned(claim, result)
+            with ending_children():
+                called = cast(object, self._handler(claim))  # a program without a type checker can pass any function
+                result = await called if inspect.isawaitable(called) else called
+            _on_returned(claim, result)
+            # Only its result tells a plain function from a lambda around a coroutine. Its work is done by now.
+            if not inspect.isawaitable(called):
                 self._refuse(
                     "the handler is a plain function, which blocks the event loop: use an `async def`, "
-                    "or `lambda claim: asyncio.to_thread(handler, claim)`"
+                    "or call `work` of the blocking raftkv.Client in a thread"
                 )
         except BaseException as error:
             return error
@@ -525,7 +573,16 @@ class _Tasks(Generic[A]):
         self._call.stop()
 
 
-async def _wait_out(tasks: "Collection[asyncio.Task[Any]]") -> None:
+async def _wait_for_threads(claim: _AsyncClaim, mark: object) -> None:
+    """The job must not go back while a call of `asyncio.to_thread` by its cancelled handler still works on it."""
+    import asyncio
+
+    if futures := running_threads(mark):
+        claim._take_back()  # a thread learns of the cancellation only by `lost`
+        await _wait_out([asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)])
+
+
+async def _wait_out(tasks: "Collection[asyncio.Future[Any]]") -> None:
     """Wait for the end of tasks, and only then pass a cancellation on, as a task group does."""
     import asyncio
 

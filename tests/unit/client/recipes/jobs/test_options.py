@@ -177,7 +177,12 @@ async def test_an_equal_dict_is_the_same_job(jobs):
     assert await jobs.submit({"a": 1, "b": 2}, job_id="a") == await jobs.submit({"b": 2, "a": 1}, job_id="a")
 
 
-@pytest.mark.parametrize("payload", [None, b"bytes", {"a": {1}}, float("nan")])
+async def test_a_payload_of_none_is_refused(jobs):
+    with pytest.raises(InvalidRequest, match='cannot be None: pass ""'):
+        await jobs.submit(None)
+
+
+@pytest.mark.parametrize("payload", [b"bytes", {"a": {1}}, float("nan")])
 async def test_other_payloads_are_refused(jobs, payload):
     with pytest.raises(InvalidRequest, match="text or a JSON value"):
         await jobs.submit(payload)

@@ -3,6 +3,8 @@
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -96,8 +98,7 @@ def test_work_that_could_not_know_of_the_stop_counts(jobs, caplog):
 
     def handler(claim):
         stop.set()
-        while "still run 0 s after the stop: a" not in caplog.text:
-            threading.Event().wait(0.01)
+        wait_for_log(caplog, "still run 0 s after the stop: a")
         return "all of it"
 
     jobs.work(handler, stop=stop, grace=0)
@@ -127,6 +128,159 @@ async def test_a_handler_of_asyncio_is_cancelled_and_can_clean_up(kv, monkeypatc
     assert worker.cancelled() if how == "cancelled task" else worker.result() is None
     assert (seen, await kv.count("x/u/")) == ([1], 0)
     assert outcome(await jobs.show("a")) == (("cancelled", 1) if how == "cancelled job" else ("queued", 0))
+
+
+def wait_for_log(caplog, text):
+    while text not in caplog.text:
+        threading.Event().wait(0.01)
+
+
+def test_work_that_has_only_seen_the_events_unset_counts(jobs, caplog):
+    stop = threading.Event()
+    jobs.submit("x", job_id="a")
+
+    def handler(claim):
+        assert not any(event.is_set() or event.wait(0) for event in (claim.stopping, claim.lost))
+        assert claim.valid_for > 0
+        stop.set()
+        wait_for_log(caplog, "after the stop: a")
+        return "all of it"
+
+    jobs.work(handler, stop=stop, grace=0)
+    assert jobs.show("a").result == "all of it"
+
+
+async def test_only_a_task_that_has_seen_the_stop_gives_its_job_back(kv):
+    jobs, stop, is_stopped, both = kv.jobs("x", **LONG), asyncio.Event(), asyncio.Event(), asyncio.Barrier(2)
+    await jobs.submit_all(["sees", "finishes"])
+
+    async def handler(claim):
+        assert not claim.stopping.is_set()
+        await both.wait()
+        stop.set()
+        await (claim.stopping if claim.job.payload == "sees" else is_stopped).wait()
+        is_stopped.set()
+
+    await jobs.work(handler, stop=stop, concurrency=2, grace=DEADLINE_S)
+    assert {job.payload: job.state for job in await jobs.list()} == {"sees": "queued", "finishes": "succeeded"}
+
+
+@pytest.mark.parametrize("how", ["stop", "cancelled task", "cancelled job"])
+async def test_a_job_is_kept_until_the_threads_of_its_cancelled_handler_have_ended(kv, monkeypatch, how):
+    monkeypatch.setattr("raftkv.client.recipes.jobs.work_loop.WATCHED_AFTER_S", 0)
+    jobs, stop, is_cancelled = kv.jobs("x", **LONG), asyncio.Event(), asyncio.Event()
+    begun, may_end, has_ended, told = threading.Event(), threading.Event(), threading.Event(), []
+    await jobs.submit("x", job_id="a", attempts=1)
+
+    def blocking(claim):
+        begun.set()
+        may_end.wait(DEADLINE_S)
+        told.append(claim.lost.is_set())
+
+    async def handler(claim):
+        try:
+            await asyncio.gather(asyncio.to_thread(blocking, claim))
+        finally:
+            is_cancelled.set()
+
+    unrelated = asyncio.create_task(asyncio.to_thread(has_ended.wait, 2 * DEADLINE_S))
+    worker = asyncio.create_task(jobs.work(handler, stop=stop, grace=0, timeout=0))
+    try:
+        await asyncio.to_thread(begun.wait, DEADLINE_S)
+        if how == "cancelled job":
+            await jobs.cancel("a")
+        else:
+            stop.set() if how == "stop" else worker.cancel()
+        await is_cancelled.wait()
+        await asyncio.wait([worker], timeout=0.1)
+        assert (worker.done(), await kv.count("x/u/")) == (False, 1)
+        may_end.set()
+        await asyncio.wait([worker], timeout=DEADLINE_S)
+        assert (worker.done(), told, await kv.count("x/u/")) == (True, [True], 0)
+    finally:
+        may_end.set()
+        has_ended.set()
+        await unrelated
+    assert outcome(await jobs.show("a")) == (("cancelled", 1) if how == "cancelled job" else ("queued", 0))
+
+
+async def test_a_cancelled_handler_can_still_complete_its_job(kv, monkeypatch):
+    monkeypatch.setattr("raftkv.client.recipes.jobs.work_loop.WATCHED_AFTER_S", 0)
+    jobs, stop = kv.jobs("x", **LONG), asyncio.Event()
+    await jobs.submit("x", job_id="a")
+
+    async def handler(claim):
+        stop.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await kv.put("checkpoint", "saved")
+            await claim.complete("enough")
+
+    await jobs.work(handler, stop=stop, grace=0.05)
+    assert (await jobs.show("a")).result == "enough"
+
+
+def test_closing_the_client_waits_for_its_handlers(jobs):
+    begun = threading.Event()
+    jobs.submit_all(["a", "b"])
+
+    def handler(claim):
+        begun.set()
+        assert claim.stopping.wait(DEADLINE_S)
+        claim.complete("saved")
+
+    with ThreadPoolExecutor() as threads:
+        with raftkv.Client() as kv:
+            worker = threads.submit(kv.jobs("x", **LONG).work, handler, grace=DEADLINE_S)
+            assert begun.wait(DEADLINE_S)
+        assert [job.result for job in jobs.list()] == ["saved", ""]
+        worker.result(DEADLINE_S)
+
+
+async def test_closing_the_asyncio_client_waits_for_its_handlers(jobs):
+    begun = asyncio.Event()
+
+    async def handler(claim):
+        begun.set()
+        await claim.stopping.wait()
+        await claim.complete("saved")
+
+    async with raftkv.connect() as kv:
+        await kv.jobs("x").submit_all(["a", "b"])
+        worker = asyncio.create_task(kv.jobs("x", **LONG).work(handler, grace=DEADLINE_S))
+        await begun.wait()
+    assert [job.result for job in jobs.list()] == ["saved", ""]
+    await worker
+
+
+@pytest.mark.parametrize("where", ["handler", "signal handler"])
+def test_the_client_can_be_closed_inside_of_work(jobs, program_handler, where):
+    kv, has_returned = raftkv.Client(), threading.Event()
+    jobs.submit_all(["a", "b"])
+
+    def close(*_):
+        kv.close()
+        has_returned.set()
+
+    def handler(claim):
+        close() if where == "handler" else signal.raise_signal(signal.SIGTERM)
+        return has_returned.wait(DEADLINE_S)
+
+    signal.signal(signal.SIGTERM, close)
+    kv.jobs("x", **LONG).work(handler)
+    assert [job.result for job in jobs.list()] == ["true", ""]
+    with pytest.raises(raftkv.ClientClosed):
+        kv.get("k")
+
+
+async def test_a_handler_of_asyncio_can_close_the_client(jobs):
+    async with raftkv.connect() as kv:
+        await kv.jobs("x").submit_all(["a", "b"])
+        await kv.jobs("x", **LONG).work(lambda claim: kv.close())
+        with pytest.raises(raftkv.ClientClosed):
+            await kv.get("k")
+    assert [job.state for job in jobs.list()] == ["succeeded", "queued"]
 
 
 def cancelled(claim):
@@ -202,6 +356,49 @@ def test_a_forked_child_ends_at_a_signal_however_early(jobs):
     assert {job.result for job in jobs.list()} == {str(-signal.SIGTERM)}
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("client", ["blocking", "asyncio"])
+def test_a_forked_child_exits_when_it_leaves_the_handler(jobs, client):
+    ends = {"return": lambda: "child", "exit": sys.exit, "code": lambda: sys.exit(3), "raise": lambda: 1 / 0}
+
+    def handler(claim):
+        if not (child := os.fork()):
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(DEADLINE_S)
+            return ends[claim.job.payload]()
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+    async def in_task(claim):
+        return handler(claim)
+
+    async def main():
+        async with raftkv.connect() as kv:
+            await kv.jobs("x", **LONG).work(in_task, timeout=0)
+
+    jobs.submit_all(ends)
+    jobs.work(handler, timeout=0) if client == "blocking" else asyncio.run(main())
+    assert {job.payload: job.result for job in jobs.list()} == {"return": "0", "exit": "0", "code": "3", "raise": "1"}
+
+
+def test_an_ignored_signal_stays_ignored(jobs, program_handler):
+    def handler(claim):
+        signal.raise_signal(signal.SIGTERM)
+        return subprocess.call(["sh", "-c", "kill -TERM $$"])
+
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    jobs.submit_all(["a", "b"])
+    jobs.work(handler, timeout=0)
+    assert [job.result for job in jobs.list()] == ["0", "0"]
+
+
+def test_a_failure_after_a_stop_without_a_signal_counts(jobs):
+    """Otherwise workers that stop after one job would try a broken one for ever."""
+    stop = threading.Event()
+    jobs.submit("x", job_id="a", attempts=1)
+    jobs.work(lambda claim: stop.set() or 1 / 0, stop=stop)
+    assert outcome(jobs.show("a")) == ("failed", 1)
+
+
 # Kinds of handlers.
 
 
@@ -242,6 +439,6 @@ async def test_asyncio_refuses_a_handler_that_would_not_run(kv, handler):
 
 async def test_asyncio_refuses_a_plain_function_but_keeps_its_work(kv):
     await kv.jobs("x").submit_all(["a", "b"])
-    with pytest.raises(TypeError, match="plain function"):
+    with pytest.raises(TypeError, match=r"plain function.*blocking raftkv\.Client in a thread"):
         await kv.jobs("x").work(lambda claim: "done")
     assert [outcome(job) for job in await kv.jobs("x").list()] == [("succeeded", 1), ("queued", 0)]

@@ -86,6 +86,19 @@ def test_a_signal_ends_it_in_an_orderly_way(work, jobs):
     assert signal.getsignal(signal.SIGTERM) is former
 
 
+def test_a_failure_after_a_signal_gives_the_job_back(work, jobs, caplog):
+    """A signal for the process group also ends the children of the handler."""
+    jobs.submit("x", job_id="a", attempts=1)
+
+    def handler(claim):
+        signal.raise_signal(signal.SIGTERM)
+        raise ChildProcessError("terminated")
+
+    work(handler, ttl=1e6, grace=60)
+    assert (jobs.show("a").state, jobs.show("a").attempt) == ("queued", 0)
+    assert "ChildProcessError: terminated" in caplog.text
+
+
 def test_it_returns_only_when_no_job_is_left(work, jobs):
     """The queue is empty while the first job runs."""
     jobs.submit("x", job_id="first")
