@@ -142,6 +142,7 @@ def renewals(cluster: FakeCluster) -> int:
 
 
 def test_a_kept_lease_of_threads(cluster, often):
+    before = set(threading.enumerate())  # other tests abandon clients on purpose
     with raftkv.Client(cluster.endpoints) as kv:
         with kv.lease(30.0) as lease, kv.lease(30.0) as other:
             ends_at = [monotonic() + kept.valid_for for kept in (lease, other)]
@@ -152,7 +153,7 @@ def test_a_kept_lease_of_threads(cluster, often):
         assert lease.lost.is_set()
         assert cluster.store.leases == []
     assert renewals(cluster), "it was renewed"
-    names = [thread.name for thread in threading.enumerate()]
+    names = [thread.name for thread in set(threading.enumerate()) - before]
     assert "raftkv-leases" not in names, "the thread ended with the client"
 
 
