@@ -20,7 +20,7 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from raftkv_cli import exit_codes, process_tree
 from raftkv_cli.call import Call
-from raftkv_cli.leftovers import WAIT, Leftovers, Rules, now_ticks
+from raftkv_cli.leftovers import WAIT, Leftovers, Rules, Sent
 from raftkv_cli.output import is_interactive, write_message
 from raftkv_cli.signals import handled
 from raftkv_cli.spec import Failed
@@ -101,14 +101,15 @@ def run_while_held(
             is_interrupted = is_interrupted and signal.SIGINT not in received
             if typed or is_interrupted:
                 received.append(typed or signal.SIGINT)
+                target.forwarded.append(Sent.now(received[-1]))  # by the terminal, at a time that is not known
             stopped_by = received[-1] if received else 0
-            leftovers = Leftovers(group, mark, rules, received, lost)
+            leftovers = Leftovers(group, mark, rules, target.forwarded, lost)
             if lost.is_set():
                 leftovers.after_loss()
-            elif time_limit is not None and time_limit.announced_ticks is not None:
-                leftovers.after_notice(time_limit.announced_ticks)
+            elif time_limit is not None and time_limit.announced is not None:
+                leftovers.after_notice(time_limit.announced)
             elif stopped_by:
-                leftovers.after_signal(stopped_by, target.stopped_ticks or now_ticks())
+                leftovers.after_signal(target.forwarded[-1])
             else:
                 leftovers.after_own_end(code)
         finally:
@@ -129,7 +130,7 @@ def end_in_time(limit: TimeLimit, group: int, mark: str, ended: threading.Event,
     """Waits for the notice, then for the end of the command and of all that it started."""
     limit.notice.wait(limit.run_seconds)
     if not ended.is_set() and not lost.is_set():
-        limit.announced_ticks = now_ticks()
+        limit.announced = Sent.now(signal.SIGTERM)
         send(group, signal.SIGTERM)
         if not ended.wait(limit.seconds_left()):
             limit.was_exceeded = True
@@ -176,8 +177,8 @@ class Target:
         self._group = 0
         self._early: list[int] = []
         self._received = received
-        self.stopped_ticks = 0
-        """When the group was last sent a signal that stops this process."""
+        self.forwarded: list[Sent] = []
+        """The signals that stop this process, as the group got them."""
 
     def set(self, group: int) -> None:
         self._group = group
@@ -197,7 +198,7 @@ class Target:
 
     def _send(self, number: int) -> None:
         if number in STOPPING:
-            self.stopped_ticks = now_ticks()
+            self.forwarded.append(Sent.now(number))
         send(self._group, number)
 
 

@@ -56,24 +56,35 @@ def read_processes(pids: Sequence[int]) -> Iterator[Process]:
             yield Process(pid, *(int(fields[place]) for place in (1, 2, 19, 30)))
 
 
-def now_ticks() -> int:
-    """The clock of `Process.started_ticks`."""
-    if not hasattr(time, "CLOCK_BOOTTIME"):
-        return 0
-    return int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK"))
+class Sent(NamedTuple):
+    """A signal to the command's group, and the processes of the machine that existed just before it."""
+
+    number: int
+    pids: frozenset[int]
+    ticks: int
+    """By the clock of `Process.started_ticks`. It tells a later process with the same pid, but is too coarse alone."""
+
+    @classmethod
+    def now(cls, number: int) -> "Sent":
+        pids = frozenset(process_tree.all_pids())
+        seconds = time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else 0.0
+        return cls(number, pids, int(seconds * os.sysconf("SC_CLK_TCK")))
+
+    def is_after_start_of(self, process: Process) -> bool:
+        return process.pid in self.pids and process.started_ticks <= self.ticks
 
 
 class Leftovers:
-    """Those of one command. `received` has the signals that stop this process, and grows when another one arrives."""
+    """Those of one command. `forwarded` has the signals that stop this process, and grows when another one arrives."""
 
-    def __init__(self, group: int, mark: str, rules: Rules, received: Sequence[int], lost: threading.Event) -> None:
+    def __init__(self, group: int, mark: str, rules: Rules, forwarded: Sequence[Sent], lost: threading.Event) -> None:
         self._group = group
         self._mark = mark
         self._rules = rules
-        self._received = received
+        self._forwarded = forwarded
         self._lost = lost
-        self._sent = self._sent_ticks = 0
-        """The signal that has told the command's group to end, and when."""
+        self._sent: Sent | None = None
+        """The signal that has told the command's group to end."""
         self._told: set[int] = set()
 
     def after_own_end(self, code: int) -> None:
@@ -86,14 +97,14 @@ class Leftovers:
         elif choice == WAIT:
             self._wait(NEVER)
 
-    def after_signal(self, number: int, ticks: int) -> None:
+    def after_signal(self, sent: Sent) -> None:
         """The command's group got the signal that stops this process. By default they have as long as the command."""
-        self._sent, self._sent_ticks = number, ticks
+        self._sent = sent
         self._wait(self._rules.grace_seconds if self._rules.is_grace_given else NEVER)
 
-    def after_notice(self, ticks: int) -> None:
+    def after_notice(self, sent: Sent) -> None:
         """The command's group got the SIGTERM of a time limit, whose thread kills them when the time is over."""
-        self._sent, self._sent_ticks = signal.SIGTERM, ticks
+        self._sent = sent
         self._wait(NEVER)
 
     def after_loss(self) -> None:
@@ -102,20 +113,20 @@ class Leftovers:
 
     def _wait(self, seconds: float) -> None:
         """Returns when all have ended. Kills them after `seconds`, or when the grace after a second signal is over."""
-        began, seen = time.monotonic(), len(self._received)
+        began, seen = time.monotonic(), len(self._forwarded)
         kill_at, is_killed, is_said = began + seconds, False, False
         known: list[int] = []
         while pids := process_tree.remaining(self._group, self._mark, known):
-            if len(self._received) > seen:
-                seen, known = len(self._received), []
+            if len(self._forwarded) > seen:
+                seen, known = len(self._forwarded), []
                 if is_killed or self._lost.is_set():
                     process_tree.send(self._group, self._mark, signal.SIGKILL)
                     return  # they may hang in the kernel, or belong to another user
-                self._sent, self._sent_ticks = self._received[-1], now_ticks()
+                self._sent, self._told = self._forwarded[-1], set()
                 if seen > 1 or self._rules.is_grace_given:
                     kill_at = min(kill_at, time.monotonic() + self._rules.grace_seconds)
             if self._sent and pids != known:
-                self._tell_orphans(pids)
+                self._tell_orphans(pids, self._sent)
             known = pids
             if time.monotonic() >= kill_at:
                 # A killed process can take seconds to free its memory, so the waiting goes on.
@@ -126,22 +137,24 @@ class Leftovers:
                 write_message(self._rules.verb, f"waiting for processes that the command has started: {listed}")
             time.sleep(process_tree.POLL_SECONDS)
 
-    def _tell_orphans(self, pids: Sequence[int]) -> None:
+    def _tell_orphans(self, pids: Sequence[int], sent: Sent) -> None:
         """SIGTERM to those that the signal has missed, and that have no parent left to pass it on.
 
         The others are left alone: a second signal could end a program in the middle of what it does about the first.
+        So are all that were started after the signal: they may be what writes the checkpoint.
         """
-        processes = [*read_processes(pids)]
-        orphans = [each for each in processes if each.parent not in pids and self._was_missed(each)]
+        untold = [each for each in read_processes(pids) if sent.is_after_start_of(each) and each.pid not in self._told]
+        orphans = [each for each in untold if each.parent not in pids and self._was_missed(each, sent.number)]
         groups = {each.group for each in orphans} - {self._group}
-        for each in processes:
-            if each.pid not in self._told and (each in orphans or each.group in groups):
-                self._told.add(each.pid)
-                with suppress(OSError):  # it has ended, or belongs to another user
-                    os.kill(each.pid, signal.SIGTERM)
-                    os.kill(each.pid, signal.SIGCONT)
+        # Parents come first: a script whose program has ended would go on with its next line.
+        chosen = sorted((each.started_ticks, each.pid) for each in untold if each in orphans or each.group in groups)
+        self._told.update(pid for _, pid in chosen)
+        for pid in [pid for _, pid in chosen if not process_tree.is_told_by_leader(pid)]:
+            with suppress(OSError):  # it has ended, or belongs to another user
+                os.kill(pid, signal.SIGTERM)
+                os.kill(pid, signal.SIGCONT)
 
-    def _was_missed(self, process: Process) -> bool:
+    def _was_missed(self, process: Process, number: int) -> bool:
         # What a script starts with & ignores Ctrl-C, and what it starts with nohup ignores SIGHUP.
-        is_ignored = bool(process.ignored_signals >> (self._sent - 1) & 1)
-        return is_ignored or process.group != self._group or process.started_ticks >= self._sent_ticks
+        is_ignored = bool(process.ignored_signals >> (number - 1) & 1)
+        return is_ignored or process.group != self._group

@@ -21,13 +21,18 @@ POLL_SECONDS = 0.02
 DONE = b"."
 
 
+def all_pids() -> list[int]:
+    """Those of the machine. Empty where there is no /proc."""
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()] if os.path.isdir("/proc/self") else []
+
+
 def find(group: int, mark: str, among: Sequence[int] = ()) -> Iterator[int]:
     """The pids of the group and of all processes with the mark, without zombies and this process.
 
     With `among`, only those of these pids.
     """
-    for name in map(str, among) if among else os.listdir("/proc") if os.path.isdir("/proc/self") else ():
-        if not name.isdigit() or int(name) == os.getpid():
+    for name in map(str, among or all_pids()):
+        if int(name) == os.getpid():
             continue
         try:
             state, _parent, its_group = status(name)[:3]
@@ -65,6 +70,19 @@ def has_mark(pid: str, mark: bytes) -> bool:
     return False
 
 
+def is_told_by_leader(pid: int) -> bool:
+    """Whether it runs under timeout(1), which leads a group and passes SIGTERM on to all of it.
+
+    If the process got SIGTERM directly, too, the one from timeout would end what it has started about the first.
+    """
+    try:
+        leader = os.getpgid(pid)
+        with open(f"/proc/{leader}/comm", "rb") as file:
+            return leader != pid and file.read() == b"timeout\n" and status(leader)[0] not in b"ZX"
+    except OSError:
+        return False
+
+
 def with_mark(mark: str) -> str:
     """The value of the variable for a command that this process starts."""
     return ":".join(filter(None, (os.environ.get(MARK_VARIABLE), mark)))
@@ -72,27 +90,29 @@ def with_mark(mark: str) -> str:
 
 def send(group: int, mark: str, number: int) -> bool:
     """Sends a signal to all of them. Returns False if there is none."""
-    is_any = False
+    is_any, is_polite = False, number == signal.SIGTERM
+    existing = all_pids() if is_polite else []  # what they start in reaction to SIGTERM must not get it
     try:
         if group:  # 0: the command was not started, or is just being started
             os.killpg(group, number)
         is_any = not os.path.isdir("/proc/self")  # there a group of zombies cannot be told from others
     except (ProcessLookupError, PermissionError):
         pass
-    for pid in find(group, mark):
-        is_any = True
+    found = [*find(group, mark, existing)]
+    for pid in [pid for pid in found if not (is_polite and is_told_by_leader(pid))]:
         try:
             if not group or os.getpgid(pid) != group:
                 os.kill(pid, number)
         except (ProcessLookupError, PermissionError):
             pass
-    return is_any
+    return is_any or bool(found)
 
 
 def terminate(group: int, mark: str, grace_seconds: float) -> None:
     """SIGTERM to all, and SIGKILL to those that are left after `grace_seconds`. A stopped process is continued."""
     ends_at = time.monotonic() + grace_seconds
-    is_any = send(group, mark, signal.SIGTERM) and send(group, mark, signal.SIGCONT)
+    send(group, mark, signal.SIGTERM)
+    is_any = send(group, mark, signal.SIGCONT)  # this also finds those that were started in reaction
     while is_any and time.monotonic() < ends_at:
         time.sleep(POLL_SECONDS)
         is_any = send(group, mark, 0)

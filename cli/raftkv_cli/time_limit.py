@@ -4,6 +4,8 @@ import threading
 from dataclasses import dataclass
 from typing import Callable
 
+from raftkv_cli.leftovers import Sent
+
 
 @dataclass
 class TimeLimit:
@@ -16,7 +18,7 @@ class TimeLimit:
     notice: threading.Event
     seconds_left: Callable[[], float]
     run_seconds: float | None = None
-    announced_ticks: int | None = None
-    """When the command got the signal, by the clock of leftovers.py."""
+    announced: Sent | None = None
+    """The signal, once the command has got it."""
     was_exceeded: bool = False
     """The command did not end in time, and was killed."""

@@ -149,6 +149,31 @@ def test_a_program_that_the_signal_misses_is_told_once(thing, training, start, s
     assert (worker.wait_exit(30), training.signals) == (128 + number, ["SIGTERM"])
 
 
+SAVING = """
+import os, signal, subprocess, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+with open("pid.saving", "w") as file:
+    file.write(f"{os.getpid()}\\n")
+signal.sigwait({signal.SIGTERM})
+unblock = lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ())
+subprocess.Popen([sys.executable, "-S", "train.py"], preexec_fn=unblock)
+"""
+"""Leaves its checkpoint to another program. That is an orphan then, for which the leftovers are searched again."""
+
+
+@pytest.mark.parametrize("prefix", ["setsid -w", "", *long("timeout 600", "setsid -w sh -c '\"$@\"; true' sh")])
+def test_what_is_started_in_reaction_to_the_signal_does_not_get_it(thing, training, start, tmp_path, prefix):
+    (tmp_path / "saving.py").write_text(SAVING)
+    held = thing("lock")
+    worker = start(*held.words, *training.script(f"{prefix} {sys.executable} -S saving.py; true"))
+    wait_until((tmp_path / "pid.saving").exists, "the program to run", deadline_s=60)
+    worker.send(signal.SIGTERM)
+    wait_for_leftovers(worker)
+    assert training.runs and held.is_held()
+    training.let_end()
+    assert (worker.wait_exit(30), training.signals) == (143, [])
+
+
 def test_a_program_that_goes_on_after_sigterm_is_killed_after_a_grace_that_was_given(thing, training, start):
     worker = start(*thing("lock").words, "--grace", "0.2", *training.script("TRAIN; true"))
     assert training.runs

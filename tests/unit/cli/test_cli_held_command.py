@@ -13,7 +13,7 @@ import pytest
 
 from raftkv_cli import held_command, process_tree
 from raftkv_cli.call import Call
-from raftkv_cli.leftovers import Rules
+from raftkv_cli.leftovers import Leftovers, Rules, Sent
 from raftkv_cli.main import signals_as_exceptions
 from raftkv_cli.settings import Settings
 
@@ -80,6 +80,21 @@ def test_a_command_that_ignores_sigterm_is_killed_on_the_slowest_machine(monkeyp
             assert child.wait(10) == -signal.SIGKILL
         finally:
             child.kill()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and timeout")
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_program_under_timeout_gets_sigterm_only_from_that(monkeypatch, is_lost):
+    words, told, kill = ["timeout", "100", "sh", "-c", "echo ready; exec sleep 100"], [], os.kill
+    environment = {**os.environ, process_tree.MARK_VARIABLE: (mark := os.urandom(8).hex())}
+    with subprocess.Popen(words, stdout=subprocess.PIPE, env=environment) as child:
+        child.stdout.readline()
+        monkeypatch.setattr(os, "kill", lambda pid, number: (told.append((pid, number)), kill(pid, number)))
+        if is_lost:
+            process_tree.terminate(0, mark, 60)
+        else:
+            Leftovers(0, mark, Rules(60), [], threading.Event()).after_signal(Sent.now(signal.SIGTERM))
+    assert [pid for pid, number in told if number == signal.SIGTERM] == [child.pid]
 
 
 @pytest.mark.parametrize("words", [("job", "claim"), ("queue", "claim", "q")])
