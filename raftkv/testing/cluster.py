@@ -413,7 +413,9 @@ class _Line:
         try:
             while not (found and self.is_connected):
                 if cluster.now_s >= ends_s:
-                    raise DeadlineExceeded("the condition did not hold in time", may_have_happened=False)
+                    failed = {} if self.is_connected else {"endpoints": {"memory": "connection lost"}}
+                    text = "the condition did not hold in time"
+                    raise DeadlineExceeded(text, details=failed, may_have_happened=False)
                 yield None
         finally:
             if end is not None:
