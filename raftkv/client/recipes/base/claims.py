@@ -18,7 +18,7 @@ from raftkv.client.recipes.base.idle_workers import IdleWorker
 from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages
 from raftkv.client.recipes.base.reports import is_success
-from raftkv.client.recipes.base.waiting import Deadline, check_seconds
+from raftkv.client.recipes.base.waiting import Deadline, check_reachable, check_seconds
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes
 from raftkv.common.units import Revision
@@ -228,6 +228,7 @@ class AsyncWorkQueue(Remade):
                 if not lease.is_own:
                     raise
                 if deadline.has_passed and not is_first:  # the first lease may have ended before this call
+                    await check_reachable(self.kv, partial(self.kv.lease_ttl, lease.id))
                     raise NotAcquired(f"nothing could be claimed in time: {error.message}") from error
                 is_first = False
             except BaseException:

@@ -34,7 +34,7 @@ from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages, wait_out, while_valid
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.recipes.base.reports import is_interrupt
-from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_seconds, own_timeout
+from raftkv.client.recipes.base.waiting import Deadline, OutageLog, check_reachable, check_seconds, own_timeout
 from raftkv.client.sansio.requests import Bytes, as_integer, check_number
 from raftkv.client.sansio.txn import CreateRevision, Delete
 from raftkv.client.sansio.txn import Lease as LeaseOf
@@ -118,8 +118,11 @@ async def acquire_on_lease(
         except (LockLost, LeaseNotFound) as error:
             # The first lease may be the idle one of an earlier holder, which has ended before this call.
             is_late = deadline.has_passed and not (is_first and isinstance(error, LeaseNotFound))
-            if not lease.is_own or is_late:
+            if not lease.is_own:
                 raise
+            if is_late:  # the caller has held nothing, so it has lost nothing
+                await check_reachable(kv, partial(kv.lease_ttl, lease.id))
+                raise NotAcquired(f"{what} was not acquired in time: the lease of the waiter has ended") from error
             if revokes_lost and isinstance(error, LockLost):
                 await through_outages(kv, deadline, what, partial(revoke, lease))
         is_first = False
@@ -567,7 +570,7 @@ class AsyncAcquirable(AsyncHeld):
         Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
         lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
         Once the cluster has answered this client, the waiting goes on while the cluster is away or full. If that lasts
-        until the timeout, it may raise the error of the last request.
+        until the timeout, it raises the error of that, such as Unreachable, and not NotAcquired.
 
         With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
         """

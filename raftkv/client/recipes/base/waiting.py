@@ -5,7 +5,7 @@ before the waiter's own lease could expire, so that a waiter that has lost its p
 when no member could serve it.
 """
 
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Awaitable, Callable, Final, Sequence, TypeVar, cast
 
 from raftkv.client.process.clock import monotonic
@@ -14,11 +14,13 @@ from raftkv.client.results import WaitResult
 from raftkv.client.sansio.debug_log import warn
 from raftkv.client.sansio.requests import Bytes, Until, check_number
 from raftkv.common.units import Revision
-from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unreachable
 
 WAIT_S_MAX: Final = 60.0
 SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
 """Failures that follow each other within this time belong to one outage, which gets one line in the log."""
+CONFIRM_S: Final = 1.0
+"""How long `check_reachable` waits for an answer. The caller's timeout is over by then."""
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -107,11 +109,36 @@ async def wait_keys(
 ) -> WaitResult | None:
     """Wait as `wait_for` does, and return its result, or None when the deadline passed.
 
-    Raises LockLost when the lease was lost meanwhile.
+    Raises LockLost when the lease was lost meanwhile. Raises the error of an outage that lasts until the deadline:
+    nobody knows then whether the condition holds.
     """
-    return await repeat_wait(
-        lambda wait_s: kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s), deadline, lease
-    )
+    is_in_doubt = False
+
+    async def wait(wait_s: float) -> WaitResult:
+        nonlocal is_in_doubt
+        try:
+            return await kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s)
+        except RaftKVError as error:
+            # A wait that ends in the ordinary way names no member that has failed.
+            is_in_doubt = not isinstance(error, DeadlineExceeded) or bool(error.details.get("endpoints"))
+            raise
+
+    found = await repeat_wait(wait, deadline, lease)
+    if found is None and is_in_doubt:  # another member may have served the rest of the wait
+        await check_reachable(kv, partial(kv.get_kv, keys[0]))
+    return found
+
+
+async def check_reachable(kv: ClientOperations, read: Callable[..., Awaitable[object]]) -> None:
+    """Raise Unreachable or NoQuorum unless the cluster answers `read(timeout=)` soon. A refusal is an answer."""
+    try:
+        await read(timeout=min(CONFIRM_S, kv._timeout_s))
+    except (DeadlineExceeded, Unreachable) as error:
+        text = f"the cluster was away when the time to wait was over: {error.message}"
+        raise Unreachable(text, details=error.details) from error
+    except RaftKVError as error:
+        if error.retryable:
+            raise
 
 
 async def repeat_wait(wait: Callable[[float], Awaitable[T]], deadline: Deadline, lease: LeaseHandle | None) -> T | None:

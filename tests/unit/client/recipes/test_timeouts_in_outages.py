@@ -1,0 +1,52 @@
+"""A timeout that passes in an outage says so: it is neither a conflict nor the loss of something that was held."""
+
+import asyncio
+
+import pytest
+
+from raftkv.errors import DeadlineExceeded, NotAcquired, Unreachable
+from tests.unit.client.recipes.conftest import until
+
+WAIT = {
+    "lock": lambda kv, timeout: kv.lock("x").acquire(timeout),
+    "semaphore": lambda kv, timeout: kv.semaphore("x", 1).acquire(timeout),
+    "election": lambda kv, timeout: kv.election("x").campaign(timeout=timeout),
+    "pool": lambda kv, timeout: kv.pool("x").acquire({"gpu": 1}, timeout=timeout),
+    "queue": lambda kv, timeout: kv.queue("x").claim(timeout),
+    "jobs": lambda kv, timeout: kv.jobs("x").claim(timeout),
+}
+
+
+@pytest.fixture(params=WAIT)
+async def wait(request, kv):
+    """Another client holds what it waits for."""
+    await kv.pool("x").create({"gpu": 1})
+    is_work = request.param in ("queue", "jobs")
+    _held = None if is_work else await WAIT[request.param](kv, 5)
+    yield WAIT[request.param]
+
+
+@pytest.mark.parametrize("timeout", [3, 8, 11, 14, 22])  # the lease lasts for 10 s, and a request for 5 s
+async def test_an_outage_until_the_timeout_is_unreachable(cluster, wait, timeout):
+    waiter, away_at = cluster.connect(), cluster.now_s + 0.1
+    waiting = asyncio.ensure_future(wait(waiter, timeout))
+    await until(lambda: cluster.now_s > away_at)
+    assert not waiting.done()
+    cluster.disconnect(waiter)
+    with pytest.raises(Unreachable):
+        await waiting
+
+
+async def test_a_member_that_has_failed_during_the_wait_is_no_outage(cluster, wait, monkeypatch):
+    waiter = cluster.connect()
+    real = type(waiter).wait_for
+
+    async def wait_for(self, *args, **options):
+        try:
+            return await real(self, *args, **options)
+        except DeadlineExceeded:
+            raise DeadlineExceeded(details={"endpoints": {"n1": "connection lost"}}) from None
+
+    monkeypatch.setattr(type(waiter), "wait_for", wait_for)
+    with pytest.raises(NotAcquired):
+        await wait(waiter, 3)
