@@ -8,7 +8,7 @@ import threading
 from typing import Callable, Mapping, NamedTuple, Protocol
 
 from raftkv.client.blocking.holding import Held
-from raftkv.errors import LockLost, NotHeld
+from raftkv.errors import LockLost, NotHeld, RaftKVError
 from raftkv_cli import exit_codes, leftovers
 from raftkv_cli.breaking import BREAK
 from raftkv_cli.call import Call
@@ -86,6 +86,19 @@ def say_given_back(call: Call, what: str, outcome: Outcome) -> None:
     if outcome.code == exit_codes.OK:
         name = signal.Signals(outcome.stopped_by).name
         write_message(call.verb, f"{what} was given back, because this worker got {name}")
+
+
+def lost_in_outage(what: str, outcome: Outcome, error: RaftKVError) -> Failed:
+    """The error of a worker whose report on `what` was repeated until its lease ended.
+
+    The exit code of the outage itself would say that nothing has happened, although COMMAND has run.
+    """
+    is_done = outcome.code == exit_codes.OK and not outcome.stopped_by
+    dropped = "COMMAND has succeeded, but its result was not stored" if is_done else "its end was not stored"
+    return Failed(
+        f"lock_lost: the claim was lost in an outage ({error.code}): {dropped}, unless only the answer was lost; "
+        f"{what} can be claimed again; a longer --ttl helps"
+    )
 
 
 class Holding(NamedTuple):

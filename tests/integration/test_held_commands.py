@@ -328,3 +328,23 @@ def test_finished_work_is_reported_after_an_outage_unless_a_second_signal_comes(
             "pool": kv.pool("x").queue,
         }
         assert len(held[verb]()) == 1, "only that of the hurried one"
+
+
+@pytest.mark.parametrize("line", ["job claim", *long("queue claim x")])
+def test_a_result_that_an_outage_has_dropped_is_a_lost_claim(make_cluster, tmp_path, line):
+    cluster = make_cluster(size=1).start()
+    with raftkv.Client(cluster.endpoints, timeout=30) as kv:
+        kv.jobs("jobs").submit("x")
+        kv.queue("x").put("x")
+    script = f"cd {tmp_path}; touch started; until [ -e done ]; do sleep 0.05; done"
+    options = "--endpoints", cluster.endpoints, "--ttl", "8", "--timeout", "2"
+    worker = Process((*RAFTKV, *line.split(), *options, "--", "sh", "-c", script), tmp_path / "worker.log")
+    try:
+        wait_until((tmp_path / "started").exists, "the command to run", deadline_s=60)
+        cluster.nodes[0].kill()
+        (tmp_path / "done").touch()
+        assert worker.wait_exit(60) == 1
+    finally:
+        worker.kill()
+    last = worker.log_text().splitlines()[-1]
+    assert "lock_lost" in last and "its result was not stored" in last and "a longer --ttl" in last

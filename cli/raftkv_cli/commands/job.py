@@ -14,13 +14,22 @@ from typing import Any
 
 from raftkv import Client
 from raftkv.client.blocking.jobs import JobClaim, Jobs
+from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.jobs.model import Job
-from raftkv.errors import FencingTokenStale, JobNotFound
+from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.held_command import Outcome, data_variables, is_runnable
-from raftkv_cli.holding import LEFTOVERS, TTL_SECONDS, grace_option, run_command, say_given_back, ttl_option
+from raftkv_cli.holding import (
+    LEFTOVERS,
+    TTL_SECONDS,
+    grace_option,
+    lost_in_outage,
+    run_command,
+    say_given_back,
+    ttl_option,
+)
 from raftkv_cli.input import read_text
 from raftkv_cli.local_time import local_time
 from raftkv_cli.output import at_once, clock, shortened, write_json, write_line, write_message, write_table
@@ -241,8 +250,13 @@ def work(call: Call) -> int:
         except FencingTokenStale as error:
             if is_completed(jobs, held):
                 return exit_codes.OK
-            write_message("job", f"fencing_token_stale: {error.message}")
+            dropped = "; the result of COMMAND was not stored" if outcome == Outcome(exit_codes.OK) else ""
+            write_message("job", f"fencing_token_stale: {error.message}{dropped}")
             return exit_codes.FAILED
+        except RaftKVError as error:
+            if not is_temporary(error):
+                raise
+            raise lost_in_outage(f"job {held.id}", outcome, error) from None
         return outcome.code
 
 

@@ -6,12 +6,21 @@
 import os
 
 from raftkv.client.blocking.queue import Claim, Queue
+from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.queue import Item
-from raftkv.errors import LockLost
+from raftkv.errors import LockLost, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.held_command import data_variables, is_runnable
-from raftkv_cli.holding import LEFTOVERS, TTL_SECONDS, grace_option, run_command, say_given_back, ttl_option
+from raftkv_cli.holding import (
+    LEFTOVERS,
+    TTL_SECONDS,
+    grace_option,
+    lost_in_outage,
+    run_command,
+    say_given_back,
+    ttl_option,
+)
 from raftkv_cli.input import read_bytes
 from raftkv_cli.output import named_bytes, readable, write_line
 from raftkv_cli.spec import Action, Argument, Failed, Option, Verb, integer_at_least
@@ -63,6 +72,10 @@ def claim(call: Call) -> int:
                 item.nack()
         except LockLost:
             raise Failed("lock_lost: the claim was lost: the item was removed, or returned to the queue") from None
+        except RaftKVError as error:
+            if not is_temporary(error):
+                raise
+            raise lost_in_outage("the item", outcome, error) from None
     return outcome.code
 
 
