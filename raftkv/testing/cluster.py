@@ -413,7 +413,7 @@ class _Line:
         try:
             while not (found and self.is_connected):
                 if cluster.now_s >= ends_s:
-                    failed = {} if self.is_connected else {"endpoints": {"memory": "connection lost"}}
+                    failed: dict[str, Any] = {"endpoints": {} if self.is_connected else {"memory": "connection lost"}}
                     text = "the condition did not hold in time"
                     raise DeadlineExceeded(text, details=failed, may_have_happened=False)
                 yield None
