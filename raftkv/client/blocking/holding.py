@@ -92,7 +92,7 @@ class Acquirable(Held):
         Whenever it raises, it has left the queue. What was lost can be acquired again. If the object's own lease is
         lost while it waits, it joins the queue again at the end; if the caller's `lease=` is lost, it raises LockLost.
         Once the cluster has answered this client, the waiting goes on while the cluster is away or full. If that lasts
-        until the timeout, it may raise the error of the last request.
+        until the timeout, it raises the error of that, such as Unreachable, and not NotAcquired.
 
         With `blocking=False` it does not wait, and returns whether it has acquired it, as threading.Lock does.
         """

@@ -21,6 +21,8 @@ SAME_OUTAGE_S: Final = 2 * WAIT_S_MAX
 """Failures that follow each other within this time belong to one outage, which gets one line in the log."""
 CONFIRM_S: Final = 1.0
 """How long `check_reachable` waits for an answer. The caller's timeout is over by then."""
+_NOT_YET: Final = "the condition did not hold before the deadline"
+"""What a member says at the end of a wait. With another text, `wait_keys` only makes one more read."""
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -119,8 +121,9 @@ async def wait_keys(
         try:
             return await kv.wait_for(keys, until=until, any=any, after=after, timeout=wait_s)
         except RaftKVError as error:
-            # A wait that ends in the ordinary way names no member that has failed.
-            is_in_doubt = not isinstance(error, DeadlineExceeded) or bool(error.details.get("endpoints"))
+            # An ordinary timeout has this answer of a member, or none if the client's own timer was faster.
+            answers = [*error.details.get("endpoints", {}).values()]
+            is_in_doubt = not isinstance(error, DeadlineExceeded) or (bool(answers) and _NOT_YET not in answers)
             raise
 
     found = await repeat_wait(wait, deadline, lease)

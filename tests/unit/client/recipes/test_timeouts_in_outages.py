@@ -22,8 +22,9 @@ async def wait(request, kv):
     """Another client holds what it waits for."""
     await kv.pool("x").create({"gpu": 1})
     is_work = request.param in ("queue", "jobs")
-    _held = None if is_work else await WAIT[request.param](kv, 5)
+    held = None if is_work else await WAIT[request.param](kv, 5)
     yield WAIT[request.param]
+    del held  # a grant that is dropped earlier would end
 
 
 @pytest.mark.parametrize("timeout", [3, 8, 11, 14, 22])  # the lease lasts for 10 s, and a request for 5 s
@@ -50,3 +51,18 @@ async def test_a_member_that_has_failed_during_the_wait_is_no_outage(cluster, wa
     monkeypatch.setattr(type(waiter), "wait_for", wait_for)
     with pytest.raises(NotAcquired):
         await wait(waiter, 3)
+
+
+async def test_a_timeout_that_a_member_has_answered_needs_no_further_answer(cluster, kv, monkeypatch):
+    await (holder := kv.lock("x")).acquire()
+    waiter = cluster.connect()
+
+    async def wait_for(self, *args, timeout, **options):
+        cluster.advance(timeout)
+        cluster.disconnect(waiter)
+        raise DeadlineExceeded(details={"endpoints": {"n1": "the condition did not hold before the deadline"}})
+
+    monkeypatch.setattr(type(waiter), "wait_for", wait_for)
+    with pytest.raises(NotAcquired):
+        await waiter.lock("x").acquire(1)
+    assert holder.held
