@@ -149,6 +149,31 @@ def test_a_program_that_the_signal_misses_is_told_once(thing, training, start, s
     assert (worker.wait_exit(30), training.signals) == (128 + number, ["SIGTERM"])
 
 
+SAVING = """
+import os, signal, subprocess, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+with open("pid.saving", "w") as file:
+    file.write(f"{os.getpid()}\\n")
+signal.sigwait({signal.SIGTERM})
+unblock = lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ())
+subprocess.Popen([sys.executable, "-S", "train.py"], preexec_fn=unblock)
+"""
+"""Leaves its checkpoint to another program. That is an orphan then, for which the leftovers are searched again."""
+
+
+@pytest.mark.parametrize("prefix", ["setsid -w", "", *long("timeout 600", "setsid -w sh -c '\"$@\"; true' sh")])
+def test_what_is_started_in_reaction_to_the_signal_does_not_get_it(thing, training, start, tmp_path, prefix):
+    (tmp_path / "saving.py").write_text(SAVING)
+    held = thing("lock")
+    worker = start(*held.words, *training.script(f"{prefix} {sys.executable} -S saving.py; true"))
+    wait_until((tmp_path / "pid.saving").exists, "the program to run", deadline_s=60)
+    worker.send(signal.SIGTERM)
+    wait_for_leftovers(worker)
+    assert training.runs and held.is_held()
+    training.let_end()
+    assert (worker.wait_exit(30), training.signals) == (143, [])
+
+
 def test_a_program_that_goes_on_after_sigterm_is_killed_after_a_grace_that_was_given(thing, training, start):
     worker = start(*thing("lock").words, "--grace", "0.2", *training.script("TRAIN; true"))
     assert training.runs
@@ -303,3 +328,23 @@ def test_finished_work_is_reported_after_an_outage_unless_a_second_signal_comes(
             "pool": kv.pool("x").queue,
         }
         assert len(held[verb]()) == 1, "only that of the hurried one"
+
+
+@pytest.mark.parametrize("line", ["job claim", *long("queue claim x")])
+def test_a_result_that_an_outage_has_dropped_is_a_lost_claim(make_cluster, tmp_path, line):
+    cluster = make_cluster(size=1).start()
+    with raftkv.Client(cluster.endpoints, timeout=30) as kv:
+        kv.jobs("jobs").submit("x")
+        kv.queue("x").put("x")
+    script = f"cd {tmp_path}; touch started; until [ -e done ]; do sleep 0.05; done"
+    options = "--endpoints", cluster.endpoints, "--ttl", "8", "--timeout", "2"
+    worker = Process((*RAFTKV, *line.split(), *options, "--", "sh", "-c", script), tmp_path / "worker.log")
+    try:
+        wait_until((tmp_path / "started").exists, "the command to run", deadline_s=60)
+        cluster.nodes[0].kill()
+        (tmp_path / "done").touch()
+        assert worker.wait_exit(60) == 1
+    finally:
+        worker.kill()
+    last = worker.log_text().splitlines()[-1]
+    assert "lock_lost" in last and "its result was not stored" in last and "a longer --ttl" in last
