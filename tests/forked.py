@@ -38,8 +38,8 @@ def start(work):
     def result():
         with os.fdopen(reader, "rb") as stream:
             written = stream.read()
-        os.waitpid(child, 0)
-        assert written, "the child hung or crashed"
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        assert written, f"the child hung or crashed, and ended with {code}"
         succeeded, value = pickle.loads(written)
         assert succeeded, f"in the child: {value}"
         return value

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -129,7 +130,12 @@ def blocked(run, code):
     return program
 
 
-@pytest.mark.parametrize("code", [BLOCKING, ASYNCIO, GEVENT], ids=["blocking", "asyncio", "gevent"])
+WITH_GEVENT = pytest.mark.skipif(find_spec("gevent") is None, reason="the environment of another Python lacks it")
+
+
+@pytest.mark.parametrize(
+    "code", [BLOCKING, ASYNCIO, pytest.param(GEVENT, marks=WITH_GEVENT)], ids=["blocking", "asyncio", "gevent"]
+)
 def test_a_lease_outlives_a_call_that_keeps_the_gil(cluster, run, code):
     program = blocked(run, code)
     before, ends_at = renewals(cluster), time.monotonic() + TTL_S

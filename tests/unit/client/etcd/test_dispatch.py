@@ -1,6 +1,8 @@
 """A closed client of etcd raises ClientClosed, not the errors of gRPC, and a client without a member says so."""
 
 import asyncio
+import subprocess
+import sys
 
 import pytest
 
@@ -29,7 +31,7 @@ def test_the_blocking_client_says_that_no_member_answers(closed_address):
         kv.get("k")
 
 
-def test_a_forked_child_is_told_to_make_a_client_of_its_own(closed_address):
+def fork_a_blocking_client(closed_address):
     """gRPC's threads stay in the parent, so a call would hang. Closing the client ends nothing of the parent's."""
     kv = raftkv.Client(f"etcd://{closed_address}", timeout=0.2)
     with pytest.raises(Unreachable):
@@ -47,7 +49,7 @@ def test_a_forked_child_is_told_to_make_a_client_of_its_own(closed_address):
     kv.close()
 
 
-def test_the_asyncio_client_is_refused_in_a_forked_child(closed_address):
+def fork_an_asyncio_client(closed_address):
     async def open_client():
         kv = raftkv.connect(f"etcd://{closed_address}", timeout=0.2)
         with pytest.raises(Unreachable):
@@ -64,3 +66,11 @@ def test_the_asyncio_client_is_refused_in_a_forked_child(closed_address):
     in_child(use)
     loop.run_until_complete(kv.close())
     loop.close()
+
+
+@pytest.mark.parametrize("story", [fork_a_blocking_client, fork_an_asyncio_client])
+def test_a_forked_child_is_told_to_make_a_client_of_its_own(closed_address, project, story):
+    """In a new process: gRPC skips its own preparation of a fork while threads of earlier tests are still in it."""
+    code = f"from {__name__} import {story.__name__} as story; story({closed_address!r})"
+    done = subprocess.run([sys.executable, "-c", code], cwd=project, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
