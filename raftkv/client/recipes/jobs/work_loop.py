@@ -34,12 +34,12 @@ from typing import (
 from raftkv.client.recipes.base.adapter import ClientOperations, run
 from raftkv.client.recipes.base.block import Holding
 from raftkv.client.recipes.base.claim_watch import WATCHED_AFTER_S
+from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.reports import as_text, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs.handler_forks import ending_children
-from raftkv.client.recipes.jobs.handler_threads import handler_mark, running_threads
 from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, claiming_for, handling_for
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
