@@ -39,8 +39,9 @@ class Election(Held):
     def keep_leading(self, work: Callable[[], T], value: Bytes | None = None) -> T:
         """Call `work()` as the leader, and campaign and call it again whenever leadership was lost.
 
-        `work` uses `guard()` and `lost` of this object. A coroutine is cancelled at the loss. A plain function, which
-        the blocking client takes, has to return when `lost` is set. It is also called again after it has raised
+        `work` uses `guard()` and `lost` of this object. A coroutine is cancelled at the loss, and its calls of
+        `asyncio.to_thread` are waited for. A plain function, which the blocking client takes,
+        has to return when `lost` is set. It is also called again after it has raised
         FencingTokenStale or LockLost because of the loss, or an error of raftkv because the cluster is away or full.
         `value`: as for `campaign`.
 

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, AsyncIterator, Awaitable, Callable, Coroutine, NamedTuple, TypeVar, cast
 
 from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
+from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads
 from raftkv.client.recipes.base.holding import TTL_S, AsyncHeld, Place
 from raftkv.client.recipes.base.key_queue import CANDIDATE, READER, WRITER, is_entry, oldest_entry
 from raftkv.client.recipes.base.outages import PAUSE_S, is_temporary, pause, wait_out
@@ -75,8 +76,9 @@ class AsyncElection(AsyncHeld):
     async def keep_leading(self, work: Callable[[], Awaitable[T]], value: Bytes | None = None) -> T:
         """Call `work()` as the leader, and campaign and call it again whenever leadership was lost.
 
-        `work` uses `guard()` and `lost` of this object. A coroutine is cancelled at the loss. A plain function, which
-        the blocking client takes, has to return when `lost` is set. It is also called again after it has raised
+        `work` uses `guard()` and `lost` of this object. A coroutine is cancelled at the loss, and its calls of
+        `asyncio.to_thread` are waited for. A plain function, which the blocking client takes,
+        has to return when `lost` is set. It is also called again after it has raised
         FencingTokenStale or LockLost because of the loss, or an error of raftkv because the cluster is away or full.
         `value`: as for `campaign`.
 
@@ -127,6 +129,8 @@ class AsyncElection(AsyncHeld):
             await place.watch.lost.wait()
             limit.reschedule(0)
 
+        mark = object()
+        marking = handler_mark.set(mark)
         try:
             async with limit:
                 watching = asyncio.create_task(cancel_at_loss())
@@ -138,6 +142,9 @@ class AsyncElection(AsyncHeld):
             if not limit.expired():
                 raise
             raise LockLost(f"{self._what} was lost") from None
+        finally:
+            handler_mark.reset(marking)
+            await wait_for_threads(running_threads(mark))  # a cancellation does not end a call of `asyncio.to_thread`
 
     async def _resign_from(self, owner: object, place: Place, *, waits: bool) -> bool:
         """Returns whether leadership was lost before. The leader's function may have resigned itself."""

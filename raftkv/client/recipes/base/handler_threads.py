@@ -1,4 +1,4 @@
-"""Finds the threads in which a handler of asyncio still runs after it was cancelled.
+"""Finds the threads in which a handler of asyncio still runs after it was cancelled, or has given up a wait.
 
 A cancellation ends the wait for `asyncio.to_thread`, but not the thread, and asyncio keeps no link to it. The thread
 runs in a copy of the handler's context, which the pool's frame on its stack shows.
@@ -7,9 +7,10 @@ runs in a copy of the handler's context, which the pool's frame on its stack sho
 import sys
 from contextvars import Context, ContextVar
 from types import FrameType
-from typing import TYPE_CHECKING, Iterator
+from typing import TYPE_CHECKING, Any, Collection, Iterator
 
 if TYPE_CHECKING:
+    import asyncio
     from concurrent.futures import Future
 
 handler_mark: ContextVar[object] = ContextVar("handler_mark")
@@ -34,3 +35,25 @@ def _stack(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
+
+
+async def wait_for_threads(futures: "list[Future[object]]") -> None:
+    """Wait for the end of those of `running_threads`, also if the caller is cancelled meanwhile."""
+    import asyncio
+
+    if futures:
+        await wait_to_end([asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)])
+
+
+async def wait_to_end(tasks: "Collection[asyncio.Future[Any]]") -> None:
+    """Wait for the end of tasks, and only then pass a cancellation on, as a task group does."""
+    import asyncio
+
+    cancelled = None
+    while not all(task.done() for task in tasks):
+        try:
+            await asyncio.wait(tasks)
+        except asyncio.CancelledError as error:
+            cancelled = error
+    if cancelled is not None:
+        raise cancelled

@@ -34,7 +34,7 @@ from typing import (
 from raftkv.client.recipes.base.adapter import ClientOperations, run
 from raftkv.client.recipes.base.block import Holding
 from raftkv.client.recipes.base.claim_watch import WATCHED_AFTER_S
-from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads
+from raftkv.client.recipes.base.handler_threads import handler_mark, running_threads, wait_for_threads, wait_to_end
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.reports import as_text, is_interrupt, is_success, warn
@@ -456,7 +456,7 @@ class _Tasks(Generic[A]):
                 claim._stopping.set()
             for task in tasks:
                 task.cancel()
-            await _wait_out(tasks)
+            await wait_to_end(tasks)
             raise
         finally:
             errors = [task.exception() for task in tasks if task.done() and not task.cancelled()]
@@ -532,10 +532,15 @@ class _Tasks(Generic[A]):
                 lost.cancel()
             self._cancel_handler(claim)
             try:
-                await _wait_out([task])
+                await wait_to_end([task])
             finally:
-                if claim._is_cut_short or task.cancelled() or (task.done() and is_interrupt(task.result())):
-                    await _wait_for_threads(claim, mark)
+                # No next attempt may start while a call of `asyncio.to_thread` by this one still runs.
+                if claim._is_cut_short or task.cancelled() or not task.done() or is_interrupt(task.result()):
+                    if threads := running_threads(mark):
+                        claim._take_back()  # a thread learns of the cancellation only by `lost`
+                    await wait_for_threads(threads)
+                elif task.result() is not None:
+                    await wait_for_threads(running_threads(mark))
         error = asyncio.CancelledError() if task.cancelled() else task.result()
         if error is not None:
             _on_raised(claim, error, self._call)
@@ -571,26 +576,3 @@ class _Tasks(Generic[A]):
     def _refuse(self, message: str) -> None:
         self._error = TypeError(message)
         self._call.stop()
-
-
-async def _wait_for_threads(claim: _AsyncClaim, mark: object) -> None:
-    """The job must not go back while a call of `asyncio.to_thread` by its cancelled handler still works on it."""
-    import asyncio
-
-    if futures := running_threads(mark):
-        claim._take_back()  # a thread learns of the cancellation only by `lost`
-        await _wait_out([asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)])
-
-
-async def _wait_out(tasks: "Collection[asyncio.Future[Any]]") -> None:
-    """Wait for the end of tasks, and only then pass a cancellation on, as a task group does."""
-    import asyncio
-
-    cancelled = None
-    while not all(task.done() for task in tasks):
-        try:
-            await asyncio.wait(tasks)
-        except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None:
-        raise cancelled

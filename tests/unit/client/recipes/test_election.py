@@ -1,5 +1,9 @@
 """Leading in a block."""
 
+import asyncio
+import threading
+from functools import partial
+
 import pytest
 
 from raftkv.client.recipes.election import AsyncElection
@@ -42,3 +46,17 @@ async def test_keep_leading_refuses_a_generator(kv):
 
     with pytest.raises(TypeError, match="yield"):
         await kv.election("e").keep_leading(work)
+
+
+async def test_keep_leading_leads_until_the_thread_of_its_function_has_ended(kv):
+    begun, may_end = threading.Event(), threading.Event()
+    work = partial(asyncio.to_thread, lambda: (begun.set(), may_end.wait(60)))
+    leading = asyncio.create_task(kv.election("e").keep_leading(work))
+    await asyncio.to_thread(begun.wait, 60)
+    leading.cancel()
+    for _ in range(20):
+        assert await kv.election("e").leader() is not None
+    may_end.set()
+    await asyncio.wait([leading], timeout=60)
+    assert leading.cancelled()
+    assert await kv.election("e").leader() is None

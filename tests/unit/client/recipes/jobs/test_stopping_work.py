@@ -442,3 +442,24 @@ async def test_asyncio_refuses_a_plain_function_but_keeps_its_work(kv):
     with pytest.raises(TypeError, match=r"plain function.*blocking raftkv\.Client in a thread"):
         await kv.jobs("x").work(lambda claim: "done")
     assert [outcome(job) for job in await kv.jobs("x").list()] == [("succeeded", 1), ("queued", 0)]
+
+
+async def test_an_attempt_fails_only_when_the_thread_that_its_handler_has_left_has_ended(kv):
+    jobs = kv.jobs("x", **LONG)
+    begun, has_raised, may_end = threading.Event(), asyncio.Event(), threading.Event()
+
+    async def handler(claim):
+        call = asyncio.create_task(asyncio.to_thread(lambda: (begun.set(), may_end.wait(DEADLINE_S))))
+        await asyncio.to_thread(begun.wait, DEADLINE_S)
+        call.cancel()  # as asyncio.wait_for does
+        has_raised.set()
+        raise TimeoutError
+
+    await jobs.submit("x", job_id="a", attempts=1)
+    worker = asyncio.create_task(jobs.work(handler, timeout=0))
+    await has_raised.wait()
+    for _ in range(20):
+        assert (await jobs.show("a")).state == "running"
+    may_end.set()
+    await worker
+    assert (await jobs.show("a")).state == "failed"
