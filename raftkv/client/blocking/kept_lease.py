@@ -113,6 +113,7 @@ class KeptLease:
             else:
                 ttl, renewed_at = self._grant(lease_id), sent_at
             self._renewal = Renewal(lease_id, ttl, renewed_at, draw, self._on_change, shared=bool(self._shared_id))
+            self._former = None  # it refers to its own holder, so all holders of the lease would stay in memory
             self.lost.is_due = self._renewal.is_over
             self.at_risk.is_due = self._renewal.is_at_risk
             self._renewer = self._get_renewer()

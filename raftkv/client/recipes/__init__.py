@@ -2,7 +2,7 @@
 
 Recipes also use private methods of the client. Pools and the rendezvous store send commands of their own through
 `_read`, `_write` and `_wait`. All recipes that hold something read `_timeout_s`, call `_check_loop`, and manage their
-kept leases with `_reuse`, `_former`, `_end`, `_drop` and `_abandon`. The adapter of the blocking client uses `_commit`.
+kept leases with `_reuse`, `_end`, `_drop` and `_abandon`. The adapter of the blocking client uses `_commit`.
 
 Each recipe is written once, as coroutines, and serves both the asyncio and the blocking client (client_protocol.py).
 docs/recipes.md describes them for users; each module's header explains how its recipe works.

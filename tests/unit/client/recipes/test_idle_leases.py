@@ -1,6 +1,7 @@
 """A lock takes over the lease of its last hold. Nothing that holds for a lease of one's own changes by that."""
 
 import asyncio
+import gc
 
 import pytest
 
@@ -147,3 +148,16 @@ async def test_a_lease_that_ends_in_an_outage_is_revoked_after_it_without_anothe
     assert await other.leases() == [lease.id]
     cluster.reconnect(kv)
     assert await other.leases() == []
+
+
+async def test_earlier_holds_do_not_stay_in_memory(kv, make, idle):
+    def kept_leases():
+        gc.collect()
+        return sum(isinstance(each, kept_lease.AsyncKeptLease) for each in gc.get_objects())
+
+    before = kept_leases()
+    for _ in range(50):
+        async with make("x"):
+            pass
+    await asyncio.sleep(0)
+    assert kept_leases() < before + 10
