@@ -174,7 +174,7 @@ test-lowest: $(STAMP) ## unit tests and adapters with the lowest versions that p
 	$(PYTHON) -m venv --clear $(VENV)/lowest
 	$(BIN)/python tools/lowest_versions.py > $(VENV)/lowest/requirements.txt
 	$(VENV)/lowest/bin/pip install --quiet -r $(VENV)/lowest/requirements.txt -e . \
-		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk
+		pytest pytest-asyncio hypothesis trustme h2 opentelemetry-sdk mypy
 	$(VENV)/lowest/bin/python -m pytest -q -m "not long" $(addprefix tests/unit/,server wire client integrations) \
 		$(addprefix tests/integration/test_,celery.py filelock.py opentelemetry.py)
 
