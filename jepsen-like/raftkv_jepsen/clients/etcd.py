@@ -263,7 +263,7 @@ class EtcdClient:
         raise NotImplementedError("recipes are raftkv's")
 
     def lock(self, name: str, ttl_s: float) -> Lock:
-        raise NotImplementedError("etcd has no locks of raftkv.client.recipes")
+        raise NotImplementedError("this client of etcd does not run raftkv's locks")
 
 
 class GrpcUserConnection:

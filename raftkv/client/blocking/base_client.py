@@ -217,7 +217,7 @@ class BaseClient(Remade, Recipes):
             if closes_now:
                 self._kv_engine.close(self._idle_lease_ids())
                 self._is_closed = True
-                self._use_engine(self._kv_engine)  # forgets the idle leases, and lets go of the engine's sessions
+                self._use_engine(self._kv_engine)  # drops the idle leases and the engine's sessions
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {','.join(self.endpoints)}>"

@@ -1,6 +1,7 @@
 """Carries out the calls of a client on an etcd cluster: retry.py decides, gRPC sends.
 
-It is written once, as coroutines. dispatch.py awaits them. For dispatch_blocking.py they never suspend, because each of
+It is written once, as coroutines, which aio_dispatcher.py awaits.
+For threads_dispatcher.py they never suspend, because each of
 its waits blocks.
 """
 

@@ -36,7 +36,7 @@ class Clock:
 
 MACHINE: Final = Clock()
 source = MACHINE
-"""Every reading asks it anew, so the functions below can be imported by name."""
+"""It is looked up at each reading, so the functions below can be imported by name."""
 
 
 def monotonic() -> float:

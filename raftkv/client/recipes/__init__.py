@@ -4,6 +4,6 @@ Recipes also use private methods of the client. Pools and the rendezvous store s
 `_read`, `_write` and `_wait`. All recipes that hold something read `_timeout_s`, call `_check_loop`, and manage their
 kept leases with `_reuse`, `_end`, `_drop` and `_abandon`. The adapter of the blocking client uses `_commit`.
 
-Each recipe is written once, as coroutines, and serves both the asyncio and the blocking client (client_protocol.py).
+Each recipe is written once, as coroutines, and serves both the asyncio and the blocking client (base/adapter.py).
 docs/recipes.md describes them for users; each module's header explains how its recipe works.
 """

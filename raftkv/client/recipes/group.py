@@ -27,7 +27,7 @@ from raftkv.common.units import Revision
 from raftkv.errors import Compacted, InvalidRequest, LeaseNotFound, RaftKVError
 
 _QUEUE_TABLES: Final = frozenset({b"a", b"c", b"d", b"f", b"idle", b"j", b"k", b"lookout", b"p", b"t", b"u", b"v"})
-"""Below which names jobs and queues have keys with a lease (job_table.py, job_workers.py, queue.py, idle_workers.py).
+"""Below which names jobs and queues have keys with a lease (jobs/table.py, jobs/workers.py, queue.py, idle_workers.py).
 """
 
 

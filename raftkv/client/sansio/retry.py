@@ -264,7 +264,7 @@ class Retry:
     """The state of one call. `draw` gives the jitter: a number in [0, 1).
 
     `awaits_start`: the deadline moves while the cluster is just starting. From its start the call has the given time.
-    `listener` is told of each attempt after the first.
+    `listener` is called for each attempt after the first.
     """
 
     __slots__ = (

@@ -133,7 +133,7 @@ class AsyncHold:
     async def _give_up(self, what: str, attempt: Callable[[bool], Awaitable[None]], *, waits: bool) -> None:
         """Close it, and repeat the request that ends it while its lease is valid. `what` and `waits`: see `release`.
 
-        `attempt` is told whether an earlier one may have happened, and raises LockLost if the hold was gone before.
+        `attempt` gets whether an earlier one may have happened, and raises LockLost if the hold was gone before.
         Raises that, or the last error. Then it is still open, unless the repetitions go on in the background.
         """
         self._lease.check_owner()

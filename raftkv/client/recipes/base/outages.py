@@ -1,7 +1,7 @@
 """The one rule for all that wait for something or hold it, when the cluster is away or full.
 
-- Whoever waits goes on through any outage until its own timeout, once the cluster was reached: `through_outages`.
-- Whoever holds something repeats a report or a release for as long as it still holds it: `while_valid`.
+- A waiter goes on through any outage until its own timeout, once the cluster was reached: `through_outages`.
+- A holder repeats a report or a release for as long as its hold is valid: `while_valid`.
 - A caller that cannot wait for that, because it is interrupted or its timeout is over, leaves the repetitions to a task
   or thread in the background: `release`.
 

@@ -1,4 +1,4 @@
-"""How a worker claims its next job. job_choice.py chooses the job, and idle_workers.py decides who wakes up for it.
+"""How a worker claims its next job. choice.py chooses the job, and idle_workers.py decides who wakes up for it.
 
 A job for several workers starts when the last of them has claimed it. Workers wait for it only if there are enough of
 them, and leave it if the idle ones are too few for the jobs before it in the queue. So two half-filled jobs do not wait

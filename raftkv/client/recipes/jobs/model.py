@@ -152,7 +152,7 @@ class Job:
 
     @property
     def index_workers(self) -> int:
-        """The number of workers as it is stored, with what they must have (job_resources.py)."""
+        """The number of workers as it is stored, with what they must have (resources.py)."""
         is_new = self.retry_timed_out or self.progress_limit > 0
         return self.workers + DEMAND * demand(self.resources, needs_new_worker=is_new)
 

@@ -12,7 +12,7 @@
 | `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` is on a lease that is never renewed, and TIME is only for the order |
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
 | `n`, `paused` | the last order number; no job starts |
-| `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, job_upkeep.py, job_leases.py and job_workers.py |
+| `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
 version 0.3.0 neither write nor read `u`: they hold up no job, and they do not wait for the worker before them.

@@ -7,7 +7,7 @@ work, too, one of them every few seconds, because the cluster may be one of etcd
 additional upkeep. What has to be done is decided by keys alone.
 
 Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys
-that belong to them (job_table.py).
+that belong to them (table.py).
 """
 
 import json

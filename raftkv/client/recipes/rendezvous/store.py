@@ -6,7 +6,7 @@ and no rank's host is special. A wait is one request that the cluster answers, w
 
 Below the prefix: `k/KEY` are values, `q/KEY/NUMBER` the items of queues, `e/KEY` the bounds of a queue (it exists
 while the queue is not empty, because only then does a queue count as an existing key), `b/KEY` barriers, and `life`
-marks the round's incarnation (rendezvous_round.py), and `ranks` names the participants, if they have ranks. `w/KEY` is
+marks the round's incarnation (round.py), and `ranks` names the participants, if they have ranks. `w/KEY` is
 the lock that decides which blocked client of a proxy gets the next item of a queue.
 
 `blocking/rendezvous.py` forwards to this file.

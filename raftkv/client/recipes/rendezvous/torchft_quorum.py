@@ -1,7 +1,7 @@
 """Who takes part in the next step of a torchft job: the rules of torchft's lighthouse, without I/O.
 
 raftkv/torch/lighthouse.py carries them out. The keys of a job are those of the round `JOB.torchft`
-(rendezvous_round.py):
+(round.py):
 
 - `replica/ID`: the replica sends heartbeats to the lighthouse on its host. The value is its waiting or its last call:
   CALL_BYTES drawn at random, then torchft's QuorumMember. It is empty before the first call.
