@@ -28,6 +28,7 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | SET_ALARM | op, 0, node_id, on: that member's store is over its quota, or no more (proposed by members only) |
 | RECORD_MEMBER | op, 0, node_id, name, peer_address, wants_vote: known to all before a configuration names it (proposed by the leader) |
 | FORGET_MEMBER | op, 0, node_id: a recorded member that no configuration names (proposed by the leader) |
+| UPGRADE_FORMAT | op, 0, format (wire/versions.py): the store has at least this format from now on (proposed by the leader) |
 | ALARM | op, seq, member id (any number), kind (wire/alarms.py), on: raise or clear an alarm |
 | DOWNGRADE | op, seq, version that is announced, or "" to take it back; it has no other effect |
 | POOL_SET, POOL_SET_MACHINES, POOL_DELETE, POOL_REQUEST, POOL_ASK, POOL_RELEASE, POOL_TICK, POOLS, POOL_QUEUE, POOL_WHY | see wire/pools.py |
@@ -58,7 +59,7 @@ to the end.
 | RANGE | revision, key-values, more, count |
 | LEASE_TTL | revision, remaining_ms (-1: no such lease), ttl_ms as granted, attached keys |
 | LEASES | revision, [lease id, ...] in any order |
-| PUBLISH_MEMBER, CREATE_CLUSTER, SET_ALARM, RECORD_MEMBER, FORGET_MEMBER | revision |
+| PUBLISH_MEMBER, CREATE_CLUSTER, SET_ALARM, RECORD_MEMBER, FORGET_MEMBER, UPGRADE_FORMAT | revision |
 | ALARM | revision, [[member id, kind], ...]: the alarm that was raised or cleared |
 | DOWNGRADE | revision, whether it changed anything: one announcement at a time |
 | EXPIRE_SESSIONS | revision, count of sessions dropped |
@@ -105,6 +106,7 @@ RECORD_MEMBER: Final = 38
 FORGET_MEMBER: Final = 39
 ALARM: Final = 40
 DOWNGRADE: Final = 41
+UPGRADE_FORMAT: Final = 42
 GET: Final = 64
 RANGE: Final = 65
 LEASE_TTL: Final = 66
@@ -139,6 +141,7 @@ SYSTEM_WRITES: Final = frozenset(
         SET_ALARM,
         RECORD_MEMBER,
         FORGET_MEMBER,
+        UPGRADE_FORMAT,
         ISSUE_TOKEN,
         POOL_TICK,
     }

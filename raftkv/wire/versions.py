@@ -4,12 +4,16 @@ An entry that a member cannot carry out would leave its store behind those of th
 only when every member knows it (replica/service.py), and a member that meets one that it does not know stops
 (store/apply.py). A new command gets a row here with the version that it appears in; what an existing command may hold
 never grows: that is a new command, or a new BATCH_VERSION.
+
+An existing command must also keep its effect, because members of two versions apply the same log. So a changed rule of
+apply, or a new kind of stored record, belongs to a new *format* of the store. The format is replicated, and rises with
+the first write that needs it. Older versions refuse a store of a newer format.
 """
 
 import re
 from typing import Final, TypeAlias
 
-from raftkv.wire.commands import CLIENT_WRITES, RESERVED, SYSTEM_WRITES, TAKE
+from raftkv.wire.commands import CLIENT_WRITES, RESERVED, SYSTEM_WRITES, TAKE, UPGRADE_FORMAT
 from raftkv.wire.pools import POOL_ASK, POOL_SET_MACHINES
 
 Version: TypeAlias = tuple[int, int, int]
@@ -23,7 +27,13 @@ SINCE: Final[dict[int, Version]] = {
     **dict.fromkeys((POOL_SET_MACHINES, POOL_ASK), (0, 2, 0)),
     TAKE: (0, 3, 0),
     RESERVED: (0, 3, 1),
+    UPGRADE_FORMAT: (0, 3, 2),
 }
+
+FIRST_FORMAT: Final = 1
+TEAMS_FORMAT: Final = 2
+"""Since 0.3.2: limits can change, roles have quotas, and pools separate their tenants."""
+NEWEST_FORMAT: Final = TEAMS_FORMAT
 
 _NUMBERS: Final = re.compile(r"(\d+)(?:\.(\d+))?(?:\.(\d+))?")
 

@@ -16,6 +16,7 @@ from raftkv.server.raft.configurations import decode_configuration
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import PRIORITY_MAX, Command
 from raftkv.wire.settings import Settings, settings_from
+from raftkv.wire.versions import FIRST_FORMAT
 
 _MEMBERS_MAX: Final = 1000
 _REMOVED_MAX: Final = 1000  # ids of former members; above this number, the oldest are dropped
@@ -32,6 +33,7 @@ class Cluster:
         self.cluster_id = 0
         self.cluster_name = ""
         self.settings = settings
+        self.format = FIRST_FORMAT  # of the store (wire/versions.py)
         self.members: dict[NodeId, dict[str, Any]] = {}
         self.removed: dict[NodeId, None] = {}  # ids of former members, in the order of their removal
         self.alarms: set[tuple[int, int]] = set()  # member id and kind: OVER_QUOTA, or one that an operator raises
@@ -206,7 +208,12 @@ class Cluster:
         """The record as bytes, the same on every member. The digest covers them."""
         members = [self.members[node_id] for node_id in sorted(self.members)]
         raised = self.operator_alarms()
-        later = [raised, self.downgrade] if raised or self.downgrade else []  # absent in most clusters
+        # Items of later versions are absent until they are needed, so that older members have the same bytes.
+        later: list[Any] = []
+        if self.format > FIRST_FORMAT:
+            later = [raised, self.downgrade, self.format]
+        elif raised or self.downgrade:
+            later = [raised, self.downgrade]
         packed: bytes = msgpack.packb(
             [
                 self.cluster_id,
@@ -233,6 +240,7 @@ def unpack_cluster(data: bytes) -> Cluster:
     cluster.members = {member["id"]: member for member in members}
     cluster.removed = dict.fromkeys(removed)
     raised, cluster.downgrade = later[:2] or ([], "")
+    cluster.format = later[2] if len(later) > 2 else FIRST_FORMAT
     cluster.alarms = {(member, kind) for member, kind in raised} | {(member, OVER_QUOTA) for member in full}
     return cluster
 

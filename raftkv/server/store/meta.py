@@ -13,8 +13,8 @@ from raftkv.errors import Corruption, Unsupported
 from raftkv.server.store.keyspace.keyspace import META, Keyspace
 from raftkv.server.store.members import Cluster, unpack_cluster
 from raftkv.wire.settings import Settings
+from raftkv.wire.versions import FIRST_FORMAT, NEWEST_FORMAT
 
-FORMAT_VERSION: Final = 1
 STATE_KEY: Final = b"state"
 CLUSTER_KEY: Final = b"cluster"
 
@@ -23,6 +23,7 @@ CLUSTER_KEY: Final = b"cluster"
 class StoredState:
     """The scalars of the state machine. `compact_revision` is -1 if nothing was ever compacted, as in etcd."""
 
+    format: int = FIRST_FORMAT  # that of the cluster record; older versions look for it here
     applied_index: Index = 0
     applied_term: Term = 0
     revision: Revision = 1
@@ -31,7 +32,7 @@ class StoredState:
     digest: int = 0
 
     def pack(self) -> bytes:
-        packed: bytes = msgpack.packb([FORMAT_VERSION, *astuple(self)])
+        packed: bytes = msgpack.packb(astuple(self))
         return packed
 
 
@@ -44,11 +45,11 @@ def load_state(keyspace: Keyspace) -> StoredState:
         version, *items = msgpack.unpackb(data)
     except (ValueError, TypeError) as error:
         raise Corruption(f"the state record of the store is damaged: {error}") from error
-    if version != FORMAT_VERSION:
+    if version not in range(FIRST_FORMAT, NEWEST_FORMAT + 1):
         raise Unsupported(
-            f"the store has format {version}, but this version supports only {FORMAT_VERSION}: upgrade this member"
+            f"the store has format {version}, but this version supports at most {NEWEST_FORMAT}: upgrade this member"
         )
-    return StoredState(*items)
+    return StoredState(version, *items)
 
 
 def load_cluster(keyspace: Keyspace, settings: Settings) -> Cluster:

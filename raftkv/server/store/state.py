@@ -66,6 +66,15 @@ class State:
         self.effects.append(self.cluster.pack())
         self._adopt_settings()
 
+    def upgrade_format(self, store_format: int) -> None:
+        """Give the store at least this format (wire/versions.py).
+
+        A command of the version that brought the format calls this when it can no longer be refused.
+        """
+        if self.cluster.format < store_format:
+            self.cluster.format = store_format
+            self.change_cluster()
+
     def _adopt_settings(self) -> None:
         settings = self.cluster.settings
         self.key_bytes_max = settings.key_bytes_max

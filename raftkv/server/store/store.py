@@ -489,6 +489,7 @@ class Store:
 
     def _stored_state(self) -> StoredState:
         return StoredState(
+            format=self.cluster.format,
             applied_index=self.applied_index,
             applied_term=self.applied_term,
             revision=self._mvcc.revision,

@@ -14,7 +14,7 @@ from raftkv.wire.versions import SINCE
 from tests.unit.server.replica.minicluster import Member, MemoryStorage, MiniCluster
 from tests.unit.server.replica.response_sinks import ResponseRecorder
 
-NEXT = 31
+NEXT = 63
 NEXT_VERSION = (0, 2, 0)
 
 
@@ -43,7 +43,7 @@ def test_the_oldest_member_decides(versions: tuple[str, ...], behind: str | None
     else:
         assert isinstance(refusal, Unsupported)
         assert not refusal.may_have_happened
-        assert refusal.message == f"operation 31 needs version 0.2.0 on every member, {behind}: upgrade first"
+        assert refusal.message == f"operation 63 needs version 0.2.0 on every member, {behind}: upgrade first"
         assert refusal.details == {"version": "0.2.0"}
 
 
@@ -98,5 +98,5 @@ def test_a_member_older_than_its_published_version_stops(upgraded: MiniCluster, 
     say(upgraded, 3, "0.2.0")
     upgraded.pass_time(2_000)
     monkeypatch.delitem(apply._HANDLERS, NEXT)
-    with pytest.raises(Corruption, match=r"operation 31, which this version of raftkv does not know"):
+    with pytest.raises(Corruption, match=r"operation 63, which this version of raftkv does not know"):
         write(leader, NEXT)
