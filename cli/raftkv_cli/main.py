@@ -171,6 +171,9 @@ def make_plan(before: ParsedArgs) -> Plan:
     after = parse_args(before.rest, verb_options(verb), takes_command=verb.takes_command)
     if HELP.name in after.options:
         return help_plan(verb, *after.arguments[:1])
+    if verb.arguments and verb.arguments[-1].repeats:
+        count = len(verb.arguments) - 1
+        after = after._replace(arguments=after.arguments[:count], rest=after.arguments[count:])
     options = {**before.options, **after.options}
     call = Call(
         bind_arguments(after.arguments, verb.arguments, takes_command=verb.takes_command, name=name),

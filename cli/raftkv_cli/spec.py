@@ -46,6 +46,8 @@ class Argument(NamedTuple):
     name: str
     help: str
     required: bool = True
+    repeats: bool = False
+    """Only the last argument: it takes all remaining words, which are the call's `rest`."""
 
 
 Run = Callable[["Call"], int | None]

@@ -21,6 +21,7 @@ VERBS: dict[str, tuple[str, str]] = {
     "job": ("job", "submit jobs, run them on workers, and track their state"),
     "rendezvous": ("rendezvous", "list, show and close the runs of training jobs"),
     "compact": ("compact", "delete history older than a revision"),
+    "limits": ("limits", "show the limits of the cluster, or change them while it runs"),
     "status": ("status", "show the state of every member"),
     "health": ("health", "check whether the endpoints can serve requests"),
     "doctor": ("doctor", "say what is wrong with a cluster or a data directory, and how to repair it"),

@@ -11,6 +11,27 @@ KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
 
+# Limits that depend on each other: the smaller one, the larger one, their least difference, and the reason.
+_ORDERED: Final = (
+    ("value_bytes_max", "request_bytes_max", 0, "a value must fit into a request"),
+    ("request_bytes_max", "append_message_bytes_max", 1, "a request must fit into a message between members"),
+    ("append_message_bytes_max", "peer_frame_bytes_max", 1, "a message must fit into a frame"),
+    ("log_retained_bytes_max", "log_held_bytes_max", 0, "the log that is always retained is also held"),
+)
+
+
+def show_size(number: int) -> str:
+    """The shortest text that the configuration accepts for this number of bytes."""
+    for unit, unit_bytes in (("GiB", GIB), ("MiB", MIB), ("KiB", KIB)):
+        if number % unit_bytes == 0:
+            return f"{number // unit_bytes}{unit}"
+    return str(number)
+
+
+def show_limit(name: str, value: int) -> str:
+    """NAME=VALUE, as `raftkv limits set` accepts it."""
+    return f"{name}={show_size(value) if 'bytes' in name else value}"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
@@ -122,10 +143,22 @@ class Limits:
         for field in fields(self):
             value = getattr(self, field.name)
             assert value > 0, f"limit {field.name} must be positive, is {value}"
-        assert self.value_bytes_max <= self.request_bytes_max, "a value fits into a request"
-        assert self.request_bytes_max < self.append_message_bytes_max, "one request fits into one append message"
-        assert self.append_message_bytes_max < self.peer_frame_bytes_max, "an append message fits into a frame"
-        assert self.log_retained_bytes_max <= self.log_held_bytes_max, "what is always retained may be held"
+        for smaller, larger, margin, why in _ORDERED:
+            low, high = getattr(self, smaller), getattr(self, larger)
+            assert low + margin <= high, (
+                f"{show_limit(smaller, low)} must {'be below' if margin else 'not be above'} "
+                f"{show_limit(larger, high)}, because {why}"
+            )
+
+    @property
+    def readable_key_bytes_max(self) -> int:
+        """The longest key that can be read, compared and deleted."""
+        return self.key_bytes_max
+
+    @property
+    def frame_bytes_max(self) -> int:
+        """The largest request that is read from a connection, if only to be refused."""
+        return self.request_bytes_max
 
     def with_etcd_values(self) -> "Limits":
         """These limits with the values that clients of etcd may write."""

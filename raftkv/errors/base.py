@@ -51,6 +51,11 @@ class InvalidRequest(RaftKVError):
     code = "invalid_request"
 
 
+def how_to_raise(limit: str) -> str:
+    """The end of a message about a limit of the cluster."""
+    return f"`raftkv limits set {limit}=...` raises the limit"
+
+
 def from_code(
     code: str, message: str, *, may_have_happened: bool, details: Mapping[str, Any] | None = None
 ) -> RaftKVError:

@@ -33,6 +33,7 @@ from raftkv.server.replica.service import LEADER
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.member_file import Membership
 from raftkv.server.upkeep import JobUpkeep
+from raftkv.wire.settings import LimitsInForce
 
 if TYPE_CHECKING:  # it needs protobuf, which may be missing
     from raftkv.server.protocols.etcd.server import EtcdServer
@@ -65,7 +66,7 @@ class Server:
         self.view = MemberStatusView(member)
         self._reports = MemberReports(member, self.view, lambda: self.client_port.connections_open)
         timeout_ms = REQUEST_TIMEOUT_MS + 2 * config.election_timeout_ms
-        self.api = LocalApi(member, self.view, config.limits.with_etcd_values(), timeout_ms)
+        self.api = LocalApi(member, self.view, timeout_ms)
 
         answer_budget = AnswerBudget(answer_bytes_max())
         answer_budget.shortage = lambda: member.memory.shortage
@@ -75,6 +76,7 @@ class Server:
         self._health_port = build_health_port(self.view, self.metrics_text, config.limits)
 
         self._metrics = Metrics(member, self.view, self.client_port, None if etcd_server is None else etcd_server.calls)
+        self._compared_limits: LimitsInForce | None = None
         self._upkeep = JobUpkeep(self.api, self._is_leading)
         self._trimmer = MemoryTrimmer(time.monotonic, find_trim(), member.storage.chunk_thread)
         member.replica_loop.on_housekeeping = self._on_housekeeping
@@ -162,10 +164,10 @@ class Server:
             gateway=gateway,
             console=ConsoleLoader(api, self._reports),
             budget=buffers.budget,
-            request_bytes_max=2 * (config.limits.request_bytes_max + MIB),  # base64 turns three bytes into four
+            request_bytes_max=lambda: 2 * (api.limits.frame_bytes_max + MIB),  # base64 turns three bytes into four
         )
         port = ClientPort(
-            lambda: NativeConnection(api, config.limits, buffers),
+            lambda: NativeConnection(api, buffers),
             http_server,
             config.limits,
             http2_server=grpc_server,
@@ -185,11 +187,21 @@ class Server:
         member.housekeeping(is_ready=lambda: self.view.readiness()[0])
         self._reports.tick(time.time())
         self._upkeep.tick()
+        self._log_limit_conflicts()
         self._trimmer.tick(
             self.client_port.connections_open,
             member.storage.store.overlay_bytes,
             is_short=member.memory.shortage is not None,
         )
+
+    def _log_limit_conflicts(self) -> None:
+        """At the start and after each change. Until the member is ready, its store may have outdated limits."""
+        in_force = self.member.service.limits_in_force
+        if in_force is self._compared_limits or not self.view.readiness()[0]:
+            return
+        self._compared_limits = in_force
+        for text, repair in self.view.limit_conflicts():
+            log.warning("this member %s; %s", text, repair)
 
 
 def build_etcd_server(api: LocalApi, answer_budget: AnswerBudget) -> "EtcdServer | None":

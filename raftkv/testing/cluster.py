@@ -270,7 +270,7 @@ class Cluster:
         if operation not in READS and operation not in CLIENT_WRITES:
             return failure(Unsupported("a cluster in memory has no such request"))
         try:
-            validate(command, self._limits)
+            validate(command, self.store.limits_in_force.native)
         except RaftKVError as error:
             return failure(error)
         if operation in READS:

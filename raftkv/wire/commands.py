@@ -29,6 +29,8 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | RECORD_MEMBER | op, 0, node_id, name, peer_address, wants_vote: known to all before a configuration names it (proposed by the leader) |
 | FORGET_MEMBER | op, 0, node_id: a recorded member that no configuration names (proposed by the leader) |
 | UPGRADE_FORMAT | op, 0, format (wire/versions.py): the store has at least this format from now on (proposed by the leader) |
+| LIMITS_SET | op, seq, {name: value}: change limits of the cluster (wire/limit_changes.py) |
+| LIMITS | op, flags (SERIALIZABLE) |
 | ALARM | op, seq, member id (any number), kind (wire/alarms.py), on: raise or clear an alarm |
 | DOWNGRADE | op, seq, version that is announced, or "" to take it back; it has no other effect |
 | POOL_SET, POOL_SET_MACHINES, POOL_DELETE, POOL_REQUEST, POOL_ASK, POOL_RELEASE, POOL_TICK, POOLS, POOL_QUEUE, POOL_WHY | see wire/pools.py |
@@ -60,6 +62,8 @@ to the end.
 | LEASE_TTL | revision, remaining_ms (-1: no such lease), ttl_ms as granted, attached keys |
 | LEASES | revision, [lease id, ...] in any order |
 | PUBLISH_MEMBER, CREATE_CLUSTER, SET_ALARM, RECORD_MEMBER, FORGET_MEMBER, UPGRADE_FORMAT | revision |
+| LIMITS_SET | revision |
+| LIMITS | revision, {name: value} |
 | ALARM | revision, [[member id, kind], ...]: the alarm that was raised or cleared |
 | DOWNGRADE | revision, whether it changed anything: one announcement at a time |
 | EXPIRE_SESSIONS | revision, count of sessions dropped |
@@ -95,6 +99,7 @@ COMPACT: Final = 9
 TAKE: Final = 28
 TAKE_KEYS_MAX: Final = 1000
 RESERVED: Final = 29
+LIMITS_SET: Final = 30
 PUBLISH_MEMBER: Final = 32
 PRIORITY_MAX: Final = 1000
 EXPIRE_SESSIONS: Final = 33
@@ -112,6 +117,7 @@ RANGE: Final = 65
 LEASE_TTL: Final = 66
 LEASES: Final = 67
 READ_TXN: Final = 68
+LIMITS: Final = 69
 
 CLIENT_WRITES: Final = AUTH_WRITES | frozenset(
     {
@@ -124,6 +130,7 @@ CLIENT_WRITES: Final = AUTH_WRITES | frozenset(
         LEASE_REVOKE,
         GUARDED,
         COMPACT,
+        LIMITS_SET,
         TAKE,
         RESERVED,
         ALARM,
@@ -146,7 +153,7 @@ SYSTEM_WRITES: Final = frozenset(
         POOL_TICK,
     }
 )
-READS: Final = AUTH_READS | POOL_READS | {GET, RANGE, LEASES, READ_TXN}
+READS: Final = AUTH_READS | POOL_READS | {GET, RANGE, LEASES, READ_TXN, LIMITS}
 
 # Flags of writes.
 PREV_KV: Final = 1
@@ -283,4 +290,4 @@ def plain_puts_bytes(commands: Sequence[Command]) -> int:
 _COMMAND_OVERHEAD_BYTES: Final = 512
 _COMPARE_BYTES: Final = 256
 _POOL_BYTES: Final = 64 * 1024  # each runs the scheduler, which can take milliseconds, so an entry has few of them
-_SMALL: Final = frozenset({LEASE_GRANT, LEASE_REVOKE, COMPACT, ALARM, DOWNGRADE})
+_SMALL: Final = frozenset({LEASE_GRANT, LEASE_REVOKE, COMPACT, ALARM, DOWNGRADE, LIMITS_SET})

@@ -90,7 +90,7 @@ _READ_BYTES_MAX: Final = 1 << 20  # more than one read of a socket brings
 
 def new_unpacker(limits: "Limits") -> msgpack.Unpacker:
     """A streaming unpacker for what arrives on a connection."""
-    buffer_bytes = max(limits.connection_in_flight_bytes_max, 2 * limits.request_bytes_max, _READ_BYTES_MAX)
+    buffer_bytes = max(limits.connection_in_flight_bytes_max, 2 * limits.frame_bytes_max, _READ_BYTES_MAX)
     # `read_size`: its first buffer, which grows; by default each would allocate a megabyte.
     return msgpack.Unpacker(max_buffer_size=buffer_bytes, read_size=8 * 1024, **_unpack_options(limits))
 
@@ -105,8 +105,8 @@ def _unpack_options(limits: "Limits") -> dict[str, Any]:
         "raw": False,
         "strict_map_key": False,
         "use_list": True,
-        "max_bin_len": limits.request_bytes_max,
-        "max_str_len": limits.request_bytes_max,
+        "max_bin_len": limits.frame_bytes_max,
+        "max_str_len": limits.frame_bytes_max,
         "max_array_len": 131_072,
         "max_map_len": 1_024,
         "max_ext_len": 0,

@@ -1,12 +1,13 @@
 """The limits that apply depends on, as values that are replicated with the cluster.
 
 Apply must decide alike on every member, whatever a member's own configuration file says. So the first leader puts these
-limits into CREATE_CLUSTER, the state machine keeps them, and a member's own limits only bound what is local to it. Here
-and not in store/, because the proposer (replica/) needs them too and the two packages do not import each other.
+limits into CREATE_CLUSTER, the state machine keeps them, and LIMITS_SET changes them (limit_changes.py). A member's own
+limits only bound what is local to it. Here and not in store/, because the proposer (replica/) needs them too and the
+two packages do not import each other.
 """
 
-from dataclasses import dataclass, fields
-from typing import Any
+from dataclasses import asdict, dataclass, fields
+from typing import Any, Final
 
 from raftkv.common.limits import DEFAULT_LIMITS, Limits
 
@@ -36,14 +37,70 @@ class Settings:
     roles_max: int = DEFAULT_LIMITS.roles_max
     role_permissions_max: int = DEFAULT_LIMITS.role_permissions_max
 
+    # What LIMITS_SET has to remember. Each is 0, and not stored, until it is needed.
+    former_key_bytes_max: int = 0  # keys of this length may be stored
+    former_request_bytes_max: int = 0  # requests of this size may be in a log, or come from a connected client
+    peer_message_bytes: int = 0  # members must exchange messages of this size, whatever their own limits are
+    value_is_set: int = 0  # 1: value_bytes_max holds for all protocols alike
+
+    @property
+    def readable_key_bytes_max(self) -> int:
+        """The longest key that can be read, compared and deleted."""
+        former = self.former_key_bytes_max
+        return former if former > self.key_bytes_max else self.key_bytes_max
+
     def to_items(self) -> dict[str, int]:
-        """As a plain mapping, for CREATE_CLUSTER."""
-        return {field.name: getattr(self, field.name) for field in fields(self)}
+        """As a plain mapping, for CREATE_CLUSTER and the cluster record."""
+        return {field.name: value for field in fields(self) if (value := getattr(self, field.name))}
+
+
+NAMES: Final = tuple(field.name for field in fields(Settings) if hasattr(DEFAULT_LIMITS, field.name))
+"""The limits of the cluster. All others belong to each member."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Merged(Limits):
+    """A member's own limits, with those of the cluster in the place of its configuration."""
+
+    settings: Settings
+
+    def __post_init__(self) -> None:
+        """Nothing is checked: messages between members grow with the cluster's limits (`peer_message_bytes`)."""
+
+    @property
+    def readable_key_bytes_max(self) -> int:
+        return self.settings.readable_key_bytes_max
+
+    @property
+    def frame_bytes_max(self) -> int:
+        return max(self.request_bytes_max, self.settings.former_request_bytes_max)
+
+
+class LimitsInForce:
+    """What a member checks requests against, as long as the cluster has these `settings`."""
+
+    __slots__ = ("any_protocol", "native", "peer_message_bytes", "settings")
+
+    def __init__(self, own: Limits, settings: Settings) -> None:
+        self.settings = settings
+        values = asdict(own) | {name: getattr(settings, name) for name in NAMES}
+        self.any_protocol: Limits = _Merged(**values, settings=settings)
+        # A cluster is founded with the larger bound for the values of etcd's clients (Limits.with_etcd_values).
+        if not settings.value_is_set and own.value_bytes_max < settings.value_bytes_max <= own.etcd_value_bytes_max:
+            values["value_bytes_max"] = own.value_bytes_max
+        self.native: Limits = _Merged(**values, settings=settings)
+        self.peer_message_bytes: int = settings.peer_message_bytes
+        if self.native.frame_bytes_max > own.request_bytes_max:  # also if the founders had another configuration
+            self.peer_message_bytes = max(self.peer_message_bytes, 2 * self.native.frame_bytes_max)
+
+    def to_items(self) -> dict[str, int]:
+        """The limits of the cluster as users see them: the answer to LIMITS."""
+        return {name: getattr(self.native, name) for name in NAMES}
 
 
 def settings_of(limits: Limits) -> Settings:
     """The part of a member's limits that has to be replicated."""
-    return Settings(**{field.name: getattr(limits, field.name) for field in fields(Settings)})
+    return Settings(**{name: getattr(limits, name) for name in NAMES})
 
 
 def settings_from(items: Any) -> Settings | None:

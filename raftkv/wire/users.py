@@ -60,7 +60,7 @@ ROOT: Final = "root"
 _SERIALIZABLE: Final = 1  # as in commands.py, which imports this file
 _INT64_MAX: Final = 2**63 - 1
 
-Bounds = Any  # Limits or Settings: what is used of it is key_bytes_max
+Bounds = Any  # Limits or Settings: what is used of it is readable_key_bytes_max
 
 
 def _check_bare(command: Sequence[Any], bounds: Bounds) -> int:
@@ -173,6 +173,6 @@ def _name_bytes(name: Any) -> int:
 def _range_bytes(key: Any, range_end: Any, bounds: Bounds) -> int:
     if type(key) is not bytes or type(range_end) is not bytes:
         raise InvalidRequest("key and range_end of a permission must be bytes")
-    if max(len(key), len(range_end)) > bounds.key_bytes_max + 1:
-        raise KeyTooLarge(f"the range of a permission has keys of more than {bounds.key_bytes_max} bytes")
+    if max(len(key), len(range_end)) > bounds.readable_key_bytes_max + 1:
+        raise KeyTooLarge(f"the range of a permission has keys of more than {bounds.readable_key_bytes_max} bytes")
     return len(key) + len(range_end)

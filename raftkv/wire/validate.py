@@ -21,6 +21,7 @@ from raftkv.errors import (
     ValueProvided,
     ValueTooLarge,
 )
+from raftkv.errors.base import how_to_raise
 from raftkv.wire.alarms import ALARM_CHECKS
 from raftkv.wire.commands import (
     APPEND,
@@ -39,6 +40,8 @@ from raftkv.wire.commands import (
     LEASE_REVOKE,
     LEASE_TTL,
     LEASES,
+    LIMITS,
+    LIMITS_SET,
     NOT_EQUAL,
     PREV_KV,
     PUT,
@@ -56,6 +59,7 @@ from raftkv.wire.commands import (
     only_reads,
 )
 from raftkv.wire.intervals import check_intervals
+from raftkv.wire.limit_changes import check_limits_set
 from raftkv.wire.pools import POOL_CHECKS
 from raftkv.wire.settings import Settings
 from raftkv.wire.users import AUTH_CHECKS
@@ -65,6 +69,7 @@ _INT64_MAX: Final = 2**63 - 1
 
 _PUT_FLAGS: Final = PREV_KV | IGNORE_VALUE | IGNORE_LEASE
 _READ_FLAGS: Final = SERIALIZABLE | KEYS_ONLY | COUNT_ONLY
+_TXN_DEPTH_MAX: Final = 128
 
 LEASE_TTL_MS_MAX: Final = 9_000_000_000 * 1000  # etcd's bound
 
@@ -97,7 +102,8 @@ def validate(command: Any, bounds: Limits | Settings) -> None:
         raise InvalidRequest("sequence and flags must be integers of 0 or more")
     if check(command, bounds) > bounds.request_bytes_max:
         raise RequestTooLarge(
-            f"the request has more than {bounds.request_bytes_max} bytes of keys and values (request_bytes_max)"
+            f"the request has more than {bounds.request_bytes_max} bytes of keys and values (request_bytes_max): "
+            f"split it; {how_to_raise('request_bytes_max')}"
         )
 
 
@@ -231,6 +237,12 @@ def _check_leases(command: Sequence[Any], bounds: Limits | Settings) -> int:
     return 0
 
 
+def _check_limits(command: Sequence[Any], bounds: Limits | Settings) -> int:
+    if _fields(command, 2, "LIMITS")[1] & ~SERIALIZABLE:
+        raise InvalidRequest("LIMITS has unknown flags")
+    return 0
+
+
 def _check_guarded(command: Sequence[Any], bounds: Limits | Settings) -> int:
     """What is inside is a write that could stand alone; it has no sequence, the guarded one has."""
     _, _, guards, inner = _fields(command, 4, "GUARDED")
@@ -260,18 +272,21 @@ def _guard_bytes(guards: Any, bounds: Limits | Settings) -> int:
     if type(guards) is not list:
         raise InvalidRequest("the guards of a write must be a list")
     if len(guards) > bounds.txn_operations_max:
-        raise TooManyOperations("the write has more guards than a transaction may have operations (txn_operations_max)")
+        raise TooManyOperations(
+            "the write has more guards than a transaction may have operations (txn_operations_max); "
+            + how_to_raise("txn_operations_max")
+        )
     total = 0
     for guard in guards:
         if type(guard) is not list or len(guard) != 2 or not _is_int64(guard[1]) or guard[1] <= 0:
             raise InvalidRequest("a guard must be a key and the revision above 0 that created it")
-        total += _key_bytes(guard[0], bounds.key_bytes_max)
+        total += _key_bytes(guard[0], bounds.readable_key_bytes_max)
     return total
 
 
 def _check_take(command: Sequence[Any], bounds: Limits | Settings) -> int:
     _, _, guards, prefix, limit, new_prefix = _fields(command, 6, "TAKE")
-    total = _guard_bytes(guards, bounds) + _key_bytes(prefix, bounds.key_bytes_max)
+    total = _guard_bytes(guards, bounds) + _key_bytes(prefix, bounds.readable_key_bytes_max)
     if type(limit) is not int or not 0 < limit <= TAKE_KEYS_MAX:
         raise InvalidRequest(f"the limit of TAKE must be 1 to {TAKE_KEYS_MAX} keys")
     if new_prefix == b"":
@@ -286,7 +301,7 @@ def _check_get(command: Sequence[Any], bounds: Limits | Settings) -> int:
     _, flags, key = _fields(command, 3, "GET")
     if flags & ~_READ_FLAGS:
         raise InvalidRequest("GET has unknown flags")
-    return _key_bytes(key, bounds.key_bytes_max)
+    return _key_bytes(key, bounds.readable_key_bytes_max)
 
 
 def _check_range(command: Sequence[Any], bounds: Limits | Settings) -> int:
@@ -331,6 +346,8 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
     TAKE: _check_take,
     RESERVED: _check_reserved,
     COMPACT: _check_compact,
+    LIMITS_SET: check_limits_set,
+    LIMITS: _check_limits,
     LEASE_TTL: _check_lease_ttl,
     LEASES: _check_leases,
     GET: _check_get,
@@ -342,24 +359,30 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
 }
 
 
-def _txn_shape(command: Sequence[Any], bounds: Limits | Settings, operations_max: int) -> int:
+def _txn_shape(command: Sequence[Any], bounds: Limits | Settings, operations_max: int, depth: int = 0) -> int:
     """A nested transaction may use only what its parent left: it ends the recursion after operations_max levels."""
     _, _, compares, success, failure = _fields(command, 5, "TXN")
     if not type(compares) is type(success) is type(failure) is list:
         raise InvalidRequest("compares and branches of TXN must be lists")
     widest = max(len(compares), len(success), len(failure))
     if widest > operations_max:
-        raise TooManyOperations()
+        raise TooManyOperations(
+            f"the transaction has more operations than the limit of {bounds.txn_operations_max} (txn_operations_max): "
+            f"split it; {how_to_raise('txn_operations_max')}"
+        )
+    # A raised txn_operations_max must not admit what msgpack cannot put into the log. Apply takes what is there.
+    if depth > _TXN_DEPTH_MAX and isinstance(bounds, Limits):
+        raise TooManyOperations(f"transactions can be nested at most {_TXN_DEPTH_MAX} deep")
     total = 0
     for compare in compares:
         total += _compare_bytes(compare, bounds)
     for branch in (success, failure):
         for operation in branch:
-            total += _operation_bytes(operation, bounds, operations_max - widest)
+            total += _operation_bytes(operation, bounds, operations_max - widest, depth)
     return total
 
 
-def _operation_bytes(operation: Any, bounds: Limits | Settings, operations_max: int) -> int:
+def _operation_bytes(operation: Any, bounds: Limits | Settings, operations_max: int, depth: int) -> int:
     if type(operation) is not list:
         raise InvalidRequest("an operation of TXN must be a list")
     if not operation:
@@ -374,7 +397,7 @@ def _operation_bytes(operation: Any, bounds: Limits | Settings, operations_max: 
     ):
         raise InvalidRequest("an operation of TXN must not have a sequence of its own")
     if kind == TXN:
-        return _txn_shape(operation, bounds, operations_max)
+        return _txn_shape(operation, bounds, operations_max, depth + 1)
     return _CHECKS[kind](operation, bounds)
 
 
@@ -415,7 +438,10 @@ def _key_bytes(key: Any, bytes_max: int) -> int:
     if not key:
         raise KeyEmpty()
     if len(key) > bytes_max:
-        raise KeyTooLarge(f"the key has {len(key)} bytes, at most {bytes_max} are accepted (key_bytes_max)")
+        raise KeyTooLarge(
+            f"the key has {len(key)} bytes, at most {bytes_max} are accepted (key_bytes_max); "
+            + how_to_raise("key_bytes_max")
+        )
     return len(key)
 
 
@@ -423,11 +449,13 @@ def _range_bytes(key: Any, range_end: Any, bounds: Limits | Settings) -> int:
     """One byte more than a key may have: the position after the longest key, where a pager continues."""
     if type(range_end) is not bytes:
         raise InvalidRequest("range_end is not bytes")
-    if len(range_end) > bounds.key_bytes_max + 1:
+    bytes_max = bounds.readable_key_bytes_max + 1
+    if len(range_end) > bytes_max:
         raise KeyTooLarge(
-            f"range_end has {len(range_end)} bytes, at most {bounds.key_bytes_max + 1} are accepted (key_bytes_max)"
+            f"range_end has {len(range_end)} bytes, at most {bytes_max} are accepted (key_bytes_max); "
+            + how_to_raise("key_bytes_max")
         )
-    return _key_bytes(key, bounds.key_bytes_max + 1) + len(range_end)
+    return _key_bytes(key, bytes_max) + len(range_end)
 
 
 def _value_bytes(value: Any, bounds: Limits | Settings) -> int:
@@ -435,6 +463,7 @@ def _value_bytes(value: Any, bounds: Limits | Settings) -> int:
         raise InvalidRequest("the value is not bytes")
     if len(value) > bounds.value_bytes_max:
         raise ValueTooLarge(
-            f"the value has {len(value)} bytes, at most {bounds.value_bytes_max} are accepted (value_bytes_max)"
+            f"the value has {len(value)} bytes, at most {bounds.value_bytes_max} are accepted (value_bytes_max); "
+            + how_to_raise("value_bytes_max")
         )
     return len(value)

@@ -6,6 +6,7 @@ Its numbers are controls of the native protocol (protocol.py); the tables are th
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.errors import InvalidRequest, KeyEmpty, KeyTooLarge
+from raftkv.errors.base import how_to_raise
 
 if TYPE_CHECKING:  # limits needs dataclasses, 10 ms that the command line does not have
     from raftkv.common.limits import Limits
@@ -36,8 +37,11 @@ def check_watch(command: list[Any], limits: "Limits") -> None:
     _, key, range_end, start_revision, flags = command
     if type(key) is not bytes or type(range_end) is not bytes:
         raise InvalidRequest("key and range_end of a watch must be bytes")
-    if max(len(key), len(range_end)) > limits.key_bytes_max + 1:
-        raise KeyTooLarge(f"the key has more than {limits.key_bytes_max} bytes (key_bytes_max)")
+    if max(len(key), len(range_end)) > limits.readable_key_bytes_max + 1:
+        raise KeyTooLarge(
+            f"the key has more than {limits.readable_key_bytes_max} bytes (key_bytes_max); "
+            + how_to_raise("key_bytes_max")
+        )
     if type(start_revision) is not int or not -_INT64_MAX <= start_revision <= _INT64_MAX:
         raise InvalidRequest("the start revision must be a 64-bit integer")
     if type(flags) is not int or flags & ~_FLAGS:
@@ -60,5 +64,8 @@ def check_wait(command: list[Any], limits: "Limits") -> None:
     longest = max(map(len, keys))
     if b"" in keys:
         raise KeyEmpty()
-    if longest > limits.key_bytes_max:
-        raise KeyTooLarge(f"the key has {longest} bytes, at most {limits.key_bytes_max} are accepted (key_bytes_max)")
+    if longest > limits.readable_key_bytes_max:
+        raise KeyTooLarge(
+            f"the key has {longest} bytes, at most {limits.readable_key_bytes_max} are accepted (key_bytes_max); "
+            + how_to_raise("key_bytes_max")
+        )

@@ -58,6 +58,8 @@ REQUESTS: dict[int, list[Any]] = {
     commands.READ_TXN: [commands.READ_TXN, 0, [], [[commands.RANGE, 0, b"\0", b"\0", *[0] * 8]], []],
     commands.LEASE_TTL: [commands.LEASE_TTL, 0, 7],
     protocol.KEEP_ALIVE: [protocol.KEEP_ALIVE, [7]],
+    commands.LIMITS: [commands.LIMITS, 0],
+    commands.LIMITS_SET: [commands.LIMITS_SET, 0, {"leases_max": 5}],
     protocol.STATUS: [protocol.STATUS],
     protocol.MEMBERS: [protocol.MEMBERS],
     protocol.MOVE_LEADER: [protocol.MOVE_LEADER, ""],

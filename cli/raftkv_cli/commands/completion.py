@@ -22,6 +22,7 @@ _raftkv() {
     COMPREPLY=($(raftkv completion words -- "${COMP_WORDS[@]:1:COMP_CWORD}" 2>/dev/null))
     local i
     for i in "${!COMPREPLY[@]}"; do COMPREPLY[i]=$(printf %q "${COMPREPLY[i]}"); done
+    if [[ "${COMPREPLY[0]-}" == *= ]]; then compopt -o nospace 2>/dev/null; fi
 }
 complete -o default -F _raftkv raftkv
 """,
@@ -84,6 +85,10 @@ def completions(words: Sequence[str]) -> list[str]:
         found = list(VERBS)
     elif typed[-1] == verb:
         found = list(actions) or names(verb, options, typed, "", last)
+    elif verb == "limits" and "set" in typed:
+        from raftkv.wire.limit_changes import RULES
+
+        found = [f"{name}=" for name in RULES]
     else:
         found = names(verb, options, typed, "", last)
     return [word for word in found if word.startswith(last)]

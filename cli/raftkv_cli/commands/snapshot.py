@@ -4,6 +4,7 @@
 raftkv[server].
 """
 
+import os
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -157,6 +158,7 @@ def status(call: Call) -> None:
 
 def restore(call: Call) -> None:
     from raftkv.common.limits import DEFAULT_LIMITS
+    from raftkv.server.config.config import limits_in
     from raftkv.server.storage.recovery import restore as restore_backup
     from raftkv.wire.names import NAME_RULE, is_name
 
@@ -173,6 +175,7 @@ def restore(call: Call) -> None:
         limits=DEFAULT_LIMITS,
         keep_users=not call.flag("--without-users"),
         replaces=call.flag("--replace"),
+        at_least=limits_in(os.environ),
     )
     if not done.is_verified:
         write_message(call.verb, NO_CHECKSUM)

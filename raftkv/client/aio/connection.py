@@ -182,6 +182,9 @@ class ConnectionOwner(Protocol):
     def on_answers(self) -> Callable[["Connection", list[tuple[AsyncCall, Answer]] | None], None]:
         """Called when answers have arrived, with the calls whose answer is an error."""
 
+    def on_outdated_limits(self, connection: "Connection", call: AsyncCall) -> None:
+        """The call is too large by the greeting of this connection, but the limit may have been raised since."""
+
     def on_writable(self, connection: "Connection") -> None:
         """The connection may take calls again."""
 
@@ -204,6 +207,7 @@ class Connection(MemberConnection):
         self.timers: list[asyncio.TimerHandle] = []
         """Timers of the link. They are cancelled when the connection closes."""
         self._link = link
+        self._opened_at = asyncio.get_running_loop().time()
         self._call_soon = asyncio.get_running_loop().call_soon
         self._out: list[bytes] = []
         self._flushing = False
@@ -234,7 +238,10 @@ class Connection(MemberConnection):
             return
         if len(frame) > wire.request_bytes_max:
             assert wire.handshake is not None, "only greeted connections take calls"
-            call.fail(oversize(command, len(frame), wire.handshake))
+            if self._opened_at < call.started_at and wire.may_fit_now(command):
+                self._link.on_outdated_limits(self, call)
+            else:
+                call.fail(oversize(command, len(frame), wire.handshake))
             return
         wire.last_id = request_id
         call.sent_at = now

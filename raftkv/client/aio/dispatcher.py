@@ -367,6 +367,12 @@ class AsyncNativeDispatcher:
             assert call.retry is not None, "the slow path has one"
             self._execute(call, call.retry.on_connected(now), now)
 
+    def on_link_outdated(self, link: Link, call: AsyncCall) -> None:
+        """The call was not sent: it needs a new connection, which learns the current limits."""
+        now = self._time()
+        self._fast_connection = None
+        self._execute(call, self._retry_of(call, link).on_outdated_limits(now), now)
+
     def on_link_failed(self, calls: list[AsyncCall], error: RaftKVError) -> None:
         """No connection could be opened. These calls were not sent."""
         now = self._time()

@@ -30,6 +30,8 @@ class LinkOwner(Protocol):
 
     def on_link_writable(self, link: "Link", calls: list[AsyncCall]) -> None: ...
 
+    def on_link_outdated(self, link: "Link", call: AsyncCall) -> None: ...
+
     def on_link_failed(self, calls: list[AsyncCall], error: RaftKVError) -> None: ...
 
     def on_link_lost(self, link: "Link", calls: list[AsyncCall], error: RaftKVError) -> None: ...
@@ -110,6 +112,10 @@ class Link:
         if connection is not self.connection or not connection.usable:
             return
         self._dispatcher.on_link_writable(self, self._take_queue())
+
+    def on_outdated_limits(self, connection: Connection, call: AsyncCall) -> None:
+        self.retire(connection)
+        self._dispatcher.on_link_outdated(self, call)
 
     def on_closed(self, connection: Connection, calls: list[AsyncCall], error: RaftKVError) -> None:
         self.draining.discard(connection)

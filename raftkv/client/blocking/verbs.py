@@ -42,10 +42,12 @@ from raftkv.client.sansio.requests import (
 )
 from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
-from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GET,
+    LIMITS,
+    LIMITS_SET,
     PREV_KV,
     PUT,
     RANGE,
@@ -421,6 +423,31 @@ class Verbs(Writes):
         when it is not reached yet.
         """
         return int(self._write(requests.compact(revision), timeout)[1])
+
+    def limits(self, *, timeout: float | None = None) -> dict[str, int]:
+        """The limits of the cluster by name, such as `txn_operations_max`. Sizes are bytes, times milliseconds.
+
+        Raises Unsupported on etcd, and if the member is older than version 0.3.2.
+        """
+        return dict(self._limits_request([LIMITS, 0], READ, timeout)[2])
+
+    def limits_set(self, limits: Mapping[str, int], *, timeout: float | None = None) -> None:
+        """Change limits of the running cluster, all or none: `limits_set({"txn_operations_max": 1000})`.
+
+        `limits` has the names and units of `limits()`. It needs the role root. Members older than version 0.3.2 cannot
+        open the store afterwards. Raises InvalidRequest for a name or value that is not accepted, Unsupported on etcd
+        and while a member is older, OutcomeUnknown if the answer was lost: then call it again.
+        """
+        # Without a session, because it must also work when `sessions_max` is reached.
+        self._limits_request([LIMITS_SET, 0, dict(limits)], WRITE_WITHOUT_SESSION, timeout)
+
+    def _limits_request(self, command: Command, kind: int, timeout: float | None) -> Answer:
+        try:
+            return self._submit(command, kind, timeout)
+        except (Unsupported, InvalidRequest) as error:
+            if not error.message.startswith(f"operation {command[0]} is not known"):
+                raise
+            raise Unsupported("showing and setting limits needs version 0.3.2 on every member: upgrade first") from None
 
     # Watches.
 

@@ -116,6 +116,7 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
         *_cut_off(answering, members),
         *_lag(answering),
         *(finding for row in answering for finding in _resources(row)),
+        *(Finding(NOTICE, row["name"], *found) for row in answering for found in row.get("limit_conflicts", ())),
         *_membership(members, {row["id"] for row in answering}, has_majority),
         *_versions(answering),
     ]

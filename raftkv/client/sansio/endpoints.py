@@ -117,6 +117,8 @@ class Handshake(NamedTuple):
     key_bytes_max: int
     value_bytes_max: int
     session_ttl_s: float
+    request_bytes_ceiling: int = 0
+    """`request_bytes_max` can rise up to this while the connection is open. 0 for members before 0.3.2."""
 
 
 class _Health:

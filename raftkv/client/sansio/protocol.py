@@ -12,6 +12,7 @@ import msgpack
 from raftkv.client.sansio.endpoints import Handshake, peer_or_none
 from raftkv.client.sansio.session import DEFAULT_TTL_S, ClientSession
 from raftkv.errors import ClusterMismatch, KeyTooLarge, ProtocolError, RaftKVError, RequestTooLarge, ValueTooLarge
+from raftkv.errors.base import how_to_raise
 from raftkv.wire.commands import FAILED, OK, PUT, Answer, Command, error_of
 from raftkv.wire.protocol import (
     ACK,
@@ -101,6 +102,10 @@ class ClientProtocol:
             raise oversize(command, len(frame), self.handshake)
         self.last_id = request_id
         return request_id, frame
+
+    def may_fit_now(self, command: Command) -> bool:
+        """Whether a request that is too large by the greeting may fit a limit that was raised since."""
+        return self.handshake is not None and len(self.pack(command)) < self.handshake.request_bytes_ceiling
 
     def forward(self, command: Command, session: ClientSession | None) -> Command:
         """The command that asks this member to forward `command` to the leader."""
@@ -267,6 +272,7 @@ def parse_handshake(mapping: Any) -> Handshake:
         key_bytes_max=int(limits.get("key_bytes_max", request_bytes_max)),
         value_bytes_max=int(limits.get("value_bytes_max", request_bytes_max)),
         session_ttl_s=int(limits.get("session_ttl_ms", DEFAULT_TTL_S * 1000)) / 1000,
+        request_bytes_ceiling=int(limits.get("request_bytes_ceiling", 0)),
     )
 
 
@@ -284,7 +290,16 @@ def oversize(command: Command, frame_bytes: int, handshake: Handshake) -> RaftKV
     """The error of a request that is too large. It names the key or the value if that is the cause."""
     inner = command[4] if command[0] == FORWARD else command
     if inner[0] == PUT and len(inner[2]) > handshake.key_bytes_max:
-        return KeyTooLarge(f"the key has {len(inner[2])} bytes, the limit is {handshake.key_bytes_max}")
+        return KeyTooLarge(
+            f"the key has {len(inner[2])} bytes, the limit is {handshake.key_bytes_max}; "
+            + how_to_raise("key_bytes_max")
+        )
     if inner[0] == PUT and len(inner[3]) > handshake.value_bytes_max:
-        return ValueTooLarge(f"the value has {len(inner[3])} bytes, the limit is {handshake.value_bytes_max}")
-    return RequestTooLarge(f"the request has {frame_bytes} bytes, the limit is {handshake.request_bytes_max}")
+        return ValueTooLarge(
+            f"the value has {len(inner[3])} bytes, the limit is {handshake.value_bytes_max}; "
+            + how_to_raise("value_bytes_max")
+        )
+    return RequestTooLarge(
+        f"the request has {frame_bytes} bytes, the limit is {handshake.request_bytes_max}; "
+        + how_to_raise("request_bytes_max")
+    )

@@ -425,6 +425,14 @@ class Retry:
         self._log_retry(now, current.address)
         return self._send(now, current.address, current.forward)
 
+    def on_outdated_limits(self, now: float) -> Decision:
+        """The request was not sent, because it exceeds a limit of a greeting that is older than the call.
+
+        Repeat the attempt on a new connection, whose greeting has the current limits.
+        """
+        current = self._current_attempt()
+        return self._expired(now) if now >= self.deadline else self._send(now, current.address, current.forward)
+
     def on_wait_over(self, now: float) -> Decision:
         """The time of a Wait has come."""
         self._hops = 0

@@ -81,11 +81,12 @@ class ConnectionLost(Exception):
 class BlockingConnection:
     """A greeted connection to one member."""
 
-    __slots__ = ("_is_encrypted", "_socket", "address", "is_idle", "received_at", "retire_at", "wire")
+    __slots__ = ("_is_encrypted", "_socket", "address", "is_idle", "opened_at", "received_at", "retire_at", "wire")
 
     def __init__(self, address: str, sock: socket.socket, wire: ClientProtocol) -> None:
         self.address = address
         self.wire = wire
+        self.opened_at = monotonic()
         self.received_at = monotonic()
         self.retire_at = float("inf")
         self.is_idle = False

@@ -53,7 +53,16 @@ from raftkv.client.threads.connection import (
     Pool,
 )
 from raftkv.common.units import NO_NODE
-from raftkv.errors import ClientClosed, ClusterMismatch, DeadlineExceeded, RaftKVError, SessionExpired
+from raftkv.errors import (
+    ClientClosed,
+    ClusterMismatch,
+    DeadlineExceeded,
+    KeyTooLarge,
+    RaftKVError,
+    RequestTooLarge,
+    SessionExpired,
+    ValueTooLarge,
+)
 from raftkv.wire.commands import OK, Answer, Command
 
 T = TypeVar("T")
@@ -333,6 +342,12 @@ class NativeDispatcher:
             request_id = connection.send(command, call.deadline - sent_at, attempt_deadline)
             answer = connection.receive(request_id, (sent_at + attempt_deadline) / 2)
             outcome = answer or self._await_late_answer(call, connection, request_id, sent_at, attempt_deadline)
+        except (KeyTooLarge, ValueTooLarge, RequestTooLarge):
+            if connection.opened_at >= call.started_at or not connection.wire.may_fit_now(command):
+                raise
+            connection.close()
+            with self._lock:
+                return self._retry_of(call, connection.address, attempt_deadline).on_outdated_limits(monotonic())
         except (OSError, ConnectionLost) as error:
             connection.close()
             reason = error.reason if isinstance(error, ConnectionLost) else connection_lost_error(error)

@@ -27,13 +27,8 @@ _NO_ENTRY: Final = LEADER_ONLY | {CHANGE_MEMBERS}  # the leader carries these ou
 class LocalApi:
     """One member, for the code that runs in its process. Everything runs in the thread of the event loop."""
 
-    def __init__(
-        self, member: Member, view: MemberStatusView, limits: Limits, request_timeout_ms: Milliseconds
-    ) -> None:
-        """`limits` allow the largest values of any protocol; one that allows less checks its requests itself.
-
-        `request_timeout_ms` is the longest time for a command of `execute`. A client may set a shorter one.
-        """
+    def __init__(self, member: Member, view: MemberStatusView, request_timeout_ms: Milliseconds) -> None:
+        """`request_timeout_ms` is the longest time for a command of `execute`. A client may set a shorter one."""
         self._member = member
         self.cluster_name = member.cluster_name
         self.service = member.service
@@ -41,11 +36,15 @@ class LocalApi:
         self.backups = member.backups
         self.defragmentation = member.defragmentation
         self.view = view
-        self.limits = limits
         self.request_timeout_ms = request_timeout_ms
         self.is_stopping = False
         # Each call that waits for an event has a function here, with which `end_waits` ends it.
         self.on_stop: set[Callable[[RaftKVError], None]] = set()
+
+    @property
+    def limits(self) -> Limits:
+        """The limits at this moment, with the largest values of any protocol; one that allows less checks itself."""
+        return self.service.limits_in_force.any_protocol
 
     async def execute(self, command: Command, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0) -> Answer:
         """Carry out one command; a follower forwards it to the leader. Raises RaftKVError."""

@@ -7,6 +7,7 @@ from typing import Any, Collection, NamedTuple, Sequence
 import raftkv
 from raftkv.common.units import NO_NODE, Index, NodeId, Revision, Term
 from raftkv.errors import RaftKVError
+from raftkv.server.api.limit_conflicts import limit_conflicts
 from raftkv.server.member.answer_waiter import ask
 from raftkv.server.member.build import BUILD
 from raftkv.server.member.member import Member
@@ -20,6 +21,7 @@ from raftkv.server.store.mvcc.hashing import ContentHash
 from raftkv.server.store.store import Store
 from raftkv.wire import builders
 from raftkv.wire.alarms import CORRUPT
+from raftkv.wire.limit_changes import REQUEST_BYTES_CEILING
 from raftkv.wire.protocol import PROTOCOL_VERSION
 
 
@@ -199,6 +201,7 @@ class MemberStatusView:
             "db_size_in_use_bytes": store.db_size_in_use_bytes,
             "quota_bytes": self._limits.quota_bytes,
             **self._resources(),
+            **({"limit_conflicts": conflicts} if (conflicts := self.limit_conflicts()) else {}),
             "version": raftkv.__version__,
             "build": BUILD,
             "priority": self._member.config.priority,
@@ -206,6 +209,10 @@ class MemberStatusView:
             "cluster_name": self._member.cluster_name,
             "errors": self.errors(),
         }
+
+    def limit_conflicts(self) -> list[tuple[str, str]]:
+        """Where this member's configuration disagrees with the limits of the cluster, each with its repair."""
+        return limit_conflicts(self._limits, self._member.config.given_limits, self._service.limits_in_force.native)
 
     def _lacks(self) -> str:
         """What is missing of this member's data. A store that is rebuilt from a damaged log waits for entries."""
@@ -335,7 +342,7 @@ class MemberStatusView:
 
     def hello(self) -> dict[str, Any]:
         """The Hello of the native protocol."""
-        limits = self._limits
+        limits = self._service.limits_in_force.native
         return {
             "protocol": PROTOCOL_VERSION,
             "version": raftkv.__version__,
@@ -350,6 +357,7 @@ class MemberStatusView:
                 "key_bytes_max": limits.key_bytes_max,
                 "value_bytes_max": limits.value_bytes_max,
                 "request_bytes_max": limits.request_bytes_max,
+                "request_bytes_ceiling": REQUEST_BYTES_CEILING,
                 "txn_operations_max": limits.txn_operations_max,
                 "session_window": limits.session_window,
                 "session_ttl_ms": limits.session_ttl_ms,

@@ -73,6 +73,7 @@ class DaemonConfig:
     self_repair: bool
     priority: int  # of becoming leader; the highest wins
     limits: Limits
+    given_limits: frozenset[str] = field(default=frozenset(), compare=False)  # those that are not left to their default
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +129,17 @@ def load_config(
     _check_together(values, given)
     limits = _make_limits(values, given)
     own = {name: value for name, value in values.items() if not name.startswith(LIMITS_PREFIX)}
-    return DaemonConfig(**own, limits=limits)
+    given_limits = frozenset(name.removeprefix(LIMITS_PREFIX) for name in given if name.startswith(LIMITS_PREFIX))
+    return DaemonConfig(**own, limits=limits, given_limits=given_limits)
+
+
+def limits_in(environment: Mapping[str, str]) -> dict[str, int]:
+    """The limits that RAFTKV_LIMITS_ variables set, by name. Raises ConfigError."""
+    return {
+        name.removeprefix(LIMITS_PREFIX): _read(BY_NAME[name], given)
+        for name, given in _read_environment(environment).items()
+        if name.startswith(LIMITS_PREFIX)
+    }
 
 
 def ignored_etcd_variables(environment: Mapping[str, str]) -> list[str]:

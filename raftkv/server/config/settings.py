@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Callable, Final, Mapping
 
 from raftkv.common.input_text import without_login
-from raftkv.common.limits import DEFAULT_LIMITS, DOCUMENTED, GIB, KIB, MIB
+from raftkv.common.limits import DEFAULT_LIMITS, DOCUMENTED, GIB, KIB, MIB, show_size
 from raftkv.errors import ConfigError
 from raftkv.server.transport.addresses import join_address, split_address
 from raftkv.wire.commands import PRIORITY_MAX
@@ -210,14 +210,6 @@ def read_heartbeat(raw: Any) -> int:
     if not 25 <= number <= 60_000:
         raise ValueError("must be from 25 to 60000")
     return number
-
-
-def show_size(number: int) -> str:
-    """The shortest text that read_size accepts."""
-    for unit in ("GiB", "MiB", "KiB"):
-        if number % _SIZE_UNITS[unit] == 0:
-            return f"{number // _SIZE_UNITS[unit]}{unit}"
-    return str(number)
 
 
 class OneOf:

@@ -279,6 +279,7 @@ class Member:
         self.peers = PeerTransport(
             identity, self.replica_loop, self.config.limits, check_member=self.peer_registry.check, tls=tls
         )
+        self.peers.needed_message_bytes = lambda: self.storage.store.limits_in_force.peer_message_bytes
         self.peers.conflicts.explain_foreign = self.peer_registry.explain_foreign
 
     # Events.

@@ -59,6 +59,7 @@ from raftkv.wire.commands import (
 from raftkv.wire.identity import MEMBER
 from raftkv.wire.pools import POOL_WRITES
 from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
+from raftkv.wire.settings import LimitsInForce
 from raftkv.wire.versions import FIRST_RELEASE, SINCE, TEAMS_FORMAT, Version, read_version, show_version
 
 
@@ -266,6 +267,11 @@ class Service:
         why = self._store_check.why_missing() if self.may_lack_store else None
         self.may_lack_store = why is not None
         return why
+
+    @property
+    def limits_in_force(self) -> LimitsInForce:
+        """What requests are checked against. Ask for each request: `raftkv limits set` changes them."""
+        return self._state_machine.store.limits_in_force
 
     def refusal_without_store(self) -> RaftKVError | None:
         """The error for every request, administration included, while this member has no store; None if it has one."""

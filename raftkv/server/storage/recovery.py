@@ -11,7 +11,7 @@ import secrets
 import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Iterator
+from typing import Final, Iterator, Mapping
 
 from raftkv.common.limits import MIB, Limits
 from raftkv.common.units import Index, Revision, Term
@@ -336,17 +336,19 @@ def restore(
     limits: Limits,
     keep_users: bool = True,
     replaces: bool = False,
+    at_least: Mapping[str, int] | None = None,
 ) -> Recovery:
     """Create a data directory from a backup, for a new cluster of one member. `cluster_name` None: as in the backup.
 
     With `replaces` the directory may have data, which is kept. Raises Corruption for a damaged backup, ConfigError for
-    a directory that is not empty, NoSpace.
+    a directory that is not empty, NoSpace. The cluster has the limits of the backup; `at_least` raises some, or
+    InvalidRequest says why not.
     """
     if path.exists() and not replaces and not _has_no_member(path):
         raise ConfigError(f"{path} is not empty: choose another --data-dir, or keep its data aside with --replace")
     info = inspect(str(backup))
     with contextlib.closing(DataDirectory(path)):
-        recovery = _extract(backup, path, info, name, cluster_name, limits, keep_users)
+        recovery = _extract(backup, path, info, name, cluster_name, limits, keep_users, at_least)
         return replace(recovery, backup=begin_replacement(path))
 
 
@@ -357,7 +359,14 @@ def _has_no_member(path: Path) -> bool:
 
 
 def _extract(
-    backup: Path, path: Path, info: BackupInfo, name: str, cluster_name: str | None, limits: Limits, keep_users: bool
+    backup: Path,
+    path: Path,
+    info: BackupInfo,
+    name: str,
+    cluster_name: str | None,
+    limits: Limits,
+    keep_users: bool,
+    at_least: Mapping[str, int] | None,
 ) -> Recovery:
     with _building(path) as fresh:
         extract(str(backup), str(fresh.store_file))
@@ -368,7 +377,7 @@ def _extract(
         try:
             store = Store.open(keyspace, limits)
             index, term = store.applied_index, store.applied_term
-            _reset_to_new_cluster(keyspace, new, limits, keep_users=keep_users)
+            _reset_to_new_cluster(keyspace, new, limits, keep_users=keep_users, at_least=at_least)
             revision = Store.open(keyspace, limits).revision
         finally:
             keyspace.close()
@@ -378,7 +387,14 @@ def _extract(
     return Recovery(new, revision, index, None, info.cluster_name, info.has_checksum)
 
 
-def _reset_to_new_cluster(keyspace: LmdbKeyspace, new: Membership, limits: Limits, *, keep_users: bool) -> None:
+def _reset_to_new_cluster(
+    keyspace: LmdbKeyspace,
+    new: Membership,
+    limits: Limits,
+    *,
+    keep_users: bool,
+    at_least: Mapping[str, int] | None = None,
+) -> None:
     reset_to_new_cluster(
         keyspace,
         settings_of(limits.with_etcd_values()),
@@ -388,4 +404,5 @@ def _reset_to_new_cluster(keyspace: LmdbKeyspace, new: Membership, limits: Limit
         name=new.name,
         address=new.initial_cluster[new.name],
         keep_users=keep_users,
+        at_least=at_least,
     )

@@ -24,10 +24,12 @@ from raftkv.errors import (
     TooManySessions,
     ValueTooLarge,
 )
+from raftkv.errors.base import how_to_raise
 from raftkv.server.store.alarms import check_alarms
 from raftkv.server.store.auth.access import caller_error, check_access, is_system_command
 from raftkv.server.store.auth.commands import AUTH_HANDLERS
 from raftkv.server.store.leases import commands as lease_commands
+from raftkv.server.store.limit_commands import set_limits
 from raftkv.server.store.mvcc import operations
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import compacted
@@ -52,6 +54,7 @@ from raftkv.wire.commands import (
     INCREMENT,
     LEASE_GRANT,
     LEASE_REVOKE,
+    LIMITS_SET,
     OK,
     PUBLISH_MEMBER,
     PUT,
@@ -143,7 +146,7 @@ def _open_session(state: State, session_id: Any, register: bool, ack_below: Any,
         if len(state.sessions) >= settings.sessions_max:
             raise TooManySessions(
                 f"the limit of {settings.sessions_max} sessions is reached (sessions_max): use fewer clients; "
-                "unused sessions expire"
+                f"unused sessions expire; {how_to_raise('sessions_max')}"
             )
         session = state.sessions.create(session_id, user)
     elif session.user != user:
@@ -336,7 +339,7 @@ def _append(state: State, command: Command) -> Answer:
     if len(value) > settings.value_bytes_max:
         raise ValueTooLarge(
             f"the value would have {len(value)} bytes, "
-            f"at most {settings.value_bytes_max} are accepted (value_bytes_max)"
+            f"at most {settings.value_bytes_max} are accepted (value_bytes_max); " + how_to_raise("value_bytes_max")
         )
     mvcc.put_over(old, key, value, _lease_after(mvcc, old, command))
     return [OK, mvcc.finish(), len(value)]
@@ -477,6 +480,7 @@ _HANDLERS: Final[dict[int, Callable[[State, Command], Answer | Steps[Answer]]]] 
     INCREMENT: _increment,
     APPEND: _append,
     COMPACT: _compact,
+    LIMITS_SET: set_limits,
     LEASE_GRANT: lease_commands.grant,
     LEASE_REVOKE: lease_commands.revoke,
     GUARDED: _guarded,

@@ -6,7 +6,7 @@ and fencing tokens of the old cluster are never valid again. Sessions are delete
 may not match the recovered data.
 """
 
-from typing import Final
+from typing import Final, Mapping
 
 from raftkv.common.units import NodeId, Revision
 from raftkv.server.raft.configurations import encode_configuration
@@ -14,7 +14,9 @@ from raftkv.server.raft.messages import Configuration
 from raftkv.server.store.auth.users import auth_keys
 from raftkv.server.store.keyspace.keyspace import META, SESSIONS, Keyspace, TableChange
 from raftkv.server.store.meta import CLUSTER_KEY, STATE_KEY, load_cluster, load_state
+from raftkv.wire.limit_changes import changed
 from raftkv.wire.settings import Settings
+from raftkv.wire.versions import TEAMS_FORMAT
 
 REVISION_STEP: Final[Revision] = 1_000_000_000
 _KEYS_MAX: Final = 1024
@@ -30,14 +32,20 @@ def reset_to_new_cluster(
     name: str,
     address: str,
     keep_users: bool = True,
+    at_least: Mapping[str, int] | None = None,
 ) -> None:
     """Make the committed state of `keyspace` that of a new cluster with one member, durably.
 
     No other code may use it meanwhile. `settings` are used only if the state has none. `address` is the member's peer
-    address. Without `keep_users` all users and roles are deleted, and authentication is off.
+    address. Without `keep_users` all users and roles are deleted, and authentication is off. `at_least` raises those
+    limits of the cluster that are lower. Raises InvalidRequest if `raftkv limits set` would refuse that.
     """
     state = load_state(keyspace)
     cluster = load_cluster(keyspace, settings)
+    current = cluster.settings.to_items()
+    if raised := {name: value for name, value in (at_least or {}).items() if value > current.get(name, value)}:
+        cluster.settings = changed(cluster.settings, raised)
+        state.format = cluster.format = max(cluster.format, TEAMS_FORMAT)
     state.revision += REVISION_STEP
     state.compact_revision = state.revision
     cluster.reset_to_new_cluster(

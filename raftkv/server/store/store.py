@@ -41,9 +41,9 @@ from raftkv.server.store.sessions import load_sessions
 from raftkv.server.store.state import State
 from raftkv.server.store.steps import KEYS_PER_STEP, Steps
 from raftkv.server.store.watch.delivery import WatchHub
-from raftkv.wire.commands import GET, LEASES, OK, RANGE, READ_TXN, Answer, Command, decode_batch
+from raftkv.wire.commands import GET, LEASES, LIMITS, OK, RANGE, READ_TXN, Answer, Command, decode_batch
 from raftkv.wire.pools import POOL_READS
-from raftkv.wire.settings import settings_of
+from raftkv.wire.settings import LimitsInForce, settings_of
 from raftkv.wire.users import AUTH_READS
 from raftkv.wire.validate import validate
 
@@ -73,6 +73,7 @@ class Store:
         self.leases: Final = mvcc.leases  # the leader's Lessor keeps their deadlines
         self.keyspace = keyspace
         self._limits = limits
+        self._limits_in_force = LimitsInForce(limits, cluster.settings)
         self.applied_index: Index = stored.applied_index
         self.applied_term: Term = stored.applied_term  # of the last applied entry
         self._durable_applied_index: Index = stored.applied_index
@@ -100,6 +101,14 @@ class Store:
         """
         keyspace.renew()
         return cls(keyspace, limits, load_state(keyspace), keys_per_step)
+
+    @property
+    def limits_in_force(self) -> LimitsInForce:
+        """This member's limits with those of the cluster. It is the same object until they change."""
+        settings = self._state.cluster.settings
+        if self._limits_in_force.settings is not settings:
+            self._limits_in_force = LimitsInForce(self._limits, settings)
+        return self._limits_in_force
 
     def attach_watch_hub(self, watches: WatchHub) -> None:
         """Send all events to the hub from now on. The hub outlives this store."""
@@ -376,9 +385,11 @@ class Store:
             while not cursor.step():
                 pass
             return cursor.answer()
-        validate(command, self._limits)
+        validate(command, self._state.cluster.settings)
         if kind == LEASES:
             return [OK, self._mvcc.revision, list(self.leases)]
+        if kind == LIMITS:
+            return [OK, self._mvcc.revision, self.limits_in_force.to_items()]
         if kind in AUTH_READS:
             return read_auth(state, command)
         if kind in POOL_READS:
@@ -391,7 +402,7 @@ class Store:
         Raises the same errors as `read`. The cursor survives commits and `replace`, but not the installation of a
         snapshot.
         """
-        validate(command, self._limits)
+        validate(command, self._state.cluster.settings)
         reply_bytes_max = self._state.cluster.settings.range_reply_bytes_max
         cursor: Cursor
         if command[0] == READ_TXN:

@@ -218,13 +218,13 @@ def encode_frame(messages: Sequence[PeerMessage], entries: PackedEntries | None 
 def frames_of(packed: list[bytes], frame_bytes_max: int) -> list[bytes]:
     """Encoded messages in as few frames as the limit allows, in order.
 
-    Each must be FRAME_OVERHEAD_BYTES smaller than that.
+    A message that is too large for such a frame gets one of its own.
     """
     frames: list[bytes] = []
     parts: list[bytes] = []
     part_bytes = FRAME_OVERHEAD_BYTES
     for message in packed:
-        if part_bytes + len(message) > frame_bytes_max:
+        if parts and part_bytes + len(message) > frame_bytes_max:
             frames.append(frame_of(parts))
             parts, part_bytes = [], FRAME_OVERHEAD_BYTES
         parts.append(message)

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import time
 from functools import partial
-from typing import Final, Protocol, cast
+from typing import Callable, Final, Protocol, cast
 
 from raftkv.common.limits import Limits
 from raftkv.common.units import NO_NODE, NodeId
@@ -18,6 +18,7 @@ from raftkv.errors import InvalidRequest, ProtocolError, RaftKVError
 from raftkv.server.transport.addresses import remote_host
 from raftkv.server.transport.conflicts import Conflicts, Origin
 from raftkv.server.transport.frames import (
+    FRAME_OVERHEAD_BYTES,
     HELLO_FRAME_BYTES_MAX,
     FrameReader,
     Goodbye,
@@ -49,6 +50,7 @@ class ListenerOwner(Protocol):
 
     identity: Identity
     limits: Limits
+    needed_message_bytes: Callable[[], int]
     settings: LinkSettings
     check_member: CheckMember
     tls: PeerTls | None
@@ -183,6 +185,9 @@ class IncomingConnection(asyncio.Protocol):
                 return
             routed: list[RoutedMessage] = []
             own_id = self._owner.identity.node_id
+            needed_bytes = self._owner.needed_message_bytes() + FRAME_OVERHEAD_BYTES
+            if needed_bytes > self._reader.frame_bytes_max:
+                self._reader.frame_bytes_max = needed_bytes
             for message in self._reader.feed(data):
                 if isinstance(message, Goodbye):
                     self._note_goodbye()

@@ -107,9 +107,14 @@ class Link:
             statistics.messages_dropped += 1
             return False
         packed = encode_message(message, entries)
-        if self.queued_bytes + len(packed) > limits.peer_send_queue_bytes_max or len(packed) > self._message_bytes_max:
-            if len(packed) > self._message_bytes_max:
+        size_bytes, queue_bytes_max = len(packed), limits.peer_send_queue_bytes_max
+        if size_bytes > self._message_bytes_max:
+            if size_bytes > self._owner.needed_message_bytes():
                 logger.error("dropped a message to %s: larger than peer_frame_bytes_max", self._peer)
+                statistics.messages_dropped += 1
+                return False
+            queue_bytes_max += size_bytes  # it may be larger than the whole queue
+        if self.queued_bytes + size_bytes > queue_bytes_max:
             statistics.messages_dropped += 1
             return False
         self._queue.append(packed)
@@ -484,6 +489,8 @@ class PeerTransport:
     ) -> None:
         self.identity = identity
         self.limits = limits
+        self.needed_message_bytes: Callable[[], int] = lambda: 0
+        """What the limits of the cluster need. A message of this size passes, even if `limits` are lower."""
         self.settings = settings or LinkSettings()
         self.check_member = check_member
         self.tls = tls

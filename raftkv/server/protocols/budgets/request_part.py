@@ -8,6 +8,7 @@ from typing import Final
 
 from raftkv.common.limits import KIB, Limits
 from raftkv.errors import ProtocolError, RequestTooLarge
+from raftkv.errors.base import how_to_raise
 
 OVERHEAD_BYTES: Final = 64 * KIB  # what surrounds the keys and values that request_bytes_max counts
 _ITEMS_MIN: Final = 8_192
@@ -41,12 +42,12 @@ def request_items_max(limits: Limits) -> int:
 class RequestPart:
     """The bytes from the beginning of the request on. `add` finds its end without decoding it."""
 
-    __slots__ = ("_bytes_max", "_items_left", "_items_max", "_position", "_request_bytes_max", "data")
+    __slots__ = ("_bytes_max", "_items_left", "_items_max", "_limits", "_position", "data")
 
     def __init__(self, limits: Limits) -> None:
         self.data = bytearray()
-        self._request_bytes_max = limits.request_bytes_max
-        self._bytes_max = limits.request_bytes_max + OVERHEAD_BYTES
+        self._limits = limits
+        self._bytes_max = limits.frame_bytes_max + OVERHEAD_BYTES
         self._items_max = request_items_max(limits)
         self._items_left = 1  # that are announced and not passed yet
         self._position = 0  # of the next item, perhaps behind the received bytes
@@ -85,7 +86,7 @@ class RequestPart:
                 count = int.from_bytes(received[position + 1 : begins], "big")
                 position = begins
                 if first in _BYTES:
-                    if count > self._request_bytes_max:
+                    if count > self._limits.frame_bytes_max:
                         raise self._too_large()
                     position, count = position + count, 0
                 elif first in _MAPS:
@@ -101,7 +102,8 @@ class RequestPart:
 
     def _too_large(self) -> RequestTooLarge:
         return RequestTooLarge(
-            f"the request has more than {self._request_bytes_max} bytes (request_bytes_max): split it"
+            f"the request has more than {self._limits.request_bytes_max} bytes (request_bytes_max): split it; "
+            + how_to_raise("request_bytes_max")
         )
 
     @property

@@ -115,6 +115,10 @@ class CommandBatcher:
         """
         command = method.command(request)
         operation = command[0]
+        limits = self._service.limits_in_force.any_protocol
+        if limits is not self._limits:
+            self._limits, self._key_bytes_max = limits, limits.key_bytes_max
+            self._plain_value_bytes_max = plain_value_bytes_max(limits)
         if not (operation == GET and 0 < len(command[2]) <= self._key_bytes_max) and not is_plain_put(
             command, self._key_bytes_max, self._plain_value_bytes_max
         ):

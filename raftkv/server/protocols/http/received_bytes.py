@@ -13,8 +13,8 @@ class ReceivedBytes:
 
     __slots__ = ("_budget", "_bytes_max", "bytes", "on_refused", "refusal")
 
-    def __init__(self, budget: BufferBudget, bytes_max: int) -> None:
-        """`bytes_max`: of the largest request. More is never kept."""
+    def __init__(self, budget: BufferBudget, bytes_max: Callable[[], int]) -> None:
+        """`bytes_max()`: of the largest request. More is never kept."""
         self._budget = budget
         self._bytes_max = bytes_max
         self.bytes = 0
@@ -24,7 +24,7 @@ class ReceivedBytes:
 
     def add(self, size_bytes: int) -> bool:
         """Returns False when the limit of all connections is exceeded, and this one has a part in it."""
-        added_bytes = min(size_bytes, self._bytes_max - self.bytes)
+        added_bytes = min(size_bytes, self._bytes_max() - self.bytes)
         self.bytes += added_bytes
         return self._budget.add(added_bytes) or self.bytes < SMALL_BYTES
 

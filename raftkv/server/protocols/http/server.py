@@ -80,12 +80,12 @@ def build_http_server(
     gateway: HttpHandler | None = None,
     console: HttpHandler | None = None,
     budget: BufferBudget | None = None,
-    request_bytes_max: int = BODY_BYTES_MAX,
+    request_bytes_max: Callable[[], int] = lambda: BODY_BYTES_MAX,
 ) -> "HttpServer":
     """The factory of HTTP connections for server/protocols/client_port.py. Needs a running event loop.
 
     `gateway` serves /v3/...; None if a package that it needs is not installed. `console` serves the pages for browsers.
-    `budget` counts what clients have sent and nobody has used yet; `request_bytes_max` is the largest body.
+    `budget` counts what clients have sent and nobody has used yet; `request_bytes_max()` is the largest body.
     """
     pages = _pages(metrics_text)
 
@@ -145,7 +145,7 @@ def build_health_server(view: MemberStatusView, metrics_text: Callable[[], bytes
             return _wrong_method(request, ALLOWED_METHODS)
         return await page(view, request)
 
-    return _new_server(handle, None, 0)
+    return _new_server(handle, None, lambda: 0)
 
 
 def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
@@ -161,13 +161,13 @@ def build_standby_server(reason: Callable[[], str]) -> "HttpServer":
             return _json({"health": "false", "reason": reason()}, 503)
         return error_response(503, "unreachable", reason())
 
-    return _new_server(handle, None, BODY_BYTES_MAX)
+    return _new_server(handle, None, lambda: BODY_BYTES_MAX)
 
 
 def _new_server(
     answer_request: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
     budget: BufferBudget | None,
-    request_bytes_max: int,
+    request_bytes_max: Callable[[], int],
 ) -> "HttpServer":
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         if isinstance(request.protocol, _Connection):
@@ -188,7 +188,7 @@ def _new_server(
     return HttpServer(
         handle,
         budget or BufferBudget(DEFAULT_LIMITS.http2_partial_bytes_total_max),
-        request_bytes_max + HEAD_BYTES_MAX,
+        lambda: request_bytes_max() + HEAD_BYTES_MAX,
         handler_cancellation=True,  # a closed connection ends its stream, or its wait for a lock
         access_log=None,
         keepalive_timeout=KEEP_ALIVE_S,
@@ -383,7 +383,7 @@ def refusal_bytes(error: RaftKVError) -> bytes:
 class HttpServer(web.Server):
     """All HTTP connections of a port."""
 
-    def __init__(self, handler: Any, budget: BufferBudget, bytes_max: int, **options: Any) -> None:
+    def __init__(self, handler: Any, budget: BufferBudget, bytes_max: Callable[[], int], **options: Any) -> None:
         super().__init__(handler, **options)
         self._budget = budget
         self._bytes_max = bytes_max

@@ -124,27 +124,28 @@ class RequestBuffers:
         turns: RequestTurns | None = None,
         answer_budget: AnswerBudget | None = None,
     ) -> None:
-        self._limits = limits
+        self._limits = limits  # of the spare unpacker
         self.answer_budget = answer_budget or AnswerBudget()
         self.budget = budget or BufferBudget(limits.http2_partial_bytes_total_max)
         self.turns = turns or RequestTurns()
         self.spare: msgpack.Unpacker | None = None
         self.last_sender = 0  # id of the connection that was read last
 
-    def take_unpacker(self) -> msgpack.Unpacker:
+    def take_unpacker(self, limits: Limits) -> msgpack.Unpacker:
         """An unpacker without any data. Put it back as `spare` if it is in this state again."""
         unpacker, self.spare = self.spare, None
-        return unpacker or new_unpacker(self._limits)
+        if limits is not self._limits:
+            unpacker, self._limits = None, limits
+        return unpacker or new_unpacker(limits)
 
 
 class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     """One client connection, from the preface on. The ResponseSink of its groups."""
 
-    def __init__(self, api: LocalApi, limits: Limits, buffers: RequestBuffers | None = None) -> None:
-        """`limits`: those of the native protocol, which allows smaller values than `api.limits`."""
+    def __init__(self, api: LocalApi, buffers: RequestBuffers | None = None) -> None:
         self._api = api
         self._service = api.service
-        self._limits = limits
+        limits = self._limits = api.service.limits_in_force.native  # smaller values than `api.limits` allows
         self._key_bytes_max = limits.key_bytes_max
         self._plain_value_bytes_max = plain_value_bytes_max(limits)
         self._buffers = buffers or RequestBuffers(limits)
@@ -232,6 +233,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 self._count_held(len(part.data))
                 return b""
             self._release()
+            self._adopt_limits()
             self._receive(unpack_request(memoryview(part.data)[: part.end], self._limits))
         except RaftKVError as error:
             self._refuse_connection(error)
@@ -247,7 +249,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
     def _receive_requests(self, data: bytes | bytearray) -> None:
         """Carry out all complete requests in `data`, as far as this turn allows, and keep the rest."""
         buffers = self._buffers
-        unpacker = buffers.take_unpacker()
+        if self._service.limits_in_force.native is not self._limits:
+            self._adopt_limits()
+        unpacker = buffers.take_unpacker(self._limits)
         begin = end = unpacker.tell()
         try:
             unpacker.feed(data)
@@ -279,6 +283,11 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._refuse_connection(self._explain(data[end - begin :], error))
             return
         self._submit()
+
+    def _adopt_limits(self) -> None:
+        limits = self._limits = self._service.limits_in_force.native
+        self._key_bytes_max = limits.key_bytes_max
+        self._plain_value_bytes_max = plain_value_bytes_max(limits)
 
     def _explain(self, data: bytes | bytearray, error: Exception) -> RaftKVError:
         """Why a frame cannot be decoded. msgpack does not name our limits."""
@@ -459,7 +468,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._watches = self._watches or NativeWatches(
                 self._service, self._transport, self._answer_now, self._limits
             )
-            self._watches.caller = self._caller
+            self._watches.caller, self._watches.limits = self._caller, self._limits
             self._watches.receive(request_id, timeout_ms, command)
         else:
             self._answer_now(request_id, failure(Unsupported(f"operation {operation} is not known here")))

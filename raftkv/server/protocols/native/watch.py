@@ -11,6 +11,7 @@ from typing import Any, Callable, Final
 from raftkv.common.limits import Limits
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import InvalidRequest, Overloaded, RaftKVError, RequestTooLarge
+from raftkv.errors.base import how_to_raise
 from raftkv.server.replica.service import Service
 from raftkv.server.replica.watch_service import Batch, Waiter
 from raftkv.server.store.watch.waits import WaitAnswer
@@ -41,7 +42,7 @@ class NativeWatches:
         self._deadline = service.deadline
         self._transport: asyncio.Transport | None = transport
         self._answer = answer
-        self._limits = limits
+        self.limits = limits
         self._opening: set[int] = set()
         self._watchers: dict[int, Any] = {}
         self._waiters: dict[int, Waiter] = {}
@@ -70,7 +71,7 @@ class NativeWatches:
     # Requests.
 
     def _create(self, request_id: int, timeout_ms: Milliseconds, command: Command) -> None:
-        check_watch(command, self._limits)
+        check_watch(command, self.limits)
         self._check_limits(request_id)
         self._opening.add(request_id)
         self._watching.open(command, self, request_id, self._deadline(timeout_ms or OPENING_TIMEOUT_MS), self.caller)
@@ -86,7 +87,7 @@ class NativeWatches:
         self._answer(request_id, [OK, watcher is not None or was_opening])
 
     def _progress(self, request_id: int, timeout_ms: Milliseconds, command: Command) -> None:
-        if self._progress_requests >= self._limits.connection_in_flight_requests_max:
+        if self._progress_requests >= self.limits.connection_in_flight_requests_max:
             raise Overloaded(
                 "too many progress requests are pending on this connection (connection_in_flight_requests_max)"
             )
@@ -101,9 +102,9 @@ class NativeWatches:
     def _wait(self, request_id: int, timeout_ms: Milliseconds, command: Command) -> None:
         wants_values = command[0] == WAIT_VALUES
         if not wants_values:
-            check_wait(command, self._limits)
+            check_wait(command, self.limits)
         elif len(command) == 3 and type(command[1]) is type(command[2]) is bytes:
-            command = _wait_for_all(command[1], command[2], self._limits)
+            command = _wait_for_all(command[1], command[2], self.limits)
         else:
             raise InvalidRequest("WAIT_VALUES needs a prefix and names, as bytes")
         self._check_limits(request_id)
@@ -118,7 +119,7 @@ class NativeWatches:
     def _check_limits(self, request_id: int) -> None:
         if request_id in self._opening or request_id in self._watchers or request_id in self._waiters:
             raise InvalidRequest(f"request id {request_id} is in use on this connection")
-        if len(self._waiters) + len(self._opening) >= self._limits.connection_in_flight_requests_max:
+        if len(self._waiters) + len(self._opening) >= self.limits.connection_in_flight_requests_max:
             raise Overloaded("too many waits are pending on this connection (connection_in_flight_requests_max)")
 
     # WatchSink.
@@ -127,7 +128,7 @@ class NativeWatches:
     def takes_events(self) -> bool:
         """Whether the client reads its events. True for a closed connection, whose watches end anyway."""
         transport = self._transport
-        return transport is None or transport.get_write_buffer_size() <= self._limits.watch_buffer_bytes_max
+        return transport is None or transport.get_write_buffer_size() <= self.limits.watch_buffer_bytes_max
 
     def on_created(self, tag: int, watcher: Any, revision: Revision) -> None:
         if tag not in self._opening:
@@ -161,7 +162,10 @@ def _wait_for_all(prefix: bytes, names: bytes, limits: Limits) -> Command:
     """The valid WAIT that a WAIT_VALUES stands for. Raises RequestTooLarge, and the errors of check_wait."""
     parts = names.split(b"\0", limits.wait_keys_max)
     if len(prefix) * len(parts) + len(names) > limits.request_bytes_max:
-        raise RequestTooLarge(f"the keys have more than {limits.request_bytes_max} bytes (request_bytes_max)")
+        raise RequestTooLarge(
+            f"the keys have more than {limits.request_bytes_max} bytes (request_bytes_max); "
+            + how_to_raise("request_bytes_max")
+        )
     command = builders.wait_until_all_exist([prefix + name for name in parts])
     check_wait(command, limits)
     return command

@@ -24,6 +24,7 @@ from raftkv.errors import (
     UserExists,
     UserNotFound,
 )
+from raftkv.errors.base import how_to_raise
 from raftkv.server.store.auth.permissions import Permission, is_valid_range
 from raftkv.server.store.auth.users import IssuedToken, User, role_key, user_key
 from raftkv.wire.commands import OK, Answer, Command
@@ -84,7 +85,10 @@ def _user_add(state: "State", command: Command) -> Answer:
     if name in auth.users:
         raise UserExists(f"user {name!r} already exists")
     if len(auth.users) >= state.cluster.settings.users_max:
-        raise AuthFull(f"the limit of {state.cluster.settings.users_max} users is reached (users_max)")
+        raise AuthFull(
+            f"the limit of {state.cluster.settings.users_max} users is reached (users_max); "
+            + how_to_raise("users_max")
+        )
     auth.users[name] = User(password, no_password, [], auth.revision + 1)
     return _done(state, user_key(name))
 
@@ -138,7 +142,10 @@ def _role_add(state: "State", command: Command) -> Answer:
     if role in auth.roles:
         raise RoleExists(f"role {role!r} already exists")
     if len(auth.roles) >= state.cluster.settings.roles_max:
-        raise AuthFull(f"the limit of {state.cluster.settings.roles_max} roles is reached (roles_max)")
+        raise AuthFull(
+            f"the limit of {state.cluster.settings.roles_max} roles is reached (roles_max); "
+            + how_to_raise("roles_max")
+        )
     auth.roles[role] = []
     return _done(state, role_key(role))
 
@@ -174,7 +181,8 @@ def _grant_permission(state: "State", command: Command) -> Answer:
     if len(permissions) >= state.cluster.settings.role_permissions_max:
         raise AuthFull(
             f"role {role!r} has reached the limit of "
-            f"{state.cluster.settings.role_permissions_max} permissions (role_permissions_max)"
+            f"{state.cluster.settings.role_permissions_max} permissions (role_permissions_max); "
+            + how_to_raise("role_permissions_max")
         )
     insort(permissions, (kind, key, range_end), key=lambda granted: granted[1])
     return _done(state, role_key(role))

@@ -8,6 +8,7 @@ from typing import Any, Iterator, Sequence
 
 from raftkv.common.units import Revision
 from raftkv.errors import KeyNotFound, KeyTooLarge
+from raftkv.errors.base import how_to_raise
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import ReplyBudget, range_bound
 from raftkv.server.store.mvcc.records import key_of, key_value, lease_of, value_of
@@ -72,7 +73,8 @@ def take(mvcc: Mvcc, command: Sequence[Any], bytes_max: int, key_bytes_max: int)
     new_keys = [new_prefix + key_of(record)[len(prefix) :] for record in records]
     if (longest := max(map(len, new_keys), default=0)) > key_bytes_max:
         raise KeyTooLarge(
-            f"a moved key would have {longest} bytes, at most {key_bytes_max} are accepted (key_bytes_max)"
+            f"a moved key would have {longest} bytes, at most {key_bytes_max} are accepted (key_bytes_max); "
+            + how_to_raise("key_bytes_max")
         )
     mvcc.delete(records)
     for key, record in zip(new_keys, records, strict=True):

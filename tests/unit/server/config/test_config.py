@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.common.limits import DEFAULT_LIMITS, Limits
+from raftkv.common.limits import DEFAULT_LIMITS, Limits, show_size
 from raftkv.errors import ConfigError
 from raftkv.server.config.config import DaemonConfig, add_arguments, ignored_etcd_variables, load_config
-from raftkv.server.config.settings import BY_NAME, SETTINGS, show_size
+from raftkv.server.config.settings import BY_NAME, SETTINGS
 
 NEEDED = {"name": "n1", "data_dir": "/var/lib/raftkv"}
 
@@ -244,7 +244,8 @@ def test_a_bad_flag(tmp_path: Path, name: str, value: str, why: str) -> None:
         ),
         (
             '[limits]\nvalue_bytes_max = "64MiB"',
-            "the limits contradict each other: a value fits into a request",
+            "the limits contradict each other: value_bytes_max=64MiB must not be above request_bytes_max=1536KiB, "
+            "because a value must fit into a request",
         ),
     ],
 )

@@ -51,7 +51,7 @@ class StreamCall:
         server.calls.note_request(metadata.get("client-api-version"), is_stream=True)
         self._lines: list[str] = []
         self._queued_bytes = 0
-        self.limits = server.api.limits
+        self.api = server.api
         self._queued_bytes_max = server.api.limits.watch_buffer_bytes_max
         self._changed = asyncio.Event()
         self.status: Status | None = None
@@ -186,7 +186,7 @@ async def _read(request: web.BaseRequest, call: StreamCall, procedure: Procedure
         await http.expect_body(request)
         while part := await request.content.readany():
             for body in stream.feed(part):
-                call.receive(http.decode(body, procedure.request, call.limits))
+                call.receive(http.decode(body, procedure.request, call.api.limits))
                 count += 1
                 if count % MESSAGES_PER_TURN == 0:
                     await asyncio.sleep(0)
@@ -258,7 +258,7 @@ async def _read_frames(
         if frame.type not in (WSMsgType.TEXT, WSMsgType.BINARY):
             continue
         try:
-            message = http.decode(data.encode() if isinstance(data, str) else data, procedure.request, call.limits)
+            message = http.decode(data.encode() if isinstance(data, str) else data, procedure.request, call.api.limits)
         except BadJson as error:
             call.abort(Status(UNKNOWN, str(error)))
             return

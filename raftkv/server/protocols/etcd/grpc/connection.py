@@ -368,6 +368,9 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._batcher.close()
 
     def data_received(self, data: bytes) -> None:
+        limits = self.server.api.limits
+        if limits is not self._limits:
+            self._limits, self._message_bytes_max = limits, message_bytes_max(limits)
         now = self.loop.time()
         if self._keepalive is not None:
             self._keepalive.received_at = now

@@ -111,8 +111,8 @@ class RigParts:
         self._is_awake = False
 
 
-def etcd_server_of(cluster: MiniCluster, member: Member, limits: Limits) -> EtcdServer:
-    return EtcdServer(LocalApi(RigParts(cluster, member.service), RigView(member), limits, 7_000))
+def etcd_server_of(cluster: MiniCluster, member: Member) -> EtcdServer:
+    return EtcdServer(LocalApi(RigParts(cluster, member.service), RigView(member), 7_000))
 
 
 class ServerRig:
@@ -126,7 +126,7 @@ class ServerRig:
 
     def of(self, member: Member) -> EtcdServer:
         """The EtcdServer of that member."""
-        return etcd_server_of(self.cluster, member, self.limits)
+        return etcd_server_of(self.cluster, member)
 
 
 class RecordingCall:

@@ -3,7 +3,6 @@
 import asyncio
 from typing import Any
 
-from raftkv.common.limits import Limits
 from raftkv.wire.identity import ANONYMOUS
 from tests.unit.conftest import Run
 from tests.unit.server.protocols.etcd.calls import etcd_server_of
@@ -14,7 +13,7 @@ def test_calls_wait_for_the_id_of_the_cluster(run: Run) -> None:
     async def scenario() -> None:
         cluster = MiniCluster(size=1)
         member = cluster.members[1]
-        authenticate = etcd_server_of(cluster, member, Limits()).authenticate
+        authenticate = etcd_server_of(cluster, member).authenticate
         found: list[Any] = []
         authenticate({}, "", found.append)
         authenticate({"token": "t"}, "", found.append)

@@ -124,7 +124,7 @@ class NativeClient:
         self.api = FakeApi(self.member.service)
         # These scenarios do not leave the event loop a turn, so everything is carried out in the first one.
         buffers = RequestBuffers(limits or Limits(), turns=turns or RequestTurns(slice_s=60))
-        self.connection = NativeConnection(self.api, limits or Limits(), buffers)
+        self.connection = NativeConnection(self.api, buffers)
         self.connection.connection_made(self.transport)
         self._unpacker = msgpack.Unpacker(raw=False, strict_map_key=False)
 
@@ -239,7 +239,7 @@ def test_large_requests_that_arrive_in_part_share_a_limit(run: Run) -> None:
         request = msgpack.packb(put(2, 1, b"a", bytes(200_000)))
         connections = []
         for _ in range(3):
-            connection = NativeConnection(client.api, Limits(), buffers)
+            connection = NativeConnection(client.api, buffers)
             transport = FakeTransport()
             connection.connection_made(transport)
             connection.data_received(

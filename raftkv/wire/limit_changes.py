@@ -1,0 +1,124 @@
+"""Which changes of the cluster's limits (settings.py) are accepted: the rules of LIMITS_SET.
+
+Apply decides by these rules, so their numbers are a part of the store's format (versions.py). A limit may be lowered
+below what is in use: what exists stays, and only more of it is refused.
+"""
+
+from dataclasses import fields, replace
+from typing import Any, Final, Mapping, NamedTuple
+
+from raftkv.common.limits import KIB, MIB, Limits, show_limit
+from raftkv.errors import InvalidRequest
+from raftkv.wire.settings import Settings
+
+REQUEST_BYTES_CEILING: Final = 16 * MIB
+_COUNT_MAX: Final = 2**31 - 1
+_FOUNDED_VALUE_BYTES: Final = 1536 * KIB  # what a cluster with the defaults has stored: the bound for clients of etcd
+
+
+class Rule(NamedTuple):
+    """What a limit bounds, and the range in which it can be set."""
+
+    meaning: str
+    lowest: int = 1
+    highest: int = _COUNT_MAX
+    why_lowest: str = "the cluster's own locks, jobs and pools need that much"
+
+
+RULES: Final[Mapping[str, Rule]] = {
+    "key_bytes_max": Rule("largest key", 256, 64 * KIB),
+    "value_bytes_max": Rule("largest value", KIB, REQUEST_BYTES_CEILING),
+    "request_bytes_max": Rule("keys and values of one request", 64 * KIB, REQUEST_BYTES_CEILING),
+    "txn_operations_max": Rule("operations in one branch of a transaction", 128, 10_000),
+    "range_reply_bytes_max": Rule("one answer to a range; clients read on", 64 * KIB, 32 * MIB),
+    "session_window": Rule("unanswered writes of one client", 1024, 65_536, "clients send that many writes at once"),
+    "session_answer_bytes_max": Rule(
+        "answers kept for the retries of one client", MIB, 64 * MIB, "a retry of `take` needs its first answer"
+    ),
+    "sessions_max": Rule("clients that have written recently"),
+    "session_ttl_ms": Rule("how long an idle client's session is kept", 1, 86_400_000),
+    "leases_max": Rule("leases"),
+    "lease_keys_max": Rule("keys of one lease"),
+    "lease_ttl_ms_min": Rule("shortest TTL of a new lease", 1_000, 60_000, "a lease must outlast a late renewal"),
+    "lease_expiry_keys_max": Rule("keys that expiring leases delete in one step"),
+    "pools_max": Rule("pools"),
+    "pool_requests_max": Rule("pool requests, granted and waiting"),
+    "users_max": Rule("users"),
+    "roles_max": Rule("roles"),
+    "role_permissions_max": Rule("permissions of one role"),
+}
+
+
+def check_name(name: Any) -> None:
+    """Raises InvalidRequest unless this is the name of a limit of the cluster."""
+    if type(name) is str and name in RULES:
+        return
+    if any(field.name == name for field in fields(Limits)):
+        raise InvalidRequest(
+            f"{name} is a limit of each member, not of the cluster: set it under [limits] in the member's "
+            f"configuration file or as RAFTKV_LIMITS_{name.upper()}, and restart the member"
+        )
+    raise InvalidRequest(f"there is no limit {name!r:.80}: `raftkv limits` lists them")
+
+
+def check_limits_set(command: Any, bounds: Limits | Settings) -> int:
+    """The row of LIMITS_SET in the table of validate.py."""
+    if len(command) != 3 or type(command[2]) is not dict or not command[2]:
+        raise InvalidRequest("LIMITS_SET needs at least one limit with its value")
+    for name, value in command[2].items():
+        check_name(name)
+        if type(value) is not int or not 0 < value < 2**63:
+            raise InvalidRequest(f"{name} must be a positive integer of at most 63 bits")
+    return 0
+
+
+def changed(old: Settings, changes: Mapping[str, int]) -> Settings:
+    """The settings after a valid LIMITS_SET. Raises InvalidRequest if they would not be safe."""
+    for name, value in changes.items():
+        _check_range(name, getattr(old, name), value)
+    new = replace(old, **changes)
+    if "value_bytes_max" in changes:
+        new = replace(new, value_is_set=1)
+    elif not old.value_is_set and old.value_bytes_max == _FOUNDED_VALUE_BYTES:
+        # What clients of etcd may write beyond 1 MiB gives way to the request, as in the configuration.
+        new = replace(new, value_bytes_max=max(MIB, min(old.value_bytes_max, new.request_bytes_max)))
+    if new.key_bytes_max < old.readable_key_bytes_max:
+        new = replace(new, former_key_bytes_max=old.readable_key_bytes_max)
+    if new.request_bytes_max < old.request_bytes_max:
+        new = replace(new, former_request_bytes_max=max(old.former_request_bytes_max, old.request_bytes_max))
+    if new.range_reply_bytes_max > old.range_reply_bytes_max or new.request_bytes_max > old.request_bytes_max:
+        # Twice the size, because the encoding adds to the keys and values that the limits count.
+        needed_bytes = 2 * max(new.request_bytes_max + MIB, new.range_reply_bytes_max)
+        new = replace(new, peer_message_bytes=max(old.peer_message_bytes, needed_bytes))
+    if changes.keys() & {"key_bytes_max", "value_bytes_max", "request_bytes_max"}:
+        _check_together(new)
+    return new
+
+
+def _check_range(name: str, old: int, new: int) -> None:
+    """A cluster may have been founded with a value outside the range. It can keep it, or move towards the range."""
+    rule, wanted = RULES[name], show_limit(name, new)
+    if new > max(old, rule.highest):
+        raise InvalidRequest(f"{wanted} is too high: the highest is {show_limit(name, rule.highest)}")
+    if new < min(old, rule.lowest):
+        raise InvalidRequest(f"{wanted} is too low: the lowest is {show_limit(name, rule.lowest)}; {rule.why_lowest}")
+    if name == "session_ttl_ms" and new < old:
+        # Sessions must also expire in the order of their last use (server/store/sessions.py).
+        raise InvalidRequest(
+            f"{wanted} is below the current {old}: it cannot be lowered, "
+            "because connected clients rely on it to apply each write exactly once"
+        )
+
+
+def _check_together(new: Settings) -> None:
+    request = show_limit("request_bytes_max", new.request_bytes_max)
+    if new.value_bytes_max > new.request_bytes_max:
+        raise InvalidRequest(
+            f"{show_limit('value_bytes_max', new.value_bytes_max)} must not be above {request}, "
+            "because a value must fit into a request: set both in one command"
+        )
+    if 4 * new.readable_key_bytes_max > new.request_bytes_max:
+        raise InvalidRequest(
+            f"{request} must be at least four times {show_limit('key_bytes_max', new.readable_key_bytes_max)}, "
+            "the longest key that can be stored, so that a transaction can compare and delete it"
+        )

@@ -1,0 +1,76 @@
+"""Format 2 begins only when all members are new. An old version refuses it, and leaves the data intact."""
+
+import subprocess
+
+import pytest
+
+import raftkv
+from raftkv.errors import Unsupported
+from raftkv.wire.versions import read_version
+from raftkv_jepsen.machines.waiting import wait_until
+
+from .test_upgrade import move_leader
+from .version import DEADLINE_S
+
+pytestmark = pytest.mark.integration
+
+
+def test_an_old_member_delays_format_2_and_refuses_it_afterwards(make_cluster, old, new, tmp_path):
+    if read_version(old.release) >= (0, 3, 2):
+        pytest.skip("the old version knows format 2")
+    cluster = make_cluster()
+    *others, last = cluster.nodes
+    new.start(*others)
+    old.start(last)
+    for leader in (last, others[0]):
+        move_leader(cluster, leader)
+        with raftkv.Client(cluster.endpoints, timeout=20) as kv, pytest.raises(Unsupported, match=r"version 0\.3\.2"):
+            kv.limits_set({"leases_max": 5})
+
+    new.replace(last)
+    old.replace(last)  # the upgrade alone keeps the way back
+    new.replace(last)
+    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+        wait_until(lambda: {member.version for member in kv.members()} == {new.release}, "all to be new")
+        kv.limits_set({"leases_max": 5})
+        kv.put("key", "value")
+    cluster.wait_applied_equal()
+    backup = str(tmp_path / "backup.rkv")
+    new.run(*new.raftkv, "--endpoints", cluster.endpoints, "snapshot", "save", backup)
+
+    assert last.terminate(DEADLINE_S) == 0
+    store_file = next(last.data_directory.rglob("*.mdb"))
+    before = store_file.read_bytes()
+    last.program = old.raftkv
+    process = last.start(environment=old.variables)
+    assert process.wait_exit(DEADLINE_S) != 0
+    assert "the store has format 2, but this version supports only 1: upgrade this member" in process.log_text()
+    assert store_file.read_bytes() == before
+    new.start(last)
+    assert last.status()["lacks"] == ""
+
+    restore = ["snapshot", "restore", backup, "--data-dir", str(tmp_path / "restored"), "--name", "n1"]
+    done = subprocess.run([*old.raftkv, *restore], env=old.environment(), capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert "format 2" in done.stderr
+    new.run(*new.raftkv, *restore)
+
+
+def test_an_old_member_that_gets_a_snapshot_of_format_2_stops(make_cluster, old, new):
+    if read_version(old.release) >= (0, 3, 2):
+        pytest.skip("the old version knows format 2")
+    cluster = make_cluster(environment={"RAFTKV_LIMITS_LOG_RETAINED_ENTRIES_MAX": "1"})
+    new.start(*cluster.nodes)
+    leader, away = cluster.leader(), cluster.followers()[0]
+    assert away.terminate(DEADLINE_S) == 0
+    with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+        kv.limits_set({"leases_max": 5})
+        index = leader.status()["last_index"]
+        wait_until(lambda: kv.put("key", "value") and leader.status()["first_index"] > index + 1, "a shorter log")
+    away.program = old.raftkv
+    process = away.start(environment=old.variables)
+    assert process.wait_exit(DEADLINE_S) != 0
+    assert "format 2" in process.log_text()
+    assert "upgrade this member" in process.log_text()
+    new.start(away)
+    cluster.wait_applied_equal()
