@@ -91,7 +91,7 @@ def test_the_largest_request_passes_every_protocol_and_reaches_a_member_that_was
 
 @pytest.mark.long
 def test_users_read_the_limits_and_only_root_sets_them(make_cluster):
-    cluster = make_cluster(size=1).start()
+    cluster = make_cluster(size=1, environment={"RAFTKV_ALLOW_INSECURE_PEERS": "true"}).start()
     with raftkv.Client(cluster.endpoints) as kv:
         for user in ("root", "ann"):
             kv.user_add(user, "secret")

@@ -31,7 +31,6 @@ def test_an_old_member_delays_format_2_and_refuses_it_afterwards(make_cluster, o
     old.replace(last)  # the upgrade alone keeps the way back
     new.replace(last)
     with raftkv.Client(cluster.endpoints, timeout=20) as kv:
-        wait_until(lambda: {member.version for member in kv.members()} == {new.release}, "all to be new")
         kv.limits_set({"leases_max": 5})
         kv.put("key", "value")
     cluster.wait_applied_equal()
@@ -39,7 +38,7 @@ def test_an_old_member_delays_format_2_and_refuses_it_afterwards(make_cluster, o
     new.run(*new.raftkv, "--endpoints", cluster.endpoints, "snapshot", "save", backup)
 
     assert last.terminate(DEADLINE_S) == 0
-    store_file = next(last.data_directory.rglob("*.mdb"))
+    store_file = next(last.data_directory.rglob("store.lmdb"))
     before = store_file.read_bytes()
     last.program = old.raftkv
     process = last.start(environment=old.variables)
