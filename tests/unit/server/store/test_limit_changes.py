@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raftkv import Put
 from raftkv.common.limits import KIB, MIB, Limits
 from raftkv.errors import Corruption, TooManyOperations, Unsupported
 from raftkv.server.api.limit_conflicts import limit_conflicts
@@ -15,6 +16,7 @@ from raftkv.server.store.meta import STATE_KEY, StoredState, load_state
 from raftkv.server.store.new_cluster import reset_to_new_cluster
 from raftkv.server.store.snapshot import write
 from raftkv.server.store.store import Store
+from raftkv.testing import Cluster
 from raftkv.wire import builders
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import FAILED, GUARDED, LEASE_GRANT, LEASE_REVOKE, LIMITS_SET, OK, TAKE
@@ -174,3 +176,12 @@ def test_an_unknown_format_is_refused_in_the_log_and_on_disk():
     keyspace.commit([TableChange(META, [(STATE_KEY, StoredState(format=NEWEST_FORMAT + 1).pack())], [])])
     with pytest.raises(Unsupported, match="upgrade this member"):
         Store.open(keyspace, LIMITS)
+
+
+async def test_the_cluster_in_memory_takes_new_limits():
+    cluster = Cluster()
+    async with cluster.connect() as kv:
+        await kv.limits_set({"txn_operations_max": 300})
+        assert (await kv.limits())["txn_operations_max"] == 300
+        assert (await kv.txn().then(*(Put(f"key/{number}", "") for number in range(300))).commit()).succeeded
+    cluster.close()
