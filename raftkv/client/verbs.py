@@ -60,7 +60,7 @@ from raftkv.client.sansio.requests import (
 )
 from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
-from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GET,
@@ -73,7 +73,7 @@ from raftkv.wire.commands import (
     Command,
     as_read,
 )
-from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING
+from raftkv.wire.protocol import DEFRAGMENT, MEMBERS, MOVE_LEADER, PING, STATUS, WITH_USAGE
 from raftkv.wire.users import (
     AUTH_DISABLE,
     AUTH_ENABLE,
@@ -667,6 +667,20 @@ class AsyncVerbs(AsyncWrites):
         """
         answer = await self._kv_engine.ask(address, [DEFRAGMENT], DEFRAGMENT_TIMEOUT_S if timeout is None else timeout)
         return cast(Mapping[str, Any], answer[1])
+
+    async def usage(self, address: str, *, timeout: float | None = None) -> Mapping[str, Any]:
+        """Which prefixes use the space of the member at `address`, and who has written the most in the last minutes.
+
+        Returns `prefixes` (prefix, keys, live_bytes, history_bytes; the prefix None is all others) and `writers` (user,
+        address, bytes_per_s, writes_per_s), the largest first. `age_s` is the age of the count, and `is_complete` is
+        False while the first one runs. `is_restricted`: the user lacks the role root, and gets only the prefixes that
+        it may read and its own writes. `timeout` is in seconds. Raises Unsupported on etcd, in `raftkv.testing`, and
+        for a member that is older than 0.3.2 or has no store.
+        """
+        status = (await self._kv_engine.ask(address, [STATUS, WITH_USAGE], timeout))[1]
+        if "usage" not in status:
+            raise Unsupported(f"{address} reports no usage: that needs a member of raftkv 0.3.2 or newer with a store")
+        return cast(Mapping[str, Any], status["usage"])
 
     async def backup(
         self,

@@ -18,6 +18,7 @@ from raftkv.errors import ConfigError, ShuttingDown
 from raftkv.server.api.local import LocalApi
 from raftkv.server.api.reports import MemberReports
 from raftkv.server.api.status import MemberStatusView
+from raftkv.server.api.usage import Usage
 from raftkv.server.config.config import DaemonConfig
 from raftkv.server.console.loader import ConsoleLoader
 from raftkv.server.host.memory import MemoryTrimmer, find_trim
@@ -65,7 +66,8 @@ class Server:
         self.view = MemberStatusView(member)
         self._reports = MemberReports(member, self.view, lambda: self.client_port.connections_open)
         timeout_ms = REQUEST_TIMEOUT_MS + 2 * config.election_timeout_ms
-        self.api = LocalApi(member, self.view, config.limits.with_etcd_values(), timeout_ms)
+        self._usage = Usage(member, self._reports.write_rates_of_others)
+        self.api = LocalApi(member, self.view, self._usage, config.limits.with_etcd_values(), timeout_ms)
 
         answer_budget = AnswerBudget(answer_bytes_max())
         answer_budget.shortage = lambda: member.memory.shortage
@@ -74,7 +76,9 @@ class Server:
         self.client_port = self._build_client_port(etcd_server, answer_budget)
         self._health_port = build_health_port(self.view, self.metrics_text, config.limits)
 
-        self._metrics = Metrics(member, self.view, self.client_port, None if etcd_server is None else etcd_server.calls)
+        self._metrics = Metrics(
+            member, self.view, self._usage, self.client_port, None if etcd_server is None else etcd_server.calls
+        )
         self._upkeep = JobUpkeep(self.api, self._is_leading)
         self._trimmer = MemoryTrimmer(time.monotonic, find_trim(), member.storage.chunk_thread)
         member.replica_loop.on_housekeeping = self._on_housekeeping
@@ -123,6 +127,7 @@ class Server:
         member.authenticator.close()
         member.backups.close_all()
         self._reports.comparison.stop()
+        await self._usage.close()
         await self._reports.close()
         await self.client_port.close()
         await self._health_port.close()
@@ -184,6 +189,7 @@ class Server:
         member = self.member
         member.housekeeping(is_ready=lambda: self.view.readiness()[0])
         self._reports.tick(time.time())
+        self._usage.tick()
         self._upkeep.tick()
         self._trimmer.tick(
             self.client_port.connections_open,

@@ -13,7 +13,7 @@ Control commands (everything else is in wire/commands.py):
 |---|---|---|
 | HELLO | op, options: protocol, cluster_name or None, session (16 bytes) or None, client (a name for logs) | a mapping: protocol, version, cluster_id, cluster_name, member_id, member_name, incarnation, leader, members, limits |
 | ACK | op, ack_below, register | none |
-| STATUS | op | a mapping, see `status -o json` in docs/cli.md |
+| STATUS | op, optionally WITH_USAGE | a mapping, see `status -o json` in docs/cli.md; from 0.3.2 on with `usage`, if asked for |
 | MEMBERS | op | [{id, name, address, peer_address, voter, learner, version}, ...] |
 | MOVE_LEADER | op, target name or "" for the best | {leader: {...}} |
 | CHANGE_MEMBERS | op, mapping: any of add [[name, peer_address, learner or None, incarnation or None], ...], promote, demote, remove [name, ...], move [[name, peer_address], ...], force | {members, ids: {name: id}, cluster_id}; only the leader does it |
@@ -55,6 +55,7 @@ PROTOCOL_VERSION: Final = 1
 HELLO: Final = 96
 ACK: Final = 97
 STATUS: Final = 98
+WITH_USAGE: Final = "usage"  # an argument of STATUS, which older members ignore
 MEMBERS: Final = 99
 MOVE_LEADER: Final = 100
 FORWARD: Final = 101

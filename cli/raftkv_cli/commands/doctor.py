@@ -1,23 +1,30 @@
 """`raftkv doctor`: looks at a running cluster, or at a data directory, and says what is wrong and how to repair it."""
 
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Mapping
 
-from raftkv.client.sansio.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose
-from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError
+from raftkv.client.sansio.diagnosis import NOTICE, PROBLEM, UNREACHABLE, Finding, diagnose, is_short_of_space
+from raftkv.common.printable import printable
+from raftkv.errors import ConfigError, Corruption, DataDirectoryInUse, RaftKVError, Unreachable
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
+from raftkv_cli.commands.status import size_text
 from raftkv_cli.connect import require_raftkv
 from raftkv_cli.extras import names_missing_package
+from raftkv_cli.output import readable, write_line, write_table
 from raftkv_cli.spec import Option, UsageError, Verb
 
 if TYPE_CHECKING:
     from raftkv.server.storage.recovery import Survivor
 
 RECOVER = "Without such a majority, `raftkv recover` makes a new cluster of what is left"
+NAMED_MAX = 3  # prefixes, and writers, in a finding
 
 
 def run(call: Call) -> int:
+    if call.at_most_one("--data-dir", "--usage") == "--usage":
+        return show_usage(call)
     if "--data-dir" in call.options:
         if not call.text("--data-dir"):
             raise UsageError("--data-dir is empty")
@@ -46,7 +53,78 @@ def check_cluster(call: Call) -> tuple[str, list[Finding], bool]:
     except RaftKVError:
         members = []  # no leader, or not allowed: the status says enough
     names = ", ".join(str(row["name"]) for row in rows if row["name"])
-    return f"{len(rows)} members ({names})", diagnose(rows, members), answered
+    findings = diagnose(rows, members)
+    if any(map(is_short_of_space, rows)):
+        with suppress(RaftKVError):  # older members have no such report
+            findings += usage_findings(read_usage(call, rows))
+    return f"{len(rows)} members ({names})", findings, answered
+
+
+def read_usage(call: Call, rows: list[dict[str, Any]]) -> Mapping[str, Any]:
+    """The report of the fullest member that gives one. Raises RaftKVError if none does."""
+    answering = [row for row in rows if row["role"] != UNREACHABLE]
+    error: RaftKVError = Unreachable("; ".join(text for row in rows for text in row["errors"]))
+    for row in sorted(answering, key=lambda row: -row.get("db_size_in_use_bytes", 0)):
+        try:
+            return call.client.usage(row["endpoint"])
+        except RaftKVError as refusal:
+            error = refusal
+    raise error
+
+
+def usage_findings(usage: Mapping[str, Any]) -> list[Finding]:
+    """The largest prefixes and writers, in a line each."""
+    prefixes = [
+        f"{prefix_name(row)} ({size_text(row['live_bytes'])} in keys, {size_text(row['history_bytes'])} of history)"
+        for row in usage["prefixes"][:NAMED_MAX]
+    ]
+    writers = [f"{writer_name(row)} ({size_text(round(row['bytes_per_s']))}/s)" for row in usage["writers"][:NAMED_MAX]]
+    titles = ("your prefixes", "your writes") if usage["is_restricted"] else ("largest prefixes", "largest writers")
+    return [
+        Finding(NOTICE, usage["member"], f"{title}: {', '.join(named)}", "")
+        for title, named in zip(titles, (prefixes, writers), strict=True)
+        if named
+    ]
+
+
+def show_usage(call: Call) -> int:
+    """`--usage`: the whole report."""
+    require_raftkv(call.settings, "doctor", "`etcdctl endpoint status`")
+    usage = read_usage(call, call.client.status())
+    if call.output == "json":
+        rows = [{**row, "prefix": row["prefix"] and readable(row["prefix"])} for row in usage["prefixes"]]
+        call.show({**usage, "prefixes": rows})
+        return exit_codes.OK
+    write_table(
+        ("prefix", "keys", "size", "history"),
+        [
+            (prefix_name(row), row["keys"], size_text(row["live_bytes"]), size_text(row["history_bytes"]))
+            for row in usage["prefixes"]
+        ],
+    )
+    write_line("")
+    write_table(
+        ("writer", "writes/s", "data/s"),
+        [
+            (writer_name(row), f"{row['writes_per_s']:.2f}", size_text(round(row["bytes_per_s"])))
+            for row in usage["writers"]
+        ],
+    )
+    if not usage["is_complete"]:
+        write_line(f"\n{usage['member']} is still counting: run this again for all prefixes")
+    elif usage["age_s"] >= 60:
+        write_line(f"\n{usage['member']} counted the prefixes {usage['age_s']:.0f} s ago")
+    if usage["is_restricted"]:
+        write_line("\nonly your prefixes and writes are shown: a user with the role root sees all")
+    return exit_codes.OK
+
+
+def prefix_name(row: Mapping[str, Any]) -> str:
+    return "(others)" if row["prefix"] is None else readable(row["prefix"])
+
+
+def writer_name(row: Mapping[str, Any]) -> str:
+    return printable(row["address"] if row["user"] is None else f"{row['user']} at {row['address']}")
 
 
 def check_directory(path: Path) -> tuple[str, list[Finding], bool]:
@@ -171,9 +249,11 @@ VERB = Verb(
     run=run,
     options=(
         Option("--data-dir", "check this data directory instead of a cluster; the member should be stopped", "DIR"),
+        Option("--usage", "show which prefixes use the space and who writes the most, instead of the checks"),
     ),
     examples=(
         ("raftkv doctor --endpoints n1:2379,n2:2379,n3:2379", "a cluster"),
+        ("raftkv doctor --usage", "what fills the store"),
         ("raftkv doctor --data-dir /var/lib/raftkv", "the data directory of a member that does not start"),
     ),
 )

@@ -17,6 +17,10 @@ CERTIFICATE_DAYS_MIN = 14
 THROTTLED_PERCENT_MAX = 25  # as in the log of a member
 FSYNC_MS_MAX = 100  # as in the alert RaftkvSlowFsync
 
+FREE_SPACE = (
+    "`raftkv doctor --usage` shows what uses the space: delete keys, or raise quota_bytes on all members. "
+    "Before version 0.3.2, also run `raftkv compact REVISION`"
+)
 KEEP_DATA = "keep all data directories, and remove no member, until a majority of the cluster is healthy"
 ONE_OF_TWO = (
     "find out which cluster has the current data; stop the members of the other, move their data directories aside, and"
@@ -326,7 +330,7 @@ def _errors(row: Mapping[str, Any], has_majority: bool) -> list[Finding]:
         if code == "no_space":
             over_quota = text.startswith("over the quota")
             repair = (
-                "delete keys and run `raftkv compact REVISION`, or raise quota_bytes on all members"
+                FREE_SPACE
                 if over_quota
                 else "free space on its disk, or raise the disk quota of its user; writes go on by themselves"
             )
@@ -368,6 +372,12 @@ def _lag(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
     ]
 
 
+def is_short_of_space(row: Mapping[str, Any]) -> bool:
+    """Whether the status of a member gives a reason to ask what uses the space."""
+    is_near_quota = row.get("db_size_in_use_bytes", 0) > QUOTA_SHARE_MAX * row.get("quota_bytes", 0)
+    return bool(is_near_quota or row.get("history_shortened"))
+
+
 def _resources(row: Mapping[str, Any]) -> list[Finding]:
     """What will run out. Members of version 0.1.0 do not report it."""
     found = []
@@ -378,7 +388,11 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
         found.append(Finding(NOTICE, row["name"], text, "free space: without it, writes are refused"))
     if used_bytes > QUOTA_SHARE_MAX * quota_bytes:
         text = f"uses {100 * used_bytes // quota_bytes} % of its quota"
-        repair = "delete keys and run `raftkv compact REVISION`, or raise quota_bytes on all members"
+        repair = FREE_SPACE
+        found.append(Finding(NOTICE, row["name"], text, repair))
+    if row.get("history_shortened"):
+        text = "has shortened the history in the last ten minutes, because a store was near its quota"
+        repair = "`raftkv doctor --usage` shows who writes the most. For a longer history, raise quota_bytes"
         found.append(Finding(NOTICE, row["name"], text, repair))
     if days is not None and days < CERTIFICATE_DAYS_MIN:
         end = f"ends in {days:g} days" if days > 0 else "ends today" if days == 0 else "has ended"

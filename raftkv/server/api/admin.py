@@ -26,6 +26,7 @@ from raftkv.wire.protocol import (
     MOVE_LEADER,
     PING,
     STATUS,
+    WITH_USAGE,
 )
 
 Done: TypeAlias = Callable[[Answer], None]
@@ -69,7 +70,10 @@ def _ping(api: LocalApi, request: AdminRequest) -> None:
 
 
 def _status(api: LocalApi, request: AdminRequest) -> None:
-    request.done([OK, api.view.status()])
+    if request.command[1:] == [WITH_USAGE] and api.service.no_store is None:
+        api.usage.answer(request.caller, lambda usage: request.done([OK, api.view.status() | {"usage": usage}]))
+    else:
+        request.done([OK, api.view.status()])
 
 
 def _members(api: LocalApi, request: AdminRequest) -> None:

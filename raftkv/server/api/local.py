@@ -9,6 +9,7 @@ from raftkv.common.limits import Limits
 from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError, ShuttingDown, TransferRefused
 from raftkv.server.api.status import MemberStatusView
+from raftkv.server.api.usage import Usage
 from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.member.member import Member
 from raftkv.server.replica.groups import LEADER_ONLY, Group
@@ -28,7 +29,7 @@ class LocalApi:
     """One member, for the code that runs in its process. Everything runs in the thread of the event loop."""
 
     def __init__(
-        self, member: Member, view: MemberStatusView, limits: Limits, request_timeout_ms: Milliseconds
+        self, member: Member, view: MemberStatusView, usage: Usage, limits: Limits, request_timeout_ms: Milliseconds
     ) -> None:
         """`limits` allow the largest values of any protocol; one that allows less checks its requests itself.
 
@@ -41,6 +42,7 @@ class LocalApi:
         self.backups = member.backups
         self.defragmentation = member.defragmentation
         self.view = view
+        self.usage = usage
         self.limits = limits
         self.request_timeout_ms = request_timeout_ms
         self.is_stopping = False

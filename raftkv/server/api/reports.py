@@ -18,19 +18,21 @@ from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.member.member import Member
 from raftkv.server.member.recent import RevisionTimes
 from raftkv.server.replica.groups import Group
+from raftkv.server.replica.writers import WriteRate
 from raftkv.server.storage.comparison import Comparison, Piece
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, failure
 
 log = logging.getLogger("raftkv.reports")
 
-FIGURES, TIMES, PIECE = "figures", "times", "piece"  # what can be asked for
+FIGURES, TIMES, PIECE, WRITERS = "figures", "times", "piece", "writers"  # what can be asked for
 
 # Callers wait for so long. After that they get the last report of a member that has not answered yet.
 PATIENCE_S: Final = 0.2
 FIRST_PATIENCE_S: Final = 0.7  # as PATIENCE_S, when the last report of a member is too old
 REPORT_AGE_S_MAX: Final = 3.5
 TIMEOUT_MS: Final[Milliseconds] = 3_000
+WRITERS_MAX: Final = 100  # in one answer
 _OLDER_VERSION: Final = (NotLeader, Unsupported, UserEmpty)
 _SILENT: Final = "it is connected, but does not react"
 
@@ -128,6 +130,20 @@ class MemberReports:
             return None
         return (piece[0], piece[1]) if isinstance(piece, list) else None
 
+    async def write_rates_of_others(self) -> list[WriteRate]:
+        """The writers of the other members. Those that are down, slow or of an older version are left out."""
+        others = [member["id"] for member in self._view.members() if member["id"] != self._view.header_ids[1]]
+        answers = await asyncio.gather(*map(self._read_write_rates, others))
+        return [rate for rates in answers for rate in rates]
+
+    async def _read_write_rates(self, member: NodeId) -> list[WriteRate]:
+        try:
+            async with asyncio.timeout(FIRST_PATIENCE_S):
+                rows = await self._read_report(member, WRITERS)
+        except (RaftKVError, TimeoutError):
+            return []
+        return [WriteRate(*row) for row in rows] if isinstance(rows, list) else []
+
     async def _read_report(self, member: NodeId, *question: Any) -> Any:
         waiting = AnswerWaiter()
         deadline_ms = self._service.deadline(TIMEOUT_MS)
@@ -151,6 +167,8 @@ class MemberReports:
                 return failure(refusal)
             if command[1] == PIECE:
                 return [OK, list(self.comparison.answer(*command[2:]))]
+            if command[1] == WRITERS:
+                return [OK, [list(rate) for rate in self._service.writers.rates()[:WRITERS_MAX]]]
             return [OK, self._revision_times.rows() if TIMES in command else self._figures()]
         except RaftKVError as error:
             return failure(error)

@@ -198,6 +198,7 @@ class MemberStatusView:
             "db_size_bytes": store.db_size_bytes,
             "db_size_in_use_bytes": store.db_size_in_use_bytes,
             "quota_bytes": self._limits.quota_bytes,
+            "history_shortened": self._service.space.has_compacted_recently,
             **self._resources(),
             "version": raftkv.__version__,
             "build": BUILD,

@@ -9,7 +9,7 @@ from raftkv.client.sansio.diagnosis import PROBLEM, UNREACHABLE, Finding, diagno
 from raftkv.common.units import NodeId
 from raftkv.errors import InvalidRequest
 from raftkv.server.api.reports import MemberReport
-from raftkv.server.console.call import Json, RouteCall
+from raftkv.server.console.call import Json, RouteCall, readable
 from raftkv.server.member.recent import STEP_S, STEPS_KEPT
 from raftkv.wire.protocol import MEMBERS, STATUS
 
@@ -46,6 +46,15 @@ async def show(call: RouteCall) -> Json:
         ],
         "problems": [_problem(finding, set(names.values())) for finding in found],
     }
+
+
+async def usage(call: RouteCall) -> Json:
+    """The largest prefixes and writers that the user may see."""
+    check_status_permission(call)
+    report = await call.console.api.usage.report(call.caller)
+    for row in report["prefixes"]:
+        row["prefix"] = row["prefix"] and readable(row["prefix"])
+    return report
 
 
 def check_status_permission(call: RouteCall) -> None:

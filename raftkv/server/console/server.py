@@ -42,6 +42,7 @@ SESSION_ROUTES: Final[dict[str, Mapping[str, Route]]] = {
 ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "cluster": {"GET": cluster.show},
     "charts": {"GET": cluster.charts},
+    "usage": {"GET": cluster.usage},
     "keys": {"GET": keys.list_},
     "keys/*": {"GET": keys.show},
     "locks": {"GET": locks.list_},

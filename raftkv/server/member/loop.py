@@ -385,7 +385,7 @@ class ReplicaLoop:
             names = [str(row["name"]) for row in self._storage.store.members() if row["id"] in full]
             log.error(
                 "the store is over its quota on %s: puts and grants are refused everywhere, reads and deletes go on; "
-                "delete keys, compact, or raise quota_bytes",
+                "delete keys or raise quota_bytes; `raftkv doctor --usage` shows what uses the space",
                 ", ".join(names) or full,
             )
         else:

@@ -11,8 +11,10 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 import raftkv
+from raftkv.common.printable import printable
 from raftkv.common.units import NodeId
 from raftkv.server.api.status import MemberStatusView
+from raftkv.server.api.usage import ROWS_MAX, Usage
 from raftkv.server.member.member import Member
 from raftkv.server.metrics.etcd_metrics import ETCD_NAMES, add_etcd_metrics, text_of_counters
 from raftkv.server.metrics.scrape import Scrape
@@ -26,10 +28,13 @@ from raftkv.server.support.histograms import ROUND_TRIP_BUCKETS, Histogram
 class Metrics(Collector):
     """The metrics registry of one member."""
 
-    def __init__(self, member: Member, view: MemberStatusView, port: ClientPort, calls: CallCounts | None) -> None:
+    def __init__(
+        self, member: Member, view: MemberStatusView, usage: Usage, port: ClientPort, calls: CallCounts | None
+    ) -> None:
         """`calls`: those of etcd's API; None if it is not served."""
         self._member = member
         self._view = view
+        self._usage = usage
         self._port = port
         self._calls = calls
         self._round_trips: dict[NodeId, Histogram] = {}
@@ -45,6 +50,7 @@ class Metrics(Collector):
         scrape, member, view = Scrape(ETCD_NAMES), self._member, self._view
         _add_consensus(scrape, member, view)
         _add_store(scrape, member)
+        _add_usage(scrape, member, self._usage)
         _add_snapshots(scrape, member)
         _add_disk(scrape, member, view)
         _add_clients(scrape, member, self._port)
@@ -159,6 +165,34 @@ def _add_store(scrape: Scrape, member: Member) -> None:
     scrape.histogram("raftkv_store_commit_seconds", "Durable commit of the store", timings.commit)
     scrape.histogram("raftkv_store_copy_seconds", "Compact copy of the store, for a snapshot or a backup", timings.copy)
     scrape.histogram("raftkv_defragment_seconds", "Successful defragmentation of the store", timings.defragment)
+
+
+def _add_usage(scrape: Scrape, member: Member, usage: Usage) -> None:
+    service = member.service
+    text = "On the leader: compactions because a store was near its quota"
+    scrape.counter("raftkv_size_compactions", text, service.space.compactions)
+    text = "On the leader: time in which large writes were slowed, until history had given way"
+    scrape.counter("raftkv_writes_slowed_seconds", text, service.space.slowed_ms / 1000)
+    if service.no_store is not None:
+        return
+    # /metrics needs no login, and may have a port without TLS. So names are shown only where anybody can read all keys.
+    shows_names = not service.access.is_on and "client" not in member.tls
+    sizes: Counter[tuple[str, str]] = Counter()
+    for rank, row in enumerate(usage.prefixes_for_metrics(), 1):
+        if row.prefix is None:
+            name = "(others)"
+        else:
+            name = printable(row.prefix.decode("utf-8", "backslashreplace")) if shows_names else f"#{rank}"
+        sizes[name, "live"] += row.live_bytes
+        sizes[name, "history"] += row.history_bytes
+    text = "Keys (live) and history of the largest prefixes; by rank with users or TLS"
+    scrape.gauge("raftkv_prefix_bytes", text, sizes, "prefix", "kind")
+    rates = {
+        (rate.address if shows_names and rate.user is None else f"#{rank}",): rate.bytes_per_s
+        for rank, rate in enumerate(service.writers.rates()[:ROWS_MAX], 1)
+    }
+    text = "Writes that the largest writers sent to this member in the last minutes; by rank with users or TLS"
+    scrape.gauge("raftkv_writer_bytes_per_second", text, rates, "writer")
 
 
 def _add_snapshots(scrape: Scrape, member: Member) -> None:

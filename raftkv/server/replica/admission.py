@@ -34,8 +34,8 @@ def refusal_of_reserved(limits: Limits, used_bytes: int) -> NoSpace | None:
     if used_bytes <= bytes_max:
         return None
     return NoSpace(
-        f"the store has {used_bytes} bytes, and the quota with its reserve is {bytes_max}: delete keys, compact, "
-        "or raise quota_bytes"
+        f"the store has {used_bytes} bytes, and the quota with its reserve is {bytes_max}: delete keys "
+        "or raise quota_bytes; `raftkv doctor --usage` shows what uses the space"
     )
 
 

@@ -39,13 +39,16 @@ from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads, ReadExecutor
 from raftkv.server.replica.reconfiguration import Reconfiguration, Request
 from raftkv.server.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
+from raftkv.server.replica.space import SPACE, SpaceControl
 from raftkv.server.replica.system_proposals import AutoCompaction, BootstrapRecord, SystemProposals
 from raftkv.server.replica.watch_service import BARRIER, WatchService
 from raftkv.server.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
+from raftkv.server.replica.writers import Writers
 from raftkv.server.store.auth.access import Access
 from raftkv.wire import builders
 from raftkv.wire.commands import (
     FAILED,
+    OK,
     READS,
     RESERVED,
     SERIALIZABLE,
@@ -228,7 +231,7 @@ class Service:
         self._proposed_writes = ProposedWrites()
         self._pending_reads = PendingReads(first_read_context)
         self._read_executor = ReadExecutor(state_machine)
-        self._lessor = Lessor(state_machine, self._submit_lease_proposal, self._pending_reads, self.run_queue)
+        self._lessor = Lessor(state_machine, self._submit_first, self._pending_reads, self.run_queue)
         self._write_queue = WriteQueue(limits.entry_bytes_max)
         self._forwarding = Forwarding(forwarder, first_read_context, limits)
         history = AutoCompaction(age_ms_max=limits.history_ms_max, revisions_max=limits.history_revisions_max)
@@ -236,6 +239,8 @@ class Service:
         self._system_proposals = SystemProposals(
             state_machine, bootstrap, own_record, self.forward, history, limits.quota_bytes
         )
+        self.space = SpaceControl(raft, state_machine, limits, self._submit_first, self.ask_member)
+        self.writers = Writers()  # the protocol handlers count, because they know the client's address
         self._reconfiguration = Reconfiguration(
             raft,
             state_machine,
@@ -460,6 +465,7 @@ class Service:
         self.now_ms = now_ms
         self.run_queue.schedule()
         self._lessor.tick(now_ms)
+        self.space.tick(now_ms, self._proposed_writes.pending_bytes)
         self.watch_service.tick(now_ms)
         self._forwarding.expire_old_leader(now_ms)
         if len(self.leader_wait) and self._raft.leader != NO_NODE:
@@ -483,7 +489,9 @@ class Service:
             self._pending_reads.fail_unconfirmed(self._redirects.no_quorum())
             self.watch_service.end_all(self._redirects.no_quorum())
         if raft.leader != NO_NODE and not self.is_closing and not raft.lacks_store:
-            self._system_proposals.propose_missing(now_ms, self._clock_ms(), leading=raft.role == LEADER)
+            self._system_proposals.propose_missing(
+                now_ms, self._clock_ms(), leading=raft.role == LEADER, delays_alarm=self.space.delays_alarm
+            )
 
     def _on_pause(self, now_ms: Milliseconds) -> None:
         """Time has passed, but there was no tick.
@@ -531,7 +539,9 @@ class Service:
     def on_forward(self, request_id: int, source: NodeId, payload: bytes) -> None:
         """A follower forwards a group to this member, or another member asks for the report."""
         group = self._forwarding.receive(request_id, source, payload, self.now_ms)
-        if group.commands[0][0] == REPORT:
+        if group.commands[0] == [REPORT, SPACE]:
+            group.sink.on_answers(group, [[OK, list(self.space.own_size())]])
+        elif group.commands[0][0] == REPORT:
             group.sink.on_answers(group, [self.answer_report(group.commands[0])])
         else:
             self._submit_forwarded(group)
@@ -643,8 +653,8 @@ class Service:
             return refusal_of_writes(limits, commands, size_bytes)
         return None
 
-    def _submit_lease_proposal(self, group: Group) -> None:
-        """Proposals of the lessor go to the front of the queue, so that load does not delay keep-alives."""
+    def _submit_first(self, group: Group) -> None:
+        """Proposals of the lessor and compactions by size go to the front of the queue, so that load delays neither."""
         refusal = self._refusal_on_follower() or self.write_block
         if refusal is not None:
             group.refuse(refusal)
@@ -664,6 +674,7 @@ class Service:
         """Propose queued writes, one log entry at a time.
 
         They wait while enough entries are in flight, the store has no room, or leadership is being transferred.
+        Near the quota, large ones also wait until history has given way (space.py).
         """
         queue, proposed, raft = self._write_queue, self._proposed_writes, self._raft
         while (
@@ -673,11 +684,18 @@ class Service:
             and raft.transfer is None
             and self._state_machine.store.has_room
         ):
-            groups = queue.pop_entry(self.now_ms, proposed.commit_latency_ms)
+            space = self.space
+            if space.credit_bytes > 0 and not space.is_slowing:
+                groups = queue.pop_entry(self.now_ms, proposed.commit_latency_ms)
+            else:
+                groups = queue.pop_within(space.credit_bytes)
+                if not groups:
+                    return  # the next tick brings new credit
             if groups:
                 data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
                 index, term = raft.propose(ENTRY_COMMANDS, data)
                 proposed.add(index, term, groups, self.now_ms)
+                space.on_proposed(len(data))
 
     def _clock_ms(self) -> Milliseconds:
         """Replicated time. It advances only while there is a leader, and never goes back (apply takes the maximum)."""

@@ -1,7 +1,7 @@
 """Writes that members propose themselves.
 
 They create the cluster, publish the member's address, end sessions, advance pools, compact history, and raise or clear
-the alarm of a store over its quota.
+the alarm of a store over its quota. Compaction by size is in space.py.
 """
 
 from collections import deque
@@ -111,8 +111,13 @@ class SystemProposals:
         self.takes_answers = True
         self.is_due = True  # check again at the next tick, not after the usual interval
 
-    def propose_missing(self, now_ms: Milliseconds, clock_ms: Milliseconds, *, leading: bool) -> None:
-        """Propose the first thing that the store lacks, if any. `clock_ms` is replicated time."""
+    def propose_missing(
+        self, now_ms: Milliseconds, clock_ms: Milliseconds, *, leading: bool, delays_alarm: bool
+    ) -> None:
+        """Propose the first thing that the store lacks, if any. `clock_ms` is replicated time.
+
+        `delays_alarm`: history is about to give way, so a store over its quota raises no alarm yet.
+        """
         self.is_due = False
         store = self._state_machine.store
         self._auto_compaction.record(clock_ms, store.revision)
@@ -127,7 +132,7 @@ class SystemProposals:
                 self._propose(self._bootstrap.command(), now_ms)
         elif not self.is_published:
             self._propose_unless_repeated(builders.publish_member(*record), now_ms)
-        elif (store.db_size_in_use_bytes > bytes_max) != has_alarm:
+        elif (store.db_size_in_use_bytes > bytes_max) != has_alarm and (has_alarm or not delays_alarm):
             self._propose_unless_repeated(builders.set_alarm(record[0], is_on=not has_alarm), now_ms)
         elif not leading:
             return

@@ -7,6 +7,7 @@ from typing import Callable, Final, Sequence
 from raftkv.common.units import Index, Milliseconds, Term
 from raftkv.errors import DeadlineExceeded, LeadershipLost, RaftKVError
 from raftkv.server.replica.groups import NEVER_MS, NOBODY, Group
+from raftkv.server.store.alarms import needs_space
 from raftkv.wire.commands import Answer
 
 OnDropped = Callable[[Group, RaftKVError], None]
@@ -95,21 +96,45 @@ class WriteQueue:
 
         The writes of one session, and of one connection, stay in order.
         """
-        oldest = self._groups[:SMALLEST_GROUPS_AMONG]
-        first: dict[object, Group] = {}
-        for group in oldest:
-            first.setdefault(group.session or group.sink, group)
         taken: list[Group] = []
         bytes_left = self._entry_bytes_max // SMALLEST_SHARE_DIVISOR
-        for group in sorted(first.values(), key=_size_of):
+        for group in self._first_of_each_client():
             bytes_left -= group.size_bytes
             if bytes_left < 0:
                 break
             taken.append(group)
+        self._remove(taken)
+        return taken
+
+    def pop_within(self, credit_bytes: int) -> list[Group]:
+        """Remove and return the groups for one log entry while space is short; there may be none.
+
+        These are the smallest ones that fit into `credit_bytes`, and those that need no space.
+        """
+        taken: list[Group] = []
+        size_bytes = 0
+        for group in self._first_of_each_client():
+            if taken and size_bytes + group.size_bytes > self._entry_bytes_max:
+                break
+            if size_bytes + group.size_bytes <= credit_bytes or not any(map(needs_space, group.commands)):
+                taken.append(group)
+                size_bytes += group.size_bytes
+        self._remove(taken)
+        self._count(taken, -1)
+        return taken
+
+    def _first_of_each_client(self) -> list[Group]:
+        """The groups that may pass others, smallest first."""
+        first: dict[object, Group] = {}
+        for group in self._groups[:SMALLEST_GROUPS_AMONG]:
+            first.setdefault(group.session or group.sink, group)
+        return sorted(first.values(), key=_size_of)
+
+    def _remove(self, taken: list[Group]) -> None:
         if taken:
             ids = set(map(id, taken))
+            oldest = self._groups[:SMALLEST_GROUPS_AMONG]
             self._groups[: len(oldest)] = [group for group in oldest if id(group) not in ids]
-        return taken
 
     def expire(self, now_ms: Milliseconds) -> None:
         """Refuse the groups whose deadline has passed."""

@@ -37,6 +37,7 @@ T = TypeVar("T")
 
 STAND_IN_NAME = f"empty{TEMPORARY_SUFFIX}"  # the store of a member whose own one is damaged; the next start deletes it
 COMPACTION_PAUSE_SECONDS = 0.008  # between steps of 1 to 2 ms
+URGENT_COMPACTION_PAUSE_SECONDS = 0.001  # while the store is more than half full: writes may wait for the space
 RELEASE_PAUSE_SECONDS = 0.01
 RELEASED_PER_STEP = 4096  # events of a committed overlay; freeing them takes about a millisecond
 COMPACTION_COMMIT_SECONDS = 0.1  # minimum time between commits that only compaction needs
@@ -133,7 +134,7 @@ class StoreDriver:
             return
         now = self._loop.time()
         is_due = now >= self._next_commit_at or self.store.overlay_bytes >= self._limits.commit_bytes
-        if not is_due and not (self.store.compaction.wants_commit and now >= self._next_compaction_commit_at):
+        if not is_due and not (self.store.compaction_wants_commit and now >= self._next_compaction_commit_at):
             return
         job = self.store.start_commit()
         if job is None:
@@ -211,7 +212,9 @@ class StoreDriver:
 
     def _schedule_compaction(self) -> None:
         if self._compaction_handle is None and self.store.compaction.has_work:
-            self._compaction_handle = self._loop.call_later(COMPACTION_PAUSE_SECONDS, self._compact_step)
+            is_urgent = 2 * self.store.db_size_in_use_bytes > self._limits.quota_bytes
+            pause_seconds = URGENT_COMPACTION_PAUSE_SECONDS if is_urgent else COMPACTION_PAUSE_SECONDS
+            self._compaction_handle = self._loop.call_later(pause_seconds, self._compact_step)
 
     def _compact_step(self) -> None:
         self._compaction_handle = None

@@ -64,7 +64,8 @@ def check_alarms(command: Command, cluster: Cluster) -> None:
     """Raises NoSpace or CorruptAlarm if an alarm forbids the command."""
     if (names := cluster.alarm_names(NOSPACE)) and needs_space(command):
         raise NoSpace(
-            f"the store is over its quota on {', '.join(names)}: delete keys, compact, or raise quota_bytes",
+            f"the store is over its quota on {', '.join(names)}: delete keys or raise quota_bytes; "
+            "`raftkv doctor --usage` shows what uses the space",
             details={"members": names},
         )
     if (names := cluster.alarm_names(CORRUPT)) and modifies_data(command):

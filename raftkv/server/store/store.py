@@ -30,6 +30,8 @@ from raftkv.server.store.meta import StoredState, load_cluster, load_state
 from raftkv.server.store.mvcc.compaction import Compaction
 from raftkv.server.store.mvcc.creation_ranges import CreationCursor, open_range
 from raftkv.server.store.mvcc.hashing import ContentHash, behind_new_keys, hash_piece
+from raftkv.server.store.mvcc.history import read_events
+from raftkv.server.store.mvcc.history_sizes import HistorySizes
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.overlay import Overlay
 from raftkv.server.store.mvcc.ranges import RangeCursor
@@ -71,6 +73,7 @@ class Store:
         self.auth: Final = self._state.auth  # users and roles
         self.access: Final = self._state.access  # checks permissions against the applied state
         self.leases: Final = mvcc.leases  # the leader's Lessor keeps their deadlines
+        self.history: Final = HistorySizes(mvcc)
         self.keyspace = keyspace
         self._limits = limits
         self.applied_index: Index = stored.applied_index
@@ -196,6 +199,14 @@ class Store:
     def db_size_in_use_bytes(self) -> int:
         return self.keyspace.used_bytes()
 
+    @property
+    def expected_size_bytes(self) -> int:
+        """About what `db_size_in_use_bytes` will be when all that is applied is committed."""
+        frozen = self._mvcc.frozen
+        return (
+            self.keyspace.used_bytes() + self._mvcc.active.growth_bytes + (0 if frozen is None else frozen.growth_bytes)
+        )
+
     # The cluster.
 
     @property
@@ -320,6 +331,7 @@ class Store:
         summary = _SUMMARY.pack(entry.index, mvcc.revision, state.clock_ms, len(state.sessions.by_id))
         self.digest = zlib.crc32(b"".join((*piece, *state.effects, summary)), digest)
         self.applied_index, self.applied_term = entry.index, entry.term
+        self.history.on_applied()
         mvcc.events.clear()
         state.effects.clear()
 
@@ -408,6 +420,14 @@ class Store:
         """The next keys from `start` on, in no order, and the key to continue at (None at the end)."""
         return self._mvcc.list_keys(start, None, items_max)
 
+    def list_records(self, start: bytes, items_max: int) -> tuple[list[bytes], bytes | None]:
+        """The records of the next keys from `start` on, and the key to continue at (None at the end)."""
+        return self._mvcc.scan(start, None, None, items_max)
+
+    def list_events(self, position: bytes, events_max: int, bytes_max: int) -> tuple[list[bytes], bytes | None]:
+        """The next events that take space, compacted or not, and the position to continue at (None at the end)."""
+        return read_events(self._mvcc, position, events_max, bytes_max)
+
     def events_of(self, key: bytes, events_max: int) -> list[tuple[Revision, bytes | None]]:
         """The last events of a key: see `Mvcc.events_of`."""
         return self._mvcc.events_of(key, events_max)
@@ -486,6 +506,11 @@ class Store:
     def compaction(self) -> Compaction:
         """Removes compacted history from disk. Call its `step` between other work while it has some."""
         return self._compaction
+
+    @property
+    def compaction_wants_commit(self) -> bool:
+        """Whether freeing space waits for a commit: of its changes, or of the revision that it may start with."""
+        return self._compaction.wants_commit or self._mvcc.compact_revision > self._freezing_compact_revision
 
     def _stored_state(self) -> StoredState:
         return StoredState(

@@ -91,6 +91,7 @@ class CommandBatcher:
         self._responses: ResponseWriter | None = responses
         self._pending: dict[int, _Pending] = {}
         self._caller = ANONYMOUS
+        self.host = ""  # of the client; flush before it changes
         self._writes = Group()
         self._lease_requests = Group()
         self._reads = Group()
@@ -174,6 +175,8 @@ class CommandBatcher:
 
     def _submit_group(self, group: Group) -> None:
         self.in_flight_bytes += group.size_bytes
+        if group.size_bytes:
+            self._service.writers.count(self._caller.user, self.host, group.size_bytes, len(group.commands))
         group.deadline_ms = self._service.deadline(group.timeout_ms)
         group.caller = self._caller
         group.sink = self

@@ -33,6 +33,7 @@ from raftkv.server.protocols.native.watch import WATCHING, NativeWatches
 from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.store.watch.waits import WaitAnswer
+from raftkv.server.transport.addresses import remote_host
 from raftkv.server.transport.socket_write import socket_of, write_now
 from raftkv.server.transport.tls import names_of
 from raftkv.wire.commands import (
@@ -155,6 +156,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._pack = _pack
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
+        self._host = ""
         self._preface_left = len(PREFACE)
         self._has_greeted = False
         self._timer: asyncio.TimerHandle | None = None  # for the HELLO, and later for the end of the connection
@@ -178,6 +180,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
         self._transport = stream
         self._descriptor = socket_of(stream)
+        self._host = remote_host(stream.get_extra_info("peername"))
         if certificate_name := names_of(stream)[0]:
             self._caller = self._api.authenticator.caller_of_certificate(certificate_name)
         stream.set_write_buffer_limits(high=self._limits.connection_write_buffer_bytes_max)
@@ -539,6 +542,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             ack_below=ack_below,
             caller=self._caller,
         )
+        if size_bytes:
+            self._service.writers.count(self._caller.user, self._host, size_bytes, 1)
         self._service.forward(group)
 
     def _greet(self, request_id: int, command: Command) -> None:
@@ -588,6 +593,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         writes, self._writes = self._writes, Group()
         writes.session, writes.register, writes.ack_below = self._session, self._register, self._ack_below
         self._in_flight_bytes += writes.size_bytes
+        self._service.writers.count(self._caller.user, self._host, writes.size_bytes, len(writes.commands))
         self._service.submit_writes(self._complete(writes))
 
     def _complete(self, group: Group) -> Group:

@@ -39,6 +39,7 @@ class Compaction:
 
     def __init__(self, keyspace: Keyspace, wanted: Revision) -> None:
         self.done = load_compacted(keyspace)
+        self.steps = 0  # shows the leader that this member makes progress
         self._keyspace = keyspace
         self._wanted = wanted
         self._phase = _IDLE
@@ -85,6 +86,7 @@ class Compaction:
         """Plan more changes, for a millisecond or two."""
         if not self.has_work:
             return
+        self.steps += 1
         if self._phase == _WALKING:
             self._walk()
         else:

@@ -77,6 +77,7 @@ class Mvcc:
     """
 
     __slots__ = (
+        "_committed_history_bytes",
         "_deleted_revision",
         "active",
         "compact_revision",
@@ -104,11 +105,18 @@ class Mvcc:
         self.compact_revision = compact_revision
         # All keys that existed at this revision or later are still in HEAD of the keyspace.
         self._deleted_revision = revision
+        self._committed_history_bytes = 0
         self.sub = 0
         self.is_applying = False  # between two steps of a large entry: nobody may read
         self.keys_per_step = KEYS_PER_STEP
         self.events: list[bytes] = []  # of the entry in progress, for the digest
         self.stats = StoreStats()  # replaced by that of the watch hub
+
+    @property
+    def history_bytes_added(self) -> int:
+        """The size of all versions that were superseded since the store was opened, and of the tombstones."""
+        frozen_bytes = 0 if self.frozen is None else self.frozen.superseded_bytes
+        return self._committed_history_bytes + frozen_bytes + self.active.superseded_bytes
 
     def count_events(self, events: Sequence[bytes]) -> None:
         """Add events of the entry that was applied to the statistics."""
@@ -120,6 +128,7 @@ class Mvcc:
         """Drop the frozen overlay, which is committed."""
         assert self.frozen is not None, "there is a frozen overlay"
         self._deleted_revision = max(self._deleted_revision, self.frozen.deleted_revision)
+        self._committed_history_bytes += self.frozen.superseded_bytes
         self.frozen = None
 
     def is_recent(self, revision: Revision) -> bool:
@@ -146,7 +155,7 @@ class Mvcc:
         head, past, log, events = active.head, active.past, active.log, self.events
         frozen = _NO_KEYS if self.frozen is None else self.frozen.head
         first = revision = self.revision + 1
-        size_bytes = 0
+        size_bytes = superseded_bytes = 0
         for _, _, key, value, _, _ in commands:
             old = head.get(key, MISSING)
             if old is MISSING:
@@ -163,6 +172,7 @@ class Mvcc:
                 if lease:
                     self.leases.detach(lease, key)
                 record = _pack_header(revision, 0, PUT_EVENT, create_revision, version + 1, 0, len(key)) + key + value
+                superseded_bytes += len(old)
                 older = past.get(key)
                 if older is None:
                     past[key] = old[:POINTER_BYTES]
@@ -176,6 +186,7 @@ class Mvcc:
             size_bytes += len(record) + RECORD_OVERHEAD_BYTES
             revision += 1
         active.size_bytes += size_bytes
+        active.superseded_bytes += superseded_bytes
         self.revision = revision - 1
         return range(first, revision)
 
@@ -192,6 +203,7 @@ class Mvcc:
             create_revision, version, held_by = _unpack_generation(old, POINTER_BYTES)
             header = _pack_header(revision, self.sub, PUT_EVENT, create_revision, version + 1, lease, len(key))
             active.supersede(key, old[:POINTER_BYTES])
+            active.superseded_bytes += len(old)
         record = header + key + value
         active.add(key, record, record)
         self.events.append(record)
@@ -222,6 +234,7 @@ class Mvcc:
             head[key] = None
             log.append(tombstone)
             active.size_bytes += len(tombstone) + RECORD_OVERHEAD_BYTES
+            active.superseded_bytes += len(record) + len(tombstone)
             events.append(tombstone)
             if self.indexes is not None:
                 self.indexes.deleted(key, create_revision)

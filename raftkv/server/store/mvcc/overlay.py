@@ -14,6 +14,7 @@ from raftkv.common.units import Revision
 from raftkv.server.store.mvcc.records import revision_of
 
 RECORD_OVERHEAD_BYTES: Final = 300  # dict slots and object headers of one event, measured
+INDEX_BYTES: Final = 20  # on disk for one event: its offset in a page, and its pointer
 
 MISSING: Final = b"\0missing"
 """A layer has no entry for a key. Compared by identity. None means that the key is deleted."""
@@ -25,7 +26,7 @@ class Overlay:
     `head`: newest record per key, None when deleted. `log`: all events in order. `past`: pointers per key.
     """
 
-    __slots__ = ("deleted_revision", "head", "log", "past", "runs", "size_bytes", "unsorted")
+    __slots__ = ("deleted_revision", "head", "log", "past", "runs", "size_bytes", "superseded_bytes", "unsorted")
 
     def __init__(self) -> None:
         self.head: dict[bytes, bytes | None] = {}
@@ -34,7 +35,14 @@ class Overlay:
         self.unsorted: list[bytes] = []  # keys of `head` that are in no run yet
         self.runs: list[list[bytes]] = []  # disjoint, each sorted, each more than twice as long as the next
         self.size_bytes = 0
+        self.superseded_bytes = 0  # of the versions that its events have made history, and of its tombstones
         self.deleted_revision: Revision = 0  # of the last delete in it
+
+    @property
+    def growth_bytes(self) -> int:
+        """About how much its commit adds to the keyspace: all events to LOG, and the difference to HEAD."""
+        events_bytes = self.size_bytes - len(self.log) * (RECORD_OVERHEAD_BYTES - INDEX_BYTES)
+        return events_bytes + max(0, events_bytes - self.superseded_bytes)
 
     def add(self, key: bytes, record: bytes, newest: bytes | None) -> None:
         """Add one event. `newest` is the record of the key from now on, None after a delete."""

@@ -5,6 +5,7 @@ import { useShared } from "../api.js";
 import { UNKNOWN, count, duration, milliseconds, size } from "../format.js";
 import { Command, Failure, Icon, Loading, Message, Meter, State, Table, raftkv } from "../parts.js";
 import { Charts } from "./charts.js";
+import { Usage } from "./usage.js";
 
 const COLUMNS = [
   { title: "Member", cell: (member) => html`<b>${member.name}</b>${member.this && html` <small class="tag">here</small>`}` },
@@ -51,7 +52,8 @@ export function Cluster() {
       <h2>Members</h2>
       <${Table} label="Members" columns=${COLUMNS} rows=${members} />
     </section>
-    <${Charts} members=${members.map((member) => member.name)} />`;
+    <${Charts} members=${members.map((member) => member.name)} />
+    <${Usage} />`;
 }
 
 /** Commands are written for the default address. Those for a data directory take none. */

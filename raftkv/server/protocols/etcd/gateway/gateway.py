@@ -63,7 +63,7 @@ class Gateway:
             message = await http.read_request(request, procedure.request, self.server.api.limits)
         except http.NOT_STARTED as error:
             return http.refusal_response(error)
-        answer = await self.call(procedure, message, metadata, timeout_ms)
+        answer = await self.call(procedure, message, metadata, timeout_ms, request.remote or "")
         if isinstance(answer, Status):
             return http.error_response(answer)
         parts = write_range(answer) if isinstance(answer, LongRange) else [write_message(answer).encode()]
@@ -72,9 +72,14 @@ class Gateway:
         return web.Response(body=LargeBody(parts, request, self.server.answer_budget), headers=http.JSON_HEADERS)
 
     async def call(
-        self, procedure: Method | Procedure, message: Message, metadata: Mapping[str, str], timeout_ms: Milliseconds
+        self,
+        procedure: Method | Procedure,
+        message: Message,
+        metadata: Mapping[str, str],
+        timeout_ms: Milliseconds,
+        host: str = "",
     ) -> Answer:
-        """Carry out one unary call, and count it."""
+        """Carry out one unary call of a client at `host`, and count it."""
         counts = self.server.calls.of(procedure.path)
         self.server.calls.note_request(metadata.get("client-api-version"), is_stream=False)
         counts.started += 1
@@ -82,7 +87,7 @@ class Gateway:
         answer: Answer = CALL_CANCELED
         try:
             async with asyncio.timeout(timeout_ms / 1000) if timeout_ms else nullcontext():
-                answer = await self._answer(procedure, message, metadata, timeout_ms)
+                answer = await self._answer(procedure, message, metadata, timeout_ms, host)
         except TimeoutError:
             answer = DEADLINE_PASSED
         finally:
@@ -94,12 +99,17 @@ class Gateway:
         return answer
 
     async def _answer(
-        self, procedure: Method | Procedure, message: Message, metadata: Mapping[str, str], timeout_ms: Milliseconds
+        self,
+        procedure: Method | Procedure,
+        message: Message,
+        metadata: Mapping[str, str],
+        timeout_ms: Milliseconds,
+        host: str,
     ) -> Answer:
         try:
             caller = await http.authenticate_call(self.server, message, metadata)
             if isinstance(procedure, Method):
-                return await self._command(procedure, message, caller, timeout_ms)
+                return await self._command(procedure, message, caller, timeout_ms, host)
             call = _UnaryCall(metadata, caller, timeout_ms)
             return await call.answer(self.server, procedure, message)
         except (RpcError, RaftKVError) as error:
@@ -107,7 +117,12 @@ class Gateway:
 
     # Commands: the ResponseWriter of the batcher.
 
-    async def _command(self, method: Method, message: Message, caller: Caller, timeout_ms: Milliseconds) -> Answer:
+    async def _command(
+        self, method: Method, message: Message, caller: Caller, timeout_ms: Milliseconds, host: str
+    ) -> Answer:
+        if host != self._batcher.host:
+            self._batcher.flush()
+            self._batcher.host = host
         tag = self._next_tag
         self._next_tag += 1
         loop = asyncio.get_running_loop()

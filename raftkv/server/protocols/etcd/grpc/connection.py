@@ -32,6 +32,7 @@ from raftkv.server.protocols.etcd.services import PROCEDURES
 from raftkv.server.protocols.etcd.translate.long_ranges import LongRange, protobuf_parts
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
+from raftkv.server.transport.addresses import remote_host
 from raftkv.server.transport.socket_write import socket_of, write_now
 from raftkv.server.transport.tls import common_name_of
 from raftkv.wire.etcd.statuses import (
@@ -343,6 +344,7 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
         self._transport = stream
         self._descriptor = socket_of(stream)
+        self._batcher.host = remote_host(stream.get_extra_info("peername"))
         self._certificate_name = common_name_of(stream)
         stream.set_write_buffer_limits(high=self._limits.connection_write_buffer_bytes_max)
         self._grpc_server.add(self)

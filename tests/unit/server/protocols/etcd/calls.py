@@ -112,7 +112,7 @@ class RigParts:
 
 
 def etcd_server_of(cluster: MiniCluster, member: Member, limits: Limits) -> EtcdServer:
-    return EtcdServer(LocalApi(RigParts(cluster, member.service), RigView(member), limits, 7_000))
+    return EtcdServer(LocalApi(RigParts(cluster, member.service), RigView(member), None, limits, 7_000))
 
 
 class ServerRig:

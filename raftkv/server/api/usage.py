@@ -1,0 +1,152 @@
+"""Which prefixes use the space of this member's store, and who writes the most: for doctor, console and metrics.
+
+The store is counted in the background, and only when somebody asks. Nothing here is replicated.
+"""
+
+import asyncio
+import logging
+from typing import Any, Awaitable, Callable, Final
+
+from raftkv.errors import RaftKVError
+from raftkv.server.member.member import Member
+from raftkv.server.replica.writers import WriteRate, add_rates
+from raftkv.server.store.census import Census, PrefixUsage
+from raftkv.server.support.logs import LogLimiter
+from raftkv.wire import builders
+from raftkv.wire.commands import prefix_range_end
+from raftkv.wire.identity import Caller
+
+log = logging.getLogger("raftkv.usage")
+
+ROWS_MAX: Final = 10  # of prefixes, and of writers
+PREFIXES_KEPT: Final = 100  # a user's own prefixes need not be among the largest
+STEP_PAUSE_S: Final = 0.002
+PATIENCE_S: Final = 1.5  # then a caller gets the last count, or the beginning of the first one
+LOG_INTERVAL_S: Final = 60
+# A count is used for at least so many seconds, and for so many times as long as it took.
+REUSE_FOR_PEOPLE: Final = 2, 10
+REUSE_FOR_METRICS: Final = 60, 100
+
+
+class Usage:
+    """The report on space and writers of one member."""
+
+    def __init__(self, member: Member, rates_of_others: Callable[[], Awaitable[list[WriteRate]]]) -> None:
+        self._member = member
+        self._rates_of_others = rates_of_others
+        self._loop = asyncio.get_running_loop()
+        self._census: Census | None = None  # while it runs
+        self._counting: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._prefixes: list[PrefixUsage] | None = None
+        self._counted_state = (0, 0)
+        self._counted_at, self._count_s = float("-inf"), 0.0
+        self._limiter = LogLimiter()
+        self._compactions_logged = 0
+
+    def tick(self) -> None:
+        """Call it several times a second."""
+        service, store = self._member.service, self._member.storage.store
+        service.writers.tick(self._loop.time())
+        compactions = service.space.compactions - self._compactions_logged
+        if compactions and self._limiter.log_once_per(LOG_INTERVAL_S, "shortened"):
+            self._compactions_logged += compactions
+            log.warning(
+                "history was shortened because a store is near quota_bytes (compactions since the last message: %d); "
+                "it now has %d revisions; `raftkv doctor --usage` shows what uses the space and who writes",
+                compactions,
+                store.revision - store.compact_revision,
+            )
+
+    def answer(self, caller: Caller, done: Callable[[dict[str, Any]], None]) -> None:
+        """Call `done` with the report, within a few seconds."""
+
+        async def run() -> None:
+            done(await self.report(caller))
+
+        self._spawn(run())
+
+    async def report(self, caller: Caller) -> dict[str, Any]:
+        """What `Client.usage` returns. A user without the role root gets only its own prefixes and its own writes."""
+        self._count_unless_recent(*REUSE_FOR_PEOPLE)
+        rates = add_rates(await self._rates_of_others() + self._member.service.writers.rates())
+        if self._counting is not None:
+            await asyncio.wait([self._counting], timeout=PATIENCE_S)
+        prefixes = self._prefixes
+        if prefixes is None:
+            prefixes = [] if self._census is None else self._census.largest(PREFIXES_KEPT)
+        is_root = self._may(caller, builders.compact(1))
+        if not is_root:
+            prefixes = [row for row in prefixes if row.prefix is not None and self._may_read(caller, row.prefix)]
+            rates = [rate for rate in rates if rate.user is not None and rate.user == caller.user]
+        return {
+            "member": self._member.membership.name,
+            "is_complete": self._prefixes is not None,
+            "is_restricted": not is_root,
+            "age_s": 0.0 if self._prefixes is None else round(self._loop.time() - self._counted_at, 1),
+            "prefixes": [row._asdict() for row in _first_rows(prefixes)],
+            "writers": [rate._asdict() for rate in rates[:ROWS_MAX]],
+        }
+
+    def prefixes_for_metrics(self) -> list[PrefixUsage]:
+        """The last count, without regard to permissions. Starts the next one if it is due."""
+        self._count_unless_recent(*REUSE_FOR_METRICS)
+        return _first_rows(self._prefixes or [])
+
+    def _may_read(self, caller: Caller, prefix: bytes) -> bool:
+        return self._may(caller, builders.range_(prefix, prefix_range_end(prefix)))
+
+    def _may(self, caller: Caller, command: list[Any]) -> bool:
+        service = self._member.service
+        try:
+            service.access.check(command, *caller)
+        except RaftKVError:
+            return False
+        return service.no_store is None  # without a store, it is unknown whether there are users
+
+    def _count_unless_recent(self, seconds: float, durations: int) -> None:
+        store = self._member.storage.store
+        if self._counting is not None or self._member.service.no_store is not None:
+            return
+        if (store.revision, store.compaction.done) == self._counted_state:
+            return
+        if self._loop.time() - self._counted_at >= max(seconds, durations * self._count_s):
+            self._counting = self._spawn(self._count())
+
+    async def _count(self) -> None:
+        storage, began_at = self._member.storage, self._loop.time()
+        state = storage.store.revision, storage.store.compaction.done
+        census = self._census = Census(storage.store.revision)
+        try:
+            while not census.is_complete:
+                if storage.refusal is None and not storage.store.is_applying:
+                    census.step(storage.store)
+                await asyncio.sleep(STEP_PAUSE_S)
+            self._prefixes, self._counted_state = census.largest(PREFIXES_KEPT), state
+        except RaftKVError as error:
+            log.warning("cannot count what uses the space of the store: %s", error.message)
+        finally:
+            self._census = self._counting = None
+            self._counted_at = self._loop.time()
+            self._count_s = self._counted_at - began_at
+
+    def _spawn(self, work: Any) -> "asyncio.Task[None]":
+        task: asyncio.Task[None] = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """Stop counting. Call it before the store is closed."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def _first_rows(rows: list[PrefixUsage]) -> list[PrefixUsage]:
+    """At most ROWS_MAX prefixes, and one row for the rest."""
+    rest = rows[ROWS_MAX:]
+    if not rest:
+        return rows
+    keys, live_bytes, history_bytes = (sum(column) for column in zip(*(row[1:] for row in rest), strict=True))
+    return [*rows[:ROWS_MAX], PrefixUsage(None, keys, live_bytes, history_bytes)]

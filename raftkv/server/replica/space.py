@@ -1,0 +1,240 @@
+"""Makes history give way before a store reaches its quota: the leader compacts by size, and slows writes meanwhile.
+
+The stores of the members differ in size, so the leader asks the others for theirs while clients write. All have the
+same history, so it takes that figure from its own store. A compaction is an ordinary COMPACT, which every version
+applies. Slowed writes wait in the leader's queue; small ones and those that need no space pass them.
+"""
+
+from dataclasses import dataclass
+from typing import Callable, Final, NamedTuple, Sequence
+
+from raftkv.common.limits import KIB, MIB, Limits
+from raftkv.common.units import Milliseconds, NodeId, Revision
+from raftkv.server.raft.node import Raft
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.ports import StateMachine
+from raftkv.wire import builders
+from raftkv.wire.commands import OK, Answer
+from raftkv.wire.identity import MEMBER
+
+SPACE: Final = "space"  # the REPORT that is answered with a StoreSize
+
+# Of the quota. History alone stays below the 80 % at which `raftkv doctor` and the alerts warn.
+MEASURE_PERCENT: Final = 50
+KEEP_PERCENT: Final = 65
+COMPACT_PERCENT: Final = 75
+SLOW_PERCENT: Final = 90
+FULL_PERCENT: Final = 98
+WORTHWHILE_DIVISOR: Final = 200  # less history than this part of the quota is never compacted because of its size
+
+# The part of the free space that writes may take in one tick. The store holds a value twice, in pages that are not full.
+FAST_DIVISOR: Final = 4
+SLOW_DIVISOR: Final = 200
+CREDIT_BYTES_MIN: Final = 2 * KIB  # so that locks are taken even without free space
+UNLIMITED_BYTES: Final = 1 << 60
+
+INTERVAL_MS: Final = 100  # between two compactions, and between two questions to a member
+ASK_AFTER_BYTES: Final = 64 * KIB
+REPORT_AGE_MS_MAX: Final = 2_000
+STALL_MS_MAX: Final = 5_000  # a member whose compaction stands still for longer does not slow the cluster
+OLDER_FREEING_MS: Final = 3_000  # an older version is taken to have freed its history after this time
+RECENT_MS: Final = 600_000
+ALARM_DELAY_MS_MAX: Final = 10_000
+ALARM_EXCESS_BYTES: Final = 4 * MIB  # or a tenth of the quota; the entries in flight may exceed a small quota by this
+
+
+class StoreSize(NamedTuple):
+    """What a member tells the leader."""
+
+    used_bytes: int  # after its next commit
+    quota_bytes: int
+    freed_revision: Revision  # the history before it is removed from the disk
+    compaction_steps: int
+
+
+@dataclass(slots=True)
+class _Member:
+    """The last size of a member, and the sink of the question for it."""
+
+    size: StoreSize | None = None
+    asked_ms: Milliseconds = -REPORT_AGE_MS_MAX
+    reported_ms: Milliseconds = 0  # when the question was asked that `size` answers
+    progress_ms: Milliseconds = 0  # when its compaction last advanced, or had nothing to do
+    written_at_question: int = 0
+    written_at_report: int = 0
+    is_asked: bool = False
+    is_older: bool = False  # its version does not say how far its compaction is
+    takes_answers: bool = True
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        self.is_asked = False
+        answer = answers[0]
+        if answer[0] != OK:
+            return
+        self.is_older = not isinstance(answer[1], list)
+        if not self.is_older:
+            self.note(StoreSize(*answer[1][: len(StoreSize._fields)]), self.asked_ms)
+        elif "db_size_in_use_bytes" in (status := answer[1].get("status", {})):
+            # An older version answers every question that it does not know with its status.
+            self.note(StoreSize(status["db_size_in_use_bytes"], status["quota_bytes"], 0, 0), self.asked_ms)
+        self.written_at_report = self.written_at_question
+
+    def note(self, size: StoreSize, now_ms: Milliseconds) -> None:
+        if self.size is None or size[2:] != self.size[2:]:
+            self.progress_ms = now_ms
+        self.size, self.reported_ms = size, now_ms
+
+
+class SpaceControl:
+    """Decides on compactions by size, and on how many bytes the leader may propose until the next tick."""
+
+    def __init__(
+        self,
+        raft: Raft,
+        state_machine: StateMachine,
+        limits: Limits,
+        propose: Callable[[Group], None],
+        ask_member: Callable[[Group, NodeId], None],
+    ) -> None:
+        """`propose` puts a group in front of the queued writes."""
+        self._raft = raft
+        self._state_machine = state_machine
+        self._limits = limits
+        self._propose = propose
+        self._ask_member = ask_member
+        self._own = _Member()
+        self._others: dict[NodeId, _Member] = {}
+        self._written_bytes = 0
+        self._is_compacting = False  # a COMPACT is proposed and not answered
+        self._next_compaction_ms: Milliseconds = 0
+        self._over_quota_since_ms: Milliseconds | None = None
+        self._last_tick_ms: Milliseconds = 0
+        self.takes_answers = True
+        self.credit_bytes = UNLIMITED_BYTES  # what may still be proposed until the next tick
+        self.is_slowing = False  # only writes that fit into the credit are proposed
+        self.delays_alarm = False  # this store is over its quota, but history is about to give way
+        self.compactions = 0
+        self.slowed_ms: Milliseconds = 0
+
+    @property
+    def has_compacted_recently(self) -> bool:
+        """Whether this member, as the leader, has compacted by size in the last ten minutes."""
+        return self.compactions > 0 and self._last_tick_ms - self._next_compaction_ms < RECENT_MS
+
+    def own_size(self) -> StoreSize:
+        """The answer to the leader's question."""
+        store = self._state_machine.store
+        compaction = store.compaction
+        return StoreSize(store.expected_size_bytes, self._limits.quota_bytes, compaction.done, compaction.steps)
+
+    def on_proposed(self, size_bytes: int) -> None:
+        """The leader has proposed an entry of this size."""
+        self._written_bytes += size_bytes
+        self.credit_bytes -= size_bytes
+
+    def tick(self, now_ms: Milliseconds, pending_bytes: int) -> None:
+        """`pending_bytes`: of the writes that are proposed and not applied."""
+        store, own = self._state_machine.store, self.own_size()
+        if self.is_slowing and self._raft.is_leader:
+            self.slowed_ms += now_ms - self._last_tick_ms
+        self._last_tick_ms = now_ms
+        self._own.note(own, now_ms)
+        sizes = [(self._own, own._replace(used_bytes=own.used_bytes + pending_bytes))]
+        if self._raft.is_leader:
+            sizes += self._sizes_of_others(now_ms)
+        elif self._others:
+            self._others = {}
+
+        is_slowing, free_bytes = False, UNLIMITED_BYTES
+        for member, size in sizes:
+            gives_way = self._make_room(member, size, now_ms)
+            if member is self._own:
+                self._decide_on_alarm(size, now_ms, gives_way=gives_way)
+            is_slowing = is_slowing or (gives_way and _is_above(size, SLOW_PERCENT))
+            # If no history can give way, slow writes would only put off the alarm.
+            if gives_way or size.used_bytes < size.quota_bytes:
+                free_bytes = min(free_bytes, size.quota_bytes - size.used_bytes)
+
+        credit_bytes = max(free_bytes // FAST_DIVISOR, 2 * CREDIT_BYTES_MIN)
+        if is_slowing:
+            saved_bytes = max(0, self.credit_bytes) if self.is_slowing else 0
+            credit_bytes = min(credit_bytes, saved_bytes + max(free_bytes // SLOW_DIVISOR, CREDIT_BYTES_MIN))
+        self.credit_bytes, self.is_slowing = credit_bytes, is_slowing
+        is_readable = self._state_machine.refusal is None and not store.is_applying
+        if is_readable and not store.history.is_measured and any(_is_above(size, MEASURE_PERCENT) for _, size in sizes):
+            store.history.measure()
+
+    def _sizes_of_others(self, now_ms: Milliseconds) -> list[tuple[_Member, StoreSize]]:
+        """The sizes that are known, plus what was proposed since. Asks for new ones."""
+        node_ids = sorted(self._raft.configuration.members() - {self._raft.node_id})
+        self._others = {node_id: self._others.get(node_id) or _Member() for node_id in node_ids}
+        sizes = []
+        for node_id, member in self._others.items():
+            size, written_bytes = member.size, self._written_bytes - member.written_at_report
+            is_filling = size is not None and _is_above(size, COMPACT_PERCENT)
+            is_urgent = written_bytes >= ASK_AFTER_BYTES or (is_filling and (self.is_slowing or written_bytes > 0))
+            is_wanted = is_urgent or is_filling or node_id in self._state_machine.store.full_members
+            interval_ms = INTERVAL_MS if is_urgent else REPORT_AGE_MS_MAX // 2
+            if is_wanted and not member.is_asked and now_ms >= member.asked_ms + interval_ms:
+                member.is_asked, member.asked_ms, member.written_at_question = True, now_ms, self._written_bytes
+                question = Group(member, [0], [builders.report(SPACE)], deadline_ms=now_ms + REPORT_AGE_MS_MAX)
+                self._ask_member(question, node_id)
+            if size is not None and now_ms - member.reported_ms <= REPORT_AGE_MS_MAX:
+                if member.is_older and member.reported_ms >= self._next_compaction_ms + OLDER_FREEING_MS:
+                    size = size._replace(freed_revision=self._state_machine.store.compaction.done)
+                sizes.append((member, size._replace(used_bytes=size.used_bytes + written_bytes)))
+        return sizes
+
+    def _make_room(self, member: _Member, size: StoreSize, now_ms: Milliseconds) -> bool:
+        """Compact, on the leader, if this member needs it. Returns whether its store is going to shrink."""
+        store = self._state_machine.store
+        if store.compact_revision > max(size.freed_revision, 1):
+            # Its size includes history that is compacted already, so it is no reason to compact more.
+            return now_ms - member.progress_ms <= STALL_MS_MAX
+        member.progress_ms = now_ms
+        if not _is_above(size, COMPACT_PERCENT):
+            return False
+        if not store.history.is_measured:
+            return True
+        revision = self._revision_to_compact(size)
+        if revision <= max(store.compact_revision, 1):
+            return False
+        if self._raft.is_leader and not self._is_compacting and now_ms >= self._next_compaction_ms:
+            self._is_compacting, self._next_compaction_ms = True, now_ms + INTERVAL_MS
+            deadline_ms = now_ms + STALL_MS_MAX
+            self._propose(Group(self, [0], [builders.compact(revision)], deadline_ms=deadline_ms, caller=MEMBER))
+        return True
+
+    def _revision_to_compact(self, size: StoreSize) -> Revision:
+        """0 if a compaction would free too little."""
+        history = self._state_machine.store.history
+        live_bytes = size.used_bytes - history.total_bytes
+        room_bytes = size.quota_bytes - live_bytes
+        # Beside much live data, history may still take a quarter of what is left, and half of that is kept.
+        if history.total_bytes >= max(room_bytes // 4, size.quota_bytes // WORTHWHILE_DIVISOR):
+            kept_bytes = max(size.quota_bytes * KEEP_PERCENT // 100 - live_bytes, room_bytes // 8, 0)
+            return history.revision_that_keeps(kept_bytes)
+        return history.uncertain_revision if _is_above(size, FULL_PERCENT) else 0
+
+    def _decide_on_alarm(self, size: StoreSize, now_ms: Milliseconds, *, gives_way: bool) -> None:
+        """The delay has limits of time and size, because a leader of an older version does not compact by size."""
+        excess_bytes = size.used_bytes - size.quota_bytes
+        if excess_bytes <= 0:
+            self._over_quota_since_ms = None
+        elif self._over_quota_since_ms is None:
+            self._over_quota_since_ms = now_ms
+        self.delays_alarm = (
+            gives_way
+            and excess_bytes <= max(size.quota_bytes // 10, ALARM_EXCESS_BYTES)
+            and (self._over_quota_since_ms is None or now_ms - self._over_quota_since_ms < ALARM_DELAY_MS_MAX)
+        )
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        """The COMPACT has ended. If it failed, a later tick finds the same need again."""
+        self._is_compacting = False
+        if answers[0][0] == OK:
+            self.compactions += 1
+
+
+def _is_above(size: StoreSize, percent: int) -> bool:
+    return size.used_bytes * 100 > size.quota_bytes * percent

@@ -1,0 +1,68 @@
+"""Who has sent the most writes to this member in the last minutes: users, or hosts for clients without a login."""
+
+from typing import Final, NamedTuple
+
+WRITERS_MAX: Final = 1_024  # in one window; then the smaller half is forgotten
+WINDOW_S: Final = 300
+
+
+class WriteRate(NamedTuple):
+    """The writes of one user, or of one host if `user` is None."""
+
+    user: str | None
+    address: str
+    bytes_per_s: float
+    writes_per_s: float
+
+
+class Writers:
+    """Counts in two windows, so the rates are those of the last five to ten minutes."""
+
+    def __init__(self) -> None:
+        self._current: dict[tuple[str | None, str], list[int]] = {}  # bytes and writes, by user and host
+        self._previous: dict[tuple[str | None, str], list[int]] = {}
+        self._current_s = self._previous_s = 0.0
+        self._ticked_at: float | None = None
+
+    def count(self, user: str | None, host: str, size_bytes: int, writes: int) -> None:
+        """Count a group of writes, whether it will be accepted or not."""
+        counts = self._current.get((user, host))
+        if counts is None:
+            if len(self._current) >= WRITERS_MAX:
+                largest = sorted(self._current.items(), key=lambda item: item[1], reverse=True)
+                self._current = dict(largest[: WRITERS_MAX // 2])
+            counts = self._current[user, host] = [0, 0]
+        counts[0] += size_bytes
+        counts[1] += writes
+
+    def tick(self, now_s: float) -> None:
+        """`now_s`: monotonic time."""
+        if self._ticked_at is not None:
+            self._current_s += now_s - self._ticked_at
+        self._ticked_at = now_s
+        if self._current_s >= WINDOW_S:
+            self._previous, self._previous_s = self._current, self._current_s
+            self._current, self._current_s = {}, 0.0
+
+    def rates(self) -> list[WriteRate]:
+        """One rate for each writer, the largest first."""
+        seconds = max(1.0, self._previous_s + self._current_s)
+        return add_rates(
+            [
+                WriteRate(user, host, size_bytes / seconds, writes / seconds)
+                for window in (self._previous, self._current)
+                for (user, host), (size_bytes, writes) in window.items()
+            ]
+        )
+
+
+def add_rates(rates: list[WriteRate]) -> list[WriteRate]:
+    """One rate for each writer, the largest first. A user on several hosts gets the address of its largest rate."""
+    sums: dict[tuple[str | None, str], WriteRate] = {}
+    for rate in sorted(rates, key=lambda rate: -rate.bytes_per_s):
+        writer = rate.user, rate.address if rate.user is None else ""
+        known = sums.get(writer) or WriteRate(rate.user, rate.address, 0, 0)
+        sums[writer] = WriteRate(
+            known.user, known.address, known.bytes_per_s + rate.bytes_per_s, known.writes_per_s + rate.writes_per_s
+        )
+    return sorted(sums.values(), key=lambda rate: -rate.bytes_per_s)

@@ -1,0 +1,96 @@
+"""How many bytes a compaction at a revision would free: the versions that were superseded up to it, and tombstones.
+
+Apply counts them from the moment the store is opened. For the revisions before, some are read and stand for their
+neighbours. The figures are local to a member and are not stored; apply decides nothing by them.
+"""
+
+from bisect import bisect_left, bisect_right
+from operator import itemgetter
+from typing import Final
+
+from raftkv.common.units import Revision
+from raftkv.server.store.mvcc.history import position_of, read_events
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, revision_of
+
+MARK_BYTES_MIN: Final = 1024
+MARKS_PER_HISTORY: Final = 128  # a new mark is set when history has grown by this fraction
+SAMPLES_MAX = 1024
+SAMPLE_EVENTS_MAX: Final = 128  # of one revision
+EVENTS_PER_STEP: Final = 32
+BYTES_PER_STEP: Final = 1024 * 1024
+
+_revision_in: Final = itemgetter(0)
+_bytes_in: Final = itemgetter(1)
+
+
+class HistorySizes:
+    """The size of the history of one store, by revision."""
+
+    def __init__(self, mvcc: Mvcc) -> None:
+        self._mvcc = mvcc
+        # Revisions in ascending order, each with `Mvcc.history_bytes_added` at that revision. Those from before the
+        # store was opened have negative figures.
+        self._marks: list[tuple[Revision, int]] = [(mvcc.revision, 0)]
+        self._next_mark_bytes = MARK_BYTES_MIN
+        self._stride = 1 + (mvcc.revision - self._oldest) // SAMPLES_MAX
+        self._opened_at = mvcc.revision
+        self._has_skipped = self._stride > 1
+
+    @property
+    def _oldest(self) -> Revision:
+        return max(self._mvcc.compact_revision, 1)
+
+    def on_applied(self) -> None:
+        """An entry was applied."""
+        added_bytes = self._mvcc.history_bytes_added
+        if added_bytes >= self._next_mark_bytes:
+            self._marks.append((self._mvcc.revision, added_bytes))
+            del self._marks[: self._oldest_mark()]
+            self._next_mark_bytes = added_bytes + max(MARK_BYTES_MIN, self.total_bytes // MARKS_PER_HISTORY)
+
+    def _oldest_mark(self) -> int:
+        return max(0, bisect_right(self._marks, self._oldest, key=_revision_in) - 1)
+
+    @property
+    def total_bytes(self) -> int:
+        """What a compaction at the current revision would free. It is too low until `is_measured`."""
+        if self._oldest == self._mvcc.revision:
+            return 0
+        return self._mvcc.history_bytes_added - self._marks[self._oldest_mark()][1]
+
+    def revision_that_keeps(self, kept_bytes: int) -> Revision:
+        """The oldest revision at which a compaction leaves at most this much history."""
+        number = bisect_left(self._marks, self._mvcc.history_bytes_added - kept_bytes, key=_bytes_in)
+        return self._marks[number][0] if number < len(self._marks) else self._mvcc.revision
+
+    @property
+    def uncertain_revision(self) -> Revision:
+        """Up to this revision there may be history that the samples have missed. 0 if there is none."""
+        return self._opened_at if self._has_skipped and self._opened_at > self._oldest else 0
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether the figures include the history from before the store was opened."""
+        return self._marks[0][0] <= self._oldest
+
+    def measure(self) -> None:
+        """Measure older revisions, for a millisecond or two. The store must be readable."""
+        mvcc, events_read, bytes_read = self._mvcc, 0, 0
+        while not self.is_measured and events_read < EVENTS_PER_STEP and bytes_read < BYTES_PER_STEP:
+            revision, mark_bytes = self._marks[0]
+            events, _ = read_events(mvcc, position_of(revision), SAMPLE_EVENTS_MAX, BYTES_PER_STEP)
+            own = [event for event in events if revision_of(event) == revision]
+            size_bytes = 0
+            for event in own:
+                size_bytes += len(mvcc.get_at(key_of(event), revision - 1) or b"")
+                size_bytes += len(event) if event[POSITION_BYTES] == DELETE_EVENT else 0
+                if size_bytes >= BYTES_PER_STEP:
+                    break
+            read_bytes = sum(map(len, own))
+            if len(own) == SAMPLE_EVENTS_MAX or (len(own) > 1 and max(size_bytes, read_bytes) >= BYTES_PER_STEP):
+                self._has_skipped = True
+            before = max(self._oldest, revision - self._stride)
+            self._marks.insert(0, (before, mark_bytes - size_bytes * (revision - before)))
+            events_read += max(1, len(own))
+            bytes_read += size_bytes + read_bytes
