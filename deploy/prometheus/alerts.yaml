@@ -95,7 +95,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The store of {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota"
-          description: "Delete keys and run `raftkv compact`, or raise `quota_bytes` on all members."
+          description: "`raftkv doctor --usage` shows what uses the space. Delete keys, or raise `quota_bytes` on all members."
 
       - alert: RaftkvWritesRefused
         # A leader with space commits nothing without a majority that has space, too.
@@ -110,7 +110,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} refuses writes: its quota or its disks are full"
-          description: "`raftkv doctor` says which: delete keys and run `raftkv compact`, raise `quota_bytes` on all members, or free disk space."
+          description: "`raftkv doctor` says which: delete keys, raise `quota_bytes` on all members, or free disk space."
 
       - alert: RaftkvCertificateExpires
         expr: raftkv_certificate_not_after_seconds - time() < 7 * 86400

@@ -59,6 +59,15 @@ def test_who_leads(cluster, kv, open_page):
     expect(page.get_by_role("img", name=re.compile("^Writes per second: n1 "))).to_be_visible()
 
 
+def test_what_uses_the_space_and_who_writes(cluster, kv, open_page):
+    for _ in range(3):
+        kv.put("<b>large/state", bytes(300_000))
+    page = open_page(cluster.nodes[0])
+    expect(row(page.get_by_role("table", name="Space by prefix"), "<b>large/")).to_contain_text("586")
+    expect(page.get_by_role("table", name="Writers")).to_contain_text("127.0.0.1")
+    kv.delete("<b>large/state")
+
+
 def test_who_holds_a_lock(cluster, kv, open_page):
     page = open_page(cluster.nodes[1], "#/locks")
     expect(row(page, "merge")).to_contain_text("ci-7")

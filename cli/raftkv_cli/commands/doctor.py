@@ -111,11 +111,11 @@ def show_usage(call: Call) -> int:
         ],
     )
     if not usage["is_complete"]:
-        write_line(f"\n{usage['member']} is still counting: run this again for all prefixes")
+        write_line(f"{usage['member']} is still counting: run this again for all prefixes")
     elif usage["age_s"] >= 60:
-        write_line(f"\n{usage['member']} counted the prefixes {usage['age_s']:.0f} s ago")
+        write_line(f"{usage['member']} counted the prefixes {usage['age_s']:.0f} s ago")
     if usage["is_restricted"]:
-        write_line("\nonly your prefixes and writes are shown: a user with the role root sees all")
+        write_line("only your prefixes and writes are shown: a user with the role root sees all")
     return exit_codes.OK
 
 

@@ -14,6 +14,7 @@ from raftkv.server.replica.admission import refusal_of_writes
 from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import FAILED, OK, Answer, error_of
 from raftkv.wire.identity import Caller
+from raftkv.wire.protocol import REPORT
 
 
 class Forwarder(Protocol):
@@ -57,6 +58,11 @@ class Forwarding:
 
     def __len__(self) -> int:
         return len(self._waiting)
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether a group waits that is not a question of this member to another one."""
+        return any(sent.group.commands[0][0] != REPORT for sent in self._waiting.values())
 
     def send(self, group: Group, leader: NodeId, now_ms: Milliseconds) -> None:
         """Send the group to `leader`.

@@ -517,8 +517,8 @@ class Service:
     def is_idle(self) -> bool:
         """No request is in flight."""
         waiting = len(self._write_queue) + len(self._proposed_writes) + self._pending_reads.pending_commands
-        waiting += len(self._forwarding) + self._read_executor.pending_commands + self._lessor.pending_commands
-        return waiting == 0 and not self._lessor.due
+        waiting += self._read_executor.pending_commands + self._lessor.pending_commands
+        return waiting == 0 and not self._forwarding.has_requests and not self._lessor.due
 
     def on_store_replaced(self) -> None:
         """A snapshot replaced the store: unfinished ranges cannot continue, the client asks another member."""

@@ -1,8 +1,8 @@
 """Makes history give way before a store reaches its quota: the leader compacts by size, and slows writes meanwhile.
 
-The stores of the members differ in size, so the leader asks the others for theirs while clients write. All have the
-same history, so it takes that figure from its own store. A compaction is an ordinary COMPACT, which every version
-applies. Slowed writes wait in the leader's queue; small ones and those that need no space pass them.
+The stores of the members differ in size, so the leader asks the others for theirs. All have the same history, so it
+takes that figure from its own store. A compaction is an ordinary COMPACT, which every version applies.
+Slowed writes wait in the leader's queue; small ones and those that need no space pass them.
 """
 
 from dataclasses import dataclass
@@ -13,6 +13,7 @@ from raftkv.common.units import Milliseconds, NodeId, Revision
 from raftkv.server.raft.node import Raft
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.ports import StateMachine
+from raftkv.server.replica.system_proposals import QUOTA_CLEARED_PERCENT
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.identity import MEMBER
@@ -27,13 +28,14 @@ SLOW_PERCENT: Final = 90
 FULL_PERCENT: Final = 98
 WORTHWHILE_DIVISOR: Final = 200  # less history than this part of the quota is never compacted because of its size
 
-# The part of the free space that writes may take in one tick. The store holds a value twice, in pages that are not full.
+# The part of the free space that writes may take in one tick. A store holds a value twice, in pages with gaps.
 FAST_DIVISOR: Final = 4
 SLOW_DIVISOR: Final = 200
 CREDIT_BYTES_MIN: Final = 2 * KIB  # so that locks are taken even without free space
 UNLIMITED_BYTES: Final = 1 << 60
 
 INTERVAL_MS: Final = 100  # between two compactions, and between two questions to a member
+QUIET_INTERVAL_MS: Final = 1_000  # between two questions while little is written
 ASK_AFTER_BYTES: Final = 64 * KIB
 REPORT_AGE_MS_MAX: Final = 2_000
 STALL_MS_MAX: Final = 5_000  # a member whose compaction stands still for longer does not slow the cluster
@@ -140,7 +142,7 @@ class SpaceControl:
         self._last_tick_ms = now_ms
         self._own.note(own, now_ms)
         sizes = [(self._own, own._replace(used_bytes=own.used_bytes + pending_bytes))]
-        if self._raft.is_leader:
+        if self._raft.is_leader and store.cluster_id:
             sizes += self._sizes_of_others(now_ms)
         elif self._others:
             self._others = {}
@@ -173,9 +175,8 @@ class SpaceControl:
             size, written_bytes = member.size, self._written_bytes - member.written_at_report
             is_filling = size is not None and _is_above(size, COMPACT_PERCENT)
             is_urgent = written_bytes >= ASK_AFTER_BYTES or (is_filling and (self.is_slowing or written_bytes > 0))
-            is_wanted = is_urgent or is_filling or node_id in self._state_machine.store.full_members
-            interval_ms = INTERVAL_MS if is_urgent else REPORT_AGE_MS_MAX // 2
-            if is_wanted and not member.is_asked and now_ms >= member.asked_ms + interval_ms:
+            interval_ms = INTERVAL_MS if is_urgent and not member.is_older else QUIET_INTERVAL_MS
+            if not member.is_asked and now_ms >= member.asked_ms + interval_ms:
                 member.is_asked, member.asked_ms, member.written_at_question = True, now_ms, self._written_bytes
                 question = Group(member, [0], [builders.report(SPACE)], deadline_ms=now_ms + REPORT_AGE_MS_MAX)
                 self._ask_member(question, node_id)
@@ -207,11 +208,15 @@ class SpaceControl:
 
     def _revision_to_compact(self, size: StoreSize) -> Revision:
         """0 if a compaction would free too little."""
-        history = self._state_machine.store.history
+        store = self._state_machine.store
+        history, worthwhile_bytes = store.history, size.quota_bytes // WORTHWHILE_DIVISOR
+        if store.full_members and _is_above(size, QUOTA_CLEARED_PERCENT):
+            # Writes are refused until the store is below this mark, so all history gives way.
+            return store.revision if history.total_bytes > worthwhile_bytes else history.uncertain_revision
         live_bytes = size.used_bytes - history.total_bytes
         room_bytes = size.quota_bytes - live_bytes
         # Beside much live data, history may still take a quarter of what is left, and half of that is kept.
-        if history.total_bytes >= max(room_bytes // 4, size.quota_bytes // WORTHWHILE_DIVISOR):
+        if history.total_bytes >= max(room_bytes // 4, worthwhile_bytes, 1):
             kept_bytes = max(size.quota_bytes * KEEP_PERCENT // 100 - live_bytes, room_bytes // 8, 0)
             return history.revision_that_keeps(kept_bytes)
         return history.uncertain_revision if _is_above(size, FULL_PERCENT) else 0

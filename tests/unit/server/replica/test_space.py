@@ -1,0 +1,194 @@
+"""History gives way before writes are refused: compaction by size, and slowed writes."""
+
+from collections import Counter
+
+import pytest
+
+from raftkv.common.limits import KIB, MIB, Limits
+from raftkv.server.replica.groups import NEVER_MS, Group
+from raftkv.server.replica.space import STALL_MS_MAX
+from raftkv.server.store.mvcc import history_sizes
+from raftkv.server.store.store import Store
+from raftkv.wire.commands import DELETE_RANGE, FAILED, OK, PUT
+from tests.unit.server.replica.minicluster import TICK_MS, MiniCluster
+
+QUOTA = 4 * MIB
+LIMITS = Limits(quota_bytes=QUOTA, entry_bytes_max=128 * KIB)
+
+
+class Client:
+    """Counts how its writes end."""
+
+    takes_answers = True
+
+    def __init__(self):
+        self.ends, self.waiting = Counter(), 0
+
+    def on_answers(self, group, answers):
+        self.waiting -= 1
+        self.ends[answers[0][1] if answers[0][0] == FAILED else "ok"] += 1
+
+    def put(self, member, key, size_bytes):
+        self.send(member, [PUT, 0, key, bytes(size_bytes), 0, 0], size_bytes + 20)
+
+    def send(self, member, command, size_bytes):
+        self.waiting += 1
+        member.service.submit_writes(Group(self, [1], [command], size_bytes=size_bytes, deadline_ms=NEVER_MS))
+
+
+class Rig:
+    """Three members that commit and free space every tenth tick, unless they are `stalled`."""
+
+    def __init__(self):
+        self.cluster = MiniCluster(LIMITS)
+        self.leader = self.cluster.elect()
+        self.stalled, self.had_alarm, self.ticks = set(), False, 0
+        self.flooder, self.other = Client(), Client()
+
+    @property
+    def store(self):
+        return self.leader.storage.store
+
+    def run(self, ticks, *, flood_bytes=0):
+        for _ in range(ticks):
+            while flood_bytes and self.flooder.waiting < 8:
+                self.flooder.put(self.leader, b"a/state", flood_bytes)
+            self.cluster.pass_time(TICK_MS)
+            self.ticks += 1
+            for member in self.cluster.members.values():
+                if self.ticks % 10 == 0:
+                    while member.node_id not in self.stalled and member.storage.store.compaction.has_work:
+                        member.storage.store.compaction.step()
+                    member.storage.commit()
+            self.had_alarm |= bool(self.store.full_members)
+
+    def fill(self, percent):
+        """With keys that are written once. A store holds each of them twice."""
+        for number in range(QUOTA * percent // 100 // (20 * KIB)):
+            self.other.put(self.leader, b"b/%d" % number, 10 * KIB - 60)
+        self.run(40)
+
+    def restart_stores(self):
+        self.run(10)
+        for member in self.cluster.members.values():
+            member.storage.commit()
+            member.storage.store.close()
+            member.storage.store = Store.open(member.storage.store.keyspace, LIMITS)
+            member.storage.store.attach_watch_hub(member.storage.watches)
+
+
+@pytest.mark.parametrize("live_percent", [0, 70, 93])
+def test_a_flood_of_overwrites_is_slowed_and_small_writes_pass_it(live_percent):
+    rig = Rig()
+    rig.fill(live_percent)
+    for _ in range(40):
+        rig.other.put(rig.leader, b"b/lock", 50)
+        rig.run(3, flood_bytes=30 * KIB)
+        assert rig.other.waiting == 0
+    assert not rig.had_alarm
+    assert set(rig.flooder.ends) == set(rig.other.ends) == {"ok"}
+    assert rig.leader.service.space.slowed_ms > 0
+    assert 2 <= rig.leader.service.space.compactions <= 7, "one for each time that space is freed"
+    rig.run(100)
+    assert rig.flooder.waiting == 0
+
+
+def test_as_much_history_is_kept_as_fits():
+    rig = Rig()
+    for _ in range(70):
+        rig.other.put(rig.leader, b"k", QUOTA // 100)
+        rig.run(1)
+    assert rig.store.compact_revision == -1
+    for _ in range(6):
+        rig.other.put(rig.leader, b"k", QUOTA // 100)
+        rig.run(10)
+    rig.run(20)
+    assert rig.leader.service.space.compactions == 1
+    assert 62 <= rig.store.revision - rig.store.compact_revision <= 68
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_history_that_frees_little_is_kept(restarts):
+    rig = Rig()
+    rig.fill(95)
+    for _ in range(20):
+        rig.other.put(rig.leader, b"k", 100)
+    if restarts:
+        rig.restart_stores()
+    rig.run(60)
+    assert (rig.store.compact_revision, rig.had_alarm) == (-1, False)
+
+
+def test_live_data_raises_the_alarm_and_a_delete_ends_it():
+    rig = Rig()
+    rig.fill(105)
+    assert rig.store.full_members
+    assert rig.store.compact_revision == -1
+    rig.other.send(rig.leader, [DELETE_RANGE, 0, b"b/", b"b0", 0], 20)
+    rig.run(80)
+    assert not rig.store.full_members
+    assert rig.store.db_size_in_use_bytes < QUOTA // 10
+
+
+class OlderService:
+    """A service that answers other members in its own way."""
+
+    def __init__(self, service, on_forward):
+        self._service, self.on_forward = service, on_forward
+
+    def __getattr__(self, name):
+        return getattr(self._service, name)
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_the_fullest_member_decides(monkeypatch, is_older):
+    rig = Rig()
+    follower = rig.cluster.followers()[0]
+    keyspace = follower.storage.store.keyspace
+    used_bytes = keyspace.used_bytes
+    monkeypatch.setattr(keyspace, "used_bytes", lambda: used_bytes() + QUOTA // 2)
+
+    def answer_with_status(request_id, source, payload):
+        group = follower.service._forwarding.receive(request_id, source, payload, 0)
+        status = {"db_size_in_use_bytes": keyspace.used_bytes(), "quota_bytes": QUOTA}
+        group.sink.on_answers(group, [[OK, {"status": status}]])
+
+    if is_older:
+        follower.service = OlderService(follower.service, answer_with_status)
+    rig.run(250, flood_bytes=(2 if is_older else 30) * KIB)
+    assert (rig.had_alarm, set(rig.flooder.ends)) == (False, {"ok"})
+    assert rig.leader.service.space.compactions > 1
+
+
+def test_a_member_that_frees_nothing_does_not_slow_the_others_for_ever():
+    rig = Rig()
+    stalled = rig.cluster.followers()[0].node_id
+    rig.stalled.add(stalled)
+    rig.run(STALL_MS_MAX // TICK_MS + 120, flood_bytes=30 * KIB)
+    assert rig.store.full_members == {stalled}, "the alarm names it"
+    rig.stalled.clear()
+    rig.run(100)
+    assert not rig.store.full_members
+
+
+def test_the_next_leader_goes_on_after_a_restart():
+    rig = Rig()
+    rig.run(9, flood_bytes=30 * KIB)
+    rig.restart_stores()
+    rig.cluster.cut.add(rig.leader.node_id)
+    rig.leader, rig.flooder = rig.cluster.elect(), Client()
+    rig.run(80, flood_bytes=30 * KIB)
+    assert (rig.had_alarm, set(rig.flooder.ends)) == (False, {"ok"})
+    assert rig.leader.service.space.compactions > 1
+
+
+def test_history_that_the_samples_miss_gives_way_at_the_quota(monkeypatch):
+    monkeypatch.setattr(history_sizes, "SAMPLES_MAX", 1)
+    rig = Rig()
+    rig.run(8, flood_bytes=30 * KIB)
+    rig.other.put(rig.leader, b"new", 1)  # the only sample
+    rig.restart_stores()
+    rig.fill(70)
+    rig.run(60)
+    assert rig.store.compact_revision > 0
+    assert (rig.had_alarm, set(rig.other.ends), rig.other.waiting) == (False, {"ok"}, 0)
