@@ -40,6 +40,7 @@ ASK_AFTER_BYTES: Final = 64 * KIB
 REPORT_AGE_MS_MAX: Final = 2_000
 STALL_MS_MAX: Final = 5_000  # a member whose compaction stands still for longer does not slow the cluster
 OLDER_FREEING_MS: Final = 3_000  # an older version is taken to have freed its history after this time
+NEWEST_REVISION_MS: Final = 3_000
 RECENT_MS: Final = 600_000
 ALARM_DELAY_MS_MAX: Final = 10_000
 ALARM_EXCESS_BYTES: Final = 4 * MIB  # or a tenth of the quota; the entries in flight may exceed a small quota by this
@@ -111,6 +112,8 @@ class SpaceControl:
         self._next_compaction_ms: Milliseconds = 0
         self._over_quota_since_ms: Milliseconds | None = None
         self._last_tick_ms: Milliseconds = 0
+        self._revision: Revision = 0
+        self._revision_since_ms: Milliseconds = 0
         self.takes_answers = True
         self.credit_bytes = UNLIMITED_BYTES  # what may still be proposed until the next tick
         self.is_slowing = False  # only writes that fit into the credit are proposed
@@ -140,6 +143,8 @@ class SpaceControl:
         if self.is_slowing and self._raft.is_leader:
             self.slowed_ms += now_ms - self._last_tick_ms
         self._last_tick_ms = now_ms
+        if store.revision != self._revision:
+            self._revision, self._revision_since_ms = store.revision, now_ms
         self._own.note(own, now_ms)
         sizes = [(self._own, own._replace(used_bytes=own.used_bytes + pending_bytes))]
         if self._raft.is_leader and store.cluster_id:
@@ -200,7 +205,11 @@ class SpaceControl:
         revision = self._revision_to_compact(size)
         if revision <= max(store.compact_revision, 1):
             return False
-        if self._raft.is_leader and not self._is_compacting and now_ms >= self._next_compaction_ms:
+        if revision == store.revision and now_ms < self._revision_since_ms + NEWEST_REVISION_MS:
+            # A script that deletes keys and then compacts at the newest revision would fail if that was done already.
+            revision -= 1
+        is_due = not self._is_compacting and now_ms >= self._next_compaction_ms
+        if is_due and self._raft.is_leader and revision > max(store.compact_revision, 1):
             self._is_compacting, self._next_compaction_ms = True, now_ms + INTERVAL_MS
             deadline_ms = now_ms + STALL_MS_MAX
             self._propose(Group(self, [0], [builders.compact(revision)], deadline_ms=deadline_ms, caller=MEMBER))

@@ -125,7 +125,9 @@ def test_live_data_raises_the_alarm_and_a_delete_ends_it():
     assert rig.store.full_members
     assert rig.store.compact_revision == -1
     rig.other.send(rig.leader, [DELETE_RANGE, 0, b"b/", b"b0", 0], 20)
-    rig.run(80)
+    rig.run(40)
+    assert rig.store.compact_revision < rig.store.revision, "the user may compact there"
+    rig.run(140)
     assert not rig.store.full_members
     assert rig.store.db_size_in_use_bytes < QUOTA // 10
 
@@ -160,6 +162,7 @@ def test_the_fullest_member_decides(monkeypatch, is_older):
     assert rig.leader.service.space.compactions > 1
 
 
+@pytest.mark.long
 def test_a_member_that_frees_nothing_does_not_slow_the_others_for_ever():
     rig = Rig()
     stalled = rig.cluster.followers()[0].node_id
