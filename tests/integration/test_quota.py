@@ -74,7 +74,7 @@ def test_history_gives_way_and_only_root_learns_whose_it_is(make_cluster):
             kv.user_add(name, "pw")
             if name != "root":
                 kv.role_add(name)
-                kv.role_grant_permission(name, "readwrite", f"{name}/", prefix=True)
+                kv.role_grant_permission(name, "readwrite", prefix=f"{name}/")
             kv.user_grant_role(name, name)
         kv.auth_enable()
     with (

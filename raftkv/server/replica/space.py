@@ -208,8 +208,10 @@ class SpaceControl:
         if revision == store.revision and now_ms < self._revision_since_ms + NEWEST_REVISION_MS:
             # A script that deletes keys and then compacts at the newest revision would fail if that was done already.
             revision -= 1
+            if revision <= max(store.compact_revision, 1):
+                return _is_above(size, 100)  # below the quota, the next write ends this wait
         is_due = not self._is_compacting and now_ms >= self._next_compaction_ms
-        if is_due and self._raft.is_leader and revision > max(store.compact_revision, 1):
+        if is_due and self._raft.is_leader:
             self._is_compacting, self._next_compaction_ms = True, now_ms + INTERVAL_MS
             deadline_ms = now_ms + STALL_MS_MAX
             self._propose(Group(self, [0], [builders.compact(revision)], deadline_ms=deadline_ms, caller=MEMBER))

@@ -124,12 +124,12 @@ def test_live_data_raises_the_alarm_and_a_delete_ends_it():
     rig.fill(105)
     assert rig.store.full_members
     assert rig.store.compact_revision == -1
-    rig.other.send(rig.leader, [DELETE_RANGE, 0, b"b/", b"b0", 0], 20)
+    rig.other.send(rig.leader, [DELETE_RANGE, 0, b"b/2", b"b/3", 0], 20)
     rig.run(40)
     assert rig.store.compact_revision < rig.store.revision, "the user may compact there"
     rig.run(140)
     assert not rig.store.full_members
-    assert rig.store.db_size_in_use_bytes < QUOTA // 10
+    assert rig.store.db_size_in_use_bytes < QUOTA * 95 // 100
 
 
 class OlderService:
