@@ -112,6 +112,8 @@ class SpaceControl:
         self._next_compaction_ms: Milliseconds = 0
         self._over_quota_since_ms: Milliseconds | None = None
         self._last_tick_ms: Milliseconds = 0
+        self._passed_revision: Revision = 0
+        self._passed_ms: Milliseconds = 0
         self._revision: Revision = 0
         self._revision_since_ms: Milliseconds = 0
         self.takes_answers = True
@@ -152,16 +154,19 @@ class SpaceControl:
         elif self._others:
             self._others = {}
 
-        is_slowing, free_bytes = False, UNLIMITED_BYTES
+        freed_revisions: list[Revision] = []  # of the members for which writes are slowed
+        free_bytes = UNLIMITED_BYTES
         for member, size in sizes:
             gives_way = self._make_room(member, size, now_ms)
             if member is self._own:
                 self._decide_on_alarm(size, now_ms, gives_way=gives_way)
-            is_slowing = is_slowing or (gives_way and _is_above(size, SLOW_PERCENT))
+            if gives_way and _is_above(size, SLOW_PERCENT):
+                freed_revisions.append(size.freed_revision)
             # If no history can give way, slow writes would only put off the alarm.
             if gives_way or size.used_bytes < size.quota_bytes:
                 free_bytes = min(free_bytes, size.quota_bytes - size.used_bytes)
 
+        is_slowing = bool(freed_revisions) and not self._lets_oldest_pass(min(freed_revisions), free_bytes, now_ms)
         credit_bytes = max(free_bytes // FAST_DIVISOR, 2 * CREDIT_BYTES_MIN)
         if is_slowing:
             saved_bytes = max(0, self.credit_bytes) if self.is_slowing else 0
@@ -170,6 +175,15 @@ class SpaceControl:
         is_readable = self._state_machine.refusal is None and not store.is_applying
         if is_readable and not store.history.is_measured and any(_is_above(size, MEASURE_PERCENT) for _, size in sizes):
             store.history.measure()
+
+    def _lets_oldest_pass(self, freed_revision: Revision, free_bytes: int, now_ms: Milliseconds) -> bool:
+        """Whether writes are proposed in order for one tick. Without that, small writes would starve a large one."""
+        has_freed = freed_revision > self._passed_revision and free_bytes > 0
+        has_room = free_bytes >= FAST_DIVISOR * self._limits.entry_bytes_max
+        if not (has_freed or (has_room and now_ms >= self._passed_ms + QUIET_INTERVAL_MS)):
+            return False
+        self._passed_revision, self._passed_ms = freed_revision, now_ms
+        return True
 
     def _sizes_of_others(self, now_ms: Milliseconds) -> list[tuple[_Member, StoreSize]]:
         """The sizes that are known, plus what was proposed since. Asks for new ones."""

@@ -93,6 +93,15 @@ def test_a_flood_of_overwrites_is_slowed_and_small_writes_pass_it(live_percent):
     assert rig.flooder.waiting == 0
 
 
+def test_a_flood_of_small_writes_does_not_starve_a_large_one():
+    rig = Rig()
+    rig.fill(93)
+    rig.run(30, flood_bytes=2 * KIB)
+    rig.other.put(rig.leader, b"b/0", 80 * KIB)
+    rig.run(40, flood_bytes=2 * KIB)
+    assert (rig.other.waiting, set(rig.other.ends), rig.had_alarm) == (0, {"ok"}, False)
+
+
 def test_as_much_history_is_kept_as_fits():
     rig = Rig()
     for _ in range(70):
