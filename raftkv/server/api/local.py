@@ -9,6 +9,7 @@ from raftkv.common.limits import Limits
 from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError, ShuttingDown, TransferRefused
 from raftkv.server.api.status import MemberStatusView
+from raftkv.server.api.usage import Usage
 from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.member.member import Member
 from raftkv.server.replica.groups import LEADER_ONLY, Group
@@ -27,7 +28,7 @@ _NO_ENTRY: Final = LEADER_ONLY | {CHANGE_MEMBERS}  # the leader carries these ou
 class LocalApi:
     """One member, for the code that runs in its process. Everything runs in the thread of the event loop."""
 
-    def __init__(self, member: Member, view: MemberStatusView, request_timeout_ms: Milliseconds) -> None:
+    def __init__(self, member: Member, view: MemberStatusView, usage: Usage, request_timeout_ms: Milliseconds) -> None:
         """`request_timeout_ms` is the longest time for a command of `execute`. A client may set a shorter one."""
         self._member = member
         self.cluster_name = member.cluster_name
@@ -36,6 +37,7 @@ class LocalApi:
         self.backups = member.backups
         self.defragmentation = member.defragmentation
         self.view = view
+        self.usage = usage
         self.request_timeout_ms = request_timeout_ms
         self.is_stopping = False
         # Each call that waits for an event has a function here, with which `end_waits` ends it.

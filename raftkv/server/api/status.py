@@ -200,6 +200,7 @@ class MemberStatusView:
             "db_size_bytes": store.db_size_bytes,
             "db_size_in_use_bytes": store.db_size_in_use_bytes,
             "quota_bytes": self._limits.quota_bytes,
+            "history_shortened": self._service.space.has_compacted_recently,
             **self._resources(),
             **({"limit_conflicts": conflicts} if (conflicts := self.limit_conflicts()) else {}),
             "version": raftkv.__version__,

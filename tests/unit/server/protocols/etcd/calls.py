@@ -112,7 +112,7 @@ class RigParts:
 
 
 def etcd_server_of(cluster: MiniCluster, member: Member) -> EtcdServer:
-    return EtcdServer(LocalApi(RigParts(cluster, member.service), RigView(member), 7_000))
+    return EtcdServer(LocalApi(RigParts(cluster, member.service), RigView(member), None, 7_000))
 
 
 class ServerRig:
