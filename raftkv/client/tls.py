@@ -52,11 +52,24 @@ class TlsConnector:
         check_files(tls)
         self._tls = tls
         self._context: ssl.SSLContext | None = None
+        self._common_name: str | None = None
         self._stamps: list[tuple[int, int, int] | None] = []
 
     def __reduce__(self) -> tuple[Any, ...]:
         """For the lease process. A context cannot be pickled."""
         return TlsConnector, (self._tls,)
+
+    def common_name(self) -> str:
+        """The user that the client's certificate names; "" if there is none."""
+        if self._common_name is None and self._tls.cert_file is not None:
+            from raftkv.common.certificate import common_name
+
+            try:
+                with open(self._tls.cert_file, errors="replace") as file:
+                    self._common_name = common_name(file.read())
+            except OSError:
+                return ""  # the file is being replaced, and the next call reads it
+        return self._common_name or ""
 
     def arguments(self, host: str) -> dict[str, Any]:
         """Arguments for loop.create_connection. Raises ConfigError for files that cannot be used."""
@@ -73,6 +86,7 @@ class TlsConnector:
         # Two threads may both make a context, which does no harm.
         stamps = [_stamp(path) for path in (self._tls.ca_file, self._tls.cert_file, self._tls.key_file) if path]
         if self._context is None or stamps != self._stamps:
+            self._common_name = None
             try:
                 self._context, self._stamps = make_context(self._tls), stamps
             except (

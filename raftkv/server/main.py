@@ -19,11 +19,12 @@ import socket
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import uvloop
 
 from raftkv import __version__
+from raftkv.common.queued_output import drain_output, queue_output
 from raftkv.errors import Corruption, Diverged, NoSpace, RaftKVError
 from raftkv.server.config.config import DaemonConfig, ignored_etcd_variables
 from raftkv.server.config.tls import client_tls
@@ -38,10 +39,12 @@ from raftkv.server.member.build import BUILD
 from raftkv.server.member.joining import NoMembership, forget_membership, found, join, prepare_membership
 from raftkv.server.protocols.standby import Standby
 from raftkv.server.server import Server
+from raftkv.server.storage import audit_notes
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.foreign_content import check_no_foreign_content
 from raftkv.server.storage.member_file import Membership, load_membership
 from raftkv.server.storage.self_repair import repair, take_store_damage
+from raftkv.server.support import audit_log
 from raftkv.server.support.logs import cycle_level, set_up_logging
 from raftkv.server.support.repairs import with_repair
 from raftkv.wire.protocol import WAITS_TO_JOIN
@@ -67,6 +70,7 @@ def run(config: DaemonConfig) -> int:
     if signal.SIGHUP not in STOP_SIGNALS:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     faulthandler.enable(2)  # LMDB ends the process at some damaged pages: then stderr shows that it was in a read
+    queue_output()
     before = {number: _exit_at(number) for number in STOP_SIGNALS}
     set_up_logging(level=config.log_level, format=config.log_format, member_name=config.name)
     log.info("raftkv %s (%s): starting member %s of cluster %r", __version__, BUILD, config.name, config.cluster_name)
@@ -82,6 +86,7 @@ def run(config: DaemonConfig) -> int:
         if not config.join and load_membership(Path(config.data_dir)) is None:
             found(config)  # raises ConfigError before any file is created
         with contextlib.closing(DataDirectory(Path(config.data_dir))) as directory:
+            audit_notes.report(directory.path)
             run_preflight(directory.path, config.limits)
             limits = with_fitting_connections(config.limits)
             if (memory := read_memory()) is not None:
@@ -100,6 +105,7 @@ def run(config: DaemonConfig) -> int:
         print(f"raftkv serve: {with_repair(error)}", file=sys.stderr)
         return 1
     finally:
+        audit_log.end_periods()
         for number, handler in before.items():
             signal.signal(number, handler)
 
@@ -109,7 +115,18 @@ def _exit_at(number: signal.Signals) -> Any:
 
     Until the member runs there is nothing to hand over, and nothing that the next start does not repair.
     """
-    return signal.signal(number, lambda *_: os._exit(0))
+    return signal.signal(number, lambda *_: _exit(0))
+
+
+def _exit(code: int) -> NoReturn:
+    _finish_log()
+    os._exit(code)
+
+
+def _finish_log() -> None:
+    """Write the last lines, unless the reader of the log has stopped."""
+    audit_log.end_periods()
+    drain_output()
 
 
 def _repair(error: BaseException, config: DaemonConfig, directory: DataDirectory) -> None:
@@ -118,7 +135,7 @@ def _repair(error: BaseException, config: DaemonConfig, directory: DataDirectory
     A new program in this process, because the state in memory may be damaged, too. For a supervisor nothing has ended.
     """
     if isinstance(error, Corruption | Diverged) and repair(error, directory, allowed=config.self_repair):
-        logging.shutdown()
+        _finish_log()
         os.execv(sys.executable, [sys.executable, "-P", "-m", "raftkv_cli", *sys.argv[1:]])
 
 
@@ -163,20 +180,17 @@ async def _serve(config: DaemonConfig, directory: DataDirectory) -> int:
             except (OSError, RaftKVError) as refusal:
                 log.error("the damaged data cannot be replaced: %s", refusal)
             print(f"raftkv serve: stopped after a fatal error: {error}", file=sys.stderr, flush=True)
-            logging.shutdown()
-            os._exit(1)
+            _exit(1)
         if stopped.done() or member.removed.done():
             notify("STOPPING=1")
         await server.shut_down(loop.time() + SHUTDOWN_SECONDS)
         if member.directory_watch.loss:
             await hold_data(member, stopped)
-            logging.shutdown()
-            os._exit(1)
+            _exit(1)
         if not member.rejected.done() or stopped.done():
             # Everything is closed and on disk. Closing the loop could wait 10 s for a running name lookup.
             directory.close()
-            logging.shutdown()
-            os._exit(0)
+            _exit(0)
         for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
             _exit_at(number)
@@ -220,7 +234,7 @@ def _on_stop_signals(loop: asyncio.AbstractEventLoop) -> "asyncio.Future[None]":
     def on_signal(name: str) -> None:
         if stopped.done():
             log.warning("second signal %s: exiting at once", name)
-            os._exit(1)
+            _exit(1)
         log.info("%s: shutting down", name)
         stopped.set_result(None)
 

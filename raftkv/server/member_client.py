@@ -48,9 +48,9 @@ class MemberEngine:
     `reads_here`: reads are answered from the state that is applied here, without asking the leader.
     """
 
-    options: Final = Options(timeout_s=TIMEOUT_S, session=False)
-
     def __init__(self, api: LocalApi, caller: Caller, *, reads_here: bool) -> None:
+        login = (caller.user, "") if caller.user else None  # for the history of jobs; nothing logs in with it
+        self.options: Final = Options(timeout_s=TIMEOUT_S, session=False, login=login)
         self._api = api
         self._caller = caller
         self._reads_here = reads_here

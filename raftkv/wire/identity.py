@@ -10,6 +10,24 @@ class Caller(NamedTuple):
     auth_revision: int
 
 
+class _RemoteCaller(Caller):
+    """A caller with the address of its client. The address is not an item, so it stays on the member that knows it."""
+
+    address: str
+
+
+def at_address(caller: Caller, address: str) -> Caller:
+    """An equal caller that has the HOST:PORT of its client, for the audit trail."""
+    remote = _RemoteCaller(*caller)
+    remote.address = address
+    return remote
+
+
+def address_of(caller: Caller) -> str:
+    """The address that `at_address` has added; "" if there is none."""
+    return caller.address if isinstance(caller, _RemoteCaller) else ""
+
+
 ANONYMOUS: Final = Caller(None, 0)
 
 # The auth revision of a caller with a certificate. It is above all real ones, so a password change does not end it.

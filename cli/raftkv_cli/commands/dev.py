@@ -11,6 +11,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
+from raftkv.common.queued_output import queue_output
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.extras import require_server
@@ -35,6 +36,7 @@ def cluster_name(text: str) -> str:
 
 
 def run(call: Call) -> int:
+    queue_output(stdout=True)  # a reader that has stopped must not keep it from stopping its members
     with ExitStack() as stack:
         text = call.text("--data-dir")
         if "--data-dir" in call.options and not text:

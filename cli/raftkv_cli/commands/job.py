@@ -211,7 +211,12 @@ def show(call: Call) -> None:
     history = [
         (clock(line["when"]), line["state"], line["attempt"], line["who"], line.get("note", "")) for line in job.history
     ]
-    write_table(("when", "state", "attempt", "who", "note"), history)
+    columns = ("when", "state", "attempt", "who", "note")
+    if any("user" in line for line in job.history):  # the last column, so that scripts find the others where they were
+        users = (line.get("user", "") for line in job.history)
+        write_table((*columns, "user"), [(*row, user) for row, user in zip(history, users, strict=True)])
+    else:
+        write_table(columns, history)
 
 
 def claim(call: Call) -> int:

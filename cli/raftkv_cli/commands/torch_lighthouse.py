@@ -2,12 +2,12 @@
 
 import sys
 
+from raftkv.common.queued_output import queue_output
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments
 from raftkv_cli.held_command import run_while_held
 from raftkv_cli.holding import LEFTOVERS, grace_option, rules_of
-from raftkv_cli.output import write_line
 from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least
 
 REQUIRED = {
@@ -27,13 +27,14 @@ def run(call: Call) -> int:
     given = [option.name for option in NUMBERS if option.name in call.options]
     numbers = {name[2:].replace("-", "_"): call.options[name] for name in given}
     arguments = client_arguments(call.settings)
+    queue_output(stdout=True)
     with Lighthouse(arguments.pop("endpoints"), call.text("--job"), **numbers, **arguments) as lighthouse:
         code = exit_codes.OK
         if call.rest:
             environment = {"TORCHFT_LIGHTHOUSE": lighthouse.address()}
             code = run_while_held(call.rest, environment, lighthouse.lost, rules_of(call)).code
         else:
-            write_line(f"ready: TORCHFT_LIGHTHOUSE={lighthouse.address()}")
+            print(f"ready: TORCHFT_LIGHTHOUSE={lighthouse.address()}", flush=True)
             try:
                 lighthouse.lost.wait()
             except KeyboardInterrupt:

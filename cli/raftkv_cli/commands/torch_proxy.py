@@ -8,10 +8,10 @@ import sys
 from typing import Any
 
 from raftkv.client.sansio.endpoints import split_address
+from raftkv.common.queued_output import queue_output
 from raftkv.errors import ConfigError
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments
-from raftkv_cli.output import write_line
 from raftkv_cli.spec import Option, UsageError, Verb, integer_at_least, positive_seconds
 
 DEFAULT_LISTEN = "127.0.0.1:29500"
@@ -26,6 +26,7 @@ def run(call: Call) -> None:
     except ConfigError as error:
         raise UsageError(f"--listen: {error.message}") from None
     arguments = client_arguments(call.settings)  # here, because it may prompt for a password
+    queue_output(stdout=True)
     asyncio.run(serve(call, host, port, run_id, arguments))
 
 
@@ -53,7 +54,7 @@ async def serve(call: Call, host: str, port: int, run_id: str, arguments: dict[s
         kv.rendezvous(run_id, call.number("--round"), ttl=call.seconds("--ttl", 30.0)) as store,
         Proxy(store, host, port) as proxy,
     ):
-        write_line(f"ready: MASTER_ADDR={host} MASTER_PORT={proxy.port}")
+        print(f"ready: MASTER_ADDR={host} MASTER_PORT={proxy.port}", flush=True)
         await end.wait()
 
 

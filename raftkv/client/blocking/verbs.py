@@ -230,6 +230,12 @@ class Writes:
         """The deadline of calls without a `timeout`."""
         return self._options.timeout_s
 
+    @property
+    def _user_name(self) -> str:
+        """The user of the login, or else of the certificate; "" without both."""
+        options = self._options
+        return options.user or ("" if options.tls is None else options.tls.common_name())
+
     def _write(self, command: Command, timeout: float | None) -> Answer:
         return self._submit(command, self._write_kind, timeout)
 

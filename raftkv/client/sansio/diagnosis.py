@@ -396,6 +396,10 @@ def _resources(row: Mapping[str, Any]) -> list[Finding]:
             "then delete `damaged` in its data directory"
         )
         found.append(Finding(NOTICE, row["name"], text, repair))
+    if dropped := row.get("log_lines_dropped"):
+        text = f"has dropped {dropped} lines of its log output since its start"
+        repair = "check the program that reads its stderr, or the disk of the file that stderr goes to"
+        found.append(Finding(NOTICE, row["name"], text, repair))
     throttled_percent = row.get("cpu_throttled_percent") or 0
     if throttled_percent >= THROTTLED_PERCENT_MAX:
         text = (

@@ -3,13 +3,15 @@
 None of them is on the hot path.
 
 Each handler checks the shape of its command and calls `done` once with the answer, now or later. A new request needs a
-handler and a row in HANDLERS.
+handler, a row in HANDLERS, and its place in audit.py.
 """
 
+from functools import partial
 from typing import Callable, Final, NamedTuple, TypeAlias
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import DeadlineExceeded, InvalidRequest, Overloaded, ProtocolError, RaftKVError
+from raftkv.server.api import audit
 from raftkv.server.api.local import LocalApi
 from raftkv.server.replica.reconfiguration import read_request
 from raftkv.server.storage.backups import PIECE_BYTES_MAX
@@ -53,6 +55,8 @@ class AdminRequest(NamedTuple):
 def handle_admin_request(api: LocalApi, request: AdminRequest) -> None:
     """Carry out the request if its caller has the permission. Raises ProtocolError for a malformed command."""
     operation = request.command[0]
+    if operation in audit.AUDITED:
+        request = request._replace(done=partial(_audit_and_answer, request))
     # A ping reveals nothing. Without a store nobody can log in, and the status has only what is public.
     is_public = operation == PING or (operation == STATUS and api.service.no_store is not None)
     if api.service.access.is_on and not is_public:
@@ -62,6 +66,11 @@ def handle_admin_request(api: LocalApi, request: AdminRequest) -> None:
             request.done(failure(error))
             return
     HANDLERS[operation](api, request)
+
+
+def _audit_and_answer(request: AdminRequest, answer: Answer) -> None:
+    audit.record(request.command, request.caller, answer)
+    request.done(answer)
 
 
 def _ping(api: LocalApi, request: AdminRequest) -> None:

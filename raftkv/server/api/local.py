@@ -8,6 +8,7 @@ from typing import Any, Callable, Final, Sequence
 from raftkv.common.limits import Limits
 from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError, ShuttingDown, TransferRefused
+from raftkv.server.api import audit
 from raftkv.server.api.status import MemberStatusView
 from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.member.member import Member
@@ -49,8 +50,12 @@ class LocalApi:
 
     async def execute(self, command: Command, caller: Caller = ANONYMOUS, timeout_ms: Milliseconds = 0) -> Answer:
         """Carry out one command; a follower forwards it to the leader. Raises RaftKVError."""
-        check_command(command, self.limits)
-        waiter = _PatientWaiter(self.service)
+        try:
+            check_command(command, self.limits)
+        except RaftKVError as error:
+            audit.refused(command, caller, error)
+            raise
+        waiter = _PatientWaiter(self.service, audit.begin(self.service, command, caller))
         deadline_ms = self.service.deadline(self.timeout_ms(timeout_ms))
         size_bytes = 0 if command[0] in READS or command[0] in _NO_ENTRY else command_bytes(command)
         self.service.submit(
@@ -58,13 +63,23 @@ class LocalApi:
         )
         return await waiter.answer()
 
-    async def change_members(self, wanted: Any) -> Answer:
+    async def change_members(self, wanted: Any, caller: Caller) -> Answer:
         """Change the membership as the mapping of a CHANGE_MEMBERS says. Only the leader does it: nothing is forwarded.
 
         The caller checks the permission. A refusal is returned as a failure. Raises InvalidRequest for a bad mapping.
         """
         waiter = AnswerWaiter()
-        self.service.change_members(read_request(wanted), waiter.set_answer, CHANGE_TIMEOUT_MS)
+
+        def done(answer: Answer) -> None:
+            audit.record([CHANGE_MEMBERS, wanted], caller, answer)
+            waiter.set_answer(answer)
+
+        try:
+            change = read_request(wanted)
+        except RaftKVError as error:
+            audit.refused([CHANGE_MEMBERS], caller, error)
+            raise
+        self.service.change_members(change, done, CHANGE_TIMEOUT_MS)
         return await waiter.answer_or_failure()
 
     def move_leader(self, target: str, done: Callable[[Answer], None]) -> None:
@@ -101,14 +116,17 @@ def check_command(command: Command, limits: Limits) -> None:
 
 
 class _PatientWaiter(AnswerWaiter):
-    """Waits for a leader if there is none."""
+    """Waits for a leader if there is none. `on_answer` is called even if the client has gone."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Service, on_answer: audit.OnAnswer | None) -> None:
         super().__init__()
         self._service = service
+        self._on_answer = on_answer
 
     def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
         if self.is_done or not self._service.leader_wait.keeps(group, answers[0], self._unless_cancelled):
+            if self._on_answer is not None:
+                self._on_answer(answers[0])
             self.set_answer(answers[0])
 
     def _unless_cancelled(self, group: Group) -> Group | None:

@@ -5,6 +5,7 @@ import time
 from typing import Any, Collection, NamedTuple, Sequence
 
 import raftkv
+from raftkv.common.queued_output import dropped_lines
 from raftkv.common.units import NO_NODE, Index, NodeId, Revision, Term
 from raftkv.errors import RaftKVError
 from raftkv.server.member.answer_waiter import ask
@@ -233,6 +234,7 @@ class MemberStatusView:
             "certificate_days_left": round((min(ends) - time.time()) / 86_400, 1) if ends else None,
             "cpu_throttled_percent": member.cpu_quota.throttled_percent,
             "fsync_ms": member.recent.fsync_ms(),
+            "log_lines_dropped": dropped_lines(),
             "damage_found": damage_notes.read(member.directory.path),
         }
 

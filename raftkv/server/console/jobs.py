@@ -279,6 +279,7 @@ async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
         "waits_for": list(job.waits_for) if job.state == SUBMITTED else [],
         "history": [
             {"time": line["when"], "state": line["state"], "who": line["who"], "text": line.get("note", "")}
+            | ({"user": line["user"]} if "user" in line else {})
             for line in job.history
         ],
         "actions": _actions(job),

@@ -18,8 +18,9 @@ from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
 from raftkv.server.api.local import LocalApi
 from raftkv.server.console.call import Json
 from raftkv.server.protocols.http.auth import caller_of
+from raftkv.server.transport.addresses import remote_address
 from raftkv.server.transport.tls import common_name_of
-from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 
 CHANGE_HEADER: Final = "X-Raftkv-Change"
 
@@ -33,12 +34,13 @@ class BrowserSession:
         self._cookie_name = f"raftkv-{api.view.header_ids[0]:x}"  # cookies are shared by the ports of a host
         self._cookie = request.cookies.get(self._cookie_name, "")
         self._is_new = False
+        self._address = remote_address(request.transport)
 
     async def caller(self) -> Caller:
         """The user who asks. Raises RaftKVError without a valid login, if one is needed."""
         access = self._api.service.access
         if not access.is_on:
-            return ANONYMOUS
+            return at_address(ANONYMOUS, self._address)
         authorization = self._request.headers.get("Authorization")
         if self._has_login:
             # It comes first: a proxy with a login of its own sends its header with every request.
@@ -50,9 +52,11 @@ class BrowserSession:
         return await self._check(authorization)
 
     async def _check(self, authorization: str | None) -> Caller:
-        found = await caller_of(self._api.authenticator, authorization, common_name_of(self._request.transport))
+        found = await caller_of(
+            self._api.authenticator, authorization, common_name_of(self._request.transport), self._address
+        )
         self._api.service.access.check_caller(*found)
-        return found
+        return at_address(found, self._address)
 
     @property
     def _has_login(self) -> bool:
@@ -108,7 +112,7 @@ class BrowserSession:
         if not isinstance(user, str) or not isinstance(password, str):
             raise InvalidRequest("a login needs user and password as text")
         authenticator = self._api.authenticator
-        self._set_cookie(await authenticator.authenticate(user, password))
+        self._set_cookie(await authenticator.authenticate(user, password, self._address))
         return await self.describe({}) | {"user": user}
 
     async def log_out(self, body: Json) -> Json:

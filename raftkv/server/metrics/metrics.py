@@ -11,6 +11,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 import raftkv
+from raftkv.common.queued_output import dropped_lines
 from raftkv.common.units import NodeId
 from raftkv.server.api.status import MemberStatusView
 from raftkv.server.member.member import Member
@@ -50,6 +51,7 @@ class Metrics(Collector):
         _add_clients(scrape, member, self._port)
         add_etcd_metrics(scrape, member, view, self._calls)
         self._add_peers(scrape)
+        scrape.counter("raftkv_log_lines_dropped", "Log lines lost to a stopped reader or a full disk", dropped_lines())
         return iter(scrape.families)
 
     def _add_peers(self, scrape: Scrape) -> None:

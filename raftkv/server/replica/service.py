@@ -403,6 +403,10 @@ class Service:
         """Permissions at the applied state, for requests that a handler answers without this class."""
         return self._state_machine.store.access
 
+    def is_request_of_another(self, request_id: str, user: str | None) -> bool:
+        """As the method of Store, at the applied state."""
+        return self._state_machine.store.is_request_of_another(request_id, user)
+
     def deadline(self, timeout_ms: Milliseconds) -> Milliseconds:
         """The deadline of a request that arrives now with this timeout (0: none)."""
         return self.now_ms + (timeout_ms or 1 << 40)

@@ -18,7 +18,7 @@ from raftkv.common.units import Index, Revision, Term
 from raftkv.errors import ConfigError, Corruption, NoSpace
 from raftkv.server.raft.configurations import decode_configuration
 from raftkv.server.raft.messages import Configuration, HardState, SnapshotMeta
-from raftkv.server.storage import json_files
+from raftkv.server.storage import audit_notes, json_files
 from raftkv.server.storage.data_directory import DataDirectory
 from raftkv.server.storage.member_file import Membership, load_membership, save_membership
 from raftkv.server.storage.replacement import (
@@ -177,6 +177,8 @@ def recover(
     with _opened(path, keep_log) as (membership, directory):
         with _building(path) as fresh:
             recovery = _build(membership, directory, fresh, limits, keep_users, keep_log, keep_store)
+            kept = {"keep_users": keep_users, "keep_log": keep_log}
+            audit_notes.leave(path, fresh.path, "recover", path, revision=recovery.revision, **kept)
         return replace(recovery, backup=begin_replacement(path))
 
 
@@ -375,6 +377,7 @@ def _extract(
         start = SnapshotMeta(index, term, Configuration(frozenset({node_id})))
         _begin_log(fresh, new, term, start, limits)
         save_membership(fresh.path, new)
+        audit_notes.leave(path, fresh.path, "restore", backup, revision=revision, keep_users=keep_users)
     return Recovery(new, revision, index, None, info.cluster_name, info.has_checksum)
 
 

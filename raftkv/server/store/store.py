@@ -249,6 +249,14 @@ class Store:
         """The replicated time at which the leader should propose POOL_TICK next. None if no pool has a deadline."""
         return self._state.pools.deadline_ms
 
+    def is_request_of_another(self, request_id: str, user: str | None) -> bool:
+        """Whether a request of a pool belongs to a tenant that is neither this user nor one of his roles."""
+        request = self._state.pools.requests.get(request_id) if self.auth.enabled else None
+        if request is None or request.tenant in ("", user):
+            return False
+        known = self.auth.users.get(user or "")
+        return known is None or request.tenant not in known.roles
+
     # Writes.
 
     def apply(self, entry: Entry) -> list[list[Answer]]:

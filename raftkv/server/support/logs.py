@@ -1,16 +1,19 @@
 """Logging to stderr: one line per record, as text or JSON, with the member's name.
 
 SIGUSR2 switches the level of the running process. Messages that can occur per request or connection attempt go through
-LogLimiter, so that a faulty client cannot fill the disk.
+LogLimiter, so that a faulty client cannot fill the disk. In a member, stderr is a QueuedOutput: logging never waits.
 """
 
 import logging
 import sys
 import time
 from datetime import UTC, datetime
-from typing import Callable, Final, Hashable, TextIO
+from typing import Any, Callable, Final, Hashable, TextIO
 
+from raftkv.common import queued_output
 from raftkv.common.printable import json_line, printable
+from raftkv.common.queued_output import QueuedOutput
+from raftkv.server.support.audit_log import REFUSED
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 CYCLE: Final = ("info", "debug", "error", "warning")  # the first signal switches from the default to debug
@@ -51,6 +54,7 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
         }
+        fields.update(getattr(record, "audit", {}))
         if record.exc_info:
             fields["traceback"] = self.formatException(record.exc_info)
         return json_line(fields)
@@ -59,11 +63,37 @@ class JsonFormatter(logging.Formatter):
 FORMATTERS: Final[dict[str, Callable[[str], logging.Formatter]]] = {"text": TextFormatter, "json": JsonFormatter}
 
 
+class QueueingHandler(logging.Handler):
+    """Passes each line to a QueuedOutput, with the rank that decides which lines are dropped first."""
+
+    def __init__(self, output: QueuedOutput) -> None:
+        super().__init__()
+        self._output = output
+        output.describe_gap = self._gap_line
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            self._output.put(self.format(record) + "\n", _rank(record))
+        except Exception:
+            self.handleError(record)
+
+    def _gap_line(self, count: int) -> str:
+        record = logging.LogRecord(log.name, logging.WARNING, "", 0, queued_output.describe_gap(count), None, None)
+        return self.format(record) + "\n"
+
+
+def _rank(record: logging.LogRecord) -> float:
+    if (fields := getattr(record, "audit", None)) is not None:
+        return queued_output.REFUSAL if fields["outcome"] == REFUSED else queued_output.AUDIT
+    return queued_output.ERROR if record.levelno >= logging.ERROR else queued_output.ORDINARY
+
+
 def set_up_logging(*, level: str, format: str, member_name: str, stream: TextIO | None = None) -> None:
     """Send all loggers to `stream` (default: stderr). Replaces the previous handlers."""
     assert level in LEVELS, f"unknown log level {level}"
     assert format in FORMATTERS, f"unknown log format {format}"
-    handler = logging.StreamHandler(stream or sys.stderr)
+    output: Any = stream or sys.stderr
+    handler = QueueingHandler(output) if isinstance(output, QueuedOutput) else logging.StreamHandler(output)
     handler.setFormatter(FORMATTERS[format](member_name))
     root = logging.getLogger()
     root.handlers[:] = [handler]

@@ -3,6 +3,8 @@
 Names are not resolved here but at each connection attempt, because containers get new addresses when they restart.
 """
 
+import asyncio
+
 from raftkv.errors import ConfigError
 
 PORT_MAX = 65_535
@@ -39,3 +41,9 @@ def remote_host(peername: object) -> str:
     if not isinstance(peername, tuple) or not peername:
         return "an unknown address"
     return str(peername[0]).removeprefix(IPV4_IN_IPV6)
+
+
+def remote_address(transport: asyncio.BaseTransport | None) -> str:
+    """HOST:PORT of the other side of a connection; "" if it is not known any more."""
+    peername = None if transport is None else transport.get_extra_info("peername")
+    return join_address(remote_host(peername), peername[1]) if isinstance(peername, tuple) else ""

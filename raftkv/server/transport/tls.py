@@ -15,9 +15,9 @@ from datetime import UTC, datetime
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Callable, Final, NamedTuple, Sequence, cast
 
+from raftkv.common.certificate import not_after
 from raftkv.errors import ConfigError
 from raftkv.server.transport.addresses import remote_host
-from raftkv.server.transport.certificate import not_after
 
 logger = logging.getLogger("raftkv.transport.tls")
 

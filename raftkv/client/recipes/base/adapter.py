@@ -281,6 +281,11 @@ class SyncAdapter(Remade):
         return float(self.kv._timeout_s)
 
     @property
+    def _user_name(self) -> str:
+        """As the client's property."""
+        return str(self.kv._user_name)
+
+    @property
     def _was_reached(self) -> bool:
         """As the client's property."""
         return bool(self.kv._was_reached)

@@ -546,7 +546,9 @@ class AsyncHeld(AsyncParticipant):
         (found,) = await read(self._kv, newest(entries, 1, before=token + 1))
         for entry in found.kvs:
             if entry.create_revision == token and is_entry(entry, entries):
-                delete = self._kv.txn().if_(CreateRevision(entry.key) == token).then(Delete(entry.key))
+                # By the second comparison, members tell a break from a release (wire/lock_break.py).
+                held = CreateRevision(entry.key) == token, LeaseOf(entry.key) != 0
+                delete = self._kv.txn().if_(*held).then(Delete(entry.key))
                 return (await delete.commit()).succeeded
         return False
 

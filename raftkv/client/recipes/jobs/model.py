@@ -34,6 +34,8 @@ TIMED_OUT: Final = "timed_out"
 STATES: Final = (SUBMITTED, QUEUED, RUNNING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT)
 ENDED: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, TIMED_OUT})
 RETRIED: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
+NO_WORKER: Final = "-"
+"""Stands in the history for changes that no client has asked for."""
 NEEDS_MAX: Final = 1_000
 PAUSE_MAX_S: Final = 3600.0
 RETURNS_AT_ONCE: Final = 3
@@ -198,6 +200,26 @@ class Job:
         if note:
             line["note"] = shortened(note, NOTE_BYTES_MAX)
         return replace(self, state=state, history=[*self.history, line][-HISTORY_MAX:], **changes)
+
+    def signed(self, user: str, old: "Job | None") -> "Job":
+        """The job with `user` in the entries of its history that `old` does not have.
+
+        The user is left out where no client has asked for the change, and if the job would become too large with it.
+        """
+        if not user:
+            return self
+        known = [] if old is None else old.history
+        first = len(self.history)
+        while first and self.history[first - 1] not in known:
+            first -= 1
+        name = shortened(user, NAME_BYTES_MAX)
+        added = [line if line["who"] == NO_WORKER else {**line, "user": name} for line in self.history[first:]]
+        signed = replace(self, history=[*self.history[:first], *added])
+        return signed if not added or len(signed.pack()) <= DOCUMENT_BYTES_MAX else self
+
+    def has_entry(self, entry: Mapping[str, Any]) -> bool:
+        """Whether the history has this entry, with or without a user."""
+        return any({**line, "user": ""} == {**entry, "user": ""} for line in self.history)
 
     def submitted(self, who: str) -> "Job":
         """The new job with the first entry of its history."""

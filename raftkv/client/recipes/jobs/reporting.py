@@ -212,7 +212,7 @@ class Reporter:
             return unanswered[-1]  # only a job that has ended is removed, so nothing is left to report
         for changed in unanswered:
             if changed.state != RUNNING:
-                if changed.history[-1] in job.history:  # the entry has the worker, the time and the attempt
+                if job.has_entry(changed.history[-1]):  # the entry has the worker, the time and the attempt
                     return job
             # One of several workers adds no entry. Had its claim ended otherwise, the attempt would have failed.
             elif job.attempt == changed.attempt and job.state in (RUNNING, SUCCEEDED):

@@ -31,7 +31,7 @@ from raftkv.client.recipes.base.names import printable
 from raftkv.client.recipes.base.paging import page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
-from raftkv.client.recipes.jobs.model import ENDED, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.txn import (
     Compare,
@@ -56,8 +56,6 @@ from raftkv.errors import (
     TooManyKeys,
 )
 
-NO_WORKER: Final = "-"
-"""Stands in the history for changes that no client has asked for."""
 ANY_END: Final = b"end"
 INDEXED: Final = b"raftkv job index"
 """The value of the entries in `s/` and `w/`, but for those with ANY_END. Clients up to version 0.3.0 leave it empty."""
@@ -256,6 +254,7 @@ class JobTable:
         which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them. `ends_claim`:
         `also` deletes a claim.
         """
+        new = new.signed(self.kv._user_name, old)
         before = missing(self.job_key(new.id)) if old is None else self.unchanged(old)
         superfluous = await self._timers_of(old, new)
         claims_unchanged, ends_of_claims = await self._end_claims(old, new, claims)

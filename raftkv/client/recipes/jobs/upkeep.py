@@ -20,8 +20,8 @@ from raftkv.client.process.clock import monotonic, time
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, wake_workers
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
-from raftkv.client.recipes.jobs.model import RUNNING, SUBMITTED, TIMED_OUT, Job
-from raftkv.client.recipes.jobs.table import NO_WORKER, JobTable, is_own_entry
+from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.table import JobTable, is_own_entry
 from raftkv.client.recipes.jobs.workers import WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, ModRevision, Put, Range, exists, missing

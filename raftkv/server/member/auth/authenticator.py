@@ -19,6 +19,7 @@ from raftkv.errors import (
     InsecurePeers,
     InvalidAuthToken,
     InvalidRequest,
+    Overloaded,
     RaftKVError,
 )
 from raftkv.server.member.answer_waiter import ask
@@ -27,6 +28,7 @@ from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, inde
 from raftkv.server.replica.service import Service
 from raftkv.server.replica.watch_service import BARRIER
 from raftkv.server.store.store import Store
+from raftkv.server.support import audit_log
 from raftkv.wire import builders
 from raftkv.wire.identity import ANONYMOUS, NEVER_OUTDATED, Caller
 from raftkv.wire.passwords import PASSWORD_BYTES_MAX, hash_password
@@ -110,17 +112,16 @@ class Authenticator:
 
     # Logging in.
 
-    async def log_in(self, name: str, password: str) -> Caller:
-        """Verify a password.
+    async def log_in(self, name: str, password: str, address: str = "") -> Caller:
+        """Verify a password. `address` is that of the client, for the audit trail.
 
         Raises AuthFailed (delayed), AuthNotEnabled, Overloaded, and NoQuorum or another error of the read.
         """
         started_at = self._loop.time()
         try:
-            caller = await self._compare(name, password)
+            caller = await self._compare(name, password, address)
         except AuthFailed:
             self.logins_refused += 1
-            log.warning("login as %.64r was refused: %s", name, self._reason(name))
             await asyncio.sleep(max(0.0, started_at + self._limits.login_refusal_ms / 1000 - self._loop.time()))
             raise
         self.logins += 1
@@ -131,12 +132,12 @@ class Authenticator:
         """Logins that were refused because too many were waiting."""
         return self._password_verifier.turned_away
 
-    def begin_login(self, name: str, password: str, done: OnCaller) -> None:
+    def begin_login(self, name: str, password: str, done: OnCaller, address: str = "") -> None:
         """`log_in` for callers without a coroutine: `done` is called once, later."""
 
         async def run() -> None:
             try:
-                found: Caller | RaftKVError = await self.log_in(name, password)
+                found: Caller | RaftKVError = await self.log_in(name, password, address)
             except RaftKVError as error:
                 found = error
             done(found)
@@ -145,9 +146,9 @@ class Authenticator:
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
-    async def authenticate(self, name: str, password: str) -> str:
+    async def authenticate(self, name: str, password: str, address: str = "") -> str:
         """Verify a password and issue a token that is valid on every member. Raises like `log_in`."""
-        caller = await self.log_in(name, password)
+        caller = await self.log_in(name, password, address)
         token = draw_token()
         command = builders.issue_token(caller.user, caller.auth_revision, digest_of(token))
         await ask(self._service.forward, command, self._service.deadline(STEP_TIMEOUT_MS), size_bytes=512)
@@ -161,7 +162,7 @@ class Authenticator:
         text: str = await self._password_verifier.run(lambda: hash_password(password))
         return text
 
-    async def _compare(self, name: str, password: str) -> Caller:
+    async def _compare(self, name: str, password: str, address: str) -> Caller:
         behind: RaftKVError | None = None
         try:
             await self._catch_up()
@@ -173,8 +174,16 @@ class Authenticator:
         revision = auth.revision
         user = auth.users.get(name)
         text = user.password if user is not None and user.password else DUMMY_HASH
-        matches = await self._password_verifier.verify(password, text)
+        try:
+            matches = await self._password_verifier.verify(password, text)
+        except Overloaded as error:
+            audit_log.record(name, address, audit_log.LOGIN, "", audit_log.REFUSED, reason=error.code)
+            raise
         if user is None or user.no_password or not matches:
+            detail = self._reason(name)
+            audit_log.record(
+                name, address, audit_log.LOGIN, "", audit_log.REFUSED, reason=AuthFailed.code, detail=detail
+            )
             raise behind or AuthFailed()
         if not self._holder.store.auth.is_current(name, revision):
             raise AuthOldRevision("the user was changed during the login")

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any, Final, Mapping
 
 from raftkv.errors import MembershipBusy, NotLeader, RaftKVError
+from raftkv.server.api import audit
 from raftkv.server.api.admin import AdminRequest, handle_admin_request
 from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.protocols.etcd.handlers import RpcCall
@@ -34,6 +35,15 @@ async def admin_request(server: EtcdServer, command: Command, caller: Caller, *,
 def authorize(server: EtcdServer, command: Command, caller: Caller) -> None:
     """Raises RaftKVError if the caller lacks the permission for the command."""
     server.api.service.access.check(command, *caller)
+
+
+def authorize_audited(server: EtcdServer, command: Command, caller: Caller) -> None:
+    """As `authorize`, and a refusal is a line of the audit trail. The command needs only the items that it shows."""
+    try:
+        authorize(server, command, caller)
+    except RaftKVError as error:
+        audit.refused(command, caller, error)
+        raise
 
 
 async def barrier(server: EtcdServer, timeout_ms: int = 0) -> None:

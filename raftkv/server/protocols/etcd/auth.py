@@ -5,20 +5,26 @@ The others are in raftkv/server/protocols/etcd/translate/auth.py.
 Permission is checked before a password is hashed, because hashing is expensive on purpose.
 """
 
-from raftkv.errors import AuthOldRevision
-from raftkv.server.protocols.etcd.admin_requests import authorize
+from raftkv.errors import AuthOldRevision, InsecurePeers
+from raftkv.server.api import audit
+from raftkv.server.protocols.etcd.admin_requests import authorize_audited
 from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
 from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.server.protocols.etcd.translate.auth import change_password_command, has_password, user_add_command
 from raftkv.wire import builders
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import CHANGED_DURING_LOGIN
+from raftkv.wire.identity import address_of
 from raftkv.wire.users import USER_ADD, USER_CHANGE_PASSWORD
 
 
 async def enable(server: EtcdServer, call: RpcCall, request: rpc.AuthEnableRequest) -> rpc.AuthEnableResponse:
     """Refused unless members authenticate each other (docs/auth.md)."""
-    server.api.authenticator.check_peers()
+    try:
+        server.api.authenticator.check_peers()
+    except InsecurePeers as error:
+        audit.refused(builders.auth_enable(), call.caller, error)
+        raise
     answer = await server.api.execute(builders.auth_enable(), call.caller, call.timeout_ms)
     return rpc.AuthEnableResponse(header=server.header(answer[1]))
 
@@ -26,14 +32,14 @@ async def enable(server: EtcdServer, call: RpcCall, request: rpc.AuthEnableReque
 async def authenticate(server: EtcdServer, call: RpcCall, request: rpc.AuthenticateRequest) -> rpc.AuthenticateResponse:
     """Returns a token that every member accepts."""
     try:
-        token = await server.api.authenticator.authenticate(request.name, request.password)
+        token = await server.api.authenticator.authenticate(request.name, request.password, address_of(call.caller))
     except AuthOldRevision as error:
         raise RpcError(*CHANGED_DURING_LOGIN) from error
     return rpc.AuthenticateResponse(header=server.header(), token=token)
 
 
 async def user_add(server: EtcdServer, call: RpcCall, request: rpc.AuthUserAddRequest) -> rpc.AuthUserAddResponse:
-    authorize(server, [USER_ADD], call.caller)
+    authorize_audited(server, [USER_ADD, 0, request.name], call.caller)
     password_hash = ""
     if has_password(request):
         password_hash = await server.api.authenticator.hash_password(request.password)
@@ -45,7 +51,7 @@ async def change_password(
     server: EtcdServer, call: RpcCall, request: rpc.AuthUserChangePasswordRequest
 ) -> rpc.AuthUserChangePasswordResponse:
     """Also ends the logins and tokens of the user."""
-    authorize(server, [USER_CHANGE_PASSWORD], call.caller)
+    authorize_audited(server, [USER_CHANGE_PASSWORD, 0, request.name], call.caller)
     password_hash = await server.api.authenticator.hash_password(request.password)
     answer = await server.api.execute(change_password_command(request, password_hash), call.caller, call.timeout_ms)
     return rpc.AuthUserChangePasswordResponse(header=server.header(answer[1]))

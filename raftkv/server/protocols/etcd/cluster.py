@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from raftkv.errors import Internal, MemberNotFound, NotALearner, PeerAddressTaken, RaftKVError
 from raftkv.server.api.status import MemberStatusView
-from raftkv.server.protocols.etcd.admin_requests import authorize, barrier, change_members
+from raftkv.server.protocols.etcd.admin_requests import authorize, authorize_audited, barrier, change_members
 from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
 from raftkv.server.protocols.etcd.server import EtcdServer
 from raftkv.wire import builders
@@ -71,7 +71,8 @@ def member_messages(rows: Iterable[Mapping[str, Any]], view: MemberStatusView) -
 async def member_add(server: EtcdServer, call: RpcCall, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
     """Add a member by its peer URL. It gets its name when it starts there."""
     address = _address(request.peerURLs)
-    authorize(server, builders.change_members({}), call.caller)
+    new_member = builders.new_member("", address, learner=request.isLearner)
+    authorize_audited(server, builders.change_members({"add": [new_member]}), call.caller)
     if request.isLearner:
         await barrier(server)
         members = server.api.view.member_records()
@@ -79,7 +80,6 @@ async def member_add(server: EtcdServer, call: RpcCall, request: rpc.MemberAddRe
             raise PeerAddressTaken()
         if sum(map(is_learner, members)) >= LEARNERS_MAX:
             raise RpcError(*TOO_MANY_LEARNERS)
-    new_member = builders.new_member("", address, learner=request.isLearner)
     changed = await _change(server, call, {"add": [new_member]}, PeerAddressTaken)
     added = next(member for member in changed if peer_address(member.peerURLs) == address)
     return rpc.MemberAddResponse(header=server.header(0), member=added, members=changed)

@@ -13,6 +13,7 @@ from typing import Any, Protocol, Sequence
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import RaftKVError
+from raftkv.server.api import audit
 from raftkv.server.api.local import check_command
 from raftkv.server.protocols.budgets.answers import POLL_S, ListTurn
 from raftkv.server.protocols.etcd.handlers import Reply
@@ -90,6 +91,7 @@ class CommandBatcher:
         self._limits = server.api.limits
         self._responses: ResponseWriter | None = responses
         self._pending: dict[int, _Pending] = {}
+        self._audited: dict[int, audit.OnAnswer] = {}  # by the `id` of a command in flight
         self._caller = ANONYMOUS
         self._writes = Group()
         self._lease_requests = Group()
@@ -121,8 +123,12 @@ class CommandBatcher:
             try:
                 check_command(command, self._limits)
             except RaftKVError as error:
+                audit.refused(command, caller, error)
                 self._fail(tag, status_of(error))
                 return
+            on_answer = audit.begin(self._service, command, caller)
+            if on_answer is not None:
+                self._audited[id(command)] = on_answer
         if caller != self._caller:
             self.flush()
             self._caller = caller
@@ -191,6 +197,8 @@ class CommandBatcher:
         ):
             return
         self._finish_group(group)
+        if self._audited:
+            audit.finish(self._audited, group.commands, answers)
         if responses is None:
             return
         ids = self._server.header_ids()
@@ -222,6 +230,9 @@ class CommandBatcher:
         wanted = [pair for pair in zip(group.request_ids, group.commands, strict=True) if pair[0] in self._pending]
         if len(wanted) < len(group.commands):
             self._finish_group(group)
+            for tag, command in zip(group.request_ids, group.commands, strict=True):
+                if tag not in self._pending:
+                    self._audited.pop(id(command), None)
             if not wanted:
                 return None
             group.request_ids, group.commands = [tag for tag, _ in wanted], [command for _, command in wanted]

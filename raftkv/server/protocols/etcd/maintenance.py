@@ -6,7 +6,7 @@ import re
 from typing import AsyncGenerator, Final
 
 from raftkv.server.api.status import MemberStatus
-from raftkv.server.protocols.etcd.admin_requests import admin_request, authorize, barrier
+from raftkv.server.protocols.etcd.admin_requests import admin_request, authorize, authorize_audited, barrier
 from raftkv.server.protocols.etcd.cluster import is_learner
 from raftkv.server.protocols.etcd.handlers import RpcCall, RpcError
 from raftkv.server.protocols.etcd.server import EtcdServer
@@ -15,7 +15,7 @@ from raftkv.server.protocols.etcd.translate.snapshots import SnapshotStream
 from raftkv.wire import builders
 from raftkv.wire.alarms import ALARM_KINDS
 from raftkv.wire.backup import TRAILER_BYTES, trailer
-from raftkv.wire.commands import ALARM, DOWNGRADE
+from raftkv.wire.commands import DOWNGRADE
 from raftkv.wire.etcd import rpc_pb2 as rpc
 from raftkv.wire.etcd.statuses import FAILED_PRECONDITION, INVALID_ARGUMENT, Status
 from raftkv.wire.etcd.versions import CLUSTER_MINOR_VERSION, CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
@@ -90,7 +90,8 @@ async def status(server: EtcdServer, call: RpcCall, request: rpc.StatusRequest) 
 
 async def alarm(server: EtcdServer, call: RpcCall, request: rpc.AlarmRequest) -> rpc.AlarmResponse:
     action, kind = request.action, int(request.alarm)
-    authorize(server, [STATUS] if action == rpc.AlarmRequest.GET else [ALARM], call.caller)
+    command = builders.alarm(request.memberID, kind, is_on=action == rpc.AlarmRequest.ACTIVATE)
+    authorize_audited(server, [STATUS] if action == rpc.AlarmRequest.GET else command, call.caller)
     revision, alarms = None, []
     if action == rpc.AlarmRequest.GET:
         await barrier(server, call.timeout_ms)
@@ -102,7 +103,6 @@ async def alarm(server: EtcdServer, call: RpcCall, request: rpc.AlarmRequest) ->
     elif kind not in ALARM_KINDS:  # such a number crashes etcd
         raise RpcError(*UNKNOWN_ALARM)
     else:
-        command = builders.alarm(request.memberID, kind, is_on=action == rpc.AlarmRequest.ACTIVATE)
         _, revision, alarms = await server.api.execute(command, call.caller, call.timeout_ms)
     raised = [rpc.AlarmMember(memberID=number, alarm=rpc.AlarmType.Name(its_kind)) for number, its_kind in alarms]
     return rpc.AlarmResponse(header=server.header(revision), alarms=raised)
@@ -111,7 +111,7 @@ async def alarm(server: EtcdServer, call: RpcCall, request: rpc.AlarmRequest) ->
 async def downgrade(server: EtcdServer, call: RpcCall, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
     """Record the target version. Nothing else happens, because there is no older raftkv to go back to."""
     action = request.action
-    authorize(server, [DOWNGRADE], call.caller)
+    authorize_audited(server, [DOWNGRADE, 0, request.version], call.caller)
     if action == rpc.DowngradeRequest.CANCEL:
         _, revision, changed = await server.api.execute(builders.downgrade(""), call.caller, call.timeout_ms)
         if not changed:
@@ -156,7 +156,7 @@ async def hash_kv(server: EtcdServer, call: RpcCall, request: rpc.HashKVRequest)
 
 
 async def move_leader(server: EtcdServer, call: RpcCall, request: rpc.MoveLeaderRequest) -> rpc.MoveLeaderResponse:
-    authorize(server, [MOVE_LEADER], call.caller)
+    authorize_audited(server, [MOVE_LEADER, str(request.targetID)], call.caller)
     facts = server.api.view.facts()
     if not facts.is_leader:
         raise RpcError(*NOT_LEADER)
@@ -173,7 +173,7 @@ async def snapshot(
 
     Reading pauses while the client does not read.
     """
-    authorize(server, [BACKUP_OPEN], call.caller)
+    authorize_audited(server, [BACKUP_OPEN], call.caller)
     await barrier(server, call.timeout_ms)  # it waits out an election, during which BACKUP_OPEN would be refused
     _, made = await admin_request(server, [BACKUP_OPEN], call.caller, is_long=True)
     stream = SnapshotStream(made["size_bytes"], TRAILER_BYTES, trailer)

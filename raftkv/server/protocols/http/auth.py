@@ -8,32 +8,40 @@ from functools import partial
 from typing import Awaitable, Callable, TypeAlias
 
 from raftkv.errors import AuthNotEnabled, InvalidAuthToken, RaftKVError
+from raftkv.server.api import audit
 from raftkv.server.member.auth.authenticator import Authenticator, caller_from
 from raftkv.server.replica.service import Service
 from raftkv.wire.commands import Command
-from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 
-# (command, Authorization header, name in the client certificate or "") -> None if the request is allowed, otherwise the
-# error.
-Authorizer: TypeAlias = Callable[[Command, str | None, str], Awaitable[RaftKVError | None]]
+# (command, Authorization header, name in the client certificate or "", address of the client) -> the caller if the
+# request is allowed, otherwise the error.
+Authorizer: TypeAlias = Callable[[Command, str | None, str, str], Awaitable[Caller | RaftKVError]]
 
 
 def make_authorizer(authenticator: Authenticator, service: Service) -> Authorizer:
     """The authorization of a member's HTTP pages."""
 
-    async def authorize(command: Command, authorization: str | None, certificate_name: str) -> RaftKVError | None:
+    async def authorize(
+        command: Command, authorization: str | None, certificate_name: str, address: str = ""
+    ) -> Caller | RaftKVError:
+        caller = at_address(ANONYMOUS, address)
         if not service.access.is_on:
-            return None
+            return caller
         try:
-            service.access.check(command, *await caller_of(authenticator, authorization, certificate_name))
+            caller = at_address(await caller_of(authenticator, authorization, certificate_name, address), address)
+            service.access.check(command, *caller)
         except RaftKVError as error:
+            audit.refused(command, caller, error)
             return error
-        return None
+        return caller
 
     return authorize
 
 
-async def caller_of(authenticator: Authenticator, authorization: str | None, certificate_name: str = "") -> Caller:
+async def caller_of(
+    authenticator: Authenticator, authorization: str | None, certificate_name: str = "", address: str = ""
+) -> Caller:
     """The user of an Authorization header, else of the certificate.
 
     Raises RaftKVError if password or token is refused.
@@ -47,7 +55,7 @@ async def caller_of(authenticator: Authenticator, authorization: str | None, cer
         except ValueError:
             raise InvalidAuthToken("the Authorization header is not Basic with a name and a password") from None
         try:
-            return await authenticator.log_in(name, password)
+            return await authenticator.log_in(name, password, address)
         except AuthNotEnabled:
             return ANONYMOUS
     token = rest.strip() if scheme.lower() == "bearer" else authorization

@@ -34,9 +34,11 @@ from raftkv.server.protocols.http.cors import SERVER, is_preflight, with_cors
 from raftkv.server.protocols.http.health_checks import health, livez, readyz, single_check, version
 from raftkv.server.protocols.http.json_body import BODY_BYTES_MAX, read_json
 from raftkv.server.protocols.http.received_bytes import ReceivedBytes, received_by
+from raftkv.server.transport.addresses import remote_address
 from raftkv.server.transport.tls import common_name_of
 from raftkv.wire import builders
 from raftkv.wire.commands import OK, Answer, Command, error_of
+from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import MEMBERS, STATUS
 
 logger = logging.getLogger("raftkv.daemon.http.server")
@@ -54,7 +56,7 @@ HEAD_BYTES_MAX: Final = 1024 * KIB  # of all lines, as far as aiohttp accepts th
 CLIENT_CLOSED_REQUEST: Final = 499  # the status that nginx logs
 
 # Apply the membership change that a JSON object describes. Raises InvalidRequest.
-ChangeMembers: TypeAlias = Callable[[Any], Awaitable[Answer]]
+ChangeMembers: TypeAlias = Callable[[Any, Caller], Awaitable[Answer]]
 
 Page: TypeAlias = Callable[[MemberStatusView, web.BaseRequest], Awaitable[web.Response]]
 
@@ -120,14 +122,17 @@ def build_http_server(
         allowed = (*ALLOWED_METHODS, "POST") if page is members else ALLOWED_METHODS
         if request.method not in allowed:
             return _wrong_method(request, allowed)
+        caller = ANONYMOUS
         # Without a store nobody can log in, and the status has only what is public.
         if page in AUTHORIZED_AS and view.refusal_without_store() is None:
             command = builders.change_members({}) if request.method == "POST" else AUTHORIZED_AS[page]
-            refusal = await authorize(command, request.headers.get("Authorization"), common_name_of(request.transport))
-            if refusal is not None:
-                return _login_response(refusal)
+            header, transport = request.headers.get("Authorization"), request.transport
+            found = await authorize(command, header, common_name_of(transport), remote_address(transport))
+            if isinstance(found, RaftKVError):
+                return _login_response(found)
+            caller = found
         if request.method == "POST":
-            return await _post_members(request, change_members)
+            return await _post_members(request, change_members, caller)
         return await page(view, request)
 
     return _new_server(answer_request, budget, request_bytes_max)
@@ -232,11 +237,11 @@ async def members(view: MemberStatusView, request: web.BaseRequest) -> web.Respo
     return _json(view.members())
 
 
-async def _post_members(request: web.BaseRequest, change_members: ChangeMembers) -> web.Response:
+async def _post_members(request: web.BaseRequest, change_members: ChangeMembers, caller: Caller) -> web.Response:
     if request.content_type != "application/json":
         return error_response(415, "unsupported", "the body must be application/json")
     try:
-        answer = await change_members(await read_json(request))
+        answer = await change_members(await read_json(request), caller)
     except InvalidRequest as error:
         return _refusal(error, 400)
     except Overloaded as error:

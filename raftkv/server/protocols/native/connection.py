@@ -23,6 +23,7 @@ from raftkv.errors import (
     RequestTooLarge,
     Unsupported,
 )
+from raftkv.server.api import audit
 from raftkv.server.api.admin import HANDLERS, AdminRequest, answer_bytes, handle_admin_request
 from raftkv.server.api.local import LocalApi
 from raftkv.server.protocols.budgets.answers import AnswerBudget, AnswerHolder
@@ -33,6 +34,7 @@ from raftkv.server.protocols.native.watch import WATCHING, NativeWatches
 from raftkv.server.replica.groups import BATCH_COMMANDS_MAX, LEADER_ONLY, Group
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
 from raftkv.server.store.watch.waits import WaitAnswer
+from raftkv.server.transport.addresses import remote_address
 from raftkv.server.transport.socket_write import socket_of, write_now
 from raftkv.server.transport.tls import names_of
 from raftkv.wire.commands import (
@@ -49,7 +51,7 @@ from raftkv.wire.commands import (
     failure,
     plain_puts_bytes,
 )
-from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 from raftkv.wire.protocol import (
     ACK,
     AUTHENTICATE,
@@ -161,6 +163,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._session: bytes | None = None
         self._ack_below = 0
         self._caller = ANONYMOUS
+        self._address = ""
+        self._audited: dict[int, audit.OnAnswer] = {}  # by the `id` of a command in flight
         self._register = self._is_logging_in = False
         self._in_flight = self._in_flight_bytes = 0
         self._reading_paused = False
@@ -178,8 +182,10 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
         self._transport = stream
         self._descriptor = socket_of(stream)
+        self._address = remote_address(stream)
         if certificate_name := names_of(stream)[0]:
             self._caller = self._api.authenticator.caller_of_certificate(certificate_name)
+        self._caller = at_address(self._caller, self._address)
         stream.set_write_buffer_limits(high=self._limits.connection_write_buffer_bytes_max)
         self._timer = asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._close)
 
@@ -404,7 +410,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         if operation == AUTHENTICATE:
             # The client keeps the connection, to ask for the status. It must not act as the user of its certificate
             # later.
-            self._caller = ANONYMOUS
+            self._caller = at_address(ANONYMOUS, self._address)
         self._answer_now(request_id, failure(refusal))
 
     def _receive_write(self, request_id: int, timeout_ms: int, command: Command) -> None:
@@ -414,8 +420,10 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 if command[0] == AUTH_ENABLE:
                     self._api.authenticator.check_peers()
             except RaftKVError as error:
+                audit.refused(command, self._caller, error)
                 self._answer_now(request_id, failure(error))
                 return
+            self._audit(command, self._session)
         size_bytes = command_bytes(command)
         writes = self._writes
         if writes.commands and (
@@ -426,6 +434,11 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             writes = self._writes
         writes.add(request_id, command, timeout_ms)
         writes.size_bytes += size_bytes
+
+    def _audit(self, command: Command, session: bytes | None) -> None:
+        on_answer = audit.begin(self._service, command, self._caller, session)
+        if on_answer is not None:
+            self._audited[id(command)] = on_answer
 
     def _receive_read(self, request_id: int, timeout_ms: int, command: Command) -> None:
         if count_plain_gets((command,), 0, self._key_bytes_max):
@@ -495,10 +508,10 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 self._answer_now(request_id, failure(found))
                 return
             self._submit()  # requests before the login keep the previous user
-            self._caller = found
+            self._caller = at_address(found, self._address)
             self._answer_now(request_id, [OK, found.auth_revision])
 
-        self._api.authenticator.begin_login(command[1], command[2], done)
+        self._api.authenticator.begin_login(command[1], command[2], done, self._address)
 
     def _receive_ack(self, command: Command) -> None:
         if len(command) != 3 or type(command[1]) is not int or type(command[2]) is not bool:
@@ -523,8 +536,11 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
                 if inner[0] == AUTH_ENABLE:
                     self._api.authenticator.check_peers()
         except RaftKVError as error:
+            if type(inner[0]) is int:
+                audit.refused(inner, self._caller, error)
             self._answer_now(request_id, failure(error))
             return
+        self._audit(inner, session)
         size_bytes = 0 if inner[0] in LEADER_ONLY else command_bytes(inner)
         self._in_flight += 1
         self._in_flight_bytes += size_bytes
@@ -603,6 +619,8 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._in_flight -= len(answers)
         self._in_flight_bytes -= group.size_bytes
         assert self._in_flight >= 0 and self._in_flight_bytes >= 0, "every group is answered once"
+        if self._audited:
+            audit.finish(self._audited, group.commands, answers)
         if self._reading_paused:
             self._update_reading()
         if self._transport is not None:

@@ -143,7 +143,7 @@ async def test_only_the_log_tells_why_a_login_was_refused(server: Logins, caplog
             await server.authenticator.log_in(name, "wrong")
         messages.add(refused.value.message)
     assert len(messages) == 1
-    assert [record.getMessage().partition("refused: ")[2] for record in caplog.records] == [
+    assert [record.audit["detail"] for record in caplog.records] == [
         "wrong password",
         "there is no such user",
         "the user has no password and logs in with a certificate",
@@ -442,8 +442,8 @@ async def test_authentication_over_http(server: Logins) -> None:
         with pytest.raises(error):
             await caller_of(server.authenticator, header)
     judge = make_authorizer(server.authenticator, server.service)
-    assert await judge([STATUS], token, "") is None
+    assert (await judge([STATUS], token, "")).user == "ann"
     assert isinstance(await judge([STATUS], None, ""), UserEmpty)
     assert isinstance(await judge([CHANGE_MEMBERS, {}], token, ""), PermissionDenied)
     server.do([AUTH_DISABLE, 0])
-    assert await judge([CHANGE_MEMBERS, {}], None, "") is None
+    assert await judge([CHANGE_MEMBERS, {}], None, "") == ANONYMOUS

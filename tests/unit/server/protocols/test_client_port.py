@@ -28,6 +28,7 @@ from raftkv.server.protocols.http.server import PATHS, build_http_server
 from raftkv.server.replica.reconfiguration import read_request
 from raftkv.wire.alarms import CORRUPT, NOSPACE
 from raftkv.wire.commands import OK, failure
+from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.protocol import CHANGE_MEMBERS, MEMBERS, STATUS
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
@@ -96,14 +97,16 @@ class PortRig:
         self.port = ClientPort(lambda: Native(self.natives), http, limits, **options)
         self.address: tuple[str, int] = ("", 0)
 
-    async def change_members(self, wanted: Any) -> list[Any]:
+    async def change_members(self, wanted: Any, caller: Caller) -> list[Any]:
         read_request(wanted)
         self.changes.append(wanted)
         return failure(MembershipRefused("no")) if wanted.get("force") else [OK, {"ids": {}}]
 
-    async def judge(self, command: list[Any], authorization: str | None, certificate_name: str) -> RaftKVError | None:
+    async def judge(
+        self, command: list[Any], authorization: str | None, certificate_name: str, address: str
+    ) -> Caller | RaftKVError:
         self.judged.append((command, authorization))
-        return self.refusal
+        return self.refusal or ANONYMOUS
 
     async def connect(self, first_bytes: bytes = b"") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await asyncio.open_connection(*self.address)

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.server.transport.certificate import not_after
+from raftkv.common.certificate import not_after
 
 UTC = datetime.UTC
 NAME = x509.Name(

@@ -141,7 +141,7 @@ const Job = ({ data, path }) =>
     ${data.result && html`<h3>Result</h3><pre tabindex="0">${data.result}</pre>`}
     ${data.history?.length > 0 && html`<h3>History</h3>
       <ol class="timeline">${data.history.map((entry) => html`<li>
-        <${State} name=${entry.state} /><span>${[entry.who, entry.text].filter(Boolean).join(": ")}</span>
+        <${State} name=${entry.state} /><span>${[entry.user ? `${entry.who} (user ${entry.user})` : entry.who, entry.text].filter(Boolean).join(": ")}</span>
         <${Ago} time=${entry.time} /></li>`)}</ol>`}`;
 
 /** A worker's link. Only web addresses become one: others could run a script. */

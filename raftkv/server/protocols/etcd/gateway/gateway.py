@@ -23,6 +23,7 @@ from raftkv.server.protocols.etcd.translate.json_out import range_part, write_me
 from raftkv.server.protocols.etcd.translate.long_ranges import LongRange
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
+from raftkv.server.transport.addresses import remote_address
 from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, INTERNAL, Status
 from raftkv.wire.identity import Caller
 
@@ -63,7 +64,7 @@ class Gateway:
             message = await http.read_request(request, procedure.request, self.server.api.limits)
         except http.NOT_STARTED as error:
             return http.refusal_response(error)
-        answer = await self.call(procedure, message, metadata, timeout_ms)
+        answer = await self.call(procedure, message, metadata, timeout_ms, remote_address(request.transport))
         if isinstance(answer, Status):
             return http.error_response(answer)
         parts = write_range(answer) if isinstance(answer, LongRange) else [write_message(answer).encode()]
@@ -72,9 +73,14 @@ class Gateway:
         return web.Response(body=LargeBody(parts, request, self.server.answer_budget), headers=http.JSON_HEADERS)
 
     async def call(
-        self, procedure: Method | Procedure, message: Message, metadata: Mapping[str, str], timeout_ms: Milliseconds
+        self,
+        procedure: Method | Procedure,
+        message: Message,
+        metadata: Mapping[str, str],
+        timeout_ms: Milliseconds,
+        address: str = "",
     ) -> Answer:
-        """Carry out one unary call, and count it."""
+        """Carry out one unary call of the client at `address`, and count it."""
         counts = self.server.calls.of(procedure.path)
         self.server.calls.note_request(metadata.get("client-api-version"), is_stream=False)
         counts.started += 1
@@ -82,7 +88,7 @@ class Gateway:
         answer: Answer = CALL_CANCELED
         try:
             async with asyncio.timeout(timeout_ms / 1000) if timeout_ms else nullcontext():
-                answer = await self._answer(procedure, message, metadata, timeout_ms)
+                answer = await self._answer(procedure, message, metadata, timeout_ms, address)
         except TimeoutError:
             answer = DEADLINE_PASSED
         finally:
@@ -94,10 +100,15 @@ class Gateway:
         return answer
 
     async def _answer(
-        self, procedure: Method | Procedure, message: Message, metadata: Mapping[str, str], timeout_ms: Milliseconds
+        self,
+        procedure: Method | Procedure,
+        message: Message,
+        metadata: Mapping[str, str],
+        timeout_ms: Milliseconds,
+        address: str,
     ) -> Answer:
         try:
-            caller = await http.authenticate_call(self.server, message, metadata)
+            caller = await http.authenticate_call(self.server, message, metadata, address)
             if isinstance(procedure, Method):
                 return await self._command(procedure, message, caller, timeout_ms)
             call = _UnaryCall(metadata, caller, timeout_ms)

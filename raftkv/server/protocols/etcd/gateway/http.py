@@ -20,7 +20,7 @@ from raftkv.server.protocols.etcd.translate.json_out import write_string
 from raftkv.server.protocols.http.received_bytes import check_received
 from raftkv.wire.etcd.statuses import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, Status, status_of
 from raftkv.wire.http2.grpc import read_timeout_ms
-from raftkv.wire.identity import Caller
+from raftkv.wire.identity import Caller, at_address
 
 BODY_TIMEOUT_S: Final = 30.0  # a request body must be complete by then
 JSON_HEADERS: Final = {"Content-Type": "application/json", "Grpc-Metadata-Content-Type": "application/grpc"}
@@ -126,14 +126,16 @@ def too_large(size_bytes: int, limits: Limits) -> RpcError:
     )
 
 
-async def authenticate_call(server: EtcdServer, message: Message | None, metadata: Mapping[str, str]) -> Caller:
-    """The user who calls. Raises RpcError or RaftKVError if the call must not start."""
+async def authenticate_call(
+    server: EtcdServer, message: Message | None, metadata: Mapping[str, str], address: str
+) -> Caller:
+    """The user who calls from `address`. Raises RpcError or RaftKVError if the call must not start."""
     if message is not None and message.ByteSize() > message_bytes_max(server.api.limits):
         raise too_large(message.ByteSize(), server.api.limits)
     refusal = server.refusal(metadata)
     if refusal is not None:
         raise RpcError(*refusal)
-    return await caller_from(partial(server.authenticate, metadata, ""))
+    return at_address(await caller_from(partial(server.authenticate, metadata, "")), address)
 
 
 def decode(body: bytes, request_type: type[Message], limits: Limits) -> Message:

@@ -23,6 +23,7 @@ from raftkv.server.protocols.etcd.translate.json_out import write_message
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.protocols.http.cors import CORS_HEADERS, SERVER
 from raftkv.server.protocols.http.received_bytes import check_received, received_by, release_received
+from raftkv.server.transport.addresses import remote_address
 from raftkv.wire.etcd.statuses import CALL_CANCELED, DEADLINE_PASSED, UNKNOWN, Status, status_of
 from raftkv.wire.identity import Caller
 
@@ -127,7 +128,7 @@ async def serve(server: EtcdServer, procedure: Procedure, request: web.BaseReque
         timeout_ms = http.timeout_of(request.headers)
         if not procedure.client_streaming:
             only_message = await http.read_request(request, procedure.request, server.api.limits)
-        caller = await http.authenticate_call(server, only_message, metadata)
+        caller = await http.authenticate_call(server, only_message, metadata, remote_address(request.transport))
         if server.api.is_stopping:
             raise ShuttingDown()
     except http.NOT_STARTED as error:
@@ -219,7 +220,7 @@ async def serve_websocket(
     if isinstance(procedure, Method):
         return http.plain_response(501, "Not Implemented")
     try:
-        caller = await http.authenticate_call(server, None, metadata)
+        caller = await http.authenticate_call(server, None, metadata, remote_address(request.transport))
     except (RpcError, RaftKVError) as error:
         return http.error_response(status_of_exception(error))
     socket = web.WebSocketResponse(

@@ -32,6 +32,7 @@ from raftkv.server.protocols.etcd.services import PROCEDURES
 from raftkv.server.protocols.etcd.translate.long_ranges import LongRange, protobuf_parts
 from raftkv.server.protocols.etcd.translate.methods import Method
 from raftkv.server.replica.reads import LARGE_ANSWER_BYTES
+from raftkv.server.transport.addresses import remote_address
 from raftkv.server.transport.socket_write import socket_of, write_now
 from raftkv.server.transport.tls import common_name_of
 from raftkv.wire.etcd.statuses import (
@@ -62,7 +63,7 @@ from raftkv.wire.http2.grpc import (
 )
 from raftkv.wire.http2.headers import Field
 from raftkv.wire.http2.streams import Stream
-from raftkv.wire.identity import ANONYMOUS, Caller
+from raftkv.wire.identity import ANONYMOUS, Caller, at_address
 
 if TYPE_CHECKING:
     from raftkv.server.protocols.etcd.grpc.server import GrpcServer
@@ -327,6 +328,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         )
         self._sender = self.http2.sender
         self._certificate_name = ""  # name in the client's certificate; "": none
+        self._address = ""
+        self._caller = ANONYMOUS  # of the last call, with the address
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
         self._is_receiving = False  # output is written at the end of the current read of the socket
@@ -343,6 +346,8 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         stream = cast(asyncio.Transport, transport)  # uvloop's transports do not derive from it
         self._transport = stream
         self._descriptor = socket_of(stream)
+        self._address = remote_address(stream)
+        self._caller = at_address(ANONYMOUS, self._address)
         self._certificate_name = common_name_of(stream)
         stream.set_write_buffer_limits(high=self._limits.connection_write_buffer_bytes_max)
         self._grpc_server.add(self)
@@ -551,16 +556,21 @@ class GrpcConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             self._release_buffers(call)
             self._refuse(stream, call.counts.handled, status_of(found))
         elif type(call) is CommandCall:
-            call.caller = found
+            caller = call.caller = self._with_address(found)
             if call.request is not None:
                 request, call.request = call.request, None
                 self._release_buffers(call)
-                self._batcher.submit(stream.id, call.method, request, found, call.timeout_ms)
+                self._batcher.submit(stream.id, call.method, request, caller, call.timeout_ms)
         elif type(call) is PendingAuthCall:
-            self._open(stream, call, found)
+            self._open(stream, call, self._with_address(found))
         if not self._is_receiving:
             self._batcher.flush()
             self.schedule_flush()
+
+    def _with_address(self, caller: Caller) -> Caller:
+        if caller != self._caller:
+            self._caller = at_address(caller, self._address)
+        return self._caller
 
     def _open(self, stream: Stream, pending: PendingAuthCall, caller: Caller) -> None:
         data = bytes(pending.data)

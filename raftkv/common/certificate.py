@@ -1,6 +1,6 @@
-"""Reads the expiry time of certificates.
+"""Reads the expiry time and the common name of certificates.
 
-The ssl module reports it only for the peer of a connection, not for own certificates.
+The ssl module reports them only for the peer of a connection, not for own certificates.
 
 Only certificates that OpenSSL has loaded are passed in. If one cannot be parsed here, it is still used.
 """
@@ -12,6 +12,8 @@ from typing import Final
 
 _SEQUENCE: Final = 0x30
 _VERSION: Final = 0xA0
+_COMMON_NAME: Final = bytes.fromhex("0603550403")  # the object identifier 2.5.4.3, with tag and length
+_BMP_STRING: Final = 0x1E
 # UTCTime and GeneralizedTime (RFC 5280, 4.1.2.5).
 _TIME_FORMATS: Final = {0x17: ("%y%m%d%H%M%SZ", 13), 0x18: ("%Y%m%d%H%M%SZ", 15)}
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
@@ -26,18 +28,42 @@ def not_after(pem: str) -> float | None:
     return min(ends, default=None)
 
 
-def _not_after(der: bytes) -> float:
-    """The field notAfter of a certificate:
+def common_name(pem: str) -> str:
+    """The last common name in the subject of the first certificate in a PEM text; "" if there is none."""
+    name = ""
+    try:
+        der = ssl.PEM_cert_to_DER_cert(_CERTIFICATE.findall(pem)[0])
+        at, end = _bounds(der, _bounds(der, _validity(der))[1])
+        while at < end:  # the subject is a sequence of sets of (identifier, value)
+            pair, at = _bounds(der, at)
+            while pair < at:
+                start, pair = _bounds(der, pair)
+                if der.startswith(_COMMON_NAME, start):
+                    value = start + len(_COMMON_NAME)
+                    name = der[slice(*_bounds(der, value))].decode(
+                        "utf-16-be" if der[value] == _BMP_STRING else "utf-8"
+                    )
+    except (ValueError, IndexError):
+        return ""
+    return name
 
-    Certificate { tbsCertificate { [0] version, serialNumber, signature, issuer, validity { notBefore, notAfter } ... }
-    }
+
+def _validity(der: bytes) -> int:
+    """The offset of the field validity:
+
+    Certificate { tbsCertificate { [0] version, serialNumber, signature, issuer, validity { notBefore, notAfter },
+    subject ... } }
     """
     at = _enter(der, _enter(der, 0))
     if der[at] == _VERSION:
         at = _bounds(der, at)[1]
     for _ in ("serialNumber", "signature", "issuer"):
         at = _bounds(der, at)[1]
-    at = _bounds(der, _enter(der, at))[1]  # behind notBefore
+    return at
+
+
+def _not_after(der: bytes) -> float:
+    at = _bounds(der, _enter(der, _validity(der)))[1]  # behind notBefore
     start, end = _bounds(der, at)
     form, length = _TIME_FORMATS.get(der[at], ("", 0))
     text = der[start:end].decode("ascii")

@@ -1,0 +1,184 @@
+"""Which requests get a line in the audit trail, and what the line says.
+
+The member that the client is connected to writes the line when it has the answer. Only that member knows the address,
+and neither forwarding nor a replay of the log passes here. Every write and every admin request is either in AUDITED or
+in NOT_AUDITED. A row names the items that are shown, so a password hash cannot get into a line by accident.
+"""
+
+from collections import OrderedDict
+from functools import partial
+from typing import Any, Callable, Final, NamedTuple, Sequence
+
+from raftkv.common.printable import json_line
+from raftkv.errors import RaftKVError
+from raftkv.server.replica.service import Service
+from raftkv.server.support import audit_log
+from raftkv.wire import commands, pools, protocol, users
+from raftkv.wire.alarms import CORRUPT, NOSPACE
+from raftkv.wire.commands import OK, TXN, Answer, Command, failure
+from raftkv.wire.identity import MEMBER_USER, Caller, address_of
+from raftkv.wire.lock_break import broken_hold
+
+
+class Row(NamedTuple):
+    """`subject`: the position of the object in the command; 0: none. `details`: further positions, by their names."""
+
+    action: str
+    subject: int = 0
+    details: dict[str, int] = {}  # noqa: RUF012 - it is never changed
+
+
+AUDITED: Final[dict[int, Row]] = {
+    users.AUTH_ENABLE: Row("auth.enable"),
+    users.AUTH_DISABLE: Row("auth.disable"),
+    users.USER_ADD: Row("user.add", 2),
+    users.USER_DELETE: Row("user.delete", 2),
+    users.USER_CHANGE_PASSWORD: Row("user.passwd", 2),
+    users.USER_GRANT_ROLE: Row("user.grant-role", 2, {"role": 3}),
+    users.USER_REVOKE_ROLE: Row("user.revoke-role", 2, {"role": 3}),
+    users.ROLE_ADD: Row("role.add", 2),
+    users.ROLE_DELETE: Row("role.delete", 2),
+    users.ROLE_GRANT_PERMISSION: Row("role.grant-permission", 2, {"permission": 3, "key": 4, "range_end": 5}),
+    users.ROLE_REVOKE_PERMISSION: Row("role.revoke-permission", 2, {"key": 3, "range_end": 4}),
+    pools.POOL_SET: Row("pool.set", 2, {"settings": 4}),
+    pools.POOL_SET_MACHINES: Row("pool.set-machines", 2, {"settings": 4, "machines": 5}),
+    pools.POOL_DELETE: Row("pool.delete", 2),
+    pools.POOL_RELEASE: Row("pool.end-grant", 2, {"token": 3}),  # only that of another tenant
+    commands.TXN: Row("lock.break", 1, {"token": 2}),  # only a break; the positions are those of `begin`
+    commands.COMPACT: Row("compact", 2),
+    commands.ALARM: Row("alarm", 2, {"alarm": 3, "on": 4}),
+    commands.DOWNGRADE: Row("downgrade", 2),
+    protocol.CHANGE_MEMBERS: Row("member.change", 1),
+    protocol.MOVE_LEADER: Row("leader.move", 1),
+    protocol.BACKUP_OPEN: Row("backup", 0, {"options": 1}),
+    protocol.DEFRAGMENT: Row("defrag"),
+}
+NOT_AUDITED: Final = frozenset(
+    {
+        # The ordinary work of programs.
+        *(commands.PUT, commands.DELETE_RANGE, commands.INCREMENT, commands.APPEND, commands.GUARDED, commands.TAKE),
+        *(commands.LEASE_GRANT, commands.LEASE_REVOKE, commands.RESERVED, pools.POOL_REQUEST, pools.POOL_ASK),
+        # No client can send these.
+        *commands.SYSTEM_WRITES,
+        # These change nothing, or continue a backup that has its line.
+        *(protocol.PING, protocol.STATUS, protocol.MEMBERS),
+        *(protocol.BACKUP_WAIT, protocol.BACKUP_READ, protocol.BACKUP_CLOSE),
+    }
+)
+
+# Numbers that are shown as words, by the name of the detail.
+_WORDS: Final[dict[str, dict[int, str]]] = {
+    "permission": {users.READ: "read", users.WRITE: "write", users.READWRITE: "readwrite"},
+    "alarm": {NOSPACE: "NOSPACE", CORRUPT: "CORRUPT"},
+}
+# After these errors nothing was decided, and the client asks again.
+_TRIED_AGAIN: Final = frozenset({"not_leader", "no_quorum", "unreachable", "shutting_down", "session_expired"})
+ANSWERED_KEPT_MAX: Final = 1024
+_ITEMS_SHOWN_MAX: Final = 500
+_DEPTH_SHOWN_MAX: Final = 4
+
+OnAnswer = Callable[[Answer], None]
+
+# Writes whose line is written, by session and sequence. A client repeats a write whose answer was lost.
+_answered: Final[OrderedDict[tuple[bytes, int], Command]] = OrderedDict()
+
+
+def begin(service: Service, command: Command, caller: Caller, session: bytes | None = None) -> OnAnswer | None:
+    """The function to call with the answer to a valid command; None if the command gets no line."""
+    operation = command[0]
+    if operation not in AUDITED or caller.user == MEMBER_USER:
+        return None
+    if operation == TXN:
+        # The client's engine for etcd sends a transaction as the only operation of another one.
+        is_wrapped = len(command[3]) == 1 and command[3][0][0] == TXN
+        hold = broken_hold(command[3][0] if is_wrapped else command)
+        if hold is None:
+            return None
+        on_break = _once(command, session, partial(record, [TXN, *hold], caller))
+        return partial(_unwrap, on_break) if is_wrapped else on_break
+    if operation == pools.POOL_RELEASE and not service.is_request_of_another(command[2], caller.user):
+        return None
+    return _once(command, session, partial(record, command, caller))
+
+
+def _unwrap(on_answer: OnAnswer, answer: Answer) -> None:
+    """Pass on the answer of the inner transaction. If the outer one did not succeed, it was a repetition."""
+    if answer[0] != OK:
+        on_answer(answer)
+    elif answer[2]:
+        on_answer([OK, *answer[3][0][1:]])
+
+
+def _once(command: Command, session: bytes | None, write_line: OnAnswer) -> OnAnswer:
+    def on_answer(answer: Answer) -> None:
+        if answer[0] == OK and session is not None and command[1] > 0:
+            if _answered.get((session, command[1])) == command:
+                return
+            _answered[session, command[1]] = command
+            if len(_answered) > ANSWERED_KEPT_MAX:
+                _answered.popitem(last=False)
+        write_line(answer)
+
+    return on_answer
+
+
+def finish(pending: dict[int, OnAnswer], answered: Sequence[Command], answers: Sequence[Answer]) -> None:
+    """Pass the answers of a group to the results of `begin`, which `pending` has by the `id` of their commands."""
+    for command, answer in zip(answered, answers, strict=True):
+        if (on_answer := pending.pop(id(command), None)) is not None:
+            on_answer(answer)
+
+
+def refused(command: Command, caller: Caller, error: RaftKVError) -> None:
+    """For a command that is refused before it is submitted. It may be malformed."""
+    if command[0] in AUDITED and command[0] not in (TXN, pools.POOL_RELEASE):
+        # In a malformed command, any item may be a password.
+        record(command[:1] if error.code == "invalid_request" else command, caller, failure(error))
+
+
+def record(command: Command, caller: Caller, answer: Answer) -> None:
+    """Write the line for a command of AUDITED."""
+    if answer[0] == OK:
+        has_ended_before = command[0] == TXN and not answer[2]
+        outcome, reason = (audit_log.REFUSED, "not_held") if has_ended_before else (audit_log.DONE, "")
+    elif answer[2]:
+        outcome, reason = audit_log.UNKNOWN, answer[1]
+    elif answer[1] in _TRIED_AGAIN:
+        return
+    else:
+        outcome, reason = audit_log.REFUSED, answer[1]
+    row = AUDITED[command[0]]
+    subject = _plain(command[row.subject]) if 0 < row.subject < len(command) else ""
+    details = {name: _plain(command[place]) for name, place in row.details.items() if place < len(command)}
+    for name, value in details.items():
+        if name in _WORDS and type(value) is int:
+            details[name] = _WORDS[name].get(value, value)
+    audit_log.record(
+        caller.user,
+        address_of(caller),
+        row.action,
+        subject if type(subject) is str else json_line(subject),
+        outcome,
+        reason=reason,
+        detail=json_line(details) if details else "",
+    )
+
+
+def _plain(item: Any) -> Any:
+    """An item as JSON can hold it. Its size is limited, because the request of a refused client can be huge."""
+    items_left = _ITEMS_SHOWN_MAX
+
+    def convert(item: Any, depth: int) -> Any:
+        nonlocal items_left
+        items_left -= 1
+        if isinstance(item, bytes):
+            return item[: audit_log.TEXT_LETTERS_MAX + 1].decode(errors="backslashreplace")
+        if isinstance(item, str):
+            return item[: audit_log.TEXT_LETTERS_MAX + 1]
+        if isinstance(item, list) and depth:
+            return [convert(each, depth - 1) for each in item[:_ITEMS_SHOWN_MAX] if items_left > 0]
+        if isinstance(item, dict) and depth:
+            return {str(convert(name, 0)): convert(each, depth - 1) for name, each in item.items() if items_left > 0}
+        return item if item is None or isinstance(item, int | float) else "..."
+
+    return convert(item, _DEPTH_SHOWN_MAX)

@@ -1,0 +1,43 @@
+"""Restores and recoveries for the audit trail. No member runs during them, so the next start writes their lines."""
+
+import os
+import socket
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv.common.printable import json_line
+from raftkv.common.queued_output import drain_output
+from raftkv.server.storage import json_files
+from raftkv.server.support import audit_log
+from raftkv.server.support.repairs import user_name
+
+FILE: Final = Path("store", "audit.json")  # in a folder that is replaced together with the data
+
+
+def leave(old: Path, new: Path, action: str, source: Path, **details: Any) -> None:
+    """Note in the data directory `new` who makes it from `source`. It takes over the unreported notes of `old`."""
+    details["at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    if sudo_user := os.environ.get("SUDO_USER"):
+        details["sudo_user"] = sudo_user
+    note = [user_name(os.getuid()), socket.gethostname(), action, str(source.absolute()), json_line(details)]
+    json_files.write(new / FILE, {"notes": [*_read(old), note]})
+
+
+def report(directory: Path) -> None:
+    """Write the lines of the notes, and delete the notes."""
+    if notes := _read(directory):
+        for user, host, action, source, detail in notes:
+            audit_log.record(user, host, action, source, audit_log.DONE, detail=detail)
+        drain_output()
+        with suppress(OSError):  # then the next start repeats the lines
+            (directory / FILE).unlink()
+
+
+def _read(directory: Path) -> list[list[str]]:
+    try:
+        notes: list[list[str]] = json_files.read(directory / FILE)["notes"]
+    except (OSError, ValueError, LookupError):
+        return []
+    return notes

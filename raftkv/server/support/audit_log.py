@@ -1,0 +1,97 @@
+"""Writes the lines of the logger `raftkv.audit`. server/api/audit.py decides which requests get one.
+
+Anybody who reaches the port can cause refusals. So only some of them are listed in each minute, and one more line
+counts the others. Refused logins have their own allowance, so that a flood of them hides no other refusal.
+"""
+
+import asyncio
+import logging
+from collections import Counter
+from typing import Final
+
+from raftkv.common.printable import json_line
+
+DONE: Final = "ok"
+REFUSED: Final = "refused"
+UNKNOWN: Final = "unknown"
+LOGIN: Final = "login"
+
+TEXT_LETTERS_MAX: Final = 256
+DETAIL_LETTERS_MAX: Final = 2048
+PERIOD_S: Final = 60.0
+REFUSALS_MAX: Final = 100  # listed in a period
+REFUSALS_PER_SOURCE_MAX: Final = 20
+SOURCES_COUNTED_MAX: Final = 1024
+SOURCES_NAMED_MAX: Final = 10
+
+log = logging.getLogger("raftkv.audit")
+log.setLevel(logging.INFO)  # whatever the level of the other loggers is
+
+
+def record(
+    user: str | None, address: str, action: str, subject: str, outcome: str, *, reason: str = "", detail: str = ""
+) -> None:
+    """Write one line. `subject` is what the action is done to. A refusal needs a running event loop."""
+    if outcome != REFUSED or (_logins if action == LOGIN else _others).admits(address.rpartition(":")[0]):
+        _write(user, address, action, subject, outcome, reason, detail)
+
+
+def end_periods() -> None:
+    """Write the counts of the refusals that were not listed. Call it before the process exits."""
+    _logins.end_period()
+    _others.end_period()
+
+
+def _write(user: str | None, address: str, action: str, subject: str, outcome: str, reason: str, detail: str) -> None:
+    fields = {
+        "user": None if user is None else _cut(user, TEXT_LETTERS_MAX),
+        "address": address,
+        "action": action,
+        "object": _cut(subject, TEXT_LETTERS_MAX),
+        "outcome": outcome,
+        "reason": reason,
+        "detail": _cut(detail, DETAIL_LETTERS_MAX),
+    }
+    # Each value is a JSON string. Without a raw `=` in it, even a search that ignores quotes finds no forged field.
+    values = {name: json_line(value).replace("=", "\\u003d") for name, value in fields.items() if value != ""}
+    text = " ".join(f"{name}={value}" for name, value in values.items())
+    log.log(logging.INFO if outcome == DONE else logging.WARNING, "%s", text, extra={"audit": fields})
+
+
+def _cut(text: str, letters_max: int) -> str:
+    return text if len(text) <= letters_max else text[:letters_max] + "..."
+
+
+class _Refusals:
+    """The refusals of one kind in the current period, by host. The first refusal begins a period."""
+
+    def __init__(self, action: str) -> None:
+        self._action = action
+        self._listed: Counter[str] = Counter()
+        self._unlisted: Counter[str] = Counter()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def admits(self, host: str) -> bool:
+        """Count a refusal. True if it gets a line of its own."""
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(PERIOD_S, self.end_period)
+        if self._listed[host] < REFUSALS_PER_SOURCE_MAX and self._listed.total() < REFUSALS_MAX:
+            self._listed[host] += 1
+            return True
+        has_room = host in self._unlisted or len(self._unlisted) < SOURCES_COUNTED_MAX
+        self._unlisted[host if has_room else "others"] += 1
+        return False
+
+    def end_period(self) -> None:
+        if self._unlisted:
+            counts = {"count": self._unlisted.total(), "hosts": dict(self._unlisted.most_common(SOURCES_NAMED_MAX))}
+            _write(None, "", self._action, "", REFUSED, "not_listed", json_line(counts))
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        self._listed.clear()
+        self._unlisted.clear()
+
+
+_logins: Final = _Refusals(LOGIN)
+_others: Final = _Refusals("other")
