@@ -16,7 +16,7 @@ import threading
 import time
 from collections import deque
 from contextlib import suppress
-from typing import Any, Callable, Final, TextIO
+from typing import Any, BinaryIO, Callable, Final, TextIO
 
 QUEUE_BYTES_MAX: Final = 4 << 20
 # The ranks of lines, each as the share of the queue up to which such a line is accepted.
@@ -78,6 +78,11 @@ class QueuedOutput(io.TextIOBase):
             while (self._bytes or self._gap) and (left_s := ends - time.monotonic()) > 0:
                 if not self._changed.wait(min(left_s, DRAIN_STALL_S)):
                     return
+
+    @property
+    def buffer(self) -> BinaryIO:
+        """For the result of a command, which must not be dropped. Writing to it waits."""
+        return self._stream.buffer
 
     def fileno(self) -> int:
         return self._descriptor

@@ -72,15 +72,17 @@ _WORDS: Final[dict[str, dict[int, str]]] = {
     "alarm": {NOSPACE: "NOSPACE", CORRUPT: "CORRUPT"},
 }
 # After these errors nothing was decided, and the client asks again.
-_TRIED_AGAIN: Final = frozenset({"not_leader", "no_quorum", "unreachable", "shutting_down", "session_expired"})
+_TRIED_AGAIN: Final = frozenset(
+    {"not_leader", "no_quorum", "unreachable", "shutting_down", "session_expired", "membership_busy"}
+)
 ANSWERED_KEPT_MAX: Final = 1024
 _ITEMS_SHOWN_MAX: Final = 500
 _DEPTH_SHOWN_MAX: Final = 4
 
 OnAnswer = Callable[[Answer], None]
 
-# Writes whose line is written, by session and sequence. A client repeats a write whose answer was lost.
-_answered: Final[OrderedDict[tuple[bytes, int], Command]] = OrderedDict()
+# Hashes of the writes whose line is written, by session and sequence. A client repeats a write whose answer was lost.
+_answered: Final[OrderedDict[tuple[bytes, int], int]] = OrderedDict()
 
 
 def begin(service: Service, command: Command, caller: Caller, session: bytes | None = None) -> OnAnswer | None:
@@ -112,9 +114,10 @@ def _unwrap(on_answer: OnAnswer, answer: Answer) -> None:
 def _once(command: Command, session: bytes | None, write_line: OnAnswer) -> OnAnswer:
     def on_answer(answer: Answer) -> None:
         if answer[0] == OK and session is not None and command[1] > 0:
-            if _answered.get((session, command[1])) == command:
+            fingerprint = hash(repr(command))
+            if _answered.get((session, command[1])) == fingerprint:
                 return
-            _answered[session, command[1]] = command
+            _answered[session, command[1]] = fingerprint
             if len(_answered) > ANSWERED_KEPT_MAX:
                 _answered.popitem(last=False)
         write_line(answer)
@@ -160,7 +163,7 @@ def record(command: Command, caller: Caller, answer: Answer) -> None:
         subject if type(subject) is str else json_line(subject),
         outcome,
         reason=reason,
-        detail=json_line(details) if details else "",
+        detail=details or "",
     )
 
 

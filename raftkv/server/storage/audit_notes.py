@@ -7,7 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv.common.printable import json_line
 from raftkv.common.queued_output import drain_output
 from raftkv.server.storage import json_files
 from raftkv.server.support import audit_log
@@ -21,7 +20,7 @@ def leave(old: Path, new: Path, action: str, source: Path, **details: Any) -> No
     details["at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     if sudo_user := os.environ.get("SUDO_USER"):
         details["sudo_user"] = sudo_user
-    note = [user_name(os.getuid()), socket.gethostname(), action, str(source.absolute()), json_line(details)]
+    note = [user_name(os.getuid()), socket.gethostname(), action, str(source.absolute()), details]
     json_files.write(new / FILE, {"notes": [*_read(old), note]})
 
 
@@ -35,9 +34,9 @@ def report(directory: Path) -> None:
             (directory / FILE).unlink()
 
 
-def _read(directory: Path) -> list[list[str]]:
+def _read(directory: Path) -> list[list[Any]]:
     try:
-        notes: list[list[str]] = json_files.read(directory / FILE)["notes"]
+        notes: list[list[Any]] = json_files.read(directory / FILE)["notes"]
     except (OSError, ValueError, LookupError):
         return []
     return notes

@@ -7,7 +7,7 @@ counts the others. Refused logins have their own allowance, so that a flood of t
 import asyncio
 import logging
 from collections import Counter
-from typing import Final
+from typing import Any, Final, TypeAlias
 
 from raftkv.common.printable import json_line
 
@@ -24,12 +24,14 @@ REFUSALS_PER_SOURCE_MAX: Final = 20
 SOURCES_COUNTED_MAX: Final = 1024
 SOURCES_NAMED_MAX: Final = 10
 
+Detail: TypeAlias = str | dict[str, Any]
+
 log = logging.getLogger("raftkv.audit")
 log.setLevel(logging.INFO)  # whatever the level of the other loggers is
 
 
 def record(
-    user: str | None, address: str, action: str, subject: str, outcome: str, *, reason: str = "", detail: str = ""
+    user: str | None, address: str, action: str, subject: str, outcome: str, *, reason: str = "", detail: Detail = ""
 ) -> None:
     """Write one line. `subject` is what the action is done to. A refusal needs a running event loop."""
     if outcome != REFUSED or (_logins if action == LOGIN else _others).admits(address.rpartition(":")[0]):
@@ -42,7 +44,10 @@ def end_periods() -> None:
     _others.end_period()
 
 
-def _write(user: str | None, address: str, action: str, subject: str, outcome: str, reason: str, detail: str) -> None:
+def _write(
+    user: str | None, address: str, action: str, subject: str, outcome: str, reason: str, detail: Detail
+) -> None:
+    detail_text = detail if isinstance(detail, str) else json_line(detail)
     fields = {
         "user": None if user is None else _cut(user, TEXT_LETTERS_MAX),
         "address": address,
@@ -50,10 +55,11 @@ def _write(user: str | None, address: str, action: str, subject: str, outcome: s
         "object": _cut(subject, TEXT_LETTERS_MAX),
         "outcome": outcome,
         "reason": reason,
-        "detail": _cut(detail, DETAIL_LETTERS_MAX),
+        "detail": _cut(detail_text, DETAIL_LETTERS_MAX),
     }
-    # Each value is a JSON string. Without a raw `=` in it, even a search that ignores quotes finds no forged field.
-    values = {name: json_line(value).replace("=", "\\u003d") for name, value in fields.items() if value != ""}
+    shown = fields | {"detail": detail} if len(detail_text) <= DETAIL_LETTERS_MAX else fields
+    # Each value is JSON. Without a raw `=` in it, even a search that ignores quotes finds no forged field.
+    values = {name: json_line(value).replace("=", "\\u003d") for name, value in shown.items() if value != ""}
     text = " ".join(f"{name}={value}" for name, value in values.items())
     log.log(logging.INFO if outcome == DONE else logging.WARNING, "%s", text, extra={"audit": fields})
 
@@ -85,7 +91,7 @@ class _Refusals:
     def end_period(self) -> None:
         if self._unlisted:
             counts = {"count": self._unlisted.total(), "hosts": dict(self._unlisted.most_common(SOURCES_NAMED_MAX))}
-            _write(None, "", self._action, "", REFUSED, "not_listed", json_line(counts))
+            _write(None, "", self._action, "", REFUSED, "not_listed", counts)
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None

@@ -28,6 +28,7 @@ from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, inde
 from raftkv.server.protocols.http.auth import caller_of, make_authorizer
 from raftkv.server.store.auth.users import IssuedToken
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.support import audit_log
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.passwords import hash_password, is_password_hash, verify_password
 from raftkv.wire.protocol import CHANGE_MEMBERS, STATUS
@@ -137,6 +138,8 @@ async def test_refused_logins_are_counted(server: Logins, name: str, password: s
 
 
 async def test_only_the_log_tells_why_a_login_was_refused(server: Logins, caplog: pytest.LogCaptureFixture) -> None:
+    audit_log.end_periods()  # earlier tests have used up a part of the allowance
+    caplog.clear()
     messages = set()
     for name in ("ann", "bob", "cert"):
         with pytest.raises(AuthFailed) as refused:

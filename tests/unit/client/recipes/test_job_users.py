@@ -1,0 +1,48 @@
+"""A job's history names the user of each change, as far as the job's size allows."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftkv.client.recipes.jobs.model import DOCUMENT_BYTES_MAX, NO_WORKER, Job
+from raftkv.client.tls import Tls, TlsConnector
+
+
+def jobs_of(cluster, **options):
+    kv = cluster.connect()
+    kv._options = kv._options._replace(**options)  # the cluster in memory has no logins
+    return kv.jobs("jobs", worker="w")
+
+
+async def test_each_entry_has_the_user_who_wrote_it(cluster):
+    ann, bob, nobody = (jobs_of(cluster, login=login) for login in (("ann", "pw"), ("bob", "pw"), None))
+    await ann.submit("x", job_id="a")
+    await nobody.cancel("a")
+    await bob.retry("a")
+    await (await ann.claim()).complete("done")
+    history = (await nobody.show("a")).history
+    assert [(line["state"], line.get("user")) for line in history[-5:]] == [
+        ("queued", "ann"),
+        ("cancelled", None),
+        ("queued", "bob"),
+        ("running", "ann"),
+        ("succeeded", "ann"),
+    ]
+
+
+async def test_a_certificate_names_the_user(cluster, tmp_path):
+    path = str(tmp_path / "own.pem")
+    issued = pytest.importorskip("trustme").CA().issue_cert("host", common_name="zoë")
+    issued.private_key_and_cert_chain_pem.write_to_path(path)
+    jobs = jobs_of(cluster, tls=TlsConnector(Tls(cert_file=path, key_file=path)))
+    await jobs.submit("x", job_id="a")
+    assert {line["user"] for line in (await jobs.show("a")).history} == {"zoë"}
+
+
+def test_the_user_is_left_out_of_a_full_job_and_of_changes_that_nobody_asked_for():
+    job = Job("a", "").submitted("w")
+    assert job.signed("ann", None).has_entry(job.history[0])
+    full = replace(job, payload="x" * (DOCUMENT_BYTES_MAX - len(job.pack())))
+    assert full.signed("ann", None) == full
+    expired = job.cancelled(NO_WORKER)
+    assert expired.signed("ann", job) == expired
