@@ -159,8 +159,8 @@ def test_a_restart_repeats_no_line(audited, new_lines):
 
 @pytest.mark.long
 def test_backup_restore_and_recover(audited, new_lines, tmp_path, caplog):
-    with connect(audited.endpoints, ROOT) as root:
-        root.backup(tmp_path / "b.rkv")
+    with connect(audited.endpoints, ROOT) as root, (tmp_path / "b.rkv").open("wb") as file:
+        root.backup(file.write)
     assert new_lines() == [("root", "backup", "", "ok")]
     recovery.restore(tmp_path / "b.rkv", tmp_path / "d", name="n1", cluster_name=None, limits=DEFAULT_LIMITS)
     recovery.recover(tmp_path / "d", DEFAULT_LIMITS)
@@ -182,8 +182,7 @@ def test_a_member_serves_and_stops_while_its_log_is_not_read(reader_returns):
         node = cluster.nodes[0]
         member = subprocess.Popen(node.arguments(), stderr=writer, env=raftkv_environment())
         try:
-            wait_until(node.is_ready, "the member to be ready", deadline_s=60)
-            with raftkv.Client(cluster.endpoints, timeout=20) as kv:
+            with raftkv.Client(cluster.endpoints, timeout=60) as kv:
                 pool = kv.pool("p")
                 pool.create(capacity={"gpu": 1})
                 quotas = {f"{number:064}": {"gpu": 1} for number in range(40)}
