@@ -34,7 +34,7 @@ DRAIN_STALL_S: Final = 0.3
 class QueuedOutput(io.TextIOBase):
     """A text stream in front of another. `dropped`: how many lines were lost since the start."""
 
-    def __init__(self, stream: TextIO, bytes_max: int = QUEUE_BYTES_MAX) -> None:
+    def __init__(self, stream: TextIO, bytes_max: int) -> None:
         """Raises RuntimeError if no thread can be started."""
         self.dropped = 0
         self.describe_gap: Callable[[int], str] = lambda count: f"raftkv: {describe_gap(count)}\n"
@@ -145,7 +145,7 @@ def queue_output(*, stdout: bool = False) -> None:
         if stream is not None and stream is getattr(sys, f"__{name}__"):
             # Without a thread the process cannot serve either, and must be able to say so.
             with suppress(RuntimeError):
-                queued = QueuedOutput(stream)
+                queued = QueuedOutput(stream, QUEUE_BYTES_MAX)
                 setattr(sys, name, queued)
                 atexit.register(queued.drain)
 

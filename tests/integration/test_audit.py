@@ -4,6 +4,7 @@ import http.client
 import json
 import os
 import subprocess
+import sys
 from base64 import b64encode
 
 import pytest
@@ -22,6 +23,13 @@ from ..unit.common.test_queued_output import fill, read_until
 from .test_auth import ANN, ENVIRONMENT, ROOT, found
 
 pytestmark = pytest.mark.integration
+
+WITH_SMALL_QUEUE = """
+import runpy
+from raftkv.common import queued_output
+queued_output.QUEUE_BYTES_MAX = 20_000
+runpy.run_module("raftkv_cli", run_name="__main__")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -180,6 +188,7 @@ def test_a_member_serves_and_stops_while_its_log_is_not_read(reader_returns):
     fill(writer)
     with Cluster(ClusterOptions(size=1)) as cluster:
         node = cluster.nodes[0]
+        node.program = (sys.executable, "-c", WITH_SMALL_QUEUE)
         member = subprocess.Popen(node.arguments(), stderr=writer, env=raftkv_environment())
         try:
             with raftkv.Client(cluster.endpoints, timeout=60) as kv:
@@ -187,8 +196,7 @@ def test_a_member_serves_and_stops_while_its_log_is_not_read(reader_returns):
                 pool.create(capacity={"gpu": 1})
                 quotas = {f"{number:064}": {"gpu": 1} for number in range(40)}
                 while not (dropped := kv.status()[0]["log_lines_dropped"]):
-                    for _ in range(100):
-                        pool.set(quotas=quotas)
+                    pool.set(quotas=quotas)
                 assert f"raftkv_log_lines_dropped_total {dropped}.0" in node.http_get("/metrics")[1]
                 assert any("has dropped" in finding.text for finding in diagnose(kv.status(), kv.members()))
             if reader_returns:

@@ -99,7 +99,7 @@ def test_a_line_that_a_full_disk_has_cut_is_completed(pipe, monkeypatch):
 
     monkeypatch.setattr(queued_output, "FULL_DISK_RETRY_S", 0.001)
     monkeypatch.setattr(os, "write", write_to_full_disk)
-    output = QueuedOutput(stream)
+    output = QueuedOutput(stream, bytes_max=1000)
     print("a whole line", file=output)
     assert (read_until(reader, "\n"), output.dropped) == ("a whole line\n", 0)
 
@@ -107,7 +107,7 @@ def test_a_line_that_a_full_disk_has_cut_is_completed(pipe, monkeypatch):
 def test_lines_for_a_closed_pipe_are_counted(pipe):
     reader, stream = pipe
     os.close(reader)
-    output = QueuedOutput(stream)
+    output = QueuedOutput(stream, bytes_max=1000)
     output.write("one\ntwo\n")
     wait_until(lambda: output.dropped == 2)
 

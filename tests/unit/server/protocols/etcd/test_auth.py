@@ -99,7 +99,7 @@ def test_the_status_needs_a_login(run: Run, path: str, request_: Any) -> None:
 def test_a_user_that_changes_during_its_login_has_no_invalid_token(run: Run) -> None:
     """The client would log in again because of it, which is what it does."""
 
-    async def changed(name: str, password: str) -> str:
+    async def changed(name: str, password: str, address: str) -> str:
         raise AuthOldRevision("the user was changed during the login")
 
     async def scenario() -> None:
