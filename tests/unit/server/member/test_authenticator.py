@@ -28,6 +28,7 @@ from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, inde
 from raftkv.server.protocols.http.auth import caller_of, make_authorizer
 from raftkv.server.store.auth.users import IssuedToken
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.support import audit_log
 from raftkv.wire.identity import ANONYMOUS, Caller
 from raftkv.wire.passwords import hash_password, is_password_hash, verify_password
 from raftkv.wire.protocol import CHANGE_MEMBERS, STATUS
@@ -137,13 +138,15 @@ async def test_refused_logins_are_counted(server: Logins, name: str, password: s
 
 
 async def test_only_the_log_tells_why_a_login_was_refused(server: Logins, caplog: pytest.LogCaptureFixture) -> None:
+    audit_log.end_periods()  # earlier tests have used up a part of the allowance
+    caplog.clear()
     messages = set()
     for name in ("ann", "bob", "cert"):
         with pytest.raises(AuthFailed) as refused:
             await server.authenticator.log_in(name, "wrong")
         messages.add(refused.value.message)
     assert len(messages) == 1
-    assert [record.getMessage().partition("refused: ")[2] for record in caplog.records] == [
+    assert [record.audit["detail"] for record in caplog.records] == [
         "wrong password",
         "there is no such user",
         "the user has no password and logs in with a certificate",
@@ -442,8 +445,8 @@ async def test_authentication_over_http(server: Logins) -> None:
         with pytest.raises(error):
             await caller_of(server.authenticator, header)
     judge = make_authorizer(server.authenticator, server.service)
-    assert await judge([STATUS], token, "") is None
+    assert (await judge([STATUS], token, "")).user == "ann"
     assert isinstance(await judge([STATUS], None, ""), UserEmpty)
     assert isinstance(await judge([CHANGE_MEMBERS, {}], token, ""), PermissionDenied)
     server.do([AUTH_DISABLE, 0])
-    assert await judge([CHANGE_MEMBERS, {}], None, "") is None
+    assert await judge([CHANGE_MEMBERS, {}], None, "") == ANONYMOUS
