@@ -106,7 +106,7 @@ class Limits:
     # Pools. Over a count, requests are refused. Listing 5,000 requests with their reasons takes a tenth of a second in
     # the event loop; a decision takes less than a millisecond for any number.
     pools_max: int = 1_000
-    pool_requests_max: int = 1_500
+    pool_requests_max: int = 20_000
 
     # Users and logins. Over a count, new users and roles are refused with `auth_full`, logins with `overloaded`. Over
     # `tokens_max`, the least recently used token ends.

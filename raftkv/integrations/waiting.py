@@ -13,10 +13,12 @@ from typing import Any, AsyncIterator, Callable, Final, Iterator, Mapping
 import raftkv
 from raftkv.client.aio.home_loop import running_loop
 from raftkv.client.process import clock
+from raftkv.client.recipes.pool import describe_shares
 from raftkv.errors import NotHeld, RaftKVError
 
 FIRST_REPORT_S: Final = 1.0
 REPORT_S: Final = 30.0
+AHEAD_PER_REPORT: Final = 20
 NAME_CHARS_MAX: Final = 119  # an id has 128
 
 Log = Callable[[str], object]
@@ -30,16 +32,20 @@ def new_request_id(*names: str) -> str:
 
 async def report(kv: raftkv.AsyncClient, name: str, request_id: str, log: Log) -> None:
     """Log why the request waits, and again when the reason or its place changes. Runs until it is cancelled."""
-    reported = None
+    reported, ahead = None, 0
     await clock.sleep_async(FIRST_REPORT_S)
     while True:
         with suppress(RaftKVError):  # `acquire` raises what matters
             request = await kv.pool(name).explain(request_id)
+            ahead = request.ahead or 0
             if request.reason is not None and (request.reason, request.ahead) != reported:
                 reported = request.reason, request.ahead
-                details = "".join(f", {what} {value}" for what, value in request.details.items())
+                details = "".join(f", {what} {value}" for what, value in request.details.items() if what != "shares")
                 log(f"{request_id} waits: {request.reason}{details}; weight {request.weight:g}, {request.ahead} ahead")
-        await clock.sleep_async(REPORT_S)
+                for sentence in describe_shares(request):
+                    log(sentence)
+        # An explanation costs a member more in a long queue, so requests far back in it ask less often.
+        await clock.sleep_async(REPORT_S * max(1, ahead // AHEAD_PER_REPORT))
 
 
 class PoolBlocks(AbstractContextManager[raftkv.Grant]):

@@ -5,20 +5,23 @@
 | POOL_SET | op, seq, pool, flags (CREATE: it must not exist, else it must), settings: a map of what is to be set |
 | POOL_DELETE | op, seq, pool, which must have no grants and no waiting requests |
 | POOL_SET_MACHINES | op, seq, pool, flags (CREATE), settings as of POOL_SET without the capacity, machines {name: {resource: amount}, or None to remove it} |
+| POOL_CONFIGURE | op, seq, pool, flags (CREATE, REPLACE), changes: a map of settings, also `machines`, `share`, `tenant_weights` and `weight_max`; see pool_changes.py |
 | POOL_REQUEST | op, seq, request id, lease, demand {pool: {resource: amount}}, options: a map. Twice the same is the same request |
 | POOL_ASK | as POOL_REQUEST, also with the option `avoid`: [machine, ...]. A request that exists gets the new options |
+| POOL_ASK_LARGE | as POOL_ASK, for a request that avoids more than FIRST_MACHINES_MAX machines |
 | POOL_RELEASE | op, seq, request id, token of the grant (0: take back what still waits) |
 | POOL_TICK | op, 0 (proposed by the leader only): a deadline of replicated time has passed |
 | POOLS | op, flags (SERIALIZABLE) |
 | POOL_QUEUE | op, flags (SERIALIZABLE), pool ("": all) |
+| POOL_QUEUE_HEAD | op, flags (SERIALIZABLE), pool, the most waiting requests to list |
 | POOL_WHY | op, flags (SERIALIZABLE), request id |
 
 | answer | items after the status 0 |
 |---|---|
-| POOL_SET, POOL_SET_MACHINES, POOL_DELETE, POOL_RELEASE, POOL_TICK | revision |
-| POOL_REQUEST, POOL_ASK | revision, token of the grant (0: it waits), {pool: machine} if one of the pools has machines and it was granted |
+| POOL_SET, POOL_SET_MACHINES, POOL_CONFIGURE, POOL_DELETE, POOL_RELEASE, POOL_TICK | revision |
+| POOL_REQUEST, POOL_ASK, POOL_ASK_LARGE | revision, token of the grant (0: it waits), {pool: machine} if one of the pools has machines and it was granted |
 | POOLS | revision, [a map per pool: its settings, used, granted, waiting, and for one with machines `machines_used`] |
-| POOL_QUEUE | revision, [a map per request, the granted ones first, then in the order of the queue] |
+| POOL_QUEUE, POOL_QUEUE_HEAD | revision, [a map per request, the granted ones first, then in the order of the queue] |
 | POOL_WHY | revision, the map of the request, with why it waits |
 
 Amounts, weights and times are whole numbers: what every member computes has to be the same. Weights are in points, per
@@ -36,15 +39,21 @@ POOL_REQUEST: Final = 12
 POOL_RELEASE: Final = 13
 POOL_SET_MACHINES: Final = 14
 POOL_ASK: Final = 15
+POOL_CONFIGURE: Final = 43
+POOL_ASK_LARGE: Final = 44
 POOL_TICK: Final = 48
 POOLS: Final = 80
 POOL_QUEUE: Final = 81
 POOL_WHY: Final = 82
+POOL_QUEUE_HEAD: Final = 83
 
-POOL_WRITES: Final = frozenset({POOL_SET, POOL_DELETE, POOL_REQUEST, POOL_RELEASE, POOL_SET_MACHINES, POOL_ASK})
-POOL_READS: Final = frozenset({POOLS, POOL_QUEUE, POOL_WHY})
+POOL_WRITES: Final = frozenset(
+    {POOL_SET, POOL_DELETE, POOL_REQUEST, POOL_RELEASE, POOL_SET_MACHINES, POOL_ASK, POOL_CONFIGURE, POOL_ASK_LARGE}
+)
+POOL_READS: Final = frozenset({POOLS, POOL_QUEUE, POOL_WHY, POOL_QUEUE_HEAD})
 
 CREATE: Final = 1
+REPLACE: Final = 2
 
 KEY_PREFIX: Final = b"raftkv.pools/"
 REQUEST_PREFIX: Final = KEY_PREFIX + b"r/"
@@ -53,7 +62,8 @@ GRANT_PREFIX: Final = KEY_PREFIX + b"g/"
 RESOURCES_MAX: Final = 16
 POOLS_PER_REQUEST_MAX: Final = 16
 NAMES_MAX: Final = 1_000
-MACHINES_MAX: Final = 500
+MACHINES_MAX: Final = 2_000
+FIRST_MACHINES_MAX: Final = 500  # in POOL_SET_MACHINES and POOL_ASK, and in a pool of the first format
 AMOUNT_MAX: Final = 2**53
 WEIGHT_MAX: Final = 10**9
 DURATION_MS_MAX: Final = 10 * 365 * 24 * 3_600_000
@@ -66,8 +76,16 @@ Bounds = Any  # Limits or Settings: nothing of it is used
 
 
 def pool_key(name: str) -> bytes:
-    """The key whose write permission allows changing the pool. It never exists."""
+    """The key whose write permission allows administering the pool, and whose read permission seeing it.
+
+    It never exists.
+    """
     return KEY_PREFIX + b"p/" + name.encode()
+
+
+def use_key(name: str) -> bytes:
+    """The key whose write permission allows using the pool. It never exists."""
+    return KEY_PREFIX + b"u/" + name.encode()
 
 
 def request_key(request_id: str) -> bytes:
@@ -127,9 +145,21 @@ def _check_quotas(value: Any) -> None:
         _amounts(amounts, f"the quota of {tenant}", 0)
 
 
-def _check_backfill(value: Any) -> None:
-    if type(value) is not bool:
-        raise InvalidRequest("backfill must be on or off")
+def _check_tenant_weights(value: Any) -> None:
+    if type(value) is not dict or len(value) > NAMES_MAX:
+        raise InvalidRequest(f"a pool can have at most {NAMES_MAX} weights of tenants")
+    for tenant, weight in value.items():
+        if tenant != "*":
+            _name(tenant, "a tenant")
+        _amount(weight, f"the weight of tenant {tenant}", 1, WEIGHT_MAX)
+
+
+def _switch(what: str) -> Callable[[Any], None]:
+    def check(value: Any) -> None:
+        if type(value) is not bool:
+            raise InvalidRequest(f"{what} must be on or off")
+
+    return check
 
 
 def _weight(what: str) -> Callable[[Any], None]:
@@ -148,18 +178,18 @@ def _text(what: str) -> Callable[[Any], None]:
     return check
 
 
-def _check_machines(value: Any) -> None:
-    if type(value) is not dict or not 0 < len(value) <= MACHINES_MAX:
-        raise InvalidRequest(f"a pool with machines has 1 to {MACHINES_MAX} of them")
+def _check_machines(value: Any, most: int = FIRST_MACHINES_MAX) -> None:
+    if type(value) is not dict or not 0 < len(value) <= most:
+        raise InvalidRequest(f"a pool with machines has 1 to {most} of them")
     for name, amounts in value.items():
         _name(name, "a machine")
         if amounts is not None:
             _amounts(amounts, f"the capacity of machine {name}", 0)
 
 
-def _check_avoid(value: Any) -> None:
-    if type(value) is not list or len(value) > MACHINES_MAX:
-        raise InvalidRequest(f"a request can avoid at most {MACHINES_MAX} machines")
+def _check_avoid(value: Any, most: int = FIRST_MACHINES_MAX) -> None:
+    if type(value) is not list or len(value) > most:
+        raise InvalidRequest(f"a request can avoid at most {most} machines")
     for name in value:
         _name(name, "a machine")
 
@@ -171,12 +201,19 @@ SETTINGS: Final[Mapping[str, Callable[[Any], None]]] = {
     "staleness_weight": _weight("the weight of staleness"),
     "classes": _check_classes,
     "quotas": _check_quotas,
-    "backfill": _check_backfill,
+    "backfill": _switch("backfill"),
     "max_wait_ms": _duration("the longest wait"),
     "max_run_ms": _duration("the longest run"),
     "grace_ms": _duration("the grace"),
 }
 _SETTINGS_WITH_MACHINES: Final = {name: check for name, check in SETTINGS.items() if name != "capacity"}
+_CONFIGURED: Final[Mapping[str, Callable[[Any], None]]] = {
+    **SETTINGS,
+    "machines": lambda value: _check_machines(value, MACHINES_MAX),
+    "share": _switch("share"),
+    "tenant_weights": _check_tenant_weights,
+    "weight_max": _weight("the highest weight"),
+}
 OPTIONS: Final[Mapping[str, Callable[[Any], None]]] = {
     "tenant": _text("the tenant"),
     "class": _text("the class"),
@@ -186,6 +223,11 @@ OPTIONS: Final[Mapping[str, Callable[[Any], None]]] = {
     "max_run_ms": _duration("the longest run"),
 }
 OPTIONS_OF_ASK: Final = {**OPTIONS, "avoid": _check_avoid}
+_OPTIONS_BY_COMMAND: Final[Mapping[int, Mapping[str, Callable[[Any], None]]]] = {
+    POOL_REQUEST: OPTIONS,
+    POOL_ASK: OPTIONS_OF_ASK,
+    POOL_ASK_LARGE: {**OPTIONS, "avoid": lambda value: _check_avoid(value, MACHINES_MAX)},
+}
 
 
 def _check_map(value: Any, known: Mapping[str, Callable[[Any], None]], what: str) -> None:
@@ -230,6 +272,36 @@ def _check_set_machines(command: Sequence[Any], bounds: Bounds) -> int:
     return 0
 
 
+def check_configured(settings: Any) -> None:
+    """Check settings of a pool that have no removals. Raises InvalidRequest."""
+    _check_map(settings, _CONFIGURED, "the settings of a pool")
+
+
+def check_configure(command: Sequence[Any], bounds: Bounds) -> int:
+    """Raises InvalidRequest."""
+    _, _, name, flags, changes = _fields(command, 5)
+    check_pool_name(name)
+    if type(flags) is not int or flags & ~(CREATE | REPLACE):
+        raise InvalidRequest("POOL_CONFIGURE has unknown flags")
+    if type(changes) is not dict:
+        raise InvalidRequest("the settings of a pool must be a map")
+    check_configured({setting: _without_removals(setting, value) for setting, value in changes.items()})
+    if "capacity" in changes and "machines" in changes:
+        raise InvalidRequest("a pool has a capacity or machines: with machines, its capacity is the sum of theirs")
+    if flags & CREATE and "capacity" not in changes and "machines" not in changes:
+        raise InvalidRequest("a new pool needs a capacity")
+    return 0
+
+
+def _without_removals(setting: Any, value: Any) -> Any:
+    """The change of a setting with a valid value in the place of each None, so that its names and size are checked."""
+    if type(value) is not dict:
+        return value
+    if setting in ("quotas", "machines"):
+        return {name: {"any": 1} if item is None else _without_removals("", item) for name, item in value.items()}
+    return {name: 1 if item is None else item for name, item in value.items()}
+
+
 def _check_delete(command: Sequence[Any], bounds: Bounds) -> int:
     check_pool_name(_fields(command, 3)[2])
     return 0
@@ -245,7 +317,7 @@ def _check_request(command: Sequence[Any], bounds: Bounds) -> int:
     for pool, amounts in demand.items():
         check_pool_name(pool)
         _amounts(amounts, f"the demand for {pool}", 1)
-    _check_map(options, OPTIONS_OF_ASK if command[0] == POOL_ASK else OPTIONS, "the options of a request")
+    _check_map(options, _OPTIONS_BY_COMMAND[command[0]], "the options of a request")
     return 0
 
 
@@ -266,6 +338,12 @@ def _check_queue(command: Sequence[Any], bounds: Bounds) -> int:
     return _read(command)
 
 
+def _check_queue_head(command: Sequence[Any], bounds: Bounds) -> int:
+    _amount(_fields(command, 4)[3], "the limit", 0, AMOUNT_MAX)
+    check_pool_name(command[2])
+    return _read(command)
+
+
 def _check_why(command: Sequence[Any], bounds: Bounds) -> int:
     check_request_id(_fields(command, 3)[2])
     return _read(command)
@@ -278,6 +356,9 @@ POOL_CHECKS: Final[dict[int, Callable[[Sequence[Any], Bounds], int]]] = {
     POOL_RELEASE: _check_release,
     POOL_SET_MACHINES: _check_set_machines,
     POOL_ASK: _check_request,
+    POOL_CONFIGURE: check_configure,
+    POOL_ASK_LARGE: _check_request,
+    POOL_QUEUE_HEAD: _check_queue_head,
     POOLS: _check_list,
     POOL_QUEUE: _check_queue,
     POOL_WHY: _check_why,

@@ -14,7 +14,7 @@ import re
 from typing import Final, TypeAlias
 
 from raftkv.wire.commands import CLIENT_WRITES, RESERVED, SYSTEM_WRITES, TAKE, UPGRADE_FORMAT
-from raftkv.wire.pools import POOL_ASK, POOL_SET_MACHINES
+from raftkv.wire.pools import POOL_ASK, POOL_ASK_LARGE, POOL_CONFIGURE, POOL_SET_MACHINES
 
 Version: TypeAlias = tuple[int, int, int]
 
@@ -25,6 +25,7 @@ SINCE: Final[dict[int, Version]] = {
     **dict.fromkeys((*range(1, 14), *range(16, 28), *range(32, 42), 48), FIRST_RELEASE),
     # 0.2.0: pools with machines.
     **dict.fromkeys((POOL_SET_MACHINES, POOL_ASK), (0, 2, 0)),
+    **dict.fromkeys((POOL_CONFIGURE, POOL_ASK_LARGE), (0, 3, 2)),
     TAKE: (0, 3, 0),
     RESERVED: (0, 3, 1),
     UPGRADE_FORMAT: (0, 3, 2),

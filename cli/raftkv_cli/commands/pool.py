@@ -9,7 +9,7 @@ from typing import Any, Iterator, Mapping
 
 from raftkv.client.blocking.pool import Grant
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.pool import PoolRequest, list_pools, list_requests
+from raftkv.client.recipes.pool import PoolRequest, describe_shares, first_requests, list_pools, list_requests
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
@@ -41,6 +41,14 @@ SETTINGS = {
     "--max-run": "max_run",
     "--notice": "grace",
     "--backfill": "backfill",
+    "--weight-max": "weight_max",
+}
+REMOVALS = {
+    "--remove-machines": "machines",
+    "--remove-resource": "capacity",
+    "--remove-class": "classes",
+    "--remove-quota": "quotas",
+    "--remove-tenant-weight": "tenant_weights",
 }
 
 
@@ -94,8 +102,12 @@ def settings(call: Call) -> dict[str, Any]:
         found["quotas"] = named_amounts(call.text("--quota"), "--quota")
     if "--machines" in call.options:
         found["machines"] = machines(call.text("--machines"))
-    for name in call.parts("--remove-machines"):
-        found.setdefault("machines", {}).update(dict.fromkeys(expanded(name)))
+    if "--tenant-weight" in call.options:
+        found["tenant_weights"] = amounts(call.text("--tenant-weight"))
+    if call.flag("--share") and call.flag("--no-share"):
+        raise UsageError("give --share or --no-share, not both")
+    if call.flag("--share") or call.flag("--no-share"):
+        found["share"] = call.flag("--share")
     return found
 
 
@@ -111,9 +123,14 @@ def set_(call: Call) -> None:
     changed = settings(call)
     if "CAPACITY" in call.arguments:
         changed["capacity"] = amounts(call.arguments["CAPACITY"])
+    for option, setting in REMOVALS.items():
+        for name in (name for names in call.parts(option) for name in expanded(names)):
+            if changed.setdefault(setting, {}).get(name) is not None and setting != "machines":
+                raise UsageError(f"{option} removes {name!r}, which this command also sets")
+            changed[setting][name] = None
     if not changed:
         raise UsageError("set needs a new capacity (gpu=8,mem=512) or one of the settings")
-    call.client.pool(call.arguments["NAME"]).set(**changed)
+    call.client.pool(call.arguments["NAME"]).set(replace=call.flag("--replace"), **changed)
     call.show_ok()
 
 
@@ -232,7 +249,11 @@ def release(call: Call) -> None:
 
 def queue(call: Call) -> None:
     name = call.arguments.get("NAME")
-    found = run(list_requests(blocking(call.client))) if name is None else call.client.pool(name).queue()
+    limit = call.number("--limit") if "--limit" in call.options else None
+    if name is None:
+        found = first_requests(run(list_requests(blocking(call.client))), limit)
+    else:
+        found = call.client.pool(name).queue(limit=limit)
     rows = [
         (
             row.id,
@@ -267,15 +288,16 @@ def explanation(row: PoolRequest) -> Iterator[str]:
         place = "".join(f" on {machine}" for machine in row.machines.values())
         yield f"{row.state}{place} with token {row.token}, after {row.waited:.1f} s"
     else:
-        details = ", ".join(f"{name} {value}" for name, value in row.details.items())
+        details = ", ".join(f"{name} {value}" for name, value in row.details.items() if name != "shares")
         yield f"waiting for {row.waited:.1f} s: {row.reason}" + (f" ({details})" if details else "")
         yield f"weight {row.weight:g}, {row.ahead} ahead"
+        yield from describe_shares(row)
 
 
-_SETTINGS = (*SETTINGS, "--class", "--quota", "--machines")
+_SETTINGS = (*SETTINGS, "--class", "--quota", "--machines", "--share", "--tenant-weight")
 ACTIONS = {
     "create": Action(create, ("NAME",), ("CAPACITY",), options=_SETTINGS),
-    "set": Action(set_, ("NAME",), ("CAPACITY",), options=(*_SETTINGS, "--remove-machines")),
+    "set": Action(set_, ("NAME",), ("CAPACITY",), options=(*_SETTINGS, *REMOVALS, "--no-share", "--replace")),
     "list": Action(list_),
     "machines": Action(list_machines, ("NAME",)),
     "acquire": Action(
@@ -288,7 +310,7 @@ ACTIONS = {
         command=True,
     ),
     "release": Action(release, ("ID",), ("TOKEN",)),
-    "queue": Action(queue, (), ("NAME",)),
+    "queue": Action(queue, (), ("NAME",), options=("--limit",)),
     "explain": Action(explain, ("ID",)),
     "why": Action(explain, ("ID",)),  # the old name of explain
     "delete": Action(delete, ("NAME",)),
@@ -305,8 +327,8 @@ WEIGHT = integer_at_least(0, 10**9)
 
 VERB = Verb(
     description=(
-        "create NAME gpu=8,mem=512 creates a pool; set changes it, also while it is in use; delete removes it; "
-        "list prints all pools. With --machines, each machine has its own capacity, "
+        "create NAME gpu=8,mem=512 creates a pool; set changes what it names, also while the pool is in use; "
+        "delete removes it; list prints all pools. With --machines, each machine has its own capacity, "
         "and a grant one of them (RAFTKV_GRANT_MACHINE); machines NAME lists them. "
         "acquire NAME gpu=2 -- COMMAND waits until two GPUs are granted, then runs COMMAND. After --max-run COMMAND "
         "gets SIGTERM, and it is killed before --notice is over, when the grant ends. Exit code 1: "
@@ -379,9 +401,30 @@ VERB = Verb(
             "MACHINE:RESOURCE=AMOUNT;...",
         ),
         Option("--remove-machines", "set: these get no more grants; grants on them do not end", "MACHINE,..."),
+        Option("--remove-resource", "set: remove these from the capacity", "RESOURCE,..."),
+        Option("--remove-class", "set: remove these priority classes", "CLASS,..."),
+        Option("--remove-quota", "set: remove the quotas of these tenants", "TENANT,..."),
+        Option("--remove-tenant-weight", "set: remove the weights of these tenants", "TENANT,..."),
+        Option("--replace", "set: the given capacity, classes, quotas or tenant weights replace all earlier ones"),
+        Option("--share", "create, set: within a class, the tenant with the smallest share of the pool is next"),
+        Option("--no-share", "set: turn --share off"),
+        Option(
+            "--tenant-weight",
+            "create, set: with --share, a tenant of weight 2 gets twice as much, for example ann=2,*=1 (default 1)",
+            "TENANT=WEIGHT,...",
+        ),
+        Option(
+            "--weight-max",
+            "create, set: highest --weight for users who do not administer the pool (default 0)",
+            "POINTS",
+            convert=WEIGHT,
+        ),
+        Option("--limit", "queue: most waiting requests to print (default all)", "COUNT", convert=integer_at_least(0)),
         Option("--avoid", "acquire: machines to avoid unless no other one is large enough", "MACHINE,..."),
         Option("--also", "acquire: amounts from other pools, granted at the same time", "POOL:RESOURCE=AMOUNT;..."),
-        Option("--tenant", "acquire: the tenant whose quota is used", "TENANT"),
+        Option(
+            "--tenant", "acquire: the tenant whose quota is used; with users, the user or one of its roles", "TENANT"
+        ),
         Option("--as", "acquire: priority class of the request", "CLASS"),
         Option("--weight", "acquire: initial weight of the request (default 0)", "POINTS", convert=WEIGHT),
         Option(

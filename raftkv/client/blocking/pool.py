@@ -92,12 +92,22 @@ class Pool(Blocking):
         max_wait: float | None = None,
         max_run: float | None = None,
         grace: float | None = None,
+        share: bool | None = None,
+        tenant_weights: Mapping[str, int] | None = None,
+        weight_max: int | None = None,
     ) -> None:
         """Create the pool with so much `capacity` of each resource, or with `machines` that have their own capacity.
 
         A request gets one of the machines. docs/recipes.md explains the settings.
         Weights are points; `age_weight` and `staleness_weight` are points per hour. `max_wait`, `max_run` and `grace`
-        are seconds, and a limit of 0 is none. Raises PoolExists or InvalidRequest.
+        are seconds, and a limit of 0 is none.
+
+        With `share`, among requests of one class the tenant with the smallest dominant share of the pool is next. Its
+        share is divided by its entry in `tenant_weights` (1 or more; "*": all others; default 1). With users,
+        `weight_max` is the highest `weight` that users other than the pool's administrators may give a request
+        (default 0).
+
+        Raises PoolExists, InvalidRequest, or Unsupported if a setting needs newer members.
         """
         run(
             self._async.create(
@@ -112,17 +122,24 @@ class Pool(Blocking):
                 max_wait=max_wait,
                 max_run=max_run,
                 grace=grace,
+                share=share,
+                tenant_weights=tenant_weights,
+                weight_max=weight_max,
             )
         )
 
-    def set(self, **settings: Unpack[PoolSettings]) -> None:
-        """Change settings of `create`, also while the pool is used.
+    def set(self, *, replace: bool = False, **settings: Unpack[PoolSettings]) -> None:
+        """Change the named settings of `create` in one step, also while the pool is used.
 
-        `machines` are added or changed, and removed if they are None; the others stay. No grant ends because its
-        machine was removed, or because of a smaller capacity. Raises PoolNotFound, InvalidRequest, or PoolBusy when a
-        pool with grants is to get its first machines.
+        In `capacity`, `machines`, `classes`, `quotas` and `tenant_weights`, only the named entries and resources
+        change. None removes one, and an empty map removes all classes, quotas or weights. With `replace`, each given
+        map takes the place of the old one, except that machines which are not named stay.
+
+        No grant ends because its machine was removed, or because of a smaller capacity. Raises PoolNotFound,
+        InvalidRequest (also for the removal of something that does not exist), PoolBusy when a pool with grants is to
+        get its first machines, or Unsupported if a setting needs newer members.
         """
-        run(self._async.set(**settings))
+        run(self._async.set(replace=replace, **settings))
 
     def delete(self) -> None:
         """Delete the pool. Raises PoolNotFound, or PoolBusy while it has grants or waiting requests."""
@@ -136,9 +153,9 @@ class Pool(Blocking):
         """The machines with their use, by name. Empty for a pool without machines. Raises PoolNotFound."""
         return run(self._async.machines())
 
-    def queue(self) -> list[PoolRequest]:
-        """The granted requests, then the waiting ones in order. Raises PoolNotFound."""
-        return run(self._async.queue())
+    def queue(self, *, limit: int | None = None) -> list[PoolRequest]:
+        """The granted requests, then the waiting ones in order: all, or the first `limit`. Raises PoolNotFound."""
+        return run(self._async.queue(limit=limit))
 
     def explain(self, request_id: str) -> PoolRequest:
         """The state of a request, and why it waits. Raises PoolRequestNotFound."""
@@ -176,11 +193,14 @@ class Pool(Blocking):
         A repeated call with the same `lease` and `request_id` is the same request, from now on with the new weight,
         limits and `avoid`; so another process can take over a grant. The default id is random. All pools share the ids.
 
+        With users, `tenant` is the user or one of its roles, and the default is the one that has a quota, or else the
+        user. `weight` is limited by the pool's `weight_max`. Administrators of the pool are free in both.
+
         The waiting goes on through outages. If the request's own lease is lost meanwhile, the request is made again,
         and its age and `max_wait` count from then. If the caller's `lease` is lost, it raises LockLost.
 
-        Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists or
-        InvalidRequest.
+        Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists,
+        PermissionDenied or InvalidRequest.
         """
         return Grant(
             run(
@@ -207,6 +227,7 @@ class Pool(Blocking):
     def release(self, request_id: str, token: Revision = 0) -> None:
         """Release the grant of any client by its id and token, or withdraw a waiting request (token 0).
 
-        Raises PoolRequestNotFound, or FencingTokenStale when the grant has another token.
+        With users, only its owner and the administrators of its pools may. Raises PoolRequestNotFound,
+        PermissionDenied, or FencingTokenStale when the grant has another token.
         """
         run(self._async.release(request_id, token))

@@ -32,7 +32,6 @@ from raftkv.common.units import Revision
 from raftkv.errors import (
     ClientClosed,
     FencingTokenStale,
-    InvalidRequest,
     LeaseNotFound,
     LockLost,
     NotAcquired,
@@ -43,8 +42,9 @@ from raftkv.errors import (
     RaftKVError,
     Unsupported,
 )
-from raftkv.wire.commands import Answer, Command
-from raftkv.wire.pools import check_pool_name, grant_key, request_key
+from raftkv.wire.commands import Answer
+from raftkv.wire.pool_changes import changed_settings
+from raftkv.wire.pools import FIRST_MACHINES_MAX, check_configure, check_pool_name, grant_key, request_key
 
 if TYPE_CHECKING:
     import asyncio
@@ -55,22 +55,26 @@ Amounts = Mapping[str, int]
 Granted = tuple[Revision, Mapping[str, str]]
 """The token of a grant, or 0 while the request waits, and its machines."""
 _MILLISECONDS = ("max_wait", "max_run", "grace")
+_MAPS = ("capacity", "classes", "quotas", "machines")
 
 
 class PoolSettings(TypedDict, total=False):
-    """What `set` takes: the arguments of `create`. None leaves a setting as it is."""
+    """What `set` takes: the arguments of `create`. None leaves a setting as it is, and removes an entry of a map."""
 
-    capacity: Amounts | None
-    machines: Mapping[str, Amounts | None] | None
+    capacity: Mapping[str, int | None] | None
+    machines: Mapping[str, Mapping[str, int | None] | None] | None
     threshold: int | None
     age_weight: int | None
     staleness_weight: int | None
-    classes: Mapping[str, int] | None
-    quotas: Mapping[str, Amounts | None] | None
+    classes: Mapping[str, int | None] | None
+    quotas: Mapping[str, Mapping[str, int | None] | None] | None
     backfill: bool | None
     max_wait: float | None
     max_run: float | None
     grace: float | None
+    share: bool | None
+    tenant_weights: Mapping[str, int | None] | None
+    weight_max: int | None
 
 
 class PoolInfo(NamedTuple):
@@ -118,13 +122,38 @@ class PoolRequest(NamedTuple):
     details: dict[str, Any]
     """The figures behind `reason`: what is missing of which resource, or which request is first.
 
-    Once it is granted, `machines` has the machine that it got, by pool, if one of its pools has machines.
+    In a pool with `share`, it also has `shares`. Once it is granted, `machines` has the machine that it got, by pool,
+    if one of its pools has machines.
     """
 
     @property
     def machines(self) -> dict[str, str]:
         """The machine that it got, by pool; empty for pools without machines."""
         return dict(self.details.get("machines", {})) if self.token else {}
+
+    @property
+    def shares(self) -> list[dict[str, Any]]:
+        """While it waits in a pool with `share`: the share of its tenant, then of at most 5 tenants before it.
+
+        Each has `tenant`, its dominant `resource` ("" if it holds nothing), `used`, `capacity` and `weight`.
+        """
+        return list(self.details.get("shares", ()))
+
+
+def describe_shares(request: PoolRequest) -> list[str]:
+    """The fair shares behind the place of a waiting request, as sentences. None in a pool without `share`."""
+    sentences = []
+    for place, share in enumerate(request.shares):
+        who = f"Its tenant {share['tenant']!r}" if place == 0 else f"Tenant {share['tenant']!r} comes before it and"
+        if share["resource"] and share["capacity"]:
+            percent = 100 * share["used"] / share["capacity"]
+            sentences.append(
+                f"{who} holds {share['used']} of {share['capacity']} {share['resource']} ({percent:.1f}%): "
+                f"with weight {share['weight']}, a share of {percent / share['weight']:.1f}%."
+            )
+        else:
+            sentences.append(f"{who} holds nothing: with weight {share['weight']}, a share of 0%.")
+    return sentences
 
 
 def settings_in_ms(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -148,13 +177,8 @@ def milliseconds(seconds: float, what: str) -> int:
     return round(seconds * 1000)
 
 
-def settings_command(name: str, settings: Mapping[str, Any], *, create: bool) -> Command:
-    """The command that creates or changes a pool. Raises InvalidRequest."""
-    found = settings_in_ms(settings)
-    machines = found.pop("machines", None)
-    if machines is not None and "capacity" in found:
-        raise InvalidRequest("a pool has a capacity or machines: with machines, its capacity is the sum of theirs")
-    return pool_requests.set_pool(name, found, machines, create=create)
+def _needs_upgrade(what: str, refusal: Unsupported) -> Unsupported:
+    return Unsupported(f"{what} raftkv 0.3.2 on all members: {refusal.message}", details=refusal.details)
 
 
 _USE = ("name", "used", "granted", "waiting", "machines_used")
@@ -168,9 +192,26 @@ def pool_info(row: Mapping[str, Any]) -> PoolInfo:
     return PoolInfo(row["name"], row["capacity"], row["used"], row["granted"], row["waiting"], settings)
 
 
+def pool_machines(row: Mapping[str, Any], requests: Sequence[PoolRequest]) -> list[PoolMachine]:
+    """The machines of a pool by name, from its row and its granted requests."""
+    holders: dict[str | None, list[str]] = {}
+    for request in requests:
+        holders.setdefault(request.machines.get(row["name"]), []).append(request.id)
+    return [
+        PoolMachine(name, row["machines"].get(name, {}), used, holders.get(name, []))
+        for name, used in sorted(row.get("machines_used", {}).items())
+    ]
+
+
+def first_requests(requests: list[PoolRequest], limit: int | None) -> list[PoolRequest]:
+    """Of a queue, the grants and the first `limit` waiting requests (None: all)."""
+    return requests if limit is None else requests[: sum(1 for request in requests if request.token) + limit]
+
+
 def pool_request(row: Mapping[str, Any]) -> PoolRequest:
     weight = row.get("weight_milli")
     machines = {"machines": row["machines"]} if row.get("machines") else {}
+    shares = {"shares": row["shares"]} if row.get("shares") else {}
     return PoolRequest(
         row["id"],
         row["state"],
@@ -181,7 +222,7 @@ def pool_request(row: Mapping[str, Any]) -> PoolRequest:
         None if weight is None else weight / 1000,
         row.get("ahead"),
         row.get("reason"),
-        row.get("details", machines),
+        {**row.get("details", machines), **shares},
     )
 
 
@@ -280,7 +321,9 @@ class AsyncGrant(AsyncHold):
                 )
             except (LockLost, ClientClosed):
                 break
-            except RaftKVError:  # a refused wait says nothing about the grant
+            except RaftKVError as error:  # a refused wait says nothing about the grant
+                if isinstance(error, PermissionDenied) and await self._has_left_lease():
+                    break  # it has ended, and a request in a pool that this user cannot see has its id now
                 await pause(lease.kv, min(PAUSE_S, lease.valid_for))
                 continue
             kv = found.kvs[0] if found is not None else None
@@ -295,6 +338,12 @@ class AsyncGrant(AsyncHold):
         if not self._watch.is_over:
             self._watch.lose()  # first: `preempted` alone says that there is time left
             self.preempted.set()
+
+    async def _has_left_lease(self) -> bool:
+        try:
+            return self.key not in (await self._lease.kv.lease_ttl(self._lease.id, keys=True)).keys
+        except RaftKVError:
+            return False
 
 
 def _granted(answer: Answer) -> Granted:
@@ -323,26 +372,73 @@ class AsyncPool(Remade):
         max_wait: float | None = None,
         max_run: float | None = None,
         grace: float | None = None,
+        share: bool | None = None,
+        tenant_weights: Mapping[str, int] | None = None,
+        weight_max: int | None = None,
     ) -> None:
         """Create the pool with so much `capacity` of each resource, or with `machines` that have their own capacity.
 
         A request gets one of the machines. docs/recipes.md explains the settings.
         Weights are points; `age_weight` and `staleness_weight` are points per hour. `max_wait`, `max_run` and `grace`
-        are seconds, and a limit of 0 is none. Raises PoolExists or InvalidRequest.
+        are seconds, and a limit of 0 is none.
+
+        With `share`, among requests of one class the tenant with the smallest dominant share of the pool is next. Its
+        share is divided by its entry in `tenant_weights` (1 or more; "*": all others; default 1). With users,
+        `weight_max` is the highest `weight` that users other than the pool's administrators may give a request
+        (default 0).
+
+        Raises PoolExists, InvalidRequest, or Unsupported if a setting needs newer members.
         """
         settings: dict[str, Any] = {"capacity": capacity, "machines": machines, "threshold": threshold}
         settings |= {"age_weight": age_weight, "staleness_weight": staleness_weight, "classes": classes}
         settings |= {"quotas": quotas, "backfill": backfill, "max_wait": max_wait, "max_run": max_run, "grace": grace}
-        await self._kv._write(settings_command(self._name, settings, create=True), None)
+        settings |= {"share": share, "tenant_weights": tenant_weights, "weight_max": weight_max}
+        await self._configure(settings_in_ms(settings), create=True, replace=False)
 
-    async def set(self, **settings: Unpack[PoolSettings]) -> None:
-        """Change settings of `create`, also while the pool is used.
+    async def set(self, *, replace: bool = False, **settings: Unpack[PoolSettings]) -> None:
+        """Change the named settings of `create` in one step, also while the pool is used.
 
-        `machines` are added or changed, and removed if they are None; the others stay. No grant ends because its
-        machine was removed, or because of a smaller capacity. Raises PoolNotFound, InvalidRequest, or PoolBusy when a
-        pool with grants is to get its first machines.
+        In `capacity`, `machines`, `classes`, `quotas` and `tenant_weights`, only the named entries and resources
+        change. None removes one, and an empty map removes all classes, quotas or weights. With `replace`, each given
+        map takes the place of the old one, except that machines which are not named stay.
+
+        No grant ends because its machine was removed, or because of a smaller capacity. Raises PoolNotFound,
+        InvalidRequest (also for the removal of something that does not exist), PoolBusy when a pool with grants is to
+        get its first machines, or Unsupported if a setting needs newer members.
         """
-        await self._kv._write(settings_command(self._name, settings, create=False), None)
+        await self._configure(settings_in_ms(settings), create=False, replace=replace)
+
+    async def _configure(self, changes: dict[str, Any], *, create: bool, replace: bool) -> None:
+        command = pool_requests.configure(self._name, changes, create=create, replace=replace)
+        check_configure(command, None)  # older members cannot check it
+        try:
+            await self._kv._write(command, None)
+        except Unsupported as error:
+            # The older commands know none of the new settings. Where those are off, leaving them out changes nothing.
+            if changes.pop("share", False) or changes.pop("tenant_weights", None) or "weight_max" in changes:
+                raise _needs_upgrade("share, tenant_weights and weight_max need", error) from None
+            await self._configure_older(changes, error, create=create, replace=replace)
+
+    async def _configure_older(
+        self, changes: dict[str, Any], refusal: Unsupported, *, create: bool, replace: bool
+    ) -> None:
+        """For members before 0.3.2, which replace whole settings: read the pool, and merge the changes here."""
+        current: dict[str, Any] = {}
+        if not create and any(changes.get(name) for name in _MAPS):
+            try:
+                current = await self._row()
+            except PermissionDenied:
+                if not replace:
+                    what = "without `replace`, and without read on raftkv.pools/, this change needs"
+                    raise _needs_upgrade(what, refusal) from None
+                current = {"machines": {name: {} for name, each in changes.get("machines", {}).items() if each is None}}
+        settings = changed_settings(self._name, current, changes, replace=replace)
+        machines = settings.pop("machines", None)
+        if machines is not None:
+            if len(machines) > FIRST_MACHINES_MAX:
+                raise _needs_upgrade(f"more than {FIRST_MACHINES_MAX} machines need", refusal)
+            machines = {name: machines.get(name) for name in changes["machines"]}
+        await self._kv._write(pool_requests.set_pool(self._name, settings, machines, create=create), None)
 
     async def delete(self) -> None:
         """Delete the pool. Raises PoolNotFound, or PoolBusy while it has grants or waiting requests."""
@@ -357,16 +453,7 @@ class AsyncPool(Remade):
         row = await self._row()
         if not row.get("machines"):
             return []
-        requests = [request for request in await self.queue() if request.token]
-        return [
-            PoolMachine(
-                name,
-                row["machines"].get(name, {}),
-                used,
-                [request.id for request in requests if request.machines.get(self._name) == name],
-            )
-            for name, used in sorted(row["machines_used"].items())
-        ]
+        return pool_machines(row, await self.queue(limit=0))
 
     async def _row(self) -> dict[str, Any]:
         for row in await pool_rows(self._kv):
@@ -374,10 +461,14 @@ class AsyncPool(Remade):
                 return row
         raise PoolNotFound(f"there is no pool {self._name!r}")
 
-    async def queue(self) -> list[PoolRequest]:
-        """The granted requests, then the waiting ones in order. Raises PoolNotFound."""
+    async def queue(self, *, limit: int | None = None) -> list[PoolRequest]:
+        """The granted requests, then the waiting ones in order: all, or the first `limit`. Raises PoolNotFound."""
+        if limit is not None:
+            with suppress(Unsupported):  # members before 0.3.2 can only list all
+                answer = await self._kv._read(pool_requests.queue_head(self._name, limit), False, None)
+                return [pool_request(row) for row in answer[2]]
         answer = await self._kv._read(pool_requests.queue(self._name), False, None)
-        return [pool_request(row) for row in answer[2]]
+        return first_requests([pool_request(row) for row in answer[2]], limit)
 
     async def explain(self, request_id: str) -> PoolRequest:
         """The state of a request, and why it waits. Raises PoolRequestNotFound."""
@@ -416,11 +507,14 @@ class AsyncPool(Remade):
         A repeated call with the same `lease` and `request_id` is the same request, from now on with the new weight,
         limits and `avoid`; so another process can take over a grant. The default id is random. All pools share the ids.
 
+        With users, `tenant` is the user or one of its roles, and the default is the one that has a quota, or else the
+        user. `weight` is limited by the pool's `weight_max`. Administrators of the pool are free in both.
+
         The waiting goes on through outages. If the request's own lease is lost meanwhile, the request is made again,
         and its age and `max_wait` count from then. If the caller's `lease` is lost, it raises LockLost.
 
-        Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists or
-        InvalidRequest.
+        Raises NotAcquired when `timeout` or `max_wait` is over, DemandTooLarge, PoolNotFound, PoolRequestExists,
+        PermissionDenied or InvalidRequest.
         """
         check_seconds(ttl, "ttl")
         options = {
@@ -498,7 +592,8 @@ class AsyncPool(Remade):
     async def release(self, request_id: str, token: Revision = 0) -> None:
         """Release the grant of any client by its id and token, or withdraw a waiting request (token 0).
 
-        Raises PoolRequestNotFound, or FencingTokenStale when the grant has another token.
+        With users, only its owner and the administrators of its pools may. Raises PoolRequestNotFound,
+        PermissionDenied, or FencingTokenStale when the grant has another token.
         """
         await self._kv._write(pool_requests.release(request_id, token), None)
 

@@ -6,23 +6,33 @@ from raftkv.common.units import Revision
 from raftkv.wire.commands import Command
 from raftkv.wire.pools import (
     CREATE,
+    FIRST_MACHINES_MAX,
     POOL_ASK,
+    POOL_ASK_LARGE,
+    POOL_CONFIGURE,
     POOL_DELETE,
     POOL_QUEUE,
+    POOL_QUEUE_HEAD,
     POOL_RELEASE,
     POOL_REQUEST,
     POOL_SET,
     POOL_SET_MACHINES,
     POOL_WHY,
     POOLS,
+    REPLACE,
 )
 
 Demands = dict[str, dict[str, int]]
 """The amount of each resource, by pool."""
 
 
+def configure(pool: str, changes: Mapping[str, Any], *, create: bool, replace: bool) -> Command:
+    """Creates a pool, or changes the entries that `changes` name (wire/pool_changes.py). Times are milliseconds."""
+    return [POOL_CONFIGURE, 0, pool, (CREATE if create else 0) | (REPLACE if replace else 0), changes]
+
+
 def set_pool(pool: str, settings: Mapping[str, Any], machines: Mapping[str, Any] | None, *, create: bool) -> Command:
-    """Creates or changes a pool. Times in `settings` are milliseconds. `machines` None leaves the machines alone."""
+    """For members before 0.3.2: creates a pool, or replaces settings. `machines` None leaves the machines alone."""
     flags = CREATE if create else 0
     if machines is None:
         return [POOL_SET, 0, pool, flags, settings]
@@ -40,7 +50,8 @@ def request(request_id: str, lease_id: int, demands: Demands, options: Mapping[s
 
 def ask(request_id: str, lease_id: int, demands: Demands, options: Mapping[str, Any]) -> Command:
     """As `request`, but it accepts the option `avoid`, and an existing request gets the new options."""
-    return [POOL_ASK, 0, request_id, lease_id, demands, options]
+    is_large = len(options.get("avoid", ())) > FIRST_MACHINES_MAX
+    return [POOL_ASK_LARGE if is_large else POOL_ASK, 0, request_id, lease_id, demands, options]
 
 
 def release(request_id: str, token: Revision = 0) -> Command:
@@ -55,6 +66,11 @@ def pools() -> Command:
 def queue(pool: str = "") -> Command:
     """Lists the requests of one pool, or of all pools."""
     return [POOL_QUEUE, 0, pool]
+
+
+def queue_head(pool: str, waiting_max: int) -> Command:
+    """Lists the grants of a pool, and its first waiting requests."""
+    return [POOL_QUEUE_HEAD, 0, pool, waiting_max]
 
 
 def why(request_id: str) -> Command:

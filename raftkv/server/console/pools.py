@@ -1,12 +1,25 @@
 """Pools: capacity, use, and the queue in the order in which the cluster would grant it."""
 
+import asyncio
 from collections import defaultdict
+from typing import Final
 
-from raftkv.client.recipes.pool import AsyncPool, PoolInfo, PoolRequest, list_pools
+from raftkv.client.recipes.pool import (
+    AsyncPool,
+    PoolInfo,
+    PoolRequest,
+    describe_shares,
+    list_pools,
+    pool_info,
+    pool_machines,
+    pool_rows,
+)
 from raftkv.errors import PoolNotFound
 from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
 from raftkv.server.store.pools.schedule import BEHIND, BELOW_THRESHOLD, HEAD, OVER_QUOTA, TOO_LARGE
-from raftkv.wire.pools import REQUEST_PREFIX
+from raftkv.wire.pools import request_key
+
+WAITING_SHOWN_MAX: Final = 200
 
 
 async def list_(call: RouteCall) -> Json:
@@ -20,16 +33,21 @@ async def list_(call: RouteCall) -> Json:
 
 
 async def show(call: RouteCall, pool_id: str) -> Json:
-    """One pool, with its grants and its queue."""
+    """One pool, with its grants and the start of its queue."""
     name = from_id(pool_id).decode(errors="replace")
-    pool = next((pool for pool in await list_pools(call.kv) if pool.name == name), None)
-    if pool is None:
+    found = next((row for row in await pool_rows(call.kv) if row["name"] == name), None)
+    if found is None:
         raise PoolNotFound(f"there is no pool {name!r}")
-    requests = await AsyncPool(call.kv, name).queue()
-    machines = await AsyncPool(call.kv, name).machines()
-    keys = await call.kv.range(prefix=REQUEST_PREFIX, keys_only=True)
-    submitted = {kv.key[len(REQUEST_PREFIX) :].decode(): call.time_of(kv.create_revision) for kv in keys.kvs}
-    rows = [_row(request, name, submitted.get(request.id)) for request in requests if not request.token]
+    pool = pool_info(found)
+    requests = await AsyncPool(call.kv, name).queue(limit=WAITING_SHOWN_MAX)
+    machines = pool_machines(found, requests)
+    waiting = [request for request in requests if not request.token]
+    # A user with the rights of one pool may read these keys only one by one.
+    keys = await asyncio.gather(*(call.kv.get_kv(request_key(request.id)) for request in waiting))
+    rows = [
+        _row(request, name, None if kv is None else call.time_of(kv.create_revision))
+        for request, kv in zip(waiting, keys, strict=True)
+    ]
     return {
         **_pool(pool),
         "settings": pool.settings,
@@ -67,7 +85,11 @@ def _row(request: PoolRequest, pool: str, since: float | None) -> Json:
 
 
 def explain_wait(request: PoolRequest) -> str:
-    """Why a request waits, as a sentence."""
+    """Why a request waits, in sentences."""
+    return " ".join([_reason(request), *describe_shares(request)])
+
+
+def _reason(request: PoolRequest) -> str:
     details = defaultdict(int, request.details)
     resource, wants = details["resource"], details["wants"]
     if request.reason == TOO_LARGE and "machine" in details:
@@ -81,6 +103,8 @@ def explain_wait(request: PoolRequest) -> str:
         threshold, seconds = details["threshold_milli"] / 1000, details["eligible_in_ms"]
         when = "never reaches that by age" if seconds is None else f"reaches that in {max(1, seconds // 1000)} s"
         return f"Its weight of {request.weight or 0:g} is below the pool's threshold of {threshold:g}, and {when}."
+    if "request" in details:
+        return f"Request {details['request']} of its tenant comes before it, and waits for the tenant's quota."
     place = f"on {details['machine']}" if "machine" in details else f"in pool {details['pool']}"
     shortage = f"it wants {wants} {resource}, and {details['free']} are free {place}" if wants else ""
     if request.reason == BEHIND:

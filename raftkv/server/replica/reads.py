@@ -15,6 +15,7 @@ from raftkv.server.replica.groups import LEADER_ONLY, Group, ResponseSink
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.store.store import Cursor
 from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
+from raftkv.wire.pools import POOL_READS
 from raftkv.wire.protocol import KEEP_ALIVE
 
 
@@ -325,6 +326,8 @@ class ReadExecutor:
                         answer, unfinished.cursor = cursor.answer(), None
                     else:
                         answer = store.read(command)
+                        if is_guarded and command[0] in POOL_READS:
+                            answer = store.access.visible_pools(command, answer, *group.caller)
                 except Corruption:
                     raise  # no answer: it stops this member, and the client asks another one
                 except RaftKVError as error:

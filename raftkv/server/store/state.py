@@ -4,6 +4,7 @@ from typing import Any
 
 from raftkv.common.units import Index, Milliseconds, Term
 from raftkv.server.store.auth.access import Access
+from raftkv.server.store.auth.pool_rights import PoolRights
 from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.members import Cluster
 from raftkv.server.store.mvcc.mvcc import Mvcc
@@ -47,7 +48,7 @@ class State:
         self.cluster = cluster
         self.auth = auth
         self.pools = pools
-        self.access = Access(auth, mvcc.leases)
+        self.access = Access(auth, mvcc.leases, PoolRights(pools, cluster))
         self.auth_enabled = auth.enabled
         self.user: Any = None  # of the write group that is being applied
         self.auth_revision: Any = 0

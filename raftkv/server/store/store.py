@@ -42,7 +42,7 @@ from raftkv.server.store.state import State
 from raftkv.server.store.steps import KEYS_PER_STEP, Steps
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.commands import GET, LEASES, OK, RANGE, READ_TXN, Answer, Command, decode_batch
-from raftkv.wire.pools import POOL_READS
+from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.settings import settings_of
 from raftkv.wire.users import AUTH_READS
 from raftkv.wire.validate import validate
@@ -381,6 +381,9 @@ class Store:
             return [OK, self._mvcc.revision, list(self.leases)]
         if kind in AUTH_READS:
             return read_auth(state, command)
+        if kind == POOL_QUEUE_HEAD:
+            *start, rows = read_pools(state.pools, self._mvcc.revision, state.clock_ms, [POOL_QUEUE, *command[1:3]])
+            return [*start, rows[: sum(1 for row in rows if row["token"]) + command[3]]]
         if kind in POOL_READS:
             return read_pools(state.pools, self._mvcc.revision, state.clock_ms, command)
         raise InvalidRequest(f"operation {kind} is not a read")

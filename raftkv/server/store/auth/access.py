@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Callable, Final, Iterable, Sequence
 
 from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
 from raftkv.server.store.auth.permissions import Grants
+from raftkv.server.store.auth.pool_rights import PoolGrants, PoolRights
 from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.leases.leases import Leases
 from raftkv.wire.commands import (
@@ -47,8 +48,11 @@ from raftkv.wire.commands import (
 from raftkv.wire.pools import (
     KEY_PREFIX,
     POOL_ASK,
+    POOL_ASK_LARGE,
+    POOL_CONFIGURE,
     POOL_DELETE,
     POOL_QUEUE,
+    POOL_QUEUE_HEAD,
     POOL_RELEASE,
     POOL_REQUEST,
     POOL_SET,
@@ -104,10 +108,11 @@ class Access:
     Callers read `is_on` first, to avoid the cost while authentication is off.
     """
 
-    __slots__ = ("_auth", "_leases")
+    __slots__ = ("_auth", "_leases", "_pool_rights")
 
-    def __init__(self, auth: Auth, leases: Leases) -> None:
+    def __init__(self, auth: Auth, leases: Leases, pool_rights: PoolRights | None = None) -> None:
         self._auth = auth
+        self._pool_rights = pool_rights
         self._leases = leases
 
     @property
@@ -125,7 +130,18 @@ class Access:
             return
         grants = self._auth.grants_of(user, auth_revision)
         if not grants.is_root:
+            if self._pool_rights is not None:
+                grants = self._pool_rights.extended(grants, self._auth.generation)
             _RULES.get(command[0], _root_only)(self._leases, grants, command)
+
+    def visible_pools(self, command: Sequence[Any], answer: Answer, user: str | None, auth_revision: int) -> Answer:
+        """The answer to a read of pools that `check` has permitted, without the pools that the user may not see."""
+        if self._pool_rights is None:
+            return answer
+        grants = self._auth.grants_of(user, auth_revision)
+        if not grants.is_root:
+            grants = self._pool_rights.extended(grants, self._auth.generation)
+        return self._pool_rights.visible(grants, command, answer)
 
     def readable_parts(
         self, user: str | None, auth_revision: int, key: bytes, range_end: bytes
@@ -222,7 +238,8 @@ def _lease_revoke(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
 
 def _keep_alive(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     for lease_id in command[1]:
-        _require(grants.write.covers_all(map(permission_key, _keys_of(leases, lease_id))))
+        keys = _keys_of(leases, lease_id)
+        _require(grants.write.covers_all(map(permission_key, keys)) or grants.write.covers_all(keys))
 
 
 def _lease_ttl(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -257,18 +274,27 @@ def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None
 
 
 def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """As for a put of the grant's key."""
-    _require(grants.write.covers_key(grant_key(command[2])))
+    """The lease is treated as by PUT. So nobody can repeat or change the request of another user."""
+    if isinstance(grants, PoolGrants):
+        grants.check_request(command[2], command[4])
+    else:
+        _require(grants.write.covers_key(grant_key(command[2])))
     _require(grants.write.covers_all(_keys_of(leases, command[3])))
 
 
 def _pool_release(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _require(grants.write.covers_key(grant_key(command[2])))
+    if isinstance(grants, PoolGrants):
+        grants.check_release(command[2])
+    else:
+        _require(grants.write.covers_key(grant_key(command[2])))
 
 
 def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    """A queue shows the requests of other users, so all of them must be readable."""
-    _require(grants.read.covers(KEY_PREFIX, prefix_range_end(KEY_PREFIX)))
+    """In the first format there are no rights for single pools, so the requests of all must be readable."""
+    if isinstance(grants, PoolGrants):
+        grants.check_read(command)
+    else:
+        _require(grants.read.covers(KEY_PREFIX, prefix_range_end(KEY_PREFIX)))
 
 
 def _keys_of(leases: Leases, lease_id: int) -> Iterable[bytes]:
@@ -290,12 +316,15 @@ _RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
     COMPACT: _root_only,
     POOL_SET: _pool_change,
     POOL_SET_MACHINES: _pool_change,
+    POOL_CONFIGURE: _pool_change,
     POOL_DELETE: _pool_change,
     POOL_REQUEST: _pool_request,
     POOL_ASK: _pool_request,
+    POOL_ASK_LARGE: _pool_request,
     POOL_RELEASE: _pool_release,
     POOLS: _pool_read,
     POOL_QUEUE: _pool_read,
+    POOL_QUEUE_HEAD: _pool_read,
     POOL_WHY: _pool_read,
     ALARM: _root_only,
     DOWNGRADE: _root_only,

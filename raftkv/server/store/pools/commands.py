@@ -22,23 +22,30 @@ from raftkv.errors import (
     TooManyPoolRequests,
 )
 from raftkv.server.store.mvcc.records import create_revision_of
-from raftkv.server.store.pools.model import Amounts, Pool, Request
+from raftkv.server.store.pools.model import Amounts, Pool, Request, settings_of
 from raftkv.server.store.pools.schedule import choose_grants, grace_ms
+from raftkv.server.store.pools.tenants import user_and_tenant
 from raftkv.wire.commands import OK, Answer, Command
+from raftkv.wire.pool_changes import changed_settings
 from raftkv.wire.pools import (
     CREATE,
+    FIRST_MACHINES_MAX,
     MACHINES_MAX,
     POOL_ASK,
+    POOL_ASK_LARGE,
+    POOL_CONFIGURE,
     POOL_DELETE,
     POOL_RELEASE,
     POOL_REQUEST,
     POOL_SET,
     POOL_SET_MACHINES,
     POOL_TICK,
+    REPLACE,
     grant_key,
     request_key,
 )
 from raftkv.wire.validate import validate
+from raftkv.wire.versions import TEAMS_FORMAT
 
 if TYPE_CHECKING:
     from raftkv.server.store.state import State
@@ -52,6 +59,33 @@ def set_pool(state: "State", command: Command) -> Answer:
     """
     validate(command, state.cluster.settings)
     _, _, name, flags, settings, *machines = command
+    pool = _pool_to_set(state, name, flags)
+    if machines:
+        most = MACHINES_MAX if state.cluster.format >= TEAMS_FORMAT else FIRST_MACHINES_MAX
+        pool = _with_machines(state, name, pool, {**pool.machines, **machines[0]}, most)
+    elif pool.machines and "capacity" in settings:
+        raise InvalidRequest(f"the capacity of pool {name!r} is that of its machines: change those")
+    state.pools.set_pool(name, replace(pool, **settings))
+    return [OK, schedule_pools(state)]
+
+
+def configure_pool(state: "State", command: Command) -> Answer:
+    """POOL_CONFIGURE: as `set_pool`, but only the entries that it names change."""
+    validate(command, state.cluster.settings)
+    _, _, name, flags, changes = command
+    pool = _pool_to_set(state, name, flags)
+    if flags & CREATE:
+        pool.weight_max = 0
+    settings = changed_settings(name, settings_of(pool), changes, replace=bool(flags & REPLACE))
+    if "machines" in settings:
+        pool = _with_machines(state, name, pool, settings.pop("machines"), MACHINES_MAX)
+    state.upgrade_format(TEAMS_FORMAT)
+    state.pools.set_pool(name, replace(pool, **settings))
+    return [OK, schedule_pools(state)]
+
+
+def _pool_to_set(state: "State", name: str, flags: int) -> Pool:
+    """The pool, or with CREATE an empty one. Raises PoolExists, PoolNotFound or InvalidRequest."""
     pools = state.pools
     pool = pools.pools.get(name)
     if flags & CREATE:
@@ -63,24 +97,19 @@ def set_pool(state: "State", command: Command) -> Answer:
         pool = Pool({})
     elif pool is None:
         raise PoolNotFound(f"there is no pool {name!r}")
-    if machines:
-        pool = _with_machines(state, name, pool, machines[0])
-    elif pool.machines and "capacity" in settings:
-        raise InvalidRequest(f"the capacity of pool {name!r} is that of its machines: change those")
-    pools.set_pool(name, replace(pool, **settings))
-    return [OK, schedule_pools(state)]
+    return pool
 
 
-def _with_machines(state: "State", name: str, pool: Pool, changes: dict[str, Amounts | None]) -> Pool:
-    """The pool after some machines were added, changed, or removed (None). Raises PoolBusy or InvalidRequest."""
+def _with_machines(state: "State", name: str, pool: Pool, listed: dict[str, Amounts | None], most: int) -> Pool:
+    """The pool with these machines, except those that are None. Raises PoolBusy or InvalidRequest."""
     pools = state.pools
     if not pool.machines:
         pools.sync(state.mvcc.events)
         if any(name in request.demand for request in pools.requests.granted.values()):
             raise PoolBusy(f"pool {name!r} has grants without a machine: set its machines when they have ended")
-    machines = {each: amounts for each, amounts in {**pool.machines, **changes}.items() if amounts is not None}
-    if not 0 < len(machines) <= MACHINES_MAX:
-        raise InvalidRequest(f"pool {name!r} must have 1 to {MACHINES_MAX} machines, not {len(machines)}")
+    machines = {each: amounts for each, amounts in listed.items() if amounts is not None}
+    if not 0 < len(machines) <= most:
+        raise InvalidRequest(f"pool {name!r} must have 1 to {most} machines, not {len(machines)}")
     capacity: Amounts = {}
     for amounts in machines.values():
         for resource, amount in amounts.items():
@@ -121,7 +150,7 @@ def request_grant(state: "State", command: Command) -> Answer:
                 f"request {request_id!r} exists already, in pool {pools_of_it}, with another lease, demand, tenant or "
                 "class: all pools share the ids, use another one"
             )
-        if command[0] == POOL_ASK:
+        if command[0] != POOL_REQUEST:
             return _change_request(state, known, request)
         return _granted(state.mvcc.revision, known)
     requests_max = state.cluster.settings.pool_requests_max
@@ -130,6 +159,13 @@ def request_grant(state: "State", command: Command) -> Answer:
     state.mvcc.leases.check(lease, request_key(request_id))
     pools.set_request(request)
     return _granted(schedule_pools(state, new_id=request_id), pools.requests[request_id])
+
+
+def ask_large(state: "State", command: Command) -> Answer:
+    """POOL_ASK_LARGE."""
+    answer = request_grant(state, command)
+    state.upgrade_format(TEAMS_FORMAT)
+    return answer
 
 
 def _granted(revision: Revision, request: Request | None) -> Answer:
@@ -149,10 +185,11 @@ def _change_request(state: "State", known: Request, later: Request) -> Answer:
 
 
 def _request_of(state: "State", command: Command) -> Request:
-    """Raises PoolNotFound, DemandTooLarge or InvalidRequest."""
+    """Raises PoolNotFound, PermissionDenied, DemandTooLarge or InvalidRequest."""
     _, _, request_id, lease, demand, options = command
     pools = state.pools.pools
-    tenant, klass = options.get("tenant", ""), options.get("class", "")
+    user, tenant = user_and_tenant(state, command)
+    klass = options.get("class", "")
     for name, amounts in demand.items():
         pool = pools.get(name)
         if pool is None:
@@ -193,6 +230,7 @@ def _request_of(state: "State", command: Command) -> Request:
         state.clock_ms,
         state.mvcc.revision + 1,
         avoid=sorted(set(options.get("avoid", ()))),
+        user=user,
     )
 
 
@@ -327,9 +365,11 @@ def _key_text(request: Request, state: str = "waiting") -> bytes:
 POOL_HANDLERS: Final[dict[int, Callable[["State", Command], Answer]]] = {
     POOL_SET: set_pool,
     POOL_SET_MACHINES: set_pool,
+    POOL_CONFIGURE: configure_pool,
     POOL_DELETE: delete_pool,
     POOL_REQUEST: request_grant,
     POOL_ASK: request_grant,
+    POOL_ASK_LARGE: ask_large,
     POOL_RELEASE: release,
     POOL_TICK: tick,
 }

@@ -38,9 +38,14 @@ class Pool:
     max_run_ms: Milliseconds = 0
     grace_ms: Milliseconds = 0
     machines: dict[str, Amounts] = field(default_factory=dict)
+    share: bool = False
+    tenant_weights: dict[str, int] = field(default_factory=dict)
+    # The highest weight that a user may give a request. None: the pool was made by a command that knows no such limit.
+    weight_max: int | None = None
 
     def pack(self) -> bytes:
-        return _pack(astuple(self), 10)
+        fields = astuple(self)
+        return _pack(fields, 10 if self.weight_max is None else len(fields))
 
     def quota_of(self, tenant: str) -> Amounts | None:
         return self.quotas.get(tenant, self.quotas.get(ANY_TENANT))
@@ -71,6 +76,7 @@ class Request:
     ends_ms: Milliseconds = 0
     avoid: list[str] = field(default_factory=list)
     machines: dict[str, str] = field(default_factory=dict)
+    user: str = ""  # the owner; none for a request that was made without users, or in the first format
 
     def pack(self) -> bytes:
         return _pack(astuple(self), 15)
@@ -121,10 +127,12 @@ def unpack_request(data: bytes) -> Request:
 
 
 def settings_of(pool: Pool) -> dict[str, Any]:
-    """The settings of a pool as in POOL_SET, and its machines if it has some."""
+    """The settings of a pool as in POOL_SET, and the later ones that are in use."""
     settings = {name: getattr(pool, name) for name in Pool.__dataclass_fields__}
-    if not pool.machines:
-        del settings["machines"]
+    del settings["weight_max"]
+    for name in ("machines", "share", "tenant_weights"):
+        if not settings[name]:
+            del settings[name]
     return settings
 
 

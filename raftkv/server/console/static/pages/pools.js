@@ -50,6 +50,8 @@ const Pool = ({ data }) =>
     ${data.queue.length === 0
       ? html`<p class="quiet">Nobody waits.</p>`
       : html`<ol class="requests">${data.queue.map((row) => html`<${Request} key=${row.position} row=${row} />`)}</ol>`}
+    ${data.queue.length > 0 && data.waiting > data.queue.length &&
+      html`<p class="quiet">These are the first ${count(data.queue.length)} of ${count(data.waiting)} waiting requests.</p>`}
     <h3>Grants</h3>
     ${data.holders.length === 0
       ? html`<p class="quiet">Everything is free.</p>`

@@ -1,0 +1,201 @@
+"""The rights for single pools, and the owners of requests. They hold from TEAMS_FORMAT on.
+
+A right is a permission for a key that never exists: `pool_key` (write: administer, read: see) or `use_key` (write:
+use). Write permission for the key of a grant allows using every pool with that request id.
+
+A request ends with its key, so every write that can reach the key has to respect the owner. Therefore the owner is part
+of the user's coverage: the rules of access.py for puts, deletes, transactions and leases need no case for pools.
+"""
+
+from typing import Any, Final, Iterable, Sequence
+
+from raftkv.errors import PermissionDenied
+from raftkv.server.store.auth.permissions import Coverage, Grants
+from raftkv.server.store.members import Cluster
+from raftkv.server.store.pools.model import Request
+from raftkv.server.store.pools.pools import Pools
+from raftkv.wire.commands import Answer, prefix_range_end
+from raftkv.wire.pools import (
+    GRANT_PREFIX,
+    KEY_PREFIX,
+    POOL_WHY,
+    POOLS,
+    REQUEST_PREFIX,
+    grant_key,
+    pool_key,
+    request_key,
+    use_key,
+)
+from raftkv.wire.versions import TEAMS_FORMAT
+
+_REQUEST_PREFIXES: Final = (REQUEST_PREFIX, GRANT_PREFIX)
+_REQUEST_KEYS: Final = Coverage((prefix, prefix_range_end(prefix)) for prefix in _REQUEST_PREFIXES)
+
+
+def administers(grants: Grants, pool: str) -> bool:
+    return grants.is_root or grants.write.covers_key(pool_key(pool))
+
+
+def _touches(coverage: Coverage, prefix: bytes) -> bool:
+    return bool(coverage.parts(prefix, prefix_range_end(prefix)))
+
+
+class PoolGrants(Grants):
+    """The permissions of a user who has one below `raftkv.pools/`, with the rights that follow from them."""
+
+    __slots__ = ("_pools", "administers_all", "granted", "sees_any")
+
+    def __init__(self, granted: Grants, pools: Pools) -> None:
+        for name in Grants.__slots__:
+            setattr(self, name, getattr(granted, name))
+        self.granted = granted
+        self._pools = pools
+        every_pool = pool_key("")
+        self.administers_all = granted.write.covers(every_pool, prefix_range_end(every_pool))
+        self.sees_any = (
+            _touches(granted.read, every_pool)
+            or _touches(granted.write, every_pool)
+            or _touches(granted.write, use_key(""))
+        )
+        self.read = _Readable(self)
+        self.write = _Writable(self)
+
+    def request_at(self, key: bytes) -> Request | None:
+        """The request that a key below REQUEST_PREFIX or GRANT_PREFIX names."""
+        return self._pools.requests.get(key[len(GRANT_PREFIX) :].decode(errors="replace"))
+
+    def sees(self, pool: str) -> bool:
+        return self.granted.read.covers_key(pool_key(pool)) or self._uses(pool)
+
+    def _uses(self, pool: str) -> bool:
+        return self.granted.write.covers_key(use_key(pool)) or administers(self.granted, pool)
+
+    def may_request(self, request_id: str, pools: Iterable[str]) -> bool:
+        return self.granted.write.covers_key(grant_key(request_id)) or all(map(self._uses, pools))
+
+    def controls(self, request: Request) -> bool:
+        """Whether the user may end or change the request."""
+        if any(administers(self.granted, pool) for pool in request.demand):
+            return True
+        if not request.user:  # it was made without users, or in the first format
+            return self.granted.write.covers_key(grant_key(request.id))
+        return request.user == self.user and self.may_request(request.id, request.demand)
+
+    def check_request(self, request_id: str, pools: Iterable[str]) -> None:
+        """Raises PermissionDenied. The request of another user is protected by the rule for the keys of its lease."""
+        for pool in sorted(pools):
+            if not self.may_request(request_id, (pool,)):
+                raise PermissionDenied(
+                    f"user {self.user!r} may not use pool {pool!r}: it needs write on {use_key(pool).decode()}"
+                )
+
+    def check_release(self, request_id: str) -> None:
+        """Raises PermissionDenied."""
+        request = self._pools.requests.get(request_id)
+        if request is not None and not self.controls(request):
+            raise PermissionDenied(
+                f"user {self.user!r} may not end request {request_id!r}: only its owner, while it may use the pool, "
+                "and an administrator of the pool can"
+            )
+
+    def check_read(self, command: Sequence[Any]) -> None:
+        """Raises PermissionDenied. `PoolRights.visible` removes other pools from the answers that list all."""
+        pools: Iterable[str] = ()
+        if command[0] == POOL_WHY:
+            request = self._pools.requests.get(command[2])
+            pools = () if request is None else request.demand
+        elif command[0] != POOLS and command[2]:
+            pools = (command[2],)
+        if not (any(map(self.sees, pools)) if pools else self.sees_any):
+            raise PermissionDenied(
+                f"user {self.user!r} may not see this pool: it needs read on {pool_key('NAME').decode()}"
+            )
+
+
+class _Readable(Coverage):
+    """What was granted, and the keys of single requests in the pools that the user sees."""
+
+    __slots__ = ("_grants",)
+
+    def __init__(self, grants: PoolGrants) -> None:
+        self._starts, self._ends = grants.granted.read._starts, grants.granted.read._ends
+        self._grants = grants
+
+    def covers_key(self, key: bytes) -> bool:
+        if Coverage.covers_key(self, key):
+            return True
+        if not key.startswith(_REQUEST_PREFIXES):
+            return False
+        # A client has to learn that its request has ended, so it may read a key that belongs to no request.
+        request = self._grants.request_at(key)
+        return self._grants.sees_any if request is None else any(map(self._grants.sees, request.demand))
+
+    def covers(self, key: bytes, range_end: bytes) -> bool:
+        # Ranges and watches can read history, in which the id may have belonged to a request of another pool.
+        return self._grants.granted.read.covers(key, range_end)
+
+
+class _Writable(Coverage):
+    """What was granted, with the keys of the requests that the user controls, and without those of the others."""
+
+    __slots__ = ("_grants",)
+
+    def __init__(self, grants: PoolGrants) -> None:
+        self._starts, self._ends = grants.granted.write._starts, grants.granted.write._ends
+        self._grants = grants
+
+    def covers_key(self, key: bytes) -> bool:
+        request = self._grants.request_at(key) if key.startswith(_REQUEST_PREFIXES) else None
+        if request is None:
+            return Coverage.covers_key(self, key)
+        is_in_use = key == (request_key(request.id) if request.waits else grant_key(request.id))
+        return self._grants.controls(request) and (is_in_use or Coverage.covers_key(self, key))
+
+    def covers(self, key: bytes, range_end: bytes) -> bool:
+        # A range can hold the requests of anybody, and to look at each of them would take too long.
+        if range_end and not self._grants.administers_all and _REQUEST_KEYS.parts(key, range_end):
+            return False
+        return Coverage.covers(self, key, range_end)
+
+    def covers_all(self, keys: Iterable[bytes]) -> bool:
+        if self._grants.administers_all:
+            return Coverage.covers_all(self, keys)
+        return all(map(self.covers_key, keys))
+
+
+class PoolRights:
+    """Adds the rights for pools to the permissions of users."""
+
+    __slots__ = ("_by_user", "_cluster", "_generation", "_pools")
+
+    def __init__(self, pools: Pools, cluster: Cluster) -> None:
+        self._pools = pools
+        self._cluster = cluster
+        self._by_user: dict[str, Grants] = {}
+        self._generation = -1
+
+    def extended(self, grants: Grants, generation: int) -> Grants:
+        """The permissions by which a user other than root is checked. `generation`: that of the users and roles."""
+        if self._cluster.format < TEAMS_FORMAT:
+            return grants
+        if generation != self._generation:
+            self._by_user, self._generation = {}, generation
+        found = self._by_user.get(grants.user)
+        if found is None:
+            has_rights = _touches(grants.read, KEY_PREFIX) or _touches(grants.write, KEY_PREFIX)
+            found = self._by_user[grants.user] = PoolGrants(grants, self._pools) if has_rights else grants
+        return found
+
+    def visible(self, grants: Grants, command: Sequence[Any], answer: Answer) -> Answer:
+        """The answer to a permitted read of pools, with only what the user sees."""
+        if command[0] == POOL_WHY:
+            return answer
+        pools = self._pools.pools
+        seen = set(filter(grants.sees, pools)) if isinstance(grants, PoolGrants) else set(pools)
+        if command[0] != POOLS:
+            return [*answer[:2], [row for row in answer[2] if not seen.isdisjoint(row["demand"])]]
+        rows = [row for row in answer[2] if row["name"] in seen]
+        for row in rows:  # this setting has an effect only with users
+            if (weight_max := pools[row["name"]].weight_max) is not None:
+                row["weight_max"] = weight_max
+        return [*answer[:2], rows]

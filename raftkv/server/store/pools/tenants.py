@@ -1,0 +1,85 @@
+"""With users: whose request it is, which tenant it counts for, and how much weight it may give itself.
+
+The tenant is the user or one of its roles. A user has several such names, and must not gain by choosing among them. So
+a name for which a pool has a quota or a weight has to be used. Of the other names, a user has one at a time in a pool.
+"""
+
+from typing import TYPE_CHECKING, Any, Mapping
+
+from raftkv.errors import PermissionDenied
+from raftkv.server.store.auth.permissions import Grants
+from raftkv.server.store.auth.pool_rights import administers
+from raftkv.server.store.pools.model import ANY_TENANT, Pool
+from raftkv.server.store.pools.pools import Pools
+from raftkv.wire.commands import Command
+from raftkv.wire.versions import TEAMS_FORMAT
+
+if TYPE_CHECKING:
+    from raftkv.server.store.state import State
+
+
+def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
+    """The owner ("": none) and the tenant of a valid request. Raises PermissionDenied."""
+    _, _, request_id, _, demand, options = command
+    named: str = options.get("tenant", "")
+    known = state.pools.requests.get(request_id)
+    if known is not None and known.user and not named:
+        named = known.tenant  # a repeated request keeps its tenant, although the default may have changed
+    if not state.auth_enabled or state.cluster.format < TEAMS_FORMAT:
+        return "", named
+    grants = state.auth.grants_of(state.user, state.auth_revision)
+    pools = {name: state.pools.pools[name] for name in sorted(demand) if name in state.pools.pools}
+    if known is None or known.weight != options.get("weight", 0):
+        _check_weight(grants, pools, options)
+    if known is not None:
+        return grants.user, named  # it is refused later unless this is the tenant that it has
+    is_administrator = all(administers(grants, name) for name in pools)
+    if named and is_administrator:
+        return grants.user, named
+    allowed = _allowed_tenants(state.pools, grants, pools)
+    if named in allowed:
+        return grants.user, named
+    if not named and (allowed or is_administrator):
+        return grants.user, grants.user if grants.user in allowed or not allowed else min(allowed)
+    where = f"in pool {' and '.join(map(repr, pools))}"
+    if not allowed:
+        raise PermissionDenied(
+            f"user {grants.user!r} counts for different tenants {where}: ask for each pool in a request of its own, "
+            "or give one of its roles a quota in all of them"
+        )
+    raise PermissionDenied(
+        f"user {grants.user!r} may not use tenant {named!r} {where}: "
+        f"name {' or '.join(map(repr, sorted(allowed)))}, or no tenant"
+    )
+
+
+def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]) -> set[str]:
+    own = {grants.user, *grants.roles}
+    names = own - {ANY_TENANT}
+    listed = [found for pool in pools.values() if (found := names & pool.quotas.keys() or _weighted(names, pool))]
+    if listed:
+        return own.intersection(*listed)
+    counted = {name for name, pool in pools.items() if pool.share or ANY_TENANT in pool.quotas}
+    if not counted:
+        return own
+    user = grants.user
+    in_use = {
+        request.tenant
+        for request in all_pools.requests.values()
+        if request.user == user and not counted.isdisjoint(request.demand)
+    }
+    return own & in_use or own
+
+
+def _weighted(names: set[str], pool: Pool) -> set[str]:
+    return names & pool.tenant_weights.keys() if pool.share else set()
+
+
+def _check_weight(grants: Grants, pools: Mapping[str, Pool], options: Mapping[str, Any]) -> None:
+    weight = options.get("weight", 0)
+    for name, pool in pools.items():
+        if pool.weight_max is not None and weight > pool.weight_max and not administers(grants, name):
+            raise PermissionDenied(
+                f"user {grants.user!r} may give a request a weight of at most {pool.weight_max} in pool {name!r}, not "
+                f"{weight} (weight_max): use a priority class, or ask the pool's administrator to raise the limit"
+            )
