@@ -39,6 +39,10 @@ CORRECTED = {
     r"served / keys / .+/k/\d+ is gone": (
         "its value named a lease that could be another user's; older clients still write their own"
     ),
+    r'requests / pool\("p"\)\.(create|set)\(': (
+        "the older commands replace all quotas when one is set; the client still sends them to older members"
+    ),
+    r"settings / limits\.pool_requests_max is '20000'": "1,500 requests were too few for a cluster of several teams",
 }
 """Differences from a recording that correct a fault, each with its reason. tests/upgrade shows that old clients work
 beside them.

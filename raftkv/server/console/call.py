@@ -70,7 +70,7 @@ class RouteCall:
 def may_read(service: Service, caller: Caller, key: bytes, range_end: bytes = b"") -> bool:
     """Whether the user may read the key, or the range up to `range_end`."""
     try:
-        service.access.check(builders.range_(key, range_end), *caller)
+        service.access.check(builders.range_(key, range_end) if range_end else builders.get(key), *caller)
     except RaftKVError:
         return False
     return True
