@@ -220,3 +220,18 @@ def test_the_listed_rights_are_enough_and_needed(guarded, row):
                     assert refused.value.code == "permission_denied"
                 else:
                     story(kv, user)
+
+
+def test_the_right_to_use_one_pool_is_enough_for_it_and_shows_no_other(guarded):
+    with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as root:
+        root.pool("hidden").create({"gpu": 1})
+        root.user_add("team", "x")
+        root.role_add("team")
+        root.user_grant_role("team", "team")
+        allow(root, "team", "write", "raftkv.pools/u/NAME", "shared")
+    with raftkv.Client(guarded.endpoints, user="team", password="x", timeout=10) as kv:
+        pool(kv, "shared")
+        with pytest.raises(raftkv.PoolNotFound):
+            kv.pool("hidden").info()
+        with pytest.raises(raftkv.PermissionDenied):
+            kv.pool("hidden").acquire({"gpu": 1})

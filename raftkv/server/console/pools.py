@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import defaultdict
+from contextlib import suppress
 from typing import Final
 
 from raftkv.client.recipes.pool import (
@@ -14,12 +15,13 @@ from raftkv.client.recipes.pool import (
     pool_machines,
     pool_rows,
 )
-from raftkv.errors import PoolNotFound
+from raftkv.errors import PoolNotFound, PoolRequestNotFound
 from raftkv.server.console.call import Json, RouteCall, from_id, page, to_id
 from raftkv.server.store.pools.schedule import BEHIND, BELOW_THRESHOLD, HEAD, OVER_QUOTA, TOO_LARGE
 from raftkv.wire.pools import request_key
 
 WAITING_SHOWN_MAX: Final = 200
+SHARES_SHOWN_MAX: Final = 10
 
 
 async def list_(call: RouteCall) -> Json:
@@ -42,6 +44,8 @@ async def show(call: RouteCall, pool_id: str) -> Json:
     requests = await AsyncPool(call.kv, name).queue(limit=WAITING_SHOWN_MAX)
     machines = pool_machines(found, requests)
     waiting = [request for request in requests if not request.token]
+    if found.get("share"):
+        await _add_shares(AsyncPool(call.kv, name), waiting)
     # A user with the rights of one pool may read these keys only one by one.
     keys = await asyncio.gather(*(call.kv.get_kv(request_key(request.id)) for request in waiting))
     rows = [
@@ -55,6 +59,16 @@ async def show(call: RouteCall, pool_id: str) -> Json:
         "holders": [_row(request, name, call.time_of(request.token)) for request in requests if request.token],
         "queue": [{"position": position, **row} for position, row in enumerate(rows, 1)],
     }
+
+
+async def _add_shares(pool: AsyncPool, waiting: list[PoolRequest]) -> None:
+    """Add the figures of fair shares, which a listing lacks, to the first request of each of the first tenants."""
+    firsts: dict[str, PoolRequest] = {}
+    for request in waiting:
+        firsts.setdefault(request.tenant, request)
+    for request in list(firsts.values())[:SHARES_SHOWN_MAX]:
+        with suppress(PoolRequestNotFound):  # it has ended since the listing
+            request.details["shares"] = (await pool.explain(request.id)).shares
 
 
 def _pool(pool: PoolInfo) -> Json:

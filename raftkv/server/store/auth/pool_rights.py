@@ -125,7 +125,7 @@ class _Readable(Coverage):
         if Coverage.covers_key(self, key):
             return True
         if not key.startswith(_REQUEST_PREFIXES):
-            return False
+            return key == KEY_PREFIX and self._grants.sees_any  # `raftkv pool acquire` reads it to reach the cluster
         # A client has to learn that its request has ended, so it may read a key that belongs to no request.
         request = self._grants.request_at(key)
         return self._grants.sees_any if request is None else any(map(self._grants.sees, request.demand))

@@ -153,6 +153,7 @@ def test_rights_are_for_each_pool() -> None:
         ):
             assert teams.may(user, command) == ("gpu" in seen), command
     assert teams.may("ann", [GET, 0, grant_key("ended")])
+    assert teams.may("ann", [GET, 0, KEY_PREFIX])
     assert not teams.may("ann", [WATCH_CREATE, grant_key("ended"), b"", 0, 0])
     assert teams.do("ann", [PUT, 0, grant_key("ended"), b"", 0, 0]) == DENIED
 
