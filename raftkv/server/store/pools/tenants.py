@@ -36,7 +36,7 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
     is_administrator = all(administers(grants, name) for name in pools)
     if named and is_administrator:
         return grants.user, named
-    allowed = _allowed_tenants(state.pools, grants, pools)
+    allowed = _allowed_tenants(state.pools, grants, pools, named or grants.user)
     if named in allowed:
         return grants.user, named
     if not named and (allowed or is_administrator):
@@ -53,7 +53,8 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
     )
 
 
-def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]) -> set[str]:
+def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool], wanted: str) -> set[str]:
+    """The tenants that the user may name. If `wanted` is among them, others may be missing."""
     own = {grants.user, *grants.roles}
     names = own - {ANY_TENANT}
     listed = [found for pool in pools.values() if (found := names & pool.quotas.keys() or _weighted(names, pool))]
@@ -63,12 +64,13 @@ def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]
     if not counted:
         return own
     user = grants.user
-    in_use = {
-        request.tenant
-        for request in all_pools.requests.values()
-        if request.user == user and not counted.isdisjoint(request.demand)
-    }
-    return own & in_use or own
+    in_use: set[str] = set()
+    for request in all_pools.requests.values():
+        if request.user == user and request.tenant in own and not counted.isdisjoint(request.demand):
+            if request.tenant == wanted:  # the result does not depend on the order, which differs between members
+                return {wanted}
+            in_use.add(request.tenant)
+    return in_use or own
 
 
 def _weighted(names: set[str], pool: Pool) -> set[str]:

@@ -1,9 +1,11 @@
 """`set` changes what it names, with members of this version and of the last one. Large pools, and fair shares."""
 
+import asyncio
+
 import pytest
 
 from raftkv.client.recipes.pool import describe_shares, pool_request
-from raftkv.errors import InvalidRequest, Unsupported
+from raftkv.errors import InvalidRequest, LockLost, PermissionDenied, Unsupported
 from raftkv.server.console.pools import explain_wait
 from raftkv.wire.pools import POOL_ASK_LARGE, POOL_CONFIGURE, POOL_QUEUE_HEAD
 from raftkv_cli.commands.pool import explanation
@@ -109,6 +111,20 @@ async def test_a_limit_lists_the_grants_and_the_first_waiting_requests(pool):
         assert [each.id for each in await pool.queue(limit=1)] == ["held", "a"]
     for task in waiting:
         await (await task).release()
+
+
+async def test_a_grant_is_lost_although_its_key_has_become_unreadable(kv, monkeypatch):
+    async def refuse(*args, **options):
+        raise PermissionDenied()
+
+    monkeypatch.setattr("raftkv.client.recipes.pool.wait_keys", refuse)
+    pool = kv.pool("ours")
+    await pool.create({"gpu": 1})
+    grant = await pool.acquire({"gpu": 1})
+    await pool.release(grant.id, grant.token)
+    await asyncio.wait_for(grant.lost.wait(), 5)
+    with pytest.raises(LockLost):
+        await grant.release()
 
 
 def test_an_explanation_has_the_figures_of_the_shares():
