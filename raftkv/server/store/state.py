@@ -5,11 +5,13 @@ from typing import Any
 from raftkv.common.units import Index, Milliseconds, Term
 from raftkv.server.store.auth.access import Access
 from raftkv.server.store.auth.pool_rights import PoolRights
+from raftkv.server.store.auth.tenants import user_and_tenant
 from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.members import Cluster
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.pools.pools import Pools
 from raftkv.server.store.sessions import Sessions
+from raftkv.wire.commands import Command
 from raftkv.wire.validate import plain_value_bytes_max
 
 
@@ -60,6 +62,10 @@ class State:
         self.cluster_changed = False
         self.key_bytes_max = self.fast_value_bytes_max = 0
         self._adopt_settings()
+
+    def user_and_tenant(self, command: Command) -> tuple[str, str]:
+        """The owner and the tenant of a request of a pool in the current group. Raises PermissionDenied."""
+        return user_and_tenant(self, command)
 
     def change_cluster(self) -> None:
         """The cluster record has changed: commit it, add it to the digest, and use its settings."""

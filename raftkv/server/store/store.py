@@ -382,7 +382,7 @@ class Store:
         if kind in AUTH_READS:
             return read_auth(state, command)
         if kind == POOL_QUEUE_HEAD:
-            *start, rows = read_pools(state.pools, self._mvcc.revision, state.clock_ms, [POOL_QUEUE, *command[1:3]])
+            *start, rows = self.read([POOL_QUEUE, *command[1:3]])
             return [*start, rows[: sum(1 for row in rows if row["token"]) + command[3]]]
         if kind in POOL_READS:
             return read_pools(state.pools, self._mvcc.revision, state.clock_ms, command)

@@ -24,7 +24,6 @@ from raftkv.errors import (
 from raftkv.server.store.mvcc.records import create_revision_of
 from raftkv.server.store.pools.model import Amounts, Pool, Request, settings_of
 from raftkv.server.store.pools.schedule import choose_grants, grace_ms
-from raftkv.server.store.pools.tenants import user_and_tenant
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.pool_changes import changed_settings
 from raftkv.wire.pools import (
@@ -188,7 +187,7 @@ def _request_of(state: "State", command: Command) -> Request:
     """Raises PoolNotFound, PermissionDenied, DemandTooLarge or InvalidRequest."""
     _, _, request_id, lease, demand, options = command
     pools = state.pools.pools
-    user, tenant = user_and_tenant(state, command)
+    user, tenant = state.user_and_tenant(command)
     klass = options.get("class", "")
     for name, amounts in demand.items():
         pool = pools.get(name)

@@ -1,4 +1,4 @@
-"""With users: whose request it is, which tenant it counts for, and how much weight it may give itself.
+"""With users: whose request of a pool it is, which tenant it counts for, and how much weight it may give itself.
 
 The tenant is the user or one of its roles. A user has several such names, and must not gain by choosing among them. So
 a name for which a pool has a quota or a weight has to be used. Of the other names, a user has one at a time in a pool.
