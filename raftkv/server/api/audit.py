@@ -42,8 +42,9 @@ AUDITED: Final[dict[int, Row]] = {
     users.ROLE_REVOKE_PERMISSION: Row("role.revoke-permission", 2, {"key": 3, "range_end": 4}),
     pools.POOL_SET: Row("pool.set", 2, {"settings": 4}),
     pools.POOL_SET_MACHINES: Row("pool.set-machines", 2, {"settings": 4, "machines": 5}),
+    pools.POOL_CONFIGURE: Row("pool.set", 2, {"settings": 4}),
     pools.POOL_DELETE: Row("pool.delete", 2),
-    pools.POOL_RELEASE: Row("pool.end-grant", 2, {"token": 3}),  # only that of another tenant
+    pools.POOL_RELEASE: Row("pool.end-grant", 2, {"token": 3}),  # only that of another user
     commands.TXN: Row("lock.break", 1, {"token": 2}),  # only a break; the positions are those of `begin`
     commands.LIMITS_SET: Row("limits.set", 0, {"limits": 2}),
     commands.COMPACT: Row("compact", 2),
@@ -58,7 +59,8 @@ NOT_AUDITED: Final = frozenset(
     {
         # The ordinary work of programs.
         *(commands.PUT, commands.DELETE_RANGE, commands.INCREMENT, commands.APPEND, commands.GUARDED, commands.TAKE),
-        *(commands.LEASE_GRANT, commands.LEASE_REVOKE, commands.RESERVED, pools.POOL_REQUEST, pools.POOL_ASK),
+        *(commands.LEASE_GRANT, commands.LEASE_REVOKE, commands.RESERVED),
+        *(pools.POOL_REQUEST, pools.POOL_ASK, pools.POOL_ASK_LARGE),
         # No client can send these.
         *commands.SYSTEM_WRITES,
         # These change nothing, or continue a backup that has its line.

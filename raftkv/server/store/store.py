@@ -44,7 +44,7 @@ from raftkv.server.store.state import State
 from raftkv.server.store.steps import KEYS_PER_STEP, Steps
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire.commands import GET, LEASES, LIMITS, OK, RANGE, READ_TXN, Answer, Command, decode_batch
-from raftkv.wire.pools import POOL_READS
+from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.settings import LimitsInForce, settings_of
 from raftkv.wire.users import AUTH_READS
 from raftkv.wire.validate import validate
@@ -270,12 +270,14 @@ class Store:
         return self._state.pools.deadline_ms
 
     def is_request_of_another(self, request_id: str, user: str | None) -> bool:
-        """Whether a request of a pool belongs to a tenant that is neither this user nor one of his roles."""
+        """Whether a request of a pool belongs to another user. For one without an owner, its tenant decides."""
         request = self._state.pools.requests.get(request_id) if self.auth.enabled else None
-        if request is None or request.tenant in ("", user):
+        if request is None:
             return False
+        if request.user:
+            return request.user != user
         known = self.auth.users.get(user or "")
-        return known is None or request.tenant not in known.roles
+        return request.tenant not in ("", user, *(() if known is None else known.roles))
 
     # Writes.
 
@@ -412,6 +414,9 @@ class Store:
             return [OK, self._mvcc.revision, self.limits_in_force.to_items()]
         if kind in AUTH_READS:
             return read_auth(state, command)
+        if kind == POOL_QUEUE_HEAD:
+            *start, rows = self.read([POOL_QUEUE, *command[1:3]])
+            return [*start, rows[: sum(1 for row in rows if row["token"]) + command[3]]]
         if kind in POOL_READS:
             return read_pools(state.pools, self._mvcc.revision, state.clock_ms, command)
         raise InvalidRequest(f"operation {kind} is not a read")
