@@ -4,6 +4,7 @@ A converter raises ValueError with the end of a sentence that starts with "--opt
 from spec.py, together with the classes that describe their options.
 """
 
+import re
 from typing import Callable, Mapping, TypeVar
 
 from raftkv_cli.exit_codes import UsageError
@@ -32,6 +33,17 @@ def integer_at_least(minimum: int, maximum: int = 2**63 - 1) -> Callable[[str], 
         return value
 
     return convert
+
+
+SIZE_UNITS = {"": 1, "B": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
+
+
+def in_bytes(text: str) -> int:
+    """Converts a number of bytes, or a whole number with one of SIZE_UNITS."""
+    found = re.fullmatch(r"([0-9]{1,19}) ?([A-Za-z]*)", text)
+    if found is None or found[2] not in SIZE_UNITS:
+        raise ValueError("is not a number of bytes, such as 1048576, 64KiB, 500MiB or 1GiB")
+    return int(found[1]) * SIZE_UNITS[found[2]]
 
 
 def split_list(text: str, separator: str = ",") -> list[str]:

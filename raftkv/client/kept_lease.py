@@ -18,12 +18,13 @@ from raftkv.client.engine import Renewer
 from raftkv.client.process import fork
 from raftkv.client.process.pickling import refuse_pickle
 from raftkv.client.process.shown import shown
-from raftkv.client.results import GrantedLease, TxnResult
+from raftkv.client.results import GrantedLease, TxnResult, granted_lease
 from raftkv.client.sansio.lease_schedule import Renewal
-from raftkv.client.sansio.requests import draw, draw_lease_id
+from raftkv.client.sansio.requests import draw, draw_lease_id, lease_grant
 from raftkv.client.sansio.txn import CreateRevision, Delete, Txn
 from raftkv.common.units import Revision
-from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError
+from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, RaftKVError, TooManyLeases, Unsupported
+from raftkv.wire.commands import RESERVED, Answer, Command
 
 WITHDRAW_S: Final = 2.0  # for revoking a lease that is not needed any more; it also expires by itself
 IDLE_MAX: Final = 8  # leases for each name and TTL
@@ -42,6 +43,8 @@ class AsyncLeaseClient(Protocol):
     def _timeout_s(self) -> float: ...
 
     def _check_loop(self) -> None: ...
+
+    def _write(self, command: Command, timeout: float | None) -> Awaitable[Answer]: ...
 
     def txn(self) -> Txn[Awaitable[TxnResult]]: ...
 
@@ -88,6 +91,8 @@ class AsyncKeptLease:
         """Where it stays for the next lock; None: it is revoked."""
         self._former: Renewal | None = None
         """The idle lease that it takes over."""
+        self._uses_reserve = False
+        """It is that of a lock, a claim or another hold, for which the cluster reserves some of its leases."""
         self._is_ended = False
         """It was revoked, dropped or left idle. Its id may belong to a later lock, so none of that happens twice."""
 
@@ -177,9 +182,21 @@ class AsyncKeptLease:
                 except LeaseNotFound:
                     pass
             try:
-                return (await self._client.lease_grant(self._ttl, lease_id=lease_id, timeout=self._timeout)).ttl
+                return (await self._grant_new(lease_id)).ttl
             except LeaseExists:
                 may_exist = True  # granted by another client, or by an attempt that was not answered
+
+    async def _grant_new(self, lease_id: int) -> GrantedLease:
+        try:
+            return await self._client.lease_grant(self._ttl, lease_id=lease_id, timeout=self._timeout)
+        except TooManyLeases as refusal:
+            if not (self._uses_reserve and refusal.details.get("reserve")):
+                raise
+            try:
+                command = [RESERVED, 0, lease_grant(self._ttl, lease_id)]
+                return granted_lease(await self._client._write(command, self._timeout))
+            except Unsupported:  # a member has version 0.3.0 or older
+                raise refusal from None
 
     async def _withdraw(self, lease_id: int) -> None:
         """Revoke a lease that may have been granted although entering failed.

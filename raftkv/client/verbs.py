@@ -6,6 +6,7 @@ most programs do not use is imported by its verb: the command line waits for all
 docs/client.md is the page for users. `blocking/verbs.py` is generated from this file.
 """
 
+from types import EllipsisType
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -46,7 +47,7 @@ from raftkv.client.results import (
     wait_result,
 )
 from raftkv.client.sansio import auth_requests, requests, tracing
-from raftkv.client.sansio.auth_requests import AuthStatus, Kind, Permission
+from raftkv.client.sansio.auth_requests import AuthStatus, Kind, Permission, Quota
 from raftkv.client.sansio.requests import (
     DEFRAGMENT_TIMEOUT_S,
     PAGE_KEYS,
@@ -60,7 +61,7 @@ from raftkv.client.sansio.requests import (
 )
 from raftkv.client.sansio.retry import CONTROL, LEADER_READ, READ, STALE_READ, WRITE, WRITE_WITHOUT_SESSION
 from raftkv.common.units import Revision
-from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError
+from raftkv.errors import DeadlineExceeded, InvalidRequest, RaftKVError, Unsupported
 from raftkv.wire.commands import (
     DELETE_RANGE,
     GET,
@@ -795,6 +796,34 @@ class AsyncVerbs(AsyncWrites):
     ) -> None:
         """Revoke the permission that was granted for exactly this range. Raises RoleNotFound, PermissionNotGranted."""
         await self._write(auth_requests.revoke_permission(role, key, range_end, prefix), timeout)
+
+    async def role_set_quota(
+        self,
+        role: str,
+        *,
+        bytes: int | EllipsisType | None = ...,
+        leases: int | EllipsisType | None = ...,
+        pool_requests: int | EllipsisType | None = ...,
+        timeout: float | None = None,
+    ) -> None:
+        """Set quotas of a role. None removes a quota; one that is not named stays as it is.
+
+        `bytes`: of the keys and values in the ranges that the role may write. `leases`, `pool_requests`: how many its
+        users may have together. Above a quota they get NoSpace, TooManyLeases or TooManyPoolRequests. Raises
+        RoleNotFound, InvalidRequest, or Unsupported on etcd and while a member is older than version 0.3.2.
+        """
+        command = auth_requests.set_quota(role, bytes=bytes, leases=leases, pool_requests=pool_requests)
+        try:
+            await self._write(command, timeout)
+        except Unsupported as error:
+            if not error.message.startswith(f"operation {command[0]} is not known"):  # as older members answer
+                raise
+            text = "quotas need version 0.3.2 on every member: upgrade first"
+            raise Unsupported(text, details={"version": "0.3.2"}) from None
+
+    async def role_quotas(self, role: str, *, timeout: float | None = None) -> dict[str, Quota]:
+        """The quotas that a role has, with their use: "bytes", "leases" and "pool_requests". Raises RoleNotFound."""
+        return auth_requests.quotas(await self._read([ROLE_GET, 0, role], False, timeout))
 
     # Commands by kind.
 

@@ -181,8 +181,9 @@ class LeaseTtlTooLarge(InvalidRequest):
 
 
 class TooManyLeases(RaftKVError):
-    """The maximum number of leases (leases_max) is reached."""
+    """The maximum number of leases (leases_max), the user's share of it, or the quota of a role is reached."""
 
+    # details: role, quota, limit, used (of a role's quota); reserve (True: RESERVED may still succeed)
     code = "too_many_leases"
 
 
@@ -226,7 +227,7 @@ class FutureRevision(RaftKVError):
 
 
 class NoSpace(RaftKVError):
-    """The disk is full or the quota is reached: writes are refused, reads still work.
+    """The disk is full, or the quota of the store or of a role is reached: writes are refused, reads still work.
     Free space, or delete keys and compact.
     """
 

@@ -62,7 +62,7 @@ class PoolRequestNotFound(RaftKVError):
 
 
 class TooManyPoolRequests(RaftKVError):
-    """The maximum number of pool requests (pool_requests_max) is reached."""
+    """The maximum number of pool requests (pool_requests_max), a share of it, or the quota of a role is reached."""
 
     code = "too_many_pool_requests"
 

@@ -14,10 +14,10 @@ at each queue that has such keys now. That finds what an older version has left 
 import asyncio
 import logging
 import re
+from collections import OrderedDict
 from contextlib import contextmanager
 from importlib import import_module
-from itertools import islice
-from typing import TYPE_CHECKING, Callable, Final, Iterator
+from typing import TYPE_CHECKING, Callable, Final, Iterator, NamedTuple
 
 from raftkv.errors import InvalidRequest, NotANumber, RaftKVError, RequestTooLarge
 from raftkv.wire.identity import MEMBER
@@ -43,13 +43,62 @@ _KEY: Final = re.compile(rb".+/(?:c/[^/]+|[tpdj])/[^/]+", re.DOTALL)
 _LASTING: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 
 
+class Lost(NamedTuple):
+    """A key that has ended with its lease. `owner` is the user of the lease or, without one, the key's queue."""
+
+    key: bytes
+    owner: str | bytes
+    since_s: float
+
+
+class LostKeys:
+    """The keys to look at. Their owners take turns, so that one with many keys does not delay the others."""
+
+    def __init__(self) -> None:
+        self._by_owner: OrderedDict[str | bytes, OrderedDict[bytes, Lost]] = OrderedDict()
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def add(self, lost: Lost) -> None:
+        """Above KEYS_MAX, an owner with at least half of an equal share loses its oldest key."""
+        keys = self._by_owner.setdefault(lost.owner, OrderedDict())
+        self._count += keys.pop(lost.key, None) is None
+        keys[lost.key] = lost
+        if self._count > KEYS_MAX and len(keys) > KEYS_MAX // (2 * len(self._by_owner)):
+            is_only_key = len(keys) == 1  # there are very many owners
+            self._take_from(next(iter(self._by_owner)) if is_only_key else lost.owner)
+
+    def take(self) -> Lost:
+        """The oldest key of the owner whose turn it is."""
+        owner = next(iter(self._by_owner))
+        self._by_owner.move_to_end(owner)
+        return self._take_from(owner)
+
+    def forget(self, before_s: float) -> None:
+        """Forget the keys that were lost before this time."""
+        for owner, keys in list(self._by_owner.items()):
+            while keys and next(iter(keys.values())).since_s < before_s:
+                self._take_from(owner)
+
+    def _take_from(self, owner: str | bytes) -> Lost:
+        keys = self._by_owner[owner]
+        _, lost = keys.popitem(last=False)
+        self._count -= 1
+        if not keys:
+            del self._by_owner[owner]
+        return lost
+
+
 class JobUpkeep:
     """The upkeep by one member."""
 
     def __init__(self, api: "LocalApi", is_leading: Callable[[], bool]) -> None:
         self._api = api
         self._is_leading = is_leading
-        self._lost: dict[bytes, float] = {}  # keys that have ended with their leases, and since when; the oldest first
+        self._lost = LostKeys()
+        self._forget_at = 0.0
         self._has_looked = False  # at all queues, since this member leads
         self._retry_at = 0.0
         self._task: asyncio.Task[None] | None = None
@@ -61,16 +110,13 @@ class JobUpkeep:
         now, is_leading = loop.time(), self._is_leading()
         lost_keys = self._api.view.leases.lost_keys
         while lost_keys:
-            key = lost_keys.popleft()
+            key, user = lost_keys.popleft()
             if _KEY.fullmatch(key):
-                self._lost[key] = now
-        while self._lost:
-            oldest = next(iter(self._lost))
-            is_old = not is_leading and now - self._lost[oldest] > REMEMBERED_S
-            if not is_old and len(self._lost) <= KEYS_MAX:
-                break
-            del self._lost[oldest]
+                self._lost.add(Lost(key, user or next(jobs_of(key))[0], now))
         if not is_leading:
+            if now >= self._forget_at:
+                self._lost.forget(now - REMEMBERED_S)
+                self._forget_at = now + REMEMBERED_S / 10
             self.stop()
         elif self._task is None and now >= self._retry_at and (self._lost or not self._has_looked):
             self._task = loop.create_task(self._run())
@@ -84,8 +130,10 @@ class JobUpkeep:
     async def _run(self) -> None:
         try:
             while self._lost:
-                keys = list(islice(self._lost, TOGETHER))
-                if not all(await asyncio.gather(*map(self._look_at, keys))):
+                # A key that fails again and again must not pause the others.
+                if not any(
+                    await asyncio.gather(*(self._look_at_next() for _ in range(min(TOGETHER, len(self._lost)))))
+                ):
                     self._retry_at = asyncio.get_running_loop().time() + RETRY_S
                     return
             if not self._has_looked:
@@ -98,23 +146,24 @@ class JobUpkeep:
         finally:
             self._task = None
 
-    async def _look_at(self, key: bytes) -> bool:
-        """Do what has to be done because this key was lost. False: try it again later."""
-        since = self._lost.pop(key, 0.0)  # it can be lost again meanwhile
+    async def _look_at_next(self) -> bool:
+        """Do what has to be done because the next key was lost. False: it is tried again later."""
+        lost = self._lost.take()  # it can be lost again meanwhile
+        key = lost.key
         try:
             for prefix, name in jobs_of(key):
                 with _logging_lasting_errors(key):
                     await self._look_in(prefix, name, key)
         except asyncio.CancelledError:
-            self._lost.setdefault(key, since)  # for the next leader, which may be this member
+            self._lost.add(lost)  # for the next leader, which may be this member
             raise
         except RaftKVError:
-            self._lost.setdefault(key, since)
+            self._lost.add(lost)
             return False
         return True
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
-        """As `_look_at`, for one queue and one job that the key may belong to."""
+        """As `_look_at_next`, for one queue and one job that the key may belong to."""
         has_key, job, item = self._api.view.has_key, prefix + b"j/" + name, prefix + b"i" + key[len(prefix) + 1 :]
         is_of_job = key == job or await has_key(job)
         is_of_item = key.startswith(prefix + b"c/") and await has_key(item)

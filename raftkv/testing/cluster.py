@@ -313,7 +313,7 @@ class Cluster:
         if pool_deadline_ms is not None and pool_deadline_ms <= 1000 * (self.started_at + self.now_s) + 1:
             self._apply([POOL_TICK, 0])
         if self._upkeep is not None:
-            lost_keys = list(self.store.leases.lost_keys)
+            lost_keys = [key for key, _ in self.store.leases.lost_keys]
             self.store.leases.lost_keys.clear()
             if not self._upkeep.look_at(lost_keys):
                 self.expect(self.now_s + RETRY_S)

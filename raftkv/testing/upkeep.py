@@ -6,7 +6,7 @@ from typing import Any, Callable
 from raftkv.client.options import Options
 from raftkv.client.threads.dispatcher import run
 from raftkv.client.verbs import AsyncVerbs
-from raftkv.server.upkeep import _KEY, JobUpkeep
+from raftkv.server.upkeep import _KEY, JobUpkeep, Lost
 from raftkv.wire.commands import OK, Answer, Command, error_of
 
 
@@ -32,7 +32,8 @@ class MemoryUpkeep(JobUpkeep):
 
     def look_at(self, lost_keys: list[bytes]) -> bool:
         """Do what is due because these keys have ended with their leases. False: some of it has to be tried again."""
-        self._lost.update((key, 0.0) for key in lost_keys if _KEY.fullmatch(key))
-        for key in list(self._lost):
-            run(self._look_at(key))
+        for key in filter(_KEY.fullmatch, lost_keys):
+            self._lost.add(Lost(key, "", 0.0))
+        for _ in range(len(self._lost)):
+            run(self._look_at_next())
         return not self._lost

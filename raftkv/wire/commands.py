@@ -18,7 +18,7 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | LEASE_REVOKE | op, seq, lease id |
 | GUARDED | op, seq, [[key, create_revision], ...], command: PUT, DELETE_RANGE, TXN, INCREMENT or APPEND with seq 0, done iff each key was created at that revision |
 | TAKE | op, seq, guards (as GUARDED, or none), prefix, limit, new prefix: the first keys with the prefix are deleted. Unless the new prefix is empty, each is put again with that one and without a lease |
-| RESERVED | op, seq, command: TXN or LEASE_GRANT with seq 0, done although there is an alarm NOSPACE. The leader refuses it when its store has used up the reserve above the quota |
+| RESERVED | op, seq, command: TXN or LEASE_GRANT with seq 0, done although there is an alarm NOSPACE, a role's quota is reached or leases are scarce. The leader refuses it when that reserve is used up |
 | COMPACT | op, seq, revision: older versions are deleted and cannot be read any more |
 | PUBLISH_MEMBER | op, 0, node_id, name, incarnation, client_address, peer_address, version[, priority to lead] (proposed by members only) |
 | EXPIRE_SESSIONS | op, 0 (proposed by the leader only): delete the sessions that have expired at the entry's time |
@@ -36,7 +36,7 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | LEASE_TTL | op, flags (WITH_KEYS), lease id (asked of the leader) |
 | LEASES | op, flags (SERIALIZABLE) |
 | READ_TXN | op, flags (SERIALIZABLE), compares, success, failure: a TXN that contains only RANGE, in nested branches too |
-| AUTH_ENABLE to ROLE_REVOKE_PERMISSION, ISSUE_TOKEN, AUTH_STATUS to AUTH_LIST | users, roles and logins: see wire/users.py |
+| AUTH_ENABLE to ROLE_REVOKE_PERMISSION, ROLE_SET_QUOTA, ISSUE_TOKEN, AUTH_STATUS to AUTH_LIST | users, roles and logins: see wire/users.py |
 | RANGE | op, flags (SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED: do not count behind what is answered), key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create |
 
 A compare is [result, target, key, operand, range_end]. A key-value is [key, create_revision, mod_revision, version,

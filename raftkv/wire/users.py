@@ -10,6 +10,7 @@
 | ROLE_ADD, ROLE_DELETE | op, seq, role |
 | ROLE_GRANT_PERMISSION | op, seq, role, kind (READ, WRITE, READWRITE; None: not given), key, range_end |
 | ROLE_REVOKE_PERMISSION | op, seq, role, key, range_end |
+| ROLE_SET_QUOTA | op, seq, role, {one of QUOTAS: limit, or None to remove it}; the others stay |
 | ISSUE_TOKEN | op, 0, user, auth revision of the login, BLAKE2b of the token (proposed by members only): good on every member from here on |
 | AUTH_STATUS | op, flags (SERIALIZABLE) |
 | USER_GET, ROLE_GET | op, flags (SERIALIZABLE), name |
@@ -20,7 +21,7 @@
 | all writes | revision |
 | AUTH_STATUS | revision, enabled, auth revision |
 | USER_GET | revision, [role, ...] |
-| ROLE_GET | revision, [[kind, key, range_end], ...] |
+| ROLE_GET | revision, [[kind, key, range_end], ...][, {one of QUOTAS: [limit, use or None while it is counted]} if it has any] |
 | AUTH_LIST | revision, [name, ...] |
 
 Ranges are those of wire/commands.py. A password in clear is in none of them.
@@ -43,12 +44,13 @@ ROLE_DELETE: Final = 24
 ROLE_GRANT_PERMISSION: Final = 25
 ROLE_REVOKE_PERMISSION: Final = 26
 ISSUE_TOKEN: Final = 27
+ROLE_SET_QUOTA: Final = 31
 AUTH_STATUS: Final = 84
 USER_GET: Final = 85
 ROLE_GET: Final = 86
 AUTH_LIST: Final = 87
 
-AUTH_WRITES: Final = frozenset(range(AUTH_ENABLE, ROLE_REVOKE_PERMISSION + 1))
+AUTH_WRITES: Final = frozenset({*range(AUTH_ENABLE, ROLE_REVOKE_PERMISSION + 1), ROLE_SET_QUOTA})
 AUTH_READS: Final = frozenset({AUTH_STATUS, USER_GET, ROLE_GET, AUTH_LIST})
 
 READ, WRITE, READWRITE = 0, 1, 2  # etcd's numbers
@@ -56,6 +58,10 @@ LIST_USERS, LIST_ROLES = 0, 1
 TOKEN_DIGEST_BYTES: Final = 32
 NAME_BYTES_MAX: Final = 256
 ROOT: Final = "root"
+QUOTA_BYTES: Final = "bytes"
+QUOTA_LEASES: Final = "leases"
+QUOTA_POOL_REQUESTS: Final = "pool_requests"
+QUOTAS: Final = (QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS)
 
 _SERIALIZABLE: Final = 1  # as in commands.py, which imports this file
 _INT64_MAX: Final = 2**63 - 1
@@ -103,6 +109,16 @@ def _check_revoke_permission(command: Sequence[Any], bounds: Bounds) -> int:
     return _name_bytes(role) + _range_bytes(key, range_end, bounds)
 
 
+def _check_set_quota(command: Sequence[Any], bounds: Bounds) -> int:
+    _, _, role, changes = _fields(command, 4)
+    if type(changes) is not dict or not changes or any(kind not in QUOTAS for kind in changes):
+        raise InvalidRequest(f"name at least one quota, and only these: {', '.join(QUOTAS)}")
+    for kind, limit in changes.items():
+        if limit is not None and (type(limit) is not int or not 0 <= limit <= _INT64_MAX):
+            raise InvalidRequest(f"the quota of {kind} must be a whole number of 0 or more, or None to remove it")
+    return _name_bytes(role)
+
+
 def check_issue_token(command: Sequence[Any]) -> None:
     """Raises InvalidRequest. Not among the others: no client may send it."""
     _, _, user, auth_revision, digest = _fields(command, 5)
@@ -138,6 +154,7 @@ AUTH_CHECKS: Final[dict[int, Callable[[Sequence[Any], Bounds], int]]] = {
     ROLE_DELETE: _check_name,
     ROLE_GRANT_PERMISSION: _check_grant_permission,
     ROLE_REVOKE_PERMISSION: _check_revoke_permission,
+    ROLE_SET_QUOTA: _check_set_quota,
     AUTH_STATUS: _check_status,
     USER_GET: _check_get,
     ROLE_GET: _check_get,

@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 
 from raftkv.wire.commands import CLIENT_WRITES, RESERVED, SYSTEM_WRITES, TAKE, UPGRADE_FORMAT
 from raftkv.wire.pools import POOL_ASK, POOL_SET_MACHINES
+from raftkv.wire.users import ROLE_SET_QUOTA
 
 Version: TypeAlias = tuple[int, int, int]
 
@@ -27,6 +28,7 @@ SINCE: Final[dict[int, Version]] = {
     **dict.fromkeys((POOL_SET_MACHINES, POOL_ASK), (0, 2, 0)),
     TAKE: (0, 3, 0),
     RESERVED: (0, 3, 1),
+    ROLE_SET_QUOTA: (0, 3, 2),
     UPGRADE_FORMAT: (0, 3, 2),
 }
 

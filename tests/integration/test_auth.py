@@ -90,6 +90,7 @@ REQUESTS: dict[int, list[Any]] = {
     users.ROLE_DELETE: [users.ROLE_DELETE, 0, "a"],
     users.ROLE_GRANT_PERMISSION: [users.ROLE_GRANT_PERMISSION, 0, "a", users.READ, b"\0", b"\0"],
     users.ROLE_REVOKE_PERMISSION: [users.ROLE_REVOKE_PERMISSION, 0, "a", b"a/", b"a0"],
+    users.ROLE_SET_QUOTA: [users.ROLE_SET_QUOTA, 0, "a", {"leases": None}],
     users.AUTH_STATUS: [users.AUTH_STATUS, 0],
     users.USER_GET: [users.USER_GET, 0, "ann"],
     users.ROLE_GET: [users.ROLE_GET, 0, "a"],

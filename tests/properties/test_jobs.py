@@ -288,7 +288,7 @@ class Story:
             for _ in range(self.chance.randrange(1, 40)):
                 await self.turn()
             while lost_keys:
-                for prefix, name in jobs_of(lost_keys.popleft()):
+                for prefix, name in jobs_of(lost_keys.popleft()[0]):
                     await self.do("lead", Upkeep(JobTable(kv, prefix)).settle(name.decode()))
 
     def unfinished(self):

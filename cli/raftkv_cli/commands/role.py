@@ -1,11 +1,12 @@
-"""`raftkv role add|delete|get|list|grant-permission|revoke-permission`: roles and their permissions on key ranges."""
+"""`raftkv role add|delete|get|list|grant-permission|revoke-permission|set-quota`: roles, permissions and quotas."""
 
-from typing import Any, cast, get_args
+from typing import Any, Callable, cast, get_args
 
-from raftkv.client.sansio.auth_requests import Kind, Permission
+from raftkv.client.sansio.auth_requests import Kind, Permission, Quota
 from raftkv.wire.commands import prefix_range_end
 from raftkv_cli.call import Call, one_column
 from raftkv_cli.connect import OPEN_END
+from raftkv_cli.converters import in_bytes, integer_at_least
 from raftkv_cli.output import named_bytes, readable
 from raftkv_cli.spec import Action, Argument, OneOf, Option, UsageError, Verb
 
@@ -22,12 +23,31 @@ def delete(call: Call) -> None:
 
 def get(call: Call) -> None:
     permissions = call.client.role_get(call.arguments["ROLE"])
-    rows = [(permission.kind, printable(permission)) for permission in permissions]
-    call.show(
-        {"name": call.arguments["ROLE"], "permissions": [document(permission) for permission in permissions]},
-        map(" ".join, rows),
-        table=(("kind", "range"), rows),
-    )
+    rows: list[tuple[str, str]] = [(permission.kind, printable(permission)) for permission in permissions]
+    found: dict[str, Any] = {"name": call.arguments["ROLE"], "permissions": list(map(document, permissions))}
+    if quotas := call.client.role_quotas(call.arguments["ROLE"]):
+        rows += [("quota", quota_text(kind, quota)) for kind, quota in quotas.items()]
+        found["quotas"] = {kind: quota._asdict() for kind, quota in quotas.items()}
+    call.show(found, map(" ".join, rows), table=(("kind", "range"), rows))
+
+
+def quota_text(kind: str, quota: Quota) -> str:
+    if quota.used is None:
+        return f"{kind}: {quota.limit}, the use is being counted"
+    return f"{kind}: {quota.used} of {quota.limit} used"
+
+
+def set_quota(call: Call) -> None:
+    limits = {option[2:].replace("-", "_"): call.options[option] for option in QUOTAS if option in call.options}
+    if not limits:
+        raise UsageError(f"set-quota needs at least one of {', '.join(QUOTAS)}")
+    call.client.role_set_quota(call.arguments["ROLE"], **limits)
+    call.show_ok()
+
+
+def or_none(convert: Callable[[str], int]) -> Callable[[str], int | None]:
+    """A converter that also accepts `none`."""
+    return lambda text: None if text == "none" else convert(text)
 
 
 def list_all(call: Call) -> None:
@@ -80,6 +100,7 @@ def document(permission: Permission) -> dict[str, Any]:
 
 
 RANGES = ("--prefix", "--from-key", "--all")
+QUOTAS = ("--bytes", "--leases", "--pool-requests")
 ACTIONS = {
     "add": Action(add, ("ROLE",)),
     "delete": Action(delete, ("ROLE",)),
@@ -87,13 +108,15 @@ ACTIONS = {
     "list": Action(list_all),
     "grant-permission": Action(grant, ("ROLE", "KIND", "KEY"), ("RANGE_END",), RANGES),
     "revoke-permission": Action(revoke, ("ROLE", "KEY"), ("RANGE_END",), RANGES),
+    "set-quota": Action(set_quota, ("ROLE",), (), QUOTAS),
 }
 
 VERB = Verb(
     description=(
         "Actions: add ROLE; delete ROLE; get ROLE; list; grant-permission ROLE KIND KEY [RANGE_END]; "
-        "revoke-permission ROLE KEY [RANGE_END].\n"
-        "KIND is read, write or readwrite. revoke-permission needs exactly the range that was granted."
+        "revoke-permission ROLE KEY [RANGE_END]; set-quota ROLE.\n"
+        "KIND is read, write or readwrite. revoke-permission needs exactly the range that was granted. "
+        "set-quota changes only the quotas that it names; the value none removes one."
     ),
     actions=ACTIONS,
     arguments=(
@@ -107,11 +130,25 @@ VERB = Verb(
         Option("--prefix", "all keys that start with KEY"),
         Option("--from-key", "KEY and all keys after it"),
         Option("--all", "required with an empty KEY and --prefix or --from-key, which means every key"),
+        Option(
+            "--bytes",
+            "set-quota: size of the keys and values that the role may write, such as 1GiB",
+            "SIZE",
+            convert=or_none(in_bytes),
+        ),
+        Option("--leases", "set-quota: leases of all users of the role", "N", convert=or_none(integer_at_least(0))),
+        Option(
+            "--pool-requests",
+            "set-quota: their granted and waiting requests of pools",
+            "N",
+            convert=or_none(integer_at_least(0)),
+        ),
     ),
     examples=(
         ("raftkv role add jobs", "creates a role without permissions"),
         ("raftkv role grant-permission jobs readwrite jobs/ --prefix", "all keys that start with jobs/"),
-        ("raftkv role get jobs", "prints its permissions"),
+        ("raftkv role set-quota jobs --bytes 1GiB --leases 5000", "limits what its users can take"),
+        ("raftkv role get jobs", "prints its permissions, its quotas and their use"),
     ),
     writes=True,
 )

@@ -20,6 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, AsyncIterator, Awaitable, Callable, Container, NamedTuple, Sequence, TypeAlias
 
+from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, start
 from raftkv.client.recipes.base.block import begins_block
 from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
@@ -461,7 +462,7 @@ class AsyncQueue(AsyncWorkQueue):
         """Keep an item claimed for some seconds, by a lease that nobody renews,
         unless another worker has claimed it.
         """
-        lease = await self.kv.lease_grant(seconds)
+        lease = await reserve.grant(self.kv, seconds, ends_work=False, holds=True)
         put = Put(claim, "delayed", lease=lease.id)
         if not (await self.kv.txn().if_(exists(item), missing(claim)).then(put).commit()).succeeded:
             await self.kv.lease_revoke(lease.id)

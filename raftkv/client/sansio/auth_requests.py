@@ -1,5 +1,6 @@
 """The verbs of users and roles as commands, and their answers as named tuples; for both clients."""
 
+from types import EllipsisType
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftkv.client.sansio.requests import Bytes, bounds
@@ -10,6 +11,7 @@ from raftkv.wire.users import (
     READWRITE,
     ROLE_GRANT_PERMISSION,
     ROLE_REVOKE_PERMISSION,
+    ROLE_SET_QUOTA,
     USER_ADD,
     WRITE,
 )
@@ -28,6 +30,13 @@ class Permission(NamedTuple):
     kind: Kind
     key: bytes
     range_end: bytes
+
+
+class Quota(NamedTuple):
+    """One quota of a role, and how much of it is used. `used` is None while the member still counts the keys."""
+
+    limit: int
+    used: int | None
 
 
 class AuthStatus(NamedTuple):
@@ -54,6 +63,16 @@ def grant_permission(
 def revoke_permission(role: str, key: Bytes | None, range_end: Bytes | None, prefix: Bytes | None) -> Command:
     """Raises InvalidRequest."""
     return [ROLE_REVOKE_PERMISSION, 0, role, *bounds(key, range_end, prefix)]
+
+
+def set_quota(role: str, **limits: int | EllipsisType | None) -> Command:
+    """Quotas whose limit is `...` stay as they are."""
+    return [ROLE_SET_QUOTA, 0, role, {kind: limit for kind, limit in limits.items() if limit is not ...}]
+
+
+def quotas(answer: Answer) -> dict[str, Quota]:
+    """Older members and etcd have no quotas, and answer as for a role without any."""
+    return {kind: Quota(*items) for kind, items in answer[3].items()} if len(answer) > 3 else {}
 
 
 def permissions(answer: Answer) -> list[Permission]:

@@ -8,6 +8,8 @@ from typing import Final
 
 from raftkv.common.limits import Limits
 from raftkv.errors import NoSpace, Overloaded
+from raftkv.server.replica.write_queue import WriteQueue
+from raftkv.server.store.tally import is_over_share, share_text
 
 RESERVE_PERCENT: Final = 10
 """Of the quota."""
@@ -20,6 +22,18 @@ def refusal_of_writes(limits: Limits, commands: int, size_bytes: int) -> Overloa
     if size_bytes > limits.pending_writes_bytes_max:
         return _overloaded("pending_writes_bytes_max", limits.pending_writes_bytes_max)
     return None
+
+
+def refusal_of_user(limits: Limits, queue: WriteQueue, user: str, commands: int, size_bytes: int) -> Overloaded | None:
+    """The error if the user has its share of the writes in progress, which would be `commands` of `size_bytes`."""
+    own, limit = queue.commands_by_user.of(user), limits.pending_writes_max
+    what, name = "queued writes", "pending_writes_max"
+    if not is_over_share(own, limit - commands):
+        own, limit = queue.bytes_by_user.of(user), limits.pending_writes_bytes_max
+        what, name = "bytes of queued writes", "pending_writes_bytes_max"
+        if not is_over_share(own, limit - size_bytes):
+            return None
+    return Overloaded(f"{share_text(f'user {user!r}', own, what, name, limit)}: try again later")
 
 
 def refusal_of_reads(limits: Limits, commands: int) -> Overloaded | None:

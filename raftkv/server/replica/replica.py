@@ -42,7 +42,7 @@ class RunQueue:
                     commands go to the front of their queue
         WRITES      propose what is queued as log entries
         READ_ROUNDS start a ReadIndex round, and answer the reads and requests about leases whose index is applied
-        PORTIONS    go on with reads that have large answers
+        PORTIONS    go on with reads that have large answers, and with counting the keys of a new quota
         WATCHES     start watches, deliver events
         then        what the core asks for: send, save, apply, answer; last, the sync of the journal
 

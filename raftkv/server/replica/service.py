@@ -29,7 +29,7 @@ from raftkv.errors import (
 from raftkv.server.raft.effects import ReadReady, RoleChange
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.raft.node import Raft
-from raftkv.server.replica.admission import refusal_of_reads, refusal_of_reserved, refusal_of_writes
+from raftkv.server.replica.admission import refusal_of_reads, refusal_of_reserved, refusal_of_user, refusal_of_writes
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, NEVER_MS, NOBODY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
@@ -39,6 +39,7 @@ from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads, ReadExecutor
 from raftkv.server.replica.reconfiguration import Reconfiguration, Request
 from raftkv.server.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
+from raftkv.server.replica.shares import Shares
 from raftkv.server.replica.system_proposals import AutoCompaction, BootstrapRecord, SystemProposals
 from raftkv.server.replica.watch_service import BARRIER, WatchService
 from raftkv.server.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
@@ -225,6 +226,7 @@ class Service:
             True  # until `no_store` has once been None; the hot path reads it first and saves that call
         )
         self._version_gate = VersionGate(state_machine)
+        self._shares = Shares()
         self._proposed_writes = ProposedWrites()
         self._pending_reads = PendingReads(first_read_context)
         self._read_executor = ReadExecutor(state_machine)
@@ -299,7 +301,9 @@ class Service:
             return
         if store.auth.enabled and store.cluster.format < TEAMS_FORMAT:
             self._upgrade_format_for(group)
-        self._write_queue.add(group, self.now_ms)
+        admitted = self._shares.admit(store, group)
+        if admitted is not None:
+            self._write_queue.add(admitted, self.now_ms)
         self.run_queue.schedule(WRITES)
 
     def _upgrade_format_for(self, group: Group) -> None:
@@ -438,8 +442,17 @@ class Service:
             self._serve_confirmed()
         if due & PORTIONS and self._read_executor.step() and self._read_executor.pending_commands:
             self.run_queue.schedule(PORTIONS)
+        if due & PORTIONS and self._state_machine.store.quota_use.uncounted:
+            self._count_quota_use()
         if due & WATCHES and not self._state_machine.store.is_applying:  # no watch starts within an entry
             self.watch_service.step()
+
+    def _count_quota_use(self) -> None:
+        """One step per turn, from the next tick on. If the store cannot be read now, a later tick goes on."""
+        store = self._state_machine.store
+        if self._state_machine.refusal is None and not store.is_applying:
+            store.quota_use.step()
+            self.run_queue.schedule(PORTIONS)
 
     def _serve_confirmed(self) -> None:
         reads, about_leases = self._pending_reads.pop_ready(self._state_machine.store.applied_index)
@@ -641,7 +654,8 @@ class Service:
         size_bytes = proposals.pending_bytes + queue.size_bytes + group.size_bytes
         if commands > limits.pending_writes_max or size_bytes > limits.pending_writes_bytes_max:
             return refusal_of_writes(limits, commands, size_bytes)
-        return None
+        user = group.caller.user
+        return refusal_of_user(limits, queue, user, commands, size_bytes) if user else None
 
     def _submit_lease_proposal(self, group: Group) -> None:
         """Proposals of the lessor go to the front of the queue, so that load does not delay keep-alives."""

@@ -15,6 +15,7 @@ from raftkv.common.limits import Limits
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import DeadlineExceeded, Overloaded, RaftKVError
 from raftkv.server.replica.groups import Group
+from raftkv.server.store.tally import is_over_share, share_text
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.wire import builders
 from raftkv.wire.commands import FAILED, Answer, error_of, failure
@@ -126,6 +127,11 @@ class WatchService:
                         )
                     )
                 )
+                return
+            own = self._hub.waits.by_user.of(caller.user)
+            if is_over_share(own, self._waits_max - len(self._hub.waits)):
+                text = share_text(f"user {caller.user!r}", own, "waits on this member", "waits_max", self._waits_max)
+                done.answer(failure(Overloaded(f"{text}: end some, or use another member")))
                 return
             try:
                 done.wait = self._hub.waits.add(command, done.answer, deadline_ms, *caller)

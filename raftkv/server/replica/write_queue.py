@@ -7,6 +7,7 @@ from typing import Callable, Final, Sequence
 from raftkv.common.units import Index, Milliseconds, Term
 from raftkv.errors import DeadlineExceeded, LeadershipLost, RaftKVError
 from raftkv.server.replica.groups import NEVER_MS, NOBODY, Group
+from raftkv.server.store.tally import Tally
 from raftkv.wire.commands import Answer
 
 OnDropped = Callable[[Group, RaftKVError], None]
@@ -30,7 +31,15 @@ class WriteQueue:
     behind it get that time.
     """
 
-    __slots__ = ("_entry_bytes_max", "_groups", "on_dropped", "pending_commands", "size_bytes")
+    __slots__ = (
+        "_entry_bytes_max",
+        "_groups",
+        "bytes_by_user",
+        "commands_by_user",
+        "on_dropped",
+        "pending_commands",
+        "size_bytes",
+    )
 
     def __init__(self, entry_bytes_max: int) -> None:
         self.on_dropped: OnDropped = _ignore
@@ -38,6 +47,8 @@ class WriteQueue:
         self._groups: list[Group] = []
         self.size_bytes = 0
         self.pending_commands = 0
+        self.bytes_by_user = Tally()
+        self.commands_by_user = Tally()
 
     def __len__(self) -> int:
         return len(self._groups)
@@ -48,6 +59,8 @@ class WriteQueue:
         self._groups.append(group)
         self.size_bytes += group.size_bytes
         self.pending_commands += len(group.commands)
+        if group.caller.user:
+            self._count_for_user(group, 1)
 
     def add_first(self, group: Group, now_ms: Milliseconds) -> None:
         """Put the group in front of all others."""
@@ -60,6 +73,12 @@ class WriteQueue:
         for group in groups:
             self.size_bytes += sign * group.size_bytes
             self.pending_commands += sign * len(group.commands)
+            if group.caller.user:
+                self._count_for_user(group, sign)
+
+    def _count_for_user(self, group: Group, sign: int) -> None:
+        self.bytes_by_user.add(group.caller.user, sign * group.size_bytes)
+        self.commands_by_user.add(group.caller.user, sign * len(group.commands))
 
     def pop_entry(self, now_ms: Milliseconds, commit_latency_ms: Milliseconds) -> list[Group]:
         """Remove and return the groups for one log entry: at most `entry_bytes_max`, or one larger group.

@@ -161,6 +161,7 @@ def _check_owner(state: State, session: StoredSession, user: Any) -> None:
     """
     if session.user is None:
         session.user = user
+        state.sessions.by_user.add(user, 1)
     elif state.auth_enabled or user is not None:
         raise InvalidRequest("the session belongs to another user")
 

@@ -13,6 +13,7 @@ import msgpack
 
 from raftkv.common.units import Milliseconds
 from raftkv.server.store.keyspace.keyspace import SESSIONS, Item, Keyspace
+from raftkv.server.store.tally import Tally
 from raftkv.wire.commands import FAILED, Answer
 from raftkv.wire.settings import Settings
 
@@ -114,10 +115,11 @@ class StoredSession:
 class Sessions:
     """All sessions in the order in which they expire. All have the same TTL, and each use moves one to the end."""
 
-    __slots__ = ("_dirty", "by_id")
+    __slots__ = ("_dirty", "by_id", "by_user")
 
     def __init__(self) -> None:
         self.by_id: OrderedDict[bytes, StoredSession] = OrderedDict()
+        self.by_user = Tally()
         self._dirty: set[bytes] = set()  # changed since the last `take_changes`, including expired ones
 
     def __len__(self) -> int:
@@ -129,6 +131,7 @@ class Sessions:
     def create(self, session_id: bytes, user: str | None) -> StoredSession:
         assert session_id not in self.by_id, "a session is created once"
         session = self.by_id[session_id] = StoredSession(user)
+        self.by_user.add(user, 1)
         return session
 
     def renew(self, session_id: bytes, session: StoredSession, now_ms: Milliseconds, settings: Settings) -> None:
@@ -146,7 +149,7 @@ class Sessions:
                 break
             expired.append(session_id)
         for session_id in expired:
-            del self.by_id[session_id]
+            self.by_user.add(self.by_id.pop(session_id).user, -1)
         self._dirty.update(expired)
         return sorted(expired)
 
@@ -192,6 +195,7 @@ def load_sessions(keyspace: Keyspace) -> Sessions:
     sessions = Sessions()
     for _, session_id, session in sorted(loaded, key=lambda item: item[:2]):
         sessions.by_id[session_id] = session
+        sessions.by_user.add(session.user, 1)
     return sessions
 
 

@@ -8,6 +8,7 @@ from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.members import Cluster
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.pools.pools import Pools
+from raftkv.server.store.quotas import QuotaUse
 from raftkv.server.store.sessions import Sessions
 from raftkv.wire.validate import plain_value_bytes_max
 
@@ -34,6 +35,7 @@ class State:
         "key_bytes_max",
         "mvcc",
         "pools",
+        "quota_use",
         "sessions",
         "term",
         "user",
@@ -48,6 +50,7 @@ class State:
         self.auth = auth
         self.pools = pools
         self.access = Access(auth, mvcc.leases)
+        self.quota_use = QuotaUse(auth, mvcc, pools.counts.tally)
         self.auth_enabled = auth.enabled
         self.user: Any = None  # of the write group that is being applied
         self.auth_revision: Any = 0

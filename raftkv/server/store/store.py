@@ -71,6 +71,10 @@ class Store:
         self.auth: Final = self._state.auth  # users and roles
         self.access: Final = self._state.access  # checks permissions against the applied state
         self.leases: Final = mvcc.leases  # the leader's Lessor keeps their deadlines
+        # For the leader's shares and quotas (replica/shares.py). Read-only for callers.
+        self.sessions: Final = self._state.sessions
+        self.pools: Final = pools
+        self.quota_use: Final = self._state.quota_use
         self.keyspace = keyspace
         self._limits = limits
         self.applied_index: Index = stored.applied_index

@@ -342,3 +342,30 @@ def test_queues_can_have_any_name():
     assert list(jobs_of(b"train/t/a")) == [(b"train/", b"a")]
     assert list(jobs_of(b"my/c/t/a")) == [(b"my/", b"t"), (b"my/c/", b"a")]
     assert list(jobs_of(b"c/c/c/c/c")) == [(b"c/c/", b"c")]
+
+
+async def test_a_queue_with_many_due_jobs_does_not_delay_another(cluster):
+    kv = cluster.connect()
+    flooded, jobs = AsyncJobs(kv, "flooded"), AsyncJobs(kv, "other")
+    member = leader(cluster)
+    await quiet(member)
+    for _ in range(5 * upkeep.TOGETHER):
+        await flooded.submit("x", after=60)
+    await jobs.submit("x", job_id="a", after=61)
+    cluster.advance(60.9)
+    cluster.advance(2)
+    written = cluster.store.revision
+    await quiet(member)
+    assert (await jobs.get("a")).state == "queued"
+    assert 0 < (await jobs.get("a")).revision - written <= 2 * upkeep.TOGETHER
+
+
+def test_an_owner_with_too_many_lost_keys_loses_only_its_own(monkeypatch):
+    monkeypatch.setattr(upkeep, "KEYS_MAX", 10)
+    lost = upkeep.LostKeys()
+    for number, owner in enumerate(["ann", *["eve"] * 100, "bob"]):
+        lost.add(upkeep.Lost(b"%d" % number, owner, number))
+    assert len(lost) <= 11
+    assert [lost.take().owner for _ in range(4)] == ["ann", "eve", "bob", "eve"]
+    lost.forget(100)
+    assert (lost.take().key, len(lost)) == (b"100", 0)

@@ -80,6 +80,7 @@ async def enter_lease(
             raise inherited_error("this lease")
         return handle
     lease = kv.lease(ttl, timeout=max(timeout, kv._timeout_s) if timeout else None)
+    lease._uses_reserve = True
     try:
         if reuses:
             lease._reuse(what)

@@ -1,5 +1,7 @@
 """Writes that end work, which a cluster over its quota still accepts from a reserve (RESERVED in wire/commands.py).
 
+So does a role over its quota, and a cluster that has few leases left.
+
 The plain write is always tried first. So the log of a cluster that was never full has no such command, and its members
 can go back to a version that does not know it.
 """
@@ -10,7 +12,7 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.results import GrantedLease, TxnResult, granted_lease, txn_result
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.txn import Txn
-from raftkv.errors import InvalidRequest, NoSpace, RaftKVError, Unsupported
+from raftkv.errors import InvalidRequest, NoSpace, RaftKVError, TooManyLeases, Unsupported
 from raftkv.wire.commands import RESERVED, Answer, Command
 
 
@@ -25,17 +27,22 @@ async def commit(kv: ClientOperations, txn: Txn[Any], *, ends_work: bool) -> Txn
     return result
 
 
-async def grant(kv: ClientOperations, ttl: float, lease_id: int = 0, *, ends_work: bool) -> GrantedLease:
-    """As `kv.lease_grant`. With `ends_work`, it may use the reserve."""
+async def grant(
+    kv: ClientOperations, ttl: float, lease_id: int = 0, *, ends_work: bool, holds: bool = False
+) -> GrantedLease:
+    """As `kv.lease_grant`. With `ends_work`, it may use any reserve.
+
+    With `holds`, it belongs to a claim. It may use the cluster's reserve of leases then, but exceed no quota.
+    """
     try:
         return await kv.lease_grant(ttl, lease_id=lease_id)
-    except NoSpace as refusal:
-        if not ends_work:
+    except (NoSpace, TooManyLeases) as refusal:
+        if not (ends_work or (holds and refusal.details.get("reserve"))):
             raise
         return granted_lease(await _from_reserve(kv, requests.lease_grant(ttl, lease_id), refusal))
 
 
-async def _from_reserve(kv: ClientOperations, command: Command, refusal: NoSpace) -> Answer:
+async def _from_reserve(kv: ClientOperations, command: Command, refusal: RaftKVError) -> Answer:
     """Raises `refusal` if the cluster has no reserve."""
     if refusal.may_have_happened:
         raise refusal  # the caller first has to find out whether it has

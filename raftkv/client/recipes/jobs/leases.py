@@ -40,12 +40,14 @@ class OwnLease(NamedTuple):
     """Writes the key that proves whose lease it is."""
 
 
-async def grant_for(kv: ClientOperations, key: bytes, seconds: float, *, ends_work: bool = False) -> OwnLease:
-    """Grant a lease for a key of a queue. `ends_work`: see reserve.py. Raises the RaftKVError of a failed grant."""
+async def grant_for(
+    kv: ClientOperations, key: bytes, seconds: float, *, ends_work: bool = False, holds: bool = False
+) -> OwnLease:
+    """Grant a lease for a key of a queue. `ends_work`, `holds`: see reserve.py. Raises the error of the grant."""
     value = (nonce() + nonce()).encode()
     lease_id = _lease_id(key, value)
     with suppress(LeaseExists):  # etcd answers so when the answer to the first attempt was lost
-        await reserve.grant(kv, seconds, lease_id, ends_work=ends_work)
+        await reserve.grant(kv, seconds, lease_id, ends_work=ends_work, holds=holds)
     return OwnLease(lease_id, Put(key, value, lease=lease_id))
 
 

@@ -267,7 +267,7 @@ class JobTable:
         ends_work = old is not None and (ends_claim or new.has_ended or RUNNING == old.state != new.state)
         while True:
             timers = {
-                key: await grant_for(self.kv, key, time_s, ends_work=ends_work)
+                key: await grant_for(self.kv, key, time_s, ends_work=ends_work, holds=new.state == RUNNING)
                 for key, time_s in self._new_timers(old, new).items()
             }
             granted = [timer.id for timer in timers.values()]

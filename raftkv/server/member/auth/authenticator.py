@@ -19,6 +19,7 @@ from raftkv.errors import (
     InsecurePeers,
     InvalidAuthToken,
     InvalidRequest,
+    Overloaded,
     RaftKVError,
 )
 from raftkv.server.member.answer_waiter import ask
@@ -27,6 +28,7 @@ from raftkv.server.member.auth.tokens import Tokens, digest_of, draw_token, inde
 from raftkv.server.replica.service import Service
 from raftkv.server.replica.watch_service import BARRIER
 from raftkv.server.store.store import Store
+from raftkv.server.store.tally import Tally, is_over_share, share_text
 from raftkv.wire import builders
 from raftkv.wire.identity import ANONYMOUS, NEVER_OUTDATED, Caller
 from raftkv.wire.passwords import PASSWORD_BYTES_MAX, hash_password
@@ -83,6 +85,7 @@ class Authenticator:
         self.tokens = Tokens(lambda: holder.store.auth, loop.time, limits.token_ttl_ms / 1000, limits.tokens_max)
         self._password_verifier = PasswordVerifier(loop, limits.logins_pending_max)
         self._waiting_lookups = 0
+        self._connections = Tally()
         self._tasks: set[asyncio.Task[None]] = set()
         self._refresh_timer: asyncio.TimerHandle | None = None
         self.logins = self.logins_refused = 0
@@ -107,6 +110,17 @@ class Authenticator:
         for task in self._tasks:
             task.cancel()
         self._password_verifier.close()
+
+    def count_connection(self, former: str | None, user: str | None) -> Overloaded | None:
+        """A connection of `former` logs in as `user`, or ends (None). Returns the error if that exceeds a share."""
+        connections, limit = self._connections, self._limits.client_connections_max
+        own = connections.of(user)
+        if user != former and is_over_share(own, limit - connections.total):
+            text = share_text(f"user {user!r}", own, "connections to this member", "client_connections_max", limit)
+            return Overloaded(f"{text}: use fewer clients, or another member")
+        connections.add(former, -1)
+        connections.add(user, 1)
+        return None
 
     # Logging in.
 

@@ -161,6 +161,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._session: bytes | None = None
         self._ack_below = 0
         self._caller = ANONYMOUS
+        self._counted_user: str | None = None  # whose share of connections it counts for
         self._register = self._is_logging_in = False
         self._in_flight = self._in_flight_bytes = 0
         self._reading_paused = False
@@ -187,6 +188,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._transport = None
         if self._watches is not None:
             self._watches.close()
+        if self._counted_user is not None:
+            self._api.authenticator.count_connection(self._counted_user, None)
+            self._counted_user = None
         self.takes_answers = None
         self._cancel_timer()
         self._release()
@@ -494,6 +498,12 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if isinstance(found, RaftKVError):
                 self._answer_now(request_id, failure(found))
                 return
+            if self._transport is not None:
+                refusal = self._api.authenticator.count_connection(self._counted_user, found.user)
+                if refusal is not None:
+                    self._answer_now(request_id, failure(refusal))
+                    return
+                self._counted_user = found.user
             self._submit()  # requests before the login keep the previous user
             self._caller = found
             self._answer_now(request_id, [OK, found.auth_revision])

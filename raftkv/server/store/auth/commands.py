@@ -25,7 +25,7 @@ from raftkv.errors import (
     UserNotFound,
 )
 from raftkv.server.store.auth.permissions import Permission, is_valid_range
-from raftkv.server.store.auth.users import IssuedToken, User, role_key, user_key
+from raftkv.server.store.auth.users import IssuedToken, User, quota_key, role_key, user_key
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.users import (
     AUTH_DISABLE,
@@ -38,6 +38,7 @@ from raftkv.wire.users import (
     ROLE_GET,
     ROLE_GRANT_PERMISSION,
     ROLE_REVOKE_PERMISSION,
+    ROLE_SET_QUOTA,
     ROOT,
     USER_ADD,
     USER_CHANGE_PASSWORD,
@@ -48,6 +49,7 @@ from raftkv.wire.users import (
     check_issue_token,
 )
 from raftkv.wire.validate import validate
+from raftkv.wire.versions import TEAMS_FORMAT
 
 if TYPE_CHECKING:
     from raftkv.server.store.state import State
@@ -153,7 +155,8 @@ def _role_delete(state: "State", command: Command) -> Answer:
     holders = sorted(name for name, user in auth.users.items() if role in user.roles)
     for name in holders:
         auth.users[name].roles.remove(role)
-    return _done(state, role_key(role), *map(user_key, holders))
+    quotas = [quota_key(role)] if auth.quotas.pop(role, None) else []
+    return _done(state, role_key(role), *map(user_key, holders), *quotas)
 
 
 def _grant_permission(state: "State", command: Command) -> Answer:
@@ -190,6 +193,25 @@ def _revoke_permission(state: "State", command: Command) -> Answer:
     return _done(state, role_key(role))
 
 
+def _set_quota(state: "State", command: Command) -> Answer:
+    """A quota may be below the current use. Nothing is deleted then, but nothing can be added."""
+    _, _, role, changes = command
+    if role == ROOT:
+        raise InvalidAuthManagement("the role root cannot have a quota")
+    _role(state, role)
+    quotas = state.auth.quotas
+    old = quotas.get(role, {})
+    new = {kind: limit for kind, limit in sorted({**old, **changes}.items()) if limit is not None}
+    if new == old:
+        return [OK, state.mvcc.revision]
+    state.upgrade_format(TEAMS_FORMAT)
+    if new:
+        quotas[role] = new
+    else:
+        del quotas[role]
+    return _done(state, quota_key(role))
+
+
 def _issue_token(state: "State", command: Command) -> Answer:
     """Announce the token of a login to all members.
 
@@ -223,6 +245,7 @@ def _role(state: "State", name: str) -> list[Permission]:
 def _done(state: "State", *keys: bytes, raises_revision: bool = True) -> Answer:
     state.effects.append(state.auth.record_change(*keys, raises_revision=raises_revision))
     state.auth_enabled = state.auth.enabled
+    state.quota_use.update()
     return [OK, state.mvcc.revision]
 
 
@@ -238,6 +261,7 @@ _APPLIED: Final[dict[int, Callable[["State", Command], Answer]]] = {
     ROLE_DELETE: _role_delete,
     ROLE_GRANT_PERMISSION: _grant_permission,
     ROLE_REVOKE_PERMISSION: _revoke_permission,
+    ROLE_SET_QUOTA: _set_quota,
 }
 
 
@@ -267,5 +291,6 @@ def read_auth(state: "State", command: Sequence[Any]) -> Answer:
     if kind == USER_GET:
         return [OK, revision, list(_user(state, name).roles)]
     if kind == ROLE_GET:
-        return [OK, revision, [list(permission) for permission in _role(state, name)]]
+        permissions = [list(permission) for permission in _role(state, name)]
+        return [OK, revision, permissions, *([state.quota_use.report(name)] if name in auth.quotas else [])]
     return [OK, revision, sorted(auth.users if name == LIST_USERS else auth.roles)]

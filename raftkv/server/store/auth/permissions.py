@@ -32,6 +32,10 @@ class Coverage:
         self._starts = starts
         self._ends = ends
 
+    def ranges(self) -> list[tuple[bytes, bytes | None]]:
+        """The start and the end of each range, in order."""
+        return list(zip(self._starts, self._ends, strict=True))
+
     def covers_key(self, key: bytes) -> bool:
         position = bisect_right(self._starts, key) - 1
         if position < 0:

@@ -3,6 +3,7 @@
     auth                 -> [format, enabled, revision, since]
     auth/user/<name>     -> [password hash, no_password, [role, ...], since]
     auth/role/<name>     -> [[kind, key, range_end], ...]
+    auth/quota/<role>    -> {kind: limit}, since TEAMS_FORMAT
 
 `revision` increases with every change, as in etcd. Logins before revision `since` are invalid: for a user, it is the
 revision of its last password change; for the cluster, that of the last time authentication was disabled. A change of a
@@ -27,6 +28,7 @@ FORMAT_VERSION: Final = 1
 AUTH_KEY: Final = b"auth"
 USER_PREFIX: Final = b"auth/user/"
 ROLE_PREFIX: Final = b"auth/role/"
+QUOTA_PREFIX: Final = b"auth/quota/"
 _END: Final = b"auth0"  # sorts after all of them
 _SCAN_ITEMS: Final = 1024
 _SCAN_BYTES: Final = 16 * 1024 * 1024
@@ -56,7 +58,18 @@ class IssuedToken(NamedTuple):
 class Auth:
     """Users and roles. Code that changes them must call `record_change` with the keys of the changed records."""
 
-    __slots__ = ("_changed", "_grants", "enabled", "generation", "issued", "revision", "roles", "since", "users")
+    __slots__ = (
+        "_changed",
+        "_grants",
+        "enabled",
+        "generation",
+        "issued",
+        "quotas",
+        "revision",
+        "roles",
+        "since",
+        "users",
+    )
 
     def __init__(self) -> None:
         self.enabled = False
@@ -64,6 +77,7 @@ class Auth:
         self.since = 0
         self.users: dict[str, User] = {}
         self.roles: dict[str, list[Permission]] = {}  # permissions by key
+        self.quotas: dict[str, dict[str, int]] = {}  # of the roles that have any
         # Changes with every change of users and roles. Results of earlier checks must be computed again then.
         self.generation = next(_generations)
         # Tokens that this member has not registered yet. They are not replicated state.
@@ -137,12 +151,14 @@ class Auth:
         self.issued = other.issued
         self.generation = other.generation
 
-    def _record(self, key: bytes) -> Sequence[Any] | None:
+    def _record(self, key: bytes) -> Sequence[Any] | dict[str, int] | None:
         if key == AUTH_KEY:
             return [FORMAT_VERSION, self.enabled, self.revision, self.since]
         if key.startswith(USER_PREFIX):
             user = self.users.get(key[len(USER_PREFIX) :].decode())
             return None if user is None else [user.password, user.no_password, user.roles, user.since]
+        if key.startswith(QUOTA_PREFIX):
+            return self.quotas.get(key[len(QUOTA_PREFIX) :].decode())
         return self.roles.get(key[len(ROLE_PREFIX) :].decode())
 
 
@@ -154,6 +170,11 @@ def user_key(name: str) -> bytes:
 def role_key(name: str) -> bytes:
     """The key of a role's record in META."""
     return ROLE_PREFIX + name.encode()
+
+
+def quota_key(role: str) -> bytes:
+    """The key of the record of a role's quotas in META."""
+    return QUOTA_PREFIX + role.encode()
 
 
 def auth_keys(keyspace: Keyspace) -> list[bytes]:
@@ -192,6 +213,8 @@ def _load_record(auth: Auth, key: bytes, record: Any) -> None:
         auth.enabled, auth.revision, auth.since = state
     elif key.startswith(USER_PREFIX):
         auth.users[key[len(USER_PREFIX) :].decode()] = User(*record)
+    elif key.startswith(QUOTA_PREFIX):
+        auth.quotas[key[len(QUOTA_PREFIX) :].decode()] = dict(record)
     elif key.startswith(ROLE_PREFIX):
         auth.roles[key[len(ROLE_PREFIX) :].decode()] = [(kind, start, end) for kind, start, end in record]
 

@@ -13,6 +13,7 @@ from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, TooManyLea
 from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.validate import validate
+from raftkv.wire.versions import TEAMS_FORMAT
 
 if TYPE_CHECKING:
     from raftkv.server.store.state import State
@@ -37,7 +38,8 @@ def grant(state: "State", command: Command) -> Answer:
     if not lease_id:
         lease_id = new_lease_id(state)
     ttl_ms = max(ttl_ms, settings.lease_ttl_ms_min)
-    leases.grant(lease_id, ttl_ms)
+    user = state.user if type(state.user) is str else ""
+    leases.grant(lease_id, ttl_ms, user, stores_user=state.cluster.format >= TEAMS_FORMAT)
     state.mvcc.stats.leases_granted += 1
     state.effects.append(_EFFECT.pack(b"g", lease_id, ttl_ms))
     return [OK, state.mvcc.revision, lease_id, ttl_ms]
@@ -125,7 +127,7 @@ def _end(state: "State", lease_id: int) -> Steps[int]:
         assert None not in records, "an attached key exists"
         mvcc.delete(cast(list[bytes], records))
     mvcc.leases.end(lease_id)
-    mvcc.leases.lost_keys.extend(keys)
+    mvcc.leases.lost_keys.extend((key, lease.user) for key in keys)
     mvcc.stats.leases_revoked += 1
     state.effects.append(_EFFECT.pack(b"e", lease_id, len(keys)))
     mvcc.finish()

@@ -4,19 +4,20 @@ A lease has a granted TTL and a remaining time that a new leader grants it. Both
 Lessor (replica/lessor.py) knows how much time has passed. It stores that here as checkpoints, so this module never
 expires a lease itself. Leases and attachments are kept in memory. Each commit writes the changes to table LEASES:
 
-    id (i64)               -> [ttl_ms, remaining_ms]
+    id (i64)               -> [ttl_ms, remaining_ms], and since TEAMS_FORMAT the user who was granted it, if any
     id (i64) + user key    -> empty: the key is attached
 """
 
 import struct
 from collections import deque
-from typing import Final, Iterator, NamedTuple, Sequence
+from typing import Any, Final, Iterator, NamedTuple, Sequence
 
 import msgpack
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import LeaseNotFound, TooManyKeys
 from raftkv.server.store.keyspace.keyspace import LEASES, Item, Keyspace
+from raftkv.server.store.tally import Tally
 
 _ID: Final = struct.Struct(">q")
 _SCAN_ITEMS: Final = 4096
@@ -30,20 +31,31 @@ class Lease:
     """One lease.
 
     `keys`: the attached keys. `remaining_ms`: the time that a new leader grants it, from the start of its leadership.
+    `user`: who was granted it, or "". Unless it `stores_user`, a member forgets that when it restarts.
     """
 
-    __slots__ = ("keys", "remaining_ms", "ttl_ms")
+    __slots__ = ("keys", "remaining_ms", "stores_user", "ttl_ms", "user")
 
-    def __init__(self, ttl_ms: Milliseconds, remaining_ms: Milliseconds) -> None:
+    def __init__(
+        self, ttl_ms: Milliseconds, remaining_ms: Milliseconds, user: str = "", stores_user: bool = True
+    ) -> None:
+        self.user = user
+        self.stores_user = stores_user
         self.ttl_ms = ttl_ms
         self.remaining_ms = remaining_ms
         self.keys: set[bytes] = set()
+
+    def record(self) -> tuple[Any, ...]:
+        """What is stored of it."""
+        if self.user and self.stores_user:
+            return self.ttl_ms, self.remaining_ms, self.user
+        return self.ttl_ms, self.remaining_ms
 
 
 class LeaseChanges(NamedTuple):
     """The changes for a commit: leases by id (None: deleted) and attachments by table key (False: deleted)."""
 
-    leases: dict[int, tuple[Milliseconds, Milliseconds] | None]
+    leases: dict[int, tuple[Any, ...] | None]
     attachments: dict[bytes, bool]
 
     def puts(self) -> list[Item]:
@@ -64,17 +76,26 @@ class LeaseChanges(NamedTuple):
 class Leases:
     """All leases. `granted_or_ended` tells the Lessor which leases were granted (True) or ended (False), in order.
 
-    `lost_keys`: the keys that were deleted with their leases, for the upkeep of jobs.
+    `lost_keys`: the keys that were deleted with their leases, each with the user of its lease, for the upkeep of jobs.
     """
 
-    __slots__ = ("_attachments_changed", "_leases", "_leases_changed", "granted_or_ended", "keys_max", "lost_keys")
+    __slots__ = (
+        "_attachments_changed",
+        "_leases",
+        "_leases_changed",
+        "by_user",
+        "granted_or_ended",
+        "keys_max",
+        "lost_keys",
+    )
 
     def __init__(self) -> None:
         self._leases: dict[int, Lease] = {}
-        self._leases_changed: dict[int, tuple[Milliseconds, Milliseconds] | None] = {}
+        self._leases_changed: dict[int, tuple[Any, ...] | None] = {}
         self._attachments_changed: dict[bytes, bool] = {}
         self.granted_or_ended: list[tuple[int, bool]] = []
-        self.lost_keys: deque[bytes] = deque(maxlen=LOST_KEYS_MAX)
+        self.lost_keys: deque[tuple[bytes, str]] = deque(maxlen=LOST_KEYS_MAX)
+        self.by_user = Tally()
         self.keys_max = 1 << 62  # apply sets it from the replicated settings
 
     def __len__(self) -> int:
@@ -131,12 +152,13 @@ class Leases:
 
     # Apply.
 
-    def grant(self, lease_id: int, ttl_ms: Milliseconds) -> None:
+    def grant(self, lease_id: int, ttl_ms: Milliseconds, user: str = "", stores_user: bool = False) -> None:
         """Add a lease."""
         assert lease_id not in self._leases, "an id is granted once at a time"
         assert lease_id, "0 means no lease"
-        self._leases[lease_id] = Lease(ttl_ms, ttl_ms)
-        self._leases_changed[lease_id] = (ttl_ms, ttl_ms)
+        lease = self._leases[lease_id] = Lease(ttl_ms, ttl_ms, user, stores_user)
+        self._leases_changed[lease_id] = lease.record()
+        self.by_user.add(user, 1)
         self._note_granted_or_ended(lease_id, True)
 
     def end(self, lease_id: int) -> None:
@@ -144,13 +166,14 @@ class Leases:
         lease = self._leases.pop(lease_id)
         assert not lease.keys, "the keys of a lease are deleted before it"
         self._leases_changed[lease_id] = None
+        self.by_user.add(lease.user, -1)
         self._note_granted_or_ended(lease_id, False)
 
     def set_remaining(self, lease_id: int, remaining_ms: Milliseconds) -> None:
         """Set the time that a new leader grants the lease."""
         lease = self._leases[lease_id]
         lease.remaining_ms = remaining_ms
-        self._leases_changed[lease_id] = (lease.ttl_ms, remaining_ms)
+        self._leases_changed[lease_id] = lease.record()
 
     def attach(self, lease_id: int, key: bytes) -> None:
         """Attach the newest version of a key to a lease."""
@@ -187,6 +210,7 @@ def load_leases(keyspace: Keyspace) -> Leases:
             (lease_id,) = _ID.unpack_from(name)
             if len(name) == _ID.size:  # a lease sorts before its attachments
                 held[lease_id] = Lease(*msgpack.unpackb(data))
+                leases.by_user.add(held[lease_id].user, 1)
             else:
                 held[lease_id].keys.add(name[_ID.size :])
         start = window.resume

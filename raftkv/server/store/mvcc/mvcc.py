@@ -19,6 +19,7 @@ from raftkv.server.store.mvcc.event_pages import find_event
 from raftkv.server.store.mvcc.gaps import Gaps
 from raftkv.server.store.mvcc.key_counts import KeyCounts
 from raftkv.server.store.mvcc.overlay import MISSING, RECORD_OVERHEAD_BYTES, Overlay
+from raftkv.server.store.mvcc.range_sizes import RangeSizes
 from raftkv.server.store.mvcc.records import (
     DELETE_EVENT,
     GENERATION,
@@ -88,6 +89,7 @@ class Mvcc:
         "keyspace",
         "leases",
         "revision",
+        "sizes",
         "stats",
         "sub",
     )
@@ -98,6 +100,7 @@ class Mvcc:
         self.keyspace = keyspace
         self.leases = leases  # updated with every put and delete of a key with a lease
         self.indexes: Indexes | None = None  # from the first request on that needs one
+        self.sizes: RangeSizes | None = None  # while a role has a quota of bytes
         self.active = Overlay()
         self.frozen: Overlay | None = None
         self.revision = revision
@@ -146,7 +149,7 @@ class Mvcc:
         head, past, log, events = active.head, active.past, active.log, self.events
         frozen = _NO_KEYS if self.frozen is None else self.frozen.head
         first = revision = self.revision + 1
-        size_bytes = 0
+        size_bytes, sizes = 0, self.sizes
         for _, _, key, value, _, _ in commands:
             old = head.get(key, MISSING)
             if old is MISSING:
@@ -170,6 +173,8 @@ class Mvcc:
                     older.append(old[:POINTER_BYTES])
                 else:
                     past[key] = [older, old[:POINTER_BYTES]]
+            if sizes is not None:
+                sizes.change(key, old, record)
             head[key] = record
             log.append(record)
             events.append(record)
@@ -193,6 +198,8 @@ class Mvcc:
             header = _pack_header(revision, self.sub, PUT_EVENT, create_revision, version + 1, lease, len(key))
             active.supersede(key, old[:POINTER_BYTES])
         record = header + key + value
+        if self.sizes is not None:
+            self.sizes.change(key, old, record)
         active.add(key, record, record)
         self.events.append(record)
         self.sub += 1
@@ -225,6 +232,8 @@ class Mvcc:
             events.append(tombstone)
             if self.indexes is not None:
                 self.indexes.deleted(key, create_revision)
+            if self.sizes is not None:
+                self.sizes.change(key, record, None)
             if lease:
                 self.leases.detach(lease, key)
         if records:

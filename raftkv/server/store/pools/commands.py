@@ -39,6 +39,7 @@ from raftkv.wire.pools import (
     request_key,
 )
 from raftkv.wire.validate import validate
+from raftkv.wire.versions import TEAMS_FORMAT
 
 if TYPE_CHECKING:
     from raftkv.server.store.state import State
@@ -193,6 +194,7 @@ def _request_of(state: "State", command: Command) -> Request:
         state.clock_ms,
         state.mvcc.revision + 1,
         avoid=sorted(set(options.get("avoid", ()))),
+        user=(state.user or "") if state.cluster.format >= TEAMS_FORMAT else "",
     )
 
 

@@ -71,6 +71,7 @@ class Request:
     ends_ms: Milliseconds = 0
     avoid: list[str] = field(default_factory=list)
     machines: dict[str, str] = field(default_factory=dict)
+    user: str = ""
 
     def pack(self) -> bytes:
         return _pack(astuple(self), 15)

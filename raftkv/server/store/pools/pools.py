@@ -11,6 +11,7 @@ from typing import Final, Sequence
 from raftkv.common.units import Milliseconds
 from raftkv.server.store.keyspace.keyspace import META, Item, Keyspace, TableChange
 from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, lease_of
+from raftkv.server.store.pools.counts import RequestCounts
 from raftkv.server.store.pools.model import Pool, Request, unpack_pool, unpack_request
 from raftkv.server.store.pools.requests import Requests
 from raftkv.wire.pools import GRANT_PREFIX, KEY_PREFIX, REQUEST_PREFIX
@@ -28,11 +29,12 @@ class Pools:
     `seen`: number of events of the current entry that `sync` has processed. `dirty`: the scheduler must run.
     """
 
-    __slots__ = ("_changed", "_effects", "deadline_ms", "dirty", "overwritten", "pools", "requests", "seen")
+    __slots__ = ("_changed", "_effects", "counts", "deadline_ms", "dirty", "overwritten", "pools", "requests", "seen")
 
     def __init__(self) -> None:
         self.pools: dict[str, Pool] = {}
         self.requests = Requests(self.pools)
+        self.counts = RequestCounts()
         # The next time at which the scheduler must run even if nothing changes.
         self.deadline_ms: Milliseconds | None = None
         self.dirty = False
@@ -54,11 +56,13 @@ class Pools:
     def set_request(self, request: Request) -> None:
         """Add or change a request."""
         self.requests.set(request)
+        self.counts.set(request)
         self._mark_changed(REQUEST_RECORD + request.id.encode())
 
     def drop_request(self, request_id: str) -> None:
         """Delete a request that was released, cancelled or has expired."""
         self.requests.drop(request_id)
+        self.counts.drop(request_id)
         self.overwritten.discard(request_id)
         self._mark_changed(REQUEST_RECORD + request_id.encode())
 
@@ -125,6 +129,8 @@ def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
             elif name.startswith(REQUEST_RECORD):
                 loaded.requests.set(unpack_request(data))
         start = window.resume
+    for request in loaded.requests.values():
+        loaded.counts.set(request)
     loaded.requests.arrange_all()
     loaded.deadline_ms = loaded.requests.next_deadline_ms(clock_ms)
     return loaded

@@ -21,6 +21,7 @@ from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import compacted, range_bound
 from raftkv.server.store.mvcc.records import key_of, revision_of
 from raftkv.server.store.stats import StoreStats
+from raftkv.server.store.tally import Tally, is_over_share, share_text
 from raftkv.server.store.watch.waits import Waits
 from raftkv.server.store.watch.watch_index import WatchedRange, WatchIndex
 from raftkv.server.store.watch.watcher import Batch, Event, Watcher, WatchSink, split_into_batches
@@ -48,6 +49,7 @@ class WatchHub:
         self._access: Access  # set with the store
         self._index = WatchIndex()
         self.watchers: dict[Watcher, None] = {}
+        self._by_user = Tally()
         self._lagging: dict[Watcher, None] = {}
         self.dirty: list[WatchedRange] = []
         self._ready: deque[Watcher] = deque()
@@ -155,6 +157,11 @@ class WatchHub:
                 f"this member has reached its limit of {self._limits.watchers_max} watches (watchers_max): "
                 "use another member"
             )
+        own, limit = self._by_user.of(user), self._limits.watchers_max
+        if is_over_share(own, limit - len(self.watchers)):
+            text = share_text(f"user {user!r}", own, "watches on this member", "watchers_max", limit)
+            raise Overloaded(f"{text}: close some, or use another member")
+        self._by_user.add(user, 1)
         watched = self._index.get_or_create(key, end)
         watcher = Watcher(watched, sink, tag, flags, user, auth_revision, self._access.generation)
         self._fed_revision = mvcc.revision
@@ -178,6 +185,7 @@ class WatchHub:
         if watcher not in self.watchers:
             return
         del self.watchers[watcher]
+        self._by_user.add(watcher.user, -1)
         watched = watcher.watched
         del watched.watchers[watcher]
         watched.prev_wanted -= bool(watcher.flags & WATCH_PREV_KV)

@@ -14,6 +14,7 @@ from raftkv.errors import DeadlineExceeded, RaftKVError
 from raftkv.server.store.auth.access import Access
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.records import DELETE_EVENT, POSITION_BYTES, key_of, key_value, revision_of
+from raftkv.server.store.tally import Tally
 from raftkv.wire.commands import OK, Answer, failure
 from raftkv.wire.watching import UNTIL_CHANGED, UNTIL_DIFFERS, UNTIL_EXISTS
 
@@ -93,6 +94,7 @@ class Waits:
         # The last condition that held already when a wait began: the revision, its name and the answer.
         self._last_met: tuple[Revision, tuple[Any, ...], Answer] | None = None
         self.pending: dict[Wait, None] = {}
+        self.by_user = Tally()
         # A heap, with a number so that waits are not compared. Waits that have ended stay in it for a while.
         self._deadlines: list[tuple[Milliseconds, int, Wait]] = []
         self._added = 0
@@ -150,6 +152,7 @@ class Waits:
                 self._by_key.setdefault(key, {})[condition] = None
         wait = Wait(condition, answer, (user, auth_revision))
         self.pending[wait] = condition.waits[wait] = None
+        self.by_user.add(user, 1)
         self._added += 1
         heapq.heappush(self._deadlines, (deadline_ms, self._added, wait))
         return wait
@@ -159,6 +162,7 @@ class Waits:
         if wait not in self.pending:
             return
         del self.pending[wait]
+        self.by_user.add(wait.user[0], -1)
         condition = wait.condition
         del condition.waits[wait]
         if not condition.waits:

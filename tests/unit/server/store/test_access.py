@@ -58,6 +58,7 @@ def compare(key: bytes, end: bytes = b"") -> list[Any]:
 
 
 ROOT_ONLY = [
+    [words.ROLE_SET_QUOTA, 0, "all", {"leases": 1}],
     [commands.ALARM, 0, 1, 1, True],
     [commands.DOWNGRADE, 0, "3.4.0"],
     [commands.COMPACT, 0, 5],

@@ -1,0 +1,222 @@
+"""The leader refuses writes that exceed the quota of a role, the share of a holder, or reach into a reserve.
+
+These rules are not part of apply. So they hold in every format of the store, a refused write does not reach the log,
+and apply does not depend on sizes that each member counts in its own time. What an admitted write may take is claimed
+until it is answered, so that a burst of writes cannot exceed a limit.
+
+The errors are those of a full cluster, because clients of all versions, and those of etcd, know how to handle them.
+"""
+
+from typing import Final, Hashable, Sequence
+
+from raftkv.errors import NoSpace, RaftKVError, TooManyLeases, TooManyPoolRequests, TooManySessions
+from raftkv.server.replica.groups import Group
+from raftkv.server.replica.growth import growth_bytes
+from raftkv.server.store.pools.counts import Holder, holders_of
+from raftkv.server.store.store import Store
+from raftkv.server.store.tally import SHARE_PERCENT, Tally, is_over_share, share_text
+from raftkv.wire.commands import LEASE_GRANT, RESERVED, Answer, Command, command_bytes, failure
+from raftkv.wire.identity import MEMBER_USER
+from raftkv.wire.pools import POOL_ASK, POOL_REQUEST
+from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS
+
+RESERVE_PERCENT: Final = 10
+"""Of `leases_max`, and on top of a quota: for RESERVED."""
+RESERVE_MIN: Final = {QUOTA_BYTES: 1024 * 1024, QUOTA_LEASES: 100}
+"""On top of a small quota."""
+SHORT_LEASE_MS: Final = 60_000
+"""Older clients and those of etcd cannot ask for the reserve, so their locks are recognized by a short TTL."""
+RESERVED_SHARE_PERCENT: Final = 85
+"""A user's share of leases with RESERVED. It ends before the reserve begins, which is for all users."""
+WIDE_SHARE_PERCENT: Final = 90
+"""The share of a whole pool, and of a tenant in all pools: a tenant that has its share in one pool leaves room."""
+
+_COUNTED: Final = frozenset({LEASE_GRANT, RESERVED, POOL_REQUEST, POOL_ASK})
+_SESSIONS: Final = "sessions"
+_ERRORS: Final[dict[str, tuple[type[RaftKVError], str]]] = {
+    QUOTA_BYTES: (NoSpace, "delete keys"),
+    QUOTA_LEASES: (TooManyLeases, "revoke some, wait until some expire"),
+    QUOTA_POOL_REQUESTS: (TooManyPoolRequests, "release or cancel some"),
+}
+
+Claims = list[tuple[Hashable, int]]
+
+
+class Shares:
+    """The admission of one member's writes while it leads."""
+
+    def __init__(self) -> None:
+        # By writes that are not answered yet: (kind,) of the cluster, (kind, holder), and (kind, "role", role).
+        self._claimed = Tally()
+
+    def admit(self, store: Store, group: Group) -> Group | None:
+        """The group to propose, which may lack refused commands. None: all were refused, and have their answers."""
+        user = group.caller.user
+        if user == MEMBER_USER:
+            return group
+        roles = store.quota_use.roles_of(user) if user else ()
+        is_new_session = bool(user) and group.register and store.sessions.get(group.session or b"") is None
+        if not (roles or is_new_session):
+            for command in group.commands:
+                if command[0] in _COUNTED:
+                    break
+            else:
+                return group
+        return self._admit_each(store, group, roles, is_new_session)
+
+    def _admit_each(self, store: Store, group: Group, roles: Sequence[str], is_new_session: bool) -> Group | None:
+        user = group.caller.user
+        claims: Claims = []
+        if is_new_session:
+            try:
+                self._claim(self._session(store, user), claims)
+            except TooManySessions as error:
+                group.refuse(error)
+                return None
+        if roles:
+            store.quota_use.step()  # a quota on a few keys holds from the first write on
+        session = store.sessions.get(group.session or b"")
+        refusals: dict[int, Answer] = {}
+        for position, command in enumerate(group.commands):
+            if session is not None and command[1] in session.answers:
+                continue  # a retry gets its first answer, and takes nothing
+            try:
+                self._claim(self._wanted_by(store, user, roles, command), claims)
+            except RaftKVError as error:
+                refusals[position] = failure(error)
+        if not (claims or refusals):
+            return group
+        admitted = _Admitted(group, refusals, claims, self._claimed)
+        if len(refusals) == len(group.commands):
+            admitted.on_answers(group, [])
+            return None
+        return admitted.part()
+
+    def _claim(self, wanted: Claims, claims: Claims) -> None:
+        for name, amount in wanted:
+            self._claimed.add(name, amount)
+        claims += wanted
+
+    # Each of these returns what a command would take, or raises its refusal.
+
+    def _wanted_by(self, store: Store, user: str | None, roles: Sequence[str], command: Command) -> Claims:
+        is_reserved = command[0] == RESERVED
+        if is_reserved:
+            command = command[2]
+        wanted: Claims = []
+        if command[0] == LEASE_GRANT:
+            if command[2] not in store.leases:
+                for role in roles:
+                    wanted += self._of_quota(store, role, QUOTA_LEASES, 1, is_reserved)
+                wanted += self._lease(store, user, command[3], is_reserved)
+        elif command[0] in (POOL_REQUEST, POOL_ASK):
+            if store.pools.requests.get(command[2]) is None:
+                for role in roles:
+                    wanted += self._of_quota(store, role, QUOTA_POOL_REQUESTS, 1, is_reserved)
+                wanted += self._pool_request(store, holders_of(user, command[4], command[5].get("tenant", "")))
+        else:
+            for role in roles:
+                if QUOTA_BYTES in store.auth.quotas[role]:
+                    growth = growth_bytes(store.quota_use, role, command)
+                    wanted += self._of_quota(store, role, QUOTA_BYTES, growth, is_reserved)
+        return wanted
+
+    def _of_quota(self, store: Store, role: str, kind: str, amount: int, is_reserved: bool) -> Claims:
+        quota = store.auth.quotas[role].get(kind)
+        if quota is None or amount <= 0:
+            return []
+        name = (kind, "role", role)
+        used = store.quota_use.used(role, kind) + self._claimed.of(name)
+        reserve = max(quota * RESERVE_PERCENT // 100, RESERVE_MIN[kind]) if is_reserved else 0
+        if used + amount > quota + reserve:
+            error, advice = _ERRORS[kind]
+            what = kind.replace("_", " ")
+            raise error(
+                f"role {role!r} uses {used} of its quota of {quota} {what}, and this needs {amount} more: {advice}, "
+                "or have the quota raised by `raftkv role set-quota`",
+                details={"role": role, "quota": kind, "limit": quota, "used": used},
+            )
+        return [(name, amount)]
+
+    def _lease(self, store: Store, user: str | None, ttl_ms: int, is_reserved: bool) -> Claims:
+        limit = store.cluster.settings.leases_max
+        free = limit - len(store.leases) - self._claimed.of((QUOTA_LEASES,))
+        own = store.leases.by_user.of(user) + self._claimed.of((QUOTA_LEASES, user)) if user else 0
+        reserve = limit * RESERVE_PERCENT // 100 // (2 if ttl_ms <= SHORT_LEASE_MS else 1)
+        if is_over_share(own, free, RESERVED_SHARE_PERCENT if is_reserved else SHARE_PERCENT):
+            text = share_text(f"user {user!r}", own, "leases", "leases_max", limit)
+        elif reserve and free <= reserve and not is_reserved:
+            text = f"the last {reserve} of {limit} leases (leases_max) are reserved for locks and for work that ends"
+        else:
+            return [((QUOTA_LEASES,), 1), ((QUOTA_LEASES, user), 1)]
+        raise TooManyLeases(f"{text}: revoke some, or wait until some expire", details={"reserve": not is_reserved})
+
+    def _pool_request(self, store: Store, holders: Sequence[str | Holder]) -> Claims:
+        limit, kind = store.cluster.settings.pool_requests_max, QUOTA_POOL_REQUESTS
+        free = limit - len(store.pools.requests) - self._claimed.of((kind,))
+        for holder in holders:
+            own = store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder))
+            is_wide = isinstance(holder, Holder) and None in holder
+            if is_over_share(own, free, WIDE_SHARE_PERCENT if is_wide else SHARE_PERCENT):
+                text = share_text(_describe(holder), own, "pool requests", "pool_requests_max", limit)
+                raise TooManyPoolRequests(f"{text}: release or cancel some")
+        return [((kind,), 1), *(((kind, holder), 1) for holder in holders)]
+
+    def _session(self, store: Store, user: str | None) -> Claims:
+        limit = store.cluster.settings.sessions_max
+        own = store.sessions.by_user.of(user) + self._claimed.of((_SESSIONS, user))
+        if is_over_share(own, limit - len(store.sessions) - self._claimed.of((_SESSIONS,))):
+            text = share_text(f"user {user!r}", own, "sessions", "sessions_max", limit)
+            raise TooManySessions(f"{text}: use fewer clients; unused sessions expire")
+        return [((_SESSIONS,), 1), ((_SESSIONS, user), 1)]
+
+
+def _describe(holder: str | Holder) -> str:
+    if isinstance(holder, str):
+        return f"user {holder!r}"
+    if holder.tenant is None:
+        return f"pool {holder.pool!r}"
+    return f"tenant {holder.tenant!r}" + ("" if holder.pool is None else f" in pool {holder.pool!r}")
+
+
+class _Admitted:
+    """The sink of the admitted part of a group. It releases the claims, and answers the whole group."""
+
+    takes_answers = True
+
+    def __init__(self, group: Group, refusals: dict[int, Answer], claims: Claims, claimed: Tally) -> None:
+        self._group = group
+        self._refusals = refusals
+        self._claims = claims
+        self._claimed = claimed
+
+    def part(self) -> Group:
+        """The commands that were not refused."""
+        whole, refusals = self._group, self._refusals
+        kept = [position for position in range(len(whole.commands)) if position not in refusals]
+        commands = [whole.commands[position] for position in kept]
+        return Group(
+            self,
+            kept,
+            commands,
+            deadline_ms=whole.deadline_ms,
+            size_bytes=sum(map(command_bytes, commands)) if refusals else whole.size_bytes,
+            caller=whole.caller,
+            session=whole.session,
+            register=whole.register,
+            ack_below=whole.ack_below,
+        )
+
+    def on_answers(self, group: Group, answers: Sequence[Answer]) -> None:
+        for name, amount in self._claims:
+            self._claimed.add(name, -amount)
+        whole, rest = self._group, iter(answers)
+        whole.sink.on_answers(whole, [self._refusals.get(at) or next(rest) for at in range(len(whole.commands))])
+
+    # The queue keeps the groups of one sink in order, so this one has to count as the sink of the connection.
+
+    def __hash__(self) -> int:
+        return hash(self._group.sink)
+
+    def __eq__(self, other: object) -> bool:
+        return self._group.sink is (other._group.sink if isinstance(other, _Admitted) else other)

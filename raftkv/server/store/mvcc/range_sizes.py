@@ -1,0 +1,64 @@
+"""The bytes of the current keys and values in some sets of ranges, for the quotas of roles.
+
+The keys that exist already are counted in steps, in key order, while writes go on. A change counts if its key is before
+the position of that scan; otherwise the scan will see it. Sizes are not stored: each member counts for itself.
+"""
+
+from bisect import bisect_left, bisect_right
+from typing import Callable, Iterable, Sequence, TypeAlias
+
+from raftkv.server.store.mvcc.records import HEADER_BYTES
+
+Range: TypeAlias = tuple[bytes, bytes | None]  # an end of None is the end of the key space
+Scan: TypeAlias = Callable[[bytes, bytes | None], tuple[list[bytes], bytes | None]]
+
+
+def size_of(record: bytes | None) -> int:
+    """The bytes of the key and the value of a record. 0 for None."""
+    return 0 if record is None else len(record) - HEADER_BYTES
+
+
+class RangeSize:
+    """The size of sorted, disjoint ranges. It is complete when `resume`, the next key to count, is None."""
+
+    __slots__ = ("_position", "ranges", "resume", "size_bytes")
+
+    def __init__(self, ranges: Sequence[Range]) -> None:
+        self.ranges = ranges
+        self.size_bytes = 0
+        self.resume: bytes | None = ranges[0][0] if ranges else None
+        self._position = 0
+
+    def step(self, scan: Scan) -> None:
+        """Count the next keys."""
+        assert self.resume is not None, "some keys are not counted yet"
+        records, self.resume = scan(self.resume, self.ranges[self._position][1])
+        self.size_bytes += sum(map(size_of, records))
+        if self.resume is None:
+            self._position += 1
+            if self._position < len(self.ranges):
+                self.resume = self.ranges[self._position][0]
+
+
+class RangeSizes:
+    """Finds the sizes that a key belongs to, by one bisection."""
+
+    __slots__ = ("_sizes", "_starts")
+
+    def __init__(self, sizes: Iterable[RangeSize]) -> None:
+        ranges = [(start, end, size) for size in sizes for start, end in size.ranges]
+        starts = sorted({b"", *(start for start, _, _ in ranges), *(end for _, end, _ in ranges if end is not None)})
+        self._starts = starts
+        self._sizes: list[list[RangeSize]] = [[] for _ in starts]
+        for start, end, size in ranges:
+            for position in range(bisect_left(starts, start), len(starts) if end is None else bisect_left(starts, end)):
+                self._sizes[position].append(size)
+
+    def containing(self, key: bytes) -> Sequence[RangeSize]:
+        return self._sizes[bisect_right(self._starts, key) - 1]
+
+    def change(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        """The record of a key has changed. None: the key does not exist."""
+        for size in self.containing(key):
+            if size.resume is None or key < size.resume:
+                size.size_bytes += size_of(new) - size_of(old)

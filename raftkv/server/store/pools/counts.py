@@ -1,0 +1,43 @@
+"""How many requests of pools each user, tenant and pool has, for the shares of `pool_requests_max`."""
+
+from typing import Iterable, NamedTuple
+
+from raftkv.server.store.pools.model import Request
+from raftkv.server.store.tally import Tally
+
+
+class Holder(NamedTuple):
+    """Whose requests are counted together if they have no user. None: those of any pool, or of any tenant."""
+
+    pool: str | None
+    tenant: str | None
+
+
+def holders_of(user: str | None, pools: Iterable[str], tenant: str) -> list[str | Holder]:
+    """The holders that a request counts for: its user, if it has one."""
+    if user:
+        return [user]
+    # Requests without a tenant may be those of different teams, so they are not summed over pools.
+    holders: list[str | Holder] = [Holder(pool, each) for pool in pools for each in (tenant, None)]
+    return [*holders, Holder(None, tenant)] if tenant else holders
+
+
+class RequestCounts:
+    """Granted and waiting requests by holder."""
+
+    __slots__ = ("_holders", "tally")
+
+    def __init__(self) -> None:
+        self.tally = Tally()
+        self._holders: dict[str, list[str | Holder]] = {}
+
+    def set(self, request: Request) -> None:
+        """Count a request, unless it is counted already."""
+        if request.id not in self._holders:
+            holders = self._holders[request.id] = holders_of(request.user, request.demand, request.tenant)
+            for holder in holders:
+                self.tally.add(holder, 1)
+
+    def drop(self, request_id: str) -> None:
+        for holder in self._holders.pop(request_id):
+            self.tally.add(holder, -1)

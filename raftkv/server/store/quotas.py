@@ -1,0 +1,87 @@
+"""What the roles that have a quota use of it.
+
+The quotas are replicated (auth/users.py). The use is derived from the state by each member, and apply never reads it:
+the leader refuses writes before it proposes them (replica/shares.py).
+"""
+
+from typing import Final, Hashable, Sequence
+
+from raftkv.server.store.auth.permissions import Grants
+from raftkv.server.store.auth.users import Auth
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.range_sizes import RangeSize, RangeSizes
+from raftkv.server.store.tally import Tally
+from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS, ROOT
+
+KEYS_PER_STEP: Final = 512
+
+
+class QuotaUse:
+    """The use by role. `update` must be called after each change of users and roles."""
+
+    def __init__(self, auth: Auth, mvcc: Mvcc, pool_requests: Tally) -> None:
+        self._auth = auth
+        self._mvcc = mvcc
+        self._tallies = {QUOTA_LEASES: mvcc.leases.by_user, QUOTA_POOL_REQUESTS: pool_requests}
+        self._roles_of: dict[Hashable, Sequence[str]] = {}
+        self._sizes: dict[str, RangeSize] = {}
+        self.uncounted: list[RangeSize] = []
+        """The sizes that `step` has not completed yet."""
+        self.update()
+
+    def update(self) -> None:
+        """Follow the current users, roles and quotas. A role is counted again only if its ranges have changed."""
+        auth = self._auth
+        if not (auth.quotas or self._roles_of or self._sizes):
+            return
+        self._roles_of = {
+            name: roles
+            for name, user in auth.users.items()
+            if ROOT not in user.roles and (roles := [role for role in user.roles if role in auth.quotas])
+        }
+        for tally in self._tallies.values():
+            tally.group_by(self._roles_of)
+        sizes: dict[str, RangeSize] = {}
+        for role, quota in auth.quotas.items():
+            if QUOTA_BYTES in quota:
+                ranges = Grants("", (), auth.roles[role], is_root=False).write.ranges()
+                known = self._sizes.get(role)
+                sizes[role] = known if known is not None and known.ranges == ranges else RangeSize(ranges)
+        if sizes != self._sizes:
+            self._sizes = sizes
+            self._mvcc.sizes = RangeSizes(sizes.values()) if sizes else None
+            self.uncounted = [size for size in sizes.values() if size.resume is not None]
+
+    def step(self) -> None:
+        """Count some of the keys that existed before their quota, or before this store was opened."""
+        mvcc = self._mvcc
+        if self.uncounted and not mvcc.is_applying:
+            size = self.uncounted.pop(0)  # in turn, so that a small role does not wait for a large one
+            size.step(lambda start, end: mvcc.scan(start, end, None, KEYS_PER_STEP))
+            if size.resume is not None:
+                self.uncounted.append(size)
+
+    def roles_of(self, user: str | None) -> Sequence[str]:
+        """The roles whose quotas hold for a user. None do for a user with the role root."""
+        return self._roles_of.get(user, ())
+
+    def used(self, role: str, kind: str) -> int:
+        """What a role uses of a quota that it has. While its keys are being counted, the bytes found so far."""
+        return self._sizes[role].size_bytes if kind == QUOTA_BYTES else self._tallies[kind].by_role.get(role, 0)
+
+    def covers(self, role: str, key: bytes) -> bool:
+        """Whether a key counts for the role's quota of bytes."""
+        sizes = self._mvcc.sizes
+        return sizes is not None and self._sizes.get(role) in sizes.containing(key)
+
+    def record_of(self, key: bytes) -> bytes | None:
+        return self._mvcc.get(key)
+
+    def report(self, role: str) -> dict[str, list[int | None]]:
+        """The limit and the use of each quota of a role, as ROLE_GET answers them."""
+        self.step()  # a few keys are counted at once
+        found: dict[str, list[int | None]] = {}
+        for kind, limit in self._auth.quotas[role].items():
+            is_known = kind != QUOTA_BYTES or self._sizes[role].resume is None
+            found[kind] = [limit, self.used(role, kind) if is_known else None]
+        return found

@@ -1,0 +1,53 @@
+"""Counts how much of a limited resource each holder has, and decides whether a holder has used up its share.
+
+A share is a part of what the other holders leave. So it needs no configuration, one holder alone can use most of a
+limit, and something is always left for the next one.
+"""
+
+from typing import Final, Hashable, Mapping, Sequence
+
+SHARE_PERCENT: Final = 80
+
+
+def is_over_share(own: int, free: int, percent: int = SHARE_PERCENT) -> bool:
+    """Whether a holder that has `own` may get no more, while `free` is left of the limit."""
+    return own > 0 and 100 * own >= percent * (own + free)
+
+
+def share_text(holder: str, own: int, what: str, limit_name: str, limit: int) -> str:
+    """The start of the message that refuses a holder."""
+    return f"{holder} has {own} {what}, which is its share of {limit} ({limit_name})"
+
+
+class Tally:
+    """Amounts by holder. `by_role` sums those of users, for the roles that `group_by` has named."""
+
+    __slots__ = ("_amounts", "_roles_of", "by_role", "total")
+
+    def __init__(self) -> None:
+        self._amounts: dict[Hashable, int] = {}
+        self._roles_of: Mapping[Hashable, Sequence[str]] = {}
+        self.by_role: dict[str, int] = {}
+        self.total = 0
+
+    def of(self, holder: Hashable) -> int:
+        return self._amounts.get(holder, 0)
+
+    def add(self, holder: Hashable, amount: int) -> None:
+        """Count an amount, which may be negative. None and "" are no holders: anonymous clients, and members."""
+        if not holder:
+            return
+        self.total += amount
+        if left := self._amounts.get(holder, 0) + amount:
+            self._amounts[holder] = left
+        else:
+            self._amounts.pop(holder, None)
+        for role in self._roles_of.get(holder, ()):
+            self.by_role[role] = self.by_role.get(role, 0) + amount
+
+    def group_by(self, roles_of: Mapping[Hashable, Sequence[str]]) -> None:
+        """Sum the amounts by these roles of the users from now on."""
+        self._roles_of, self.by_role = roles_of, {}
+        for user, roles in roles_of.items():
+            for role in roles:
+                self.by_role[role] = self.by_role.get(role, 0) + self.of(user)
