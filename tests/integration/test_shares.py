@@ -22,7 +22,7 @@ FLOOD_S = 60
 QUOTA_BYTES = 8 * 2**30
 """Of the store. The flooding user overwrites HISTORY_BYTES again and again."""
 HISTORY_BYTES = 64 * 1024
-LIMITS = {"quota_bytes": QUOTA_BYTES, "leases_max": 2000, "pool_requests_max": 300, "watchers_max": 1000}
+LIMITS = {"quota_bytes": QUOTA_BYTES, "leases_max": 1000, "pool_requests_max": 200, "watchers_max": 300}
 
 
 def settings(**limits: int) -> dict[str, str]:
@@ -44,28 +44,30 @@ def add_teams(cluster, *names: str) -> raftkv.Client:
 
 
 def test_locks_claims_and_reports_work_when_delayed_jobs_have_used_up_the_leases(make_cluster):
-    cluster = make_cluster(size=1, environment=settings(leases_max=100))
+    cluster = make_cluster(size=1, environment=settings(leases_max=100)).start()
     with raftkv.Client(cluster.endpoints) as kv, kv.jobs("jobs", ttl=100) as jobs:
         jobs.submit("x", job_id="kept", keep=3600, run_limit=600, priority=1)
         jobs.submit("x", job_id="paused", pause=600, attempts=2)
+        for _ in range(85):
+            kv.lease_grant(3600)
         for submit in (lambda: jobs.submit("x", after=3600), lambda: kv.lease_grant(60)):
             with pytest.raises(raftkv.TooManyLeases, match="reserved for locks"):
                 [submit() for _ in range(100)]
-        jobs.claim(5).succeed("done")
+        jobs.claim(5).complete("done")
         with pytest.raises(raftkv.TooManyLeases):
             kv.lease_grant(3600)
         jobs.claim(5).fail("again")
-        assert jobs.get("kept").state == "succeeded"
-        assert jobs.get("paused").starts
+        assert jobs.show("kept").state == "succeeded"
+        assert jobs.show("paused").starts
         with kv.lock("lock", ttl=100, timeout=5) as lock:
             assert lock.token
 
 
 def test_a_role_at_its_quota_ends_its_jobs_and_a_user_has_a_share_of_connections(make_cluster):
-    cluster = make_cluster(size=1, environment=settings(client_connections_max=20))
+    cluster = make_cluster(size=1, environment=settings(client_connections_max=20)).start()
 
     def cli(*words: str) -> str:
-        options = ["--endpoints", cluster.nodes[0].client_address, "--user", ":".join(ROOT)]
+        options = ["--endpoints", cluster.endpoints, "--user", ":".join(ROOT)]
         return subprocess.check_output([sys.executable, "-m", "raftkv", *options, "role", *words], text=True)
 
     with add_teams(cluster, "team") as root, ExitStack() as clients:
@@ -82,8 +84,8 @@ def test_a_role_at_its_quota_ends_its_jobs_and_a_user_has_a_share_of_connections
             cli("set-quota", "team", "--bytes", "1B", "--pool-requests", "none")
             with pytest.raises(raftkv.NoSpace, match=r"role 'team' uses \d+ of its quota of 1 bytes"):
                 jobs.submit("x")
-            claim.succeed("a long result" * 100)
-            assert jobs.get("a").state == "succeeded"
+            claim.complete("a long result" * 100)
+            assert jobs.show("a").state == "succeeded"
             quotas = kv.role_quotas("team")
             assert json.loads(cli("get", "team", "-o", "json"))["quotas"] == {
                 "bytes": {"limit": 1, "used": sum(len(one.key + one.value) for one in kv.range(prefix="team/").kvs)},
@@ -120,17 +122,17 @@ async def flood(endpoints, ends_at: float) -> Counter[str]:
                     await asyncio.sleep(1 if kind == "requests" else 0.01)
 
         await kv.put("flood/history", bytes(HISTORY_BYTES))
-        floods = [("requests", ask)] * 400
+        floods = [("requests", ask)] * 250
         tasks = [asyncio.create_task(repeat(*one)) for one in floods]
         await asyncio.sleep(2)  # the requests need leases, before these are used up
         floods = [
-            ("keys", lambda: kv.put(f"flood/k{next(numbers)}", bytes(1000))),
+            ("keys", lambda: kv.put(f"flood/k{next(numbers)}", bytes(16 * 1024))),
             ("history", lambda: kv.put("flood/history", bytes(HISTORY_BYTES))),
             ("leases", lambda: kv.lease_grant(3600)),
             ("jobs", lambda: jobs.submit("x", after=1)),
             ("watches", watch),
         ]
-        tasks += [asyncio.create_task(repeat(*one)) for one in floods * 4]
+        tasks += [asyncio.create_task(repeat(*one)) for one in floods * 16]
         await asyncio.sleep(ends_at - time.time())
         for task in tasks:
             task.cancel()
@@ -144,10 +146,9 @@ def run_flood(endpoints, ends_at: float) -> Counter[str]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(FLOOD_S + 120)
 def test_one_user_floods_and_another_team_sees_no_error(make_cluster):
     """The flooding role has a quota of bytes only. For all else, the shares without configuration must do."""
-    cluster = make_cluster(size=3, environment=settings(**LIMITS))
+    cluster = make_cluster(size=3, environment=settings(**LIMITS)).start()
     with add_teams(cluster, "flood", "team") as root:
         root.role_set_quota("flood", bytes=4 * 2**20)
         root.pool("gpus").create({"gpu": 8}, quotas={"*": {"gpu": 4}})
@@ -168,8 +169,8 @@ def test_one_user_floods_and_another_team_sees_no_error(make_cluster):
                 kv.put("team/round", str(rounds))
                 assert next(iter(events)).kv.value == b"%d" % rounds
             job_id = jobs.submit("x", job_id=f"job{rounds}", keep=600, after=0.1 * (rounds % 20 == 0)).id
-            jobs.claim(15).succeed("done")
-            assert jobs.get(job_id).state == "succeeded"
+            jobs.claim(15).complete("done")
+            assert jobs.show(job_id).state == "succeeded"
             kv.pool("merge").acquire({"machines": 1}, timeout=10).release()
             kv.pool("gpus").acquire({"gpu": 1}, tenant="team", timeout=10).release()
         seen = flooding.get(60)

@@ -295,6 +295,8 @@ class Service:
             refusal = self._version_gate.refusal(group.commands)
         if refusal is None and store.cluster.alarms and any(command[0] == RESERVED for command in group.commands):
             refusal = refusal_of_reserved(self._limits, store.db_size_in_use_bytes)
+        if refusal is None and store.auth.quotas and group.caller.user:
+            refusal = self._state_machine.refusal  # a quota of bytes is checked by reading the store
         if refusal is not None:
             self._write_queue.on_dropped(group, refusal)
             group.refuse(refusal)
@@ -448,7 +450,7 @@ class Service:
             self.watch_service.step()
 
     def _count_quota_use(self) -> None:
-        """One step per turn, from the next tick on. If the store cannot be read now, a later tick goes on."""
+        """One step per turn. Each tick starts it, so it also goes on after the store was not readable."""
         store = self._state_machine.store
         if self._state_machine.refusal is None and not store.is_applying:
             store.quota_use.step()
@@ -576,6 +578,8 @@ class Service:
             self.run_queue.schedule(WRITES)  # one entry less is in flight
         if self._pending_reads.pending_commands:
             self.run_queue.schedule(READ_ROUNDS)  # their index may be applied now
+        if store.quota_use.uncounted:
+            self.run_queue.schedule(PORTIONS)  # so that a new quota on a few keys holds for the next write
         if self._state_machine.watches.dirty:
             self.run_queue.schedule(WATCHES)
         if self._clock_base_ms is None and raft.role == LEADER and entry.term == raft.term:

@@ -73,8 +73,6 @@ class Shares:
             except TooManySessions as error:
                 group.refuse(error)
                 return None
-        if roles:
-            store.quota_use.step()  # a quota on a few keys holds from the first write on
         session = store.sessions.get(group.session or b"")
         refusals: dict[int, Answer] = {}
         for position, command in enumerate(group.commands):
@@ -186,6 +184,7 @@ class _Admitted:
 
     def __init__(self, group: Group, refusals: dict[int, Answer], claims: Claims, claimed: Tally) -> None:
         self._group = group
+        self._sink = group.sink
         self._refusals = refusals
         self._claims = claims
         self._claimed = claimed
@@ -193,6 +192,9 @@ class _Admitted:
     def part(self) -> Group:
         """The commands that were not refused."""
         whole, refusals = self._group, self._refusals
+        if not refusals:
+            whole.sink = self
+            return whole
         kept = [position for position in range(len(whole.commands)) if position not in refusals]
         commands = [whole.commands[position] for position in kept]
         return Group(
@@ -200,7 +202,7 @@ class _Admitted:
             kept,
             commands,
             deadline_ms=whole.deadline_ms,
-            size_bytes=sum(map(command_bytes, commands)) if refusals else whole.size_bytes,
+            size_bytes=sum(map(command_bytes, commands)),
             caller=whole.caller,
             session=whole.session,
             register=whole.register,
@@ -211,12 +213,13 @@ class _Admitted:
         for name, amount in self._claims:
             self._claimed.add(name, -amount)
         whole, rest = self._group, iter(answers)
-        whole.sink.on_answers(whole, [self._refusals.get(at) or next(rest) for at in range(len(whole.commands))])
+        whole.sink = self._sink
+        self._sink.on_answers(whole, [self._refusals.get(at) or next(rest) for at in range(len(whole.commands))])
 
     # The queue keeps the groups of one sink in order, so this one has to count as the sink of the connection.
 
     def __hash__(self) -> int:
-        return hash(self._group.sink)
+        return hash(self._sink)
 
     def __eq__(self, other: object) -> bool:
-        return self._group.sink is (other._group.sink if isinstance(other, _Admitted) else other)
+        return self._sink is (other._sink if isinstance(other, _Admitted) else other)

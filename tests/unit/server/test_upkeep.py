@@ -356,8 +356,8 @@ async def test_a_queue_with_many_due_jobs_does_not_delay_another(cluster):
     cluster.advance(2)
     written = cluster.store.revision
     await quiet(member)
-    assert (await jobs.get("a")).state == "queued"
-    assert 0 < (await jobs.get("a")).revision - written <= 2 * upkeep.TOGETHER
+    assert (await jobs.show("a")).state == "queued"
+    assert 0 < (await jobs.show("a")).revision - written <= 2 * upkeep.TOGETHER
 
 
 def test_an_owner_with_too_many_lost_keys_loses_only_its_own(monkeypatch):

@@ -191,11 +191,11 @@ def test_existing_keys_are_counted_in_steps_while_they_change(monkeypatch, seed)
     keys = [b"%s/%d" % (prefix, number) for prefix in (b"a", b"b", b"c") for number in range(60)]
     teams.do(*(put(key, 5) for key in keys))
     teams.leader.storage.commit()
+    monkeypatch.setattr(teams.leader.service, "_count_quota_use", lambda: None)
     teams.permit("a", b"b/3", b"\0")
     teams.set_quota("a", bytes=10**6)
     teams.set_quota("b", bytes=10**6)
     assert quotas_of(teams.store, "a") == {"bytes": [10**6, None]}
-    monkeypatch.setattr(teams.leader.service, "_count_quota_use", lambda: None)
     while teams.store.quota_use.uncounted:
         lease = teams.write(ROOT, LONG)[0][2]
         one, two, three, four, five = chance.sample(keys, 5)

@@ -118,7 +118,7 @@ def test_a_malformed_command_is_refused_and_changes_nothing(driver: Driver, comm
     assert driver.keys() == [b"fine"]
 
 
-@pytest.mark.parametrize("operation", [99, 31, 0, -1, 1 << 40])
+@pytest.mark.parametrize("operation", [99, 63, 0, -1, 1 << 40])
 def test_an_operation_of_a_newer_version_stops_the_member(driver: Driver, operation: int) -> None:
     """If it answered with an error, its store would differ from those of newer members."""
     for session in (None, SESSION):
