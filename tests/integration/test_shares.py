@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import multiprocessing
 import subprocess
 import sys
@@ -142,6 +143,7 @@ async def flood(endpoints, ends_at: float) -> Counter[str]:
 
 
 def run_flood(endpoints, ends_at: float) -> Counter[str]:
+    logging.disable(logging.WARNING)  # of each request that waits for a lease
     return asyncio.run(flood(endpoints, ends_at))
 
 

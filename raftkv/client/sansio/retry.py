@@ -187,6 +187,8 @@ def timeout_error(
 
 
 def _short(error: RaftKVError) -> str:
+    if "user" in error.details:  # the user has reached a share, and the member itself may be idle
+        return error.message
     return _WORDS.get(error.code) or error.message
 
 

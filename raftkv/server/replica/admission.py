@@ -33,7 +33,8 @@ def refusal_of_user(limits: Limits, queue: WriteQueue, user: str, commands: int,
         what, name = "bytes of queued writes", "pending_writes_bytes_max"
         if not is_over_share(own, limit - size_bytes):
             return None
-    return Overloaded(f"{share_text(f'user {user!r}', own, what, name, limit)}: try again later")
+    text = share_text(f"user {user!r}", own, what, name, limit)
+    return Overloaded(f"{text}: try again later", details={"user": user})
 
 
 def refusal_of_reads(limits: Limits, commands: int) -> Overloaded | None:

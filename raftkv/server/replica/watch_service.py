@@ -131,7 +131,8 @@ class WatchService:
             own = self._hub.waits.by_user.of(caller.user)
             if is_over_share(own, self._waits_max - len(self._hub.waits)):
                 text = share_text(f"user {caller.user!r}", own, "waits on this member", "waits_max", self._waits_max)
-                done.answer(failure(Overloaded(f"{text}: end some, or use another member")))
+                refusal = Overloaded(f"{text}: end some, or use another member", details={"user": caller.user})
+                done.answer(failure(refusal))
                 return
             try:
                 done.wait = self._hub.waits.add(command, done.answer, deadline_ms, *caller)

@@ -117,7 +117,7 @@ class Authenticator:
         own = connections.of(user)
         if user != former and is_over_share(own, limit - connections.total):
             text = share_text(f"user {user!r}", own, "connections to this member", "client_connections_max", limit)
-            return Overloaded(f"{text}: use fewer clients, or another member")
+            return Overloaded(f"{text}: use fewer clients, or another member", details={"user": user})
         connections.add(former, -1)
         connections.add(user, 1)
         return None

@@ -160,7 +160,7 @@ class WatchHub:
         own, limit = self._by_user.of(user), self._limits.watchers_max
         if is_over_share(own, limit - len(self.watchers)):
             text = share_text(f"user {user!r}", own, "watches on this member", "watchers_max", limit)
-            raise Overloaded(f"{text}: close some, or use another member")
+            raise Overloaded(f"{text}: close some, or use another member", details={"user": user})
         self._by_user.add(user, 1)
         watched = self._index.get_or_create(key, end)
         watcher = Watcher(watched, sink, tag, flags, user, auth_revision, self._access.generation)
