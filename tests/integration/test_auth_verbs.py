@@ -100,6 +100,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "role list": (THE_ROLE_ROOT, ""),
     "role grant-permission": (THE_ROLE_ROOT, "b read b/ --prefix"),
     "role revoke-permission": (THE_ROLE_ROOT, "b b/ --prefix"),
+    "role set-quota": (THE_ROLE_ROOT, "b --leases 5"),
     "role delete": (THE_ROLE_ROOT, "b"),
     "auth status": (THE_ROLE_ROOT, ""),
     "auth enable": (THE_ROLE_ROOT, ""),
