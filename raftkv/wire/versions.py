@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 
 from raftkv.wire.commands import CLIENT_WRITES, LIMITS_SET, RESERVED, SYSTEM_WRITES, TAKE, UPGRADE_FORMAT
 from raftkv.wire.pools import POOL_ASK, POOL_ASK_LARGE, POOL_CONFIGURE, POOL_SET_MACHINES
+from raftkv.wire.users import ROLE_SET_QUOTA
 
 Version: TypeAlias = tuple[int, int, int]
 
@@ -28,6 +29,7 @@ SINCE: Final[dict[int, Version]] = {
     **dict.fromkeys((POOL_CONFIGURE, POOL_ASK_LARGE), (0, 3, 2)),
     TAKE: (0, 3, 0),
     RESERVED: (0, 3, 1),
+    ROLE_SET_QUOTA: (0, 3, 2),
     UPGRADE_FORMAT: (0, 3, 2),
     LIMITS_SET: (0, 3, 2),
 }

@@ -40,6 +40,7 @@ AUDITED: Final[dict[int, Row]] = {
     users.ROLE_DELETE: Row("role.delete", 2),
     users.ROLE_GRANT_PERMISSION: Row("role.grant-permission", 2, {"permission": 3, "key": 4, "range_end": 5}),
     users.ROLE_REVOKE_PERMISSION: Row("role.revoke-permission", 2, {"key": 3, "range_end": 4}),
+    users.ROLE_SET_QUOTA: Row("role.set-quota", 2, {"quota": 3}),
     pools.POOL_SET: Row("pool.set", 2, {"settings": 4}),
     pools.POOL_SET_MACHINES: Row("pool.set-machines", 2, {"settings": 4, "machines": 5}),
     pools.POOL_CONFIGURE: Row("pool.set", 2, {"settings": 4}),

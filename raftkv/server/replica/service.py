@@ -29,7 +29,7 @@ from raftkv.errors import (
 from raftkv.server.raft.effects import ReadReady, RoleChange
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.raft.node import Raft
-from raftkv.server.replica.admission import refusal_of_reads, refusal_of_reserved, refusal_of_writes
+from raftkv.server.replica.admission import refusal_of_reads, refusal_of_reserved, refusal_of_user, refusal_of_writes
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
 from raftkv.server.replica.groups import LEADER_ONLY, NEVER_MS, NOBODY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
@@ -39,6 +39,7 @@ from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads, ReadExecutor
 from raftkv.server.replica.reconfiguration import Reconfiguration, Request
 from raftkv.server.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
+from raftkv.server.replica.shares import Shares
 from raftkv.server.replica.space import SPACE, SpaceControl
 from raftkv.server.replica.system_proposals import AutoCompaction, BootstrapRecord, SystemProposals
 from raftkv.server.replica.watch_service import BARRIER, WatchService
@@ -229,6 +230,7 @@ class Service:
             True  # until `no_store` has once been None; the hot path reads it first and saves that call
         )
         self._version_gate = VersionGate(state_machine)
+        self._shares = Shares()
         self._proposed_writes = ProposedWrites()
         self._pending_reads = PendingReads(first_read_context)
         self._read_executor = ReadExecutor(state_machine)
@@ -304,13 +306,17 @@ class Service:
             refusal = self._version_gate.refusal(group.commands)
         if refusal is None and store.cluster.alarms and any(command[0] == RESERVED for command in group.commands):
             refusal = refusal_of_reserved(self._limits, store.db_size_in_use_bytes)
+        if refusal is None and store.auth.quotas and group.caller.user:
+            refusal = self._state_machine.refusal  # a quota of bytes is checked by reading the store
         if refusal is not None:
             self._write_queue.on_dropped(group, refusal)
             group.refuse(refusal)
             return
         if store.auth.enabled and store.cluster.format < TEAMS_FORMAT:
             self._upgrade_format_for(group)
-        self._write_queue.add(group, self.now_ms)
+        admitted = self._shares.admit(store, group)
+        if admitted is not None:
+            self._write_queue.add(admitted, self.now_ms)
         self.run_queue.schedule(WRITES)
 
     def _upgrade_format_for(self, group: Group) -> None:
@@ -453,8 +459,17 @@ class Service:
             self._serve_confirmed()
         if due & PORTIONS and self._read_executor.step() and self._read_executor.pending_commands:
             self.run_queue.schedule(PORTIONS)
+        if due & PORTIONS and self._state_machine.store.quota_use.uncounted:
+            self._count_quota_use()
         if due & WATCHES and not self._state_machine.store.is_applying:  # no watch starts within an entry
             self.watch_service.step()
+
+    def _count_quota_use(self) -> None:
+        """One step per turn. Each tick starts it, so it also goes on after the store was not readable."""
+        store = self._state_machine.store
+        if self._state_machine.refusal is None and not store.is_applying:
+            store.quota_use.step()
+            self.run_queue.schedule(PORTIONS)
 
     def _serve_confirmed(self) -> None:
         reads, about_leases = self._pending_reads.pop_ready(self._state_machine.store.applied_index)
@@ -583,6 +598,8 @@ class Service:
             self.run_queue.schedule(WRITES)  # one entry less is in flight
         if self._pending_reads.pending_commands:
             self.run_queue.schedule(READ_ROUNDS)  # their index may be applied now
+        if store.quota_use.uncounted:
+            self.run_queue.schedule(PORTIONS)  # so that a new quota on a few keys holds for the next write
         if self._state_machine.watches.dirty:
             self.run_queue.schedule(WATCHES)
         if self._clock_base_ms is None and raft.role == LEADER and entry.term == raft.term:
@@ -661,7 +678,8 @@ class Service:
         size_bytes = proposals.pending_bytes + queue.size_bytes + group.size_bytes
         if commands > limits.pending_writes_max or size_bytes > limits.pending_writes_bytes_max:
             return refusal_of_writes(limits, commands, size_bytes)
-        return None
+        user = group.caller.user
+        return refusal_of_user(limits, queue, user, commands, size_bytes) if user else None
 
     def _submit_first(self, group: Group) -> None:
         """Proposals of the lessor and compactions by size go to the front of the queue, so that load delays neither."""

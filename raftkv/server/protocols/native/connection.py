@@ -167,6 +167,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._caller = ANONYMOUS
         self._address = ""
         self._audited: dict[int, audit.OnAnswer] = {}  # by the `id` of a command in flight
+        self._counted_user: str | None = None  # whose share of connections it counts for
         self._register = self._is_logging_in = False
         self._in_flight = self._in_flight_bytes = 0
         self._reading_paused = False
@@ -196,6 +197,9 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         self._transport = None
         if self._watches is not None:
             self._watches.close()
+        if self._counted_user is not None:
+            self._api.authenticator.count_connection(self._counted_user, None)
+            self._counted_user = None
         self.takes_answers = None
         self._cancel_timer()
         self._release()
@@ -518,6 +522,12 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
             if isinstance(found, RaftKVError):
                 self._answer_now(request_id, failure(found))
                 return
+            if self._transport is not None:
+                refusal = self._api.authenticator.count_connection(self._counted_user, found.user)
+                if refusal is not None:
+                    self._answer_now(request_id, failure(refusal))
+                    return
+                self._counted_user = found.user
             self._submit()  # requests before the login keep the previous user
             self._caller = at_address(found, self._address)
             self._answer_now(request_id, [OK, found.auth_revision])

@@ -165,7 +165,7 @@ def test_the_first_format_keeps_its_rules_and_its_requests_have_no_owner() -> No
     assert teams.store.cluster.format == FIRST_FORMAT
     assert teams.do("root", builders.upgrade_format(TEAMS_FORMAT)) == "ok"
     assert teams.ask("fay", "old", tenant="anything", weight=10**9) == "ok"
-    assert teams.ask("ann", "new", weight=7) == "ok"
+    assert teams.ask("ann", "new") == "ok"
     release = pool_requests.release("old", teams.request("old")["token"])
     assert [teams.do("ann", release), teams.do("bob", release)] == [DENIED, "ok"]
 
