@@ -20,7 +20,7 @@ from .test_auth import ENVIRONMENT, ROOT, found
 pytestmark = pytest.mark.integration
 
 FLOOD_S = 60
-QUOTA_BYTES = 8 * 2**30
+QUOTA_BYTES = 128 * 2**20
 """Of the store. The flooding user overwrites HISTORY_BYTES again and again."""
 HISTORY_BYTES = 64 * 1024
 LIMITS = {"quota_bytes": QUOTA_BYTES, "leases_max": 1000, "pool_requests_max": 200, "watchers_max": 300}

@@ -10,6 +10,7 @@ The errors are those of a full cluster, because clients of all versions, and tho
 from typing import Final, Hashable, Sequence
 
 from raftkv.errors import NoSpace, RaftKVError, TooManyLeases, TooManyPoolRequests, TooManySessions
+from raftkv.errors.base import how_to_raise
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.growth import growth_bytes
 from raftkv.server.store.pools.counts import Holder, holders_of
@@ -148,7 +149,8 @@ class Shares:
             text = f"the last {reserve} of {limit} leases (leases_max) are reserved for locks and for work that ends"
         else:
             return [((QUOTA_LEASES,), 1), ((QUOTA_LEASES, user), 1)]
-        raise TooManyLeases(f"{text}: revoke some, or wait until some expire", details={"reserve": not is_reserved})
+        advice = f"revoke some, or wait until some expire; {how_to_raise('leases_max')}"
+        raise TooManyLeases(f"{text}: {advice}", details={"reserve": not is_reserved})
 
     def _pool_request(self, store: Store, holders: Sequence[str | Holder]) -> Claims:
         limit, kind = store.cluster.settings.pool_requests_max, QUOTA_POOL_REQUESTS
@@ -158,7 +160,7 @@ class Shares:
             is_wide = isinstance(holder, Holder) and None in holder
             if is_over_share(own, free, WIDE_SHARE_PERCENT if is_wide else SHARE_PERCENT):
                 text = share_text(_describe(holder), own, "pool requests", "pool_requests_max", limit)
-                raise TooManyPoolRequests(f"{text}: release or cancel some")
+                raise TooManyPoolRequests(f"{text}: release or cancel some; {how_to_raise('pool_requests_max')}")
         return [((kind,), 1), *(((kind, holder), 1) for holder in holders)]
 
     def _session(self, store: Store, user: str | None) -> Claims:

@@ -10,6 +10,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, TooManyLeases
+from raftkv.errors.base import how_to_raise
 from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.validate import validate
@@ -33,7 +34,8 @@ def grant(state: "State", command: Command) -> Answer:
         raise LeaseExists(f"lease {lease_id} already exists")
     if len(leases) >= settings.leases_max:
         raise TooManyLeases(
-            f"the limit of {settings.leases_max} leases is reached (leases_max): revoke some, or wait until some expire"
+            f"the limit of {settings.leases_max} leases is reached (leases_max): revoke some, or wait until some "
+            f"expire; {how_to_raise('leases_max')}"
         )
     if not lease_id:
         lease_id = new_lease_id(state)

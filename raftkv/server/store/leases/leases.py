@@ -16,6 +16,7 @@ import msgpack
 
 from raftkv.common.units import Milliseconds
 from raftkv.errors import LeaseNotFound, TooManyKeys
+from raftkv.errors.base import how_to_raise
 from raftkv.server.store.keyspace.keyspace import LEASES, Item, Keyspace
 from raftkv.server.store.tally import Tally
 
@@ -126,7 +127,8 @@ class Leases:
             raise LeaseNotFound(f"lease {lease_id} does not exist")
         if len(lease.keys) >= self.keys_max and key not in lease.keys:
             raise TooManyKeys(
-                f"lease {lease_id} has reached its limit of {self.keys_max} keys (lease_keys_max): use another lease"
+                f"lease {lease_id} has reached its limit of {self.keys_max} keys (lease_keys_max): use another lease; "
+                + how_to_raise("lease_keys_max")
             )
 
     def take_granted_or_ended(self) -> Sequence[tuple[int, bool]]:

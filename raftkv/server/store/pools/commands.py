@@ -21,6 +21,7 @@ from raftkv.errors import (
     PoolRequestNotFound,
     TooManyPoolRequests,
 )
+from raftkv.errors.base import how_to_raise
 from raftkv.server.store.mvcc.records import create_revision_of
 from raftkv.server.store.pools.model import Amounts, Pool, Request, settings_of
 from raftkv.server.store.pools.schedule import choose_grants, grace_ms
@@ -90,7 +91,7 @@ def _pool_to_set(state: "State", name: str, flags: int) -> Pool:
             raise PoolExists(f"pool {name!r} already exists")
         pools_max = state.cluster.settings.pools_max
         if len(pools.pools) >= pools_max:
-            raise InvalidRequest(f"the limit of {pools_max} pools is reached (pools_max)")
+            raise InvalidRequest(f"the limit of {pools_max} pools is reached (pools_max): {how_to_raise('pools_max')}")
         pool = Pool({})
     elif pool is None:
         raise PoolNotFound(f"there is no pool {name!r}")
@@ -152,7 +153,10 @@ def request_grant(state: "State", command: Command) -> Answer:
         return _granted(state.mvcc.revision, known)
     requests_max = state.cluster.settings.pool_requests_max
     if len(pools.requests) >= requests_max:
-        raise TooManyPoolRequests(f"the limit of {requests_max} pool requests is reached (pool_requests_max)")
+        raise TooManyPoolRequests(
+            f"the limit of {requests_max} pool requests is reached (pool_requests_max): "
+            + how_to_raise("pool_requests_max")
+        )
     state.mvcc.leases.check(lease, request_key(request_id))
     pools.set_request(request)
     return _granted(schedule_pools(state, new_id=request_id), pools.requests[request_id])
