@@ -3,9 +3,12 @@
 Names are not resolved here but at each connection attempt, because containers get new addresses when they restart.
 """
 
-import asyncio
+from typing import TYPE_CHECKING
 
 from raftkv.errors import ConfigError
+
+if TYPE_CHECKING:
+    import asyncio
 
 PORT_MAX = 65_535
 # The variable in which `raftkv dev` names the file descriptor of a member's client port.
@@ -43,7 +46,7 @@ def remote_host(peername: object) -> str:
     return str(peername[0]).removeprefix(IPV4_IN_IPV6)
 
 
-def remote_address(transport: asyncio.BaseTransport | None) -> str:
+def remote_address(transport: "asyncio.BaseTransport | None") -> str:
     """HOST:PORT of the other side of a connection; "" if it is not known any more."""
     peername = None if transport is None else transport.get_extra_info("peername")
     return join_address(remote_host(peername), peername[1]) if isinstance(peername, tuple) else ""

@@ -29,6 +29,7 @@ ARGUMENTS = {
     "lease_id": 1,
     "write": print,
     "keys": ["k"],
+    "limits": {"leases_max": 10},
 }
 
 
