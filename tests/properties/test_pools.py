@@ -15,7 +15,7 @@ from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.pools.model import Pool, Request, weight_milli
 from raftkv.server.store.pools.requests import Requests, deadlines_ms
-from raftkv.server.store.pools.schedule import BELOW_THRESHOLD, OVER_QUOTA, TOO_LARGE, choose_grants, decide
+from raftkv.server.store.pools.schedule import BELOW_THRESHOLD, OVER_QUOTA, TOO_LARGE, choose_grants
 from raftkv.server.store.store import Store
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, encode_batch
 from raftkv.wire.pools import (
@@ -32,6 +32,8 @@ from raftkv.wire.pools import (
     grant_key,
     request_key,
 )
+from raftkv.wire.versions import FIRST_FORMAT
+from tests.properties.pool_rules import Rules
 from tests.unit.server.store.stores import LIMITS, delete, put, ranged
 
 POOL_NAMES, RESOURCES, TENANTS = ("a", "b", "m"), ("x", "y"), ("", "ann")
@@ -189,17 +191,17 @@ def check(pair: Pair, most: dict[tuple[str, str], int]) -> dict[tuple[str, str],
     assert ours <= known, "no key of a request outlives it"
     for place, amount in used.items():
         assert amount <= most.get(place, 0), "never more than there is is given"
-    decision = decide(pools.pools, list(pools.requests.values()), pair.now_ms)
+    decision = Rules(pools.pools, list(pools.requests.values()), pair.now_ms, has_teams=False)
     assert not decision.granted, "no request was left out"
     deadlines = [one for each in pools.requests.values() for one in deadlines_ms(each, pools.pools, pair.now_ms)]
     assert pools.deadline_ms == min(deadlines, default=None)
     waiting = [request for request in pools.requests.values() if request.waits]
     for request in waiting:
-        passed_over = decision.reasons[request.id].kind in (TOO_LARGE, BELOW_THRESHOLD, OVER_QUOTA)
+        passed_over = decision.kinds[request.id] in (TOO_LARGE, BELOW_THRESHOLD, OVER_QUOTA)
         if passed_over or any(
             other is not request
             and other.demand.keys() & request.demand.keys()
-            and decision.reasons[other.id].kind not in (TOO_LARGE, BELOW_THRESHOLD, OVER_QUOTA)
+            and decision.kinds[other.id] not in (TOO_LARGE, BELOW_THRESHOLD, OVER_QUOTA)
             and _rank(other, pair) < _rank(request, pair)
             for other in waiting
         ):
@@ -260,7 +262,7 @@ WAITING = st.tuples(
 
 @settings(max_examples=200)
 @given(st.lists(WAITING, max_size=40), st.lists(pool_settings, min_size=3, max_size=3), st.integers(0, 100))
-def test_the_quick_decision_is_the_explained_one(rows: list[Any], chosen: list[Any], now_ms: int) -> None:
+def test_the_quick_decision_is_the_plain_one(rows: list[Any], chosen: list[Any], now_ms: int) -> None:
     pools = {
         name: Pool(**{"capacity": {"x": 5, "y": 9}, **options})
         for name, options in zip(POOL_NAMES, chosen, strict=True)
@@ -274,7 +276,5 @@ def test_the_quick_decision_is_the_explained_one(rows: list[Any], chosen: list[A
             made.machines = {"m": machine}
         requests.set(made)
     now_ms += len(rows)
-    explained = decide(pools, list(requests.values()), now_ms).granted
-    assert [(one.id, one.machines) for one in choose_grants(pools, requests, now_ms)] == [
-        (one.id, one.machines) for one in explained
-    ]
+    plain = Rules(pools, list(requests.values()), now_ms, has_teams=False).granted
+    assert [(one.id, one.machines) for one in choose_grants(requests, now_ms, FIRST_FORMAT)] == list(plain.items())

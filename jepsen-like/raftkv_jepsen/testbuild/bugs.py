@@ -100,7 +100,7 @@ def leases_not_renewed() -> None:
 
 def pool_over_capacity() -> None:
     """The scheduler of pools ignores their capacity."""
-    pool_schedule._SchedulerState.shortage = lambda self, request: None  # type: ignore[method-assign]
+    pool_schedule.Decision.free = lambda self, line, resource: 2**62  # type: ignore[method-assign]
 
 
 def lock_without_recheck() -> None:

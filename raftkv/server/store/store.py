@@ -382,7 +382,7 @@ class Store:
         if kind in AUTH_READS:
             return read_auth(state, command)
         if kind in POOL_READS:
-            return read_pools(state.pools, self._mvcc.revision, state.clock_ms, command)
+            return read_pools(state.pools, self._mvcc.revision, state.clock_ms, state.cluster.format, command)
         raise InvalidRequest(f"operation {kind} is not a read")
 
     def range_cursor(self, command: Command) -> Cursor:

@@ -6,7 +6,7 @@ from raftkv.common.units import Milliseconds
 from raftkv.server.store import store as store_module
 from raftkv.server.store.keyspace.keyspace import Keyspace
 from raftkv.server.store.pools.pools import Pools, load_pools
-from raftkv.server.store.pools.schedule import _SchedulerState
+from raftkv.server.store.pools.schedule import Decision
 
 from .registry import bug, swapped
 
@@ -48,7 +48,7 @@ def shares_of_the_dead() -> Iterator[None]:
     knobs={"pools": True},
 )
 def one_more_than_there_is() -> Iterator[None]:
-    free = _SchedulerState.free
+    free = Decision.free
 
-    with swapped(_SchedulerState, "free", lambda self, pool, resource: free(self, pool, resource) + 1):
+    with swapped(Decision, "free", lambda self, line, resource: free(self, line, resource) + 1):
         yield

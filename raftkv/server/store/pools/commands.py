@@ -22,8 +22,8 @@ from raftkv.errors import (
     TooManyPoolRequests,
 )
 from raftkv.server.store.mvcc.records import create_revision_of
-from raftkv.server.store.pools.model import Amounts, Pool, Request
-from raftkv.server.store.pools.schedule import choose_grants, grace_ms
+from raftkv.server.store.pools.model import Amounts, Pool, Request, grace_ms
+from raftkv.server.store.pools.schedule import choose_grants
 from raftkv.wire.commands import OK, Answer, Command
 from raftkv.wire.pools import (
     CREATE,
@@ -160,10 +160,7 @@ def _request_of(state: "State", command: Command) -> Request:
         if klass and klass not in pool.classes:
             raise InvalidRequest(f"pool {name!r} has no class {klass!r}")
         quota = pool.quota_of(tenant) or {}
-        if pool.machines and not any(
-            all(amount <= capacity.get(resource, 0) for resource, amount in amounts.items())
-            for capacity in pool.machines.values()
-        ):
+        if pool.machines and not state.pools.requests.lines[name].machines.large_enough(amounts, []):
             wanted = ", ".join(f"{amount} of {resource}" for resource, amount in sorted(amounts.items()))
             raise DemandTooLarge(f"no machine of pool {name!r} has {wanted}")
         for resource, amount in amounts.items():
@@ -247,7 +244,7 @@ def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Re
             _enforce_run_limit(state, request, now_ms)
         elif request.id != new_id and request.max_wait_ms and request.submitted_ms + request.max_wait_ms <= now_ms:
             _drop(state, request)
-    granted = choose_grants(pools.pools, pools.requests, now_ms)
+    granted = choose_grants(pools.requests, now_ms, state.cluster.format)
     for request in granted:
         _grant(state, request, now_ms, is_new=request.id == new_id)
     written = pools.requests.get(new_id or changed_id)

@@ -1,161 +1,146 @@
-"""The machines of pools: which one a request gets.
+"""The machines of one pool: which of them have enough for a request, which one it gets, and when one has room.
 
-A request gets the machine on which the least is left afterwards, so that large ones stay free for large requests. One
-that has to wait keeps every machine that is large enough for it from later requests, and leaves them the others.
+A request gets the machine on which the least is left afterwards, so that large ones stay free for large requests. Sets
+of machines are bits (ladder.py), numbered in the order of the names.
 """
 
-from typing import Any, Final, Mapping, Sequence, TypeAlias
+from bisect import bisect_left, insort
+from typing import Any, Final, Iterable, Mapping
 
 from raftkv.common.units import Milliseconds
-from raftkv.server.store.pools.model import Amounts, Pool, Request
+from raftkv.server.store.pools.ladder import Bits, Ladder, numbers
+from raftkv.server.store.pools.model import Amounts
 
-Place: TypeAlias = tuple[str, str, str]  # a pool, a machine and a resource
-
-_NEVER_MS: Final = 1 << 62
+NEVER_MS: Final = 1 << 62
 
 
-class _Wish:
-    """What requests that want the same of a pool can get. `fitting` and `shortage` hold until the next grant."""
+class Ends:
+    """The grants with a run limit on one machine, or in a pool without machines, by the time at which they must end."""
 
-    __slots__ = ("fitting", "is_kept", "large_enough", "shortage")
+    __slots__ = ("_grants", "_sums")
 
-    def __init__(self, large_enough: list[str]) -> None:
-        self.large_enough = large_enough
-        self.fitting: list[str] | None = None
-        self.shortage: dict[str, Any] | None = None
-        self.is_kept = False
+    def __init__(self) -> None:
+        self._grants: list[tuple[Milliseconds, str, Amounts]] = []
+        self._sums: list[Amounts] = [{}]  # what the first 0, 1, 2, ... grants hold; extended when it is needed
+
+    def __bool__(self) -> bool:
+        return bool(self._grants)
+
+    def change(self, ends_ms: Milliseconds, request_id: str, amounts: Amounts, sign: int) -> None:
+        place = bisect_left(self._grants, (ends_ms, request_id))
+        del self._sums[place + 1 :]
+        if sign > 0:
+            insort(self._grants, (ends_ms, request_id, amounts))
+        else:
+            del self._grants[place]
+
+    def room_ms(self, wanted: Amounts, free: Amounts, before_ms: Milliseconds) -> Milliseconds:
+        """The first end after which `wanted` is free, or `before_ms` if that is earlier."""
+        grants, sums = self._grants, self._sums
+        count = bisect_left(grants, (before_ms,))
+        if count < len(sums):  # most machines are ruled out here
+            freed = sums[count]
+            for resource, amount in wanted.items():
+                if freed.get(resource, 0) + free.get(resource, 0) < amount:
+                    return before_ms
+        for place in range(count):
+            ends_ms, _, amounts = grants[place]
+            if place + 1 == len(sums):
+                sums.append(sums[place] | {name: sums[place].get(name, 0) + amounts[name] for name in amounts})
+            freed = sums[place + 1]
+            if all(freed.get(resource, 0) + free.get(resource, 0) >= amount for resource, amount in wanted.items()):
+                return ends_ms
+        return before_ms
+
+
+class Levels:
+    """An amount of each resource on each machine: its capacity, or what is free there."""
+
+    __slots__ = ("_ladders", "of")
+
+    def __init__(self, amounts: list[Amounts]) -> None:
+        self.of = amounts
+        items: dict[str, list[tuple[int, int]]] = {}
+        for machine, has in enumerate(amounts):
+            for resource, amount in has.items():
+                items.setdefault(resource, []).append((amount, machine))
+        self._ladders = {resource: Ladder(found) for resource, found in items.items()}
+
+    def add(self, machine: int, resource: str, amount: int) -> None:
+        has = self.of[machine]
+        if resource in has:  # else it was removed from the machine while it was in use
+            self._ladders[resource].remove((has[resource], machine))
+            has[resource] += amount
+            self._ladders[resource].add((has[resource], machine))
+
+    def above(self, resource: str, amount: int) -> Bits:
+        ladder = self._ladders.get(resource)
+        return 0 if ladder is None else ladder.above(amount)
+
+    def enough(self, wanted: Amounts, among: Bits) -> Bits:
+        """The machines that have all that is wanted."""
+        for resource, amount in wanted.items():
+            if among:
+                among &= self.above(resource, amount - 1)
+        return among
+
+    def smallest(self, resources: Iterable[str], among: Bits) -> int:
+        """The machine with the least of the first resource, then of the second, and so on. All have the resources."""
+        for resource in resources:
+            ladder = self._ladders[resource]
+            among &= ladder.below((ladder.first(among)[0] + 1,))
+        return (among & -among).bit_length() - 1
+
+    def largest(self, caps: Iterable[tuple[str, int]], among: Bits) -> int:
+        """The machine with the most of the first resource, then of the second. More than its cap does not count."""
+        for resource, cap in caps:
+            if among & self.above(resource, 0):
+                ladder = self._ladders[resource]
+                among = among & ladder.above(cap - 1) or among & ladder.above(ladder.last(among)[0] - 1)
+        return among.bit_length() - 1
 
 
 class Machines:
-    """The use of all machines during one decision."""
+    """The capacity of the machines and what is free on them, which can be negative after a change of the capacity."""
 
-    def __init__(self, pools: Mapping[str, Pool], used: Mapping[Place, int]) -> None:
-        self._pools = pools
-        self._used = used
-        # By pool and machine. Filled at the first look at a pool.
-        self._free: dict[str, dict[str, Amounts]] = {}
-        self._wishes: dict[tuple[Any, ...], _Wish] = {}
-        self._kept_for: dict[str, dict[str, Request]] = {}  # by pool and machine, the first request that waits for it
+    __slots__ = ("all", "capacity", "free", "names", "number_of")
 
-    def free(self, pool: str) -> dict[str, Amounts]:
-        """What is free on each machine. It can be negative after a change of the capacity."""
-        free = self._free.get(pool)
-        if free is None:
-            used = self._used
-            free = self._free[pool] = {
-                machine: {name: amount - used.get((pool, machine, name), 0) for name, amount in capacity.items()}
-                for machine, capacity in self._pools[pool].machines.items()
-            }
-        return free
-
-    def allocate(self, request: Request) -> None:
-        """Count what a request uses on the machines that it got."""
-        for pool, machine in request.machines.items():
-            free = self.free(pool).get(machine, {})  # {}: it was removed
-            for resource, amount in request.demand[pool].items():
-                free[resource] = free.get(resource, 0) - amount
-        if request.machines:
-            for wish in self._wishes.values():
-                wish.fitting = wish.shortage = None
-
-    def _wish(self, request: Request, pool: str) -> _Wish:
-        demand = request.demand[pool]
-        name = (pool, *demand.items(), *request.avoid)
-        wish = self._wishes.get(name)
-        if wish is None:
-            found = [
-                machine
-                for machine, capacity in self._pools[pool].machines.items()
-                if all(amount <= capacity.get(resource, 0) for resource, amount in demand.items())
+    def __init__(self, machines: Mapping[str, Amounts], used: Mapping[str, Amounts]) -> None:
+        self.names = sorted(machines)
+        self.number_of = {name: number for number, name in enumerate(self.names)}
+        self.all: Bits = (1 << len(machines)) - 1
+        self.capacity = Levels([machines[name] for name in self.names])
+        self.free = Levels(
+            [
+                {resource: amount - used.get(name, {}).get(resource, 0) for resource, amount in machines[name].items()}
+                for name in self.names
             ]
-            wish = _Wish([machine for machine in found if machine not in request.avoid] or found)
-            self._wishes[name] = wish
-        return wish
+        )
 
-    def large_enough(self, request: Request, pool: str) -> list[str]:
-        """The machines that the request can ever get. It gets one to avoid only if all of them are such."""
-        return self._wish(request, pool).large_enough
+    def named(self, names: Iterable[str]) -> Bits:
+        return sum({1 << self.number_of[name] for name in names if name in self.number_of})
 
-    def fitting(self, request: Request, pool: str) -> list[str]:
-        """The machines on which it would fit now."""
-        wish = self._wish(request, pool)
-        if wish.fitting is None:
-            demand, free = request.demand[pool].items(), self.free(pool)
-            wish.fitting = [
-                machine
-                for machine in wish.large_enough
-                if all(amount <= free[machine].get(resource, 0) for resource, amount in demand)
-            ]
-        return wish.fitting
+    def large_enough(self, wanted: Amounts, avoid: list[str]) -> Bits:
+        """The machines that a request can ever get. It gets one to avoid only if all of them are such."""
+        found = self.capacity.enough(wanted, self.all)
+        return (found & ~self.named(avoid) or found) if avoid else found
 
-    def best(self, request: Request, pool: str, machines: Sequence[str]) -> str:
-        """The one on which the least is left of what the request wants."""
-        resources, free = sorted(request.demand[pool]), self.free(pool)
-        return min(machines, key=lambda name: ([free[name].get(resource, 0) for resource in resources], name))
+    def lack(self, levels: Levels, wanted: Amounts, among: Bits, what: str) -> dict[str, Any]:
+        """What is missing on the machine that has most of what is wanted. `what` is the name of the levels."""
+        ordered = sorted(wanted.items())
+        machine = levels.largest(ordered, among)
+        has = levels.of[machine]
+        resource, amount = next(each for each in ordered if each[1] > has.get(each[0], 0))
+        available = max(0, has.get(resource, 0))
+        return {"machine": self.names[machine], "resource": resource, "wants": amount, what: available}
 
-    def keep_for(self, request: Request, pool: str) -> None:
-        """Later requests do not get the machines that this one waits for."""
-        wish = self._wish(request, pool)
-        if not wish.is_kept:
-            wish.is_kept = True
-            kept = self._kept_for.setdefault(pool, {})
-            for machine in wish.large_enough:
-                kept.setdefault(machine, request)
-
-    def kept_for(self, pool: str, machine: str) -> Request | None:
-        return self._kept_for.get(pool, {}).get(machine)
-
-    def first_before(self, request: Request, pool: str) -> Request | None:
-        """An earlier request that waits for a machine that this one could get."""
-        kept = self._kept_for.get(pool)
-        if kept is None:
-            return None
-        return next((kept[machine] for machine in self.large_enough(request, pool) if machine in kept), None)
-
-    def are_all_kept(self, pool: str) -> bool:
-        return self._kept_for.get(pool, {}).keys() >= self._pools[pool].machines.keys()
-
-    def shortage(self, request: Request, pool: str) -> dict[str, Any]:
-        """What is missing on the machine that has most of what the request wants."""
-        wish = self._wish(request, pool)
-        if wish.shortage is None:
-            free = self.free(pool)
-            wish.shortage = self._nearest(request, pool, {each: free[each] for each in wish.large_enough}, "free")
-        return wish.shortage
-
-    def lacking_capacity(self, request: Request, pool: str) -> dict[str, Any]:
-        """The same for a request that is too large for each machine."""
-        return self._nearest(request, pool, self._pools[pool].machines, "capacity")
-
-    def _nearest(self, request: Request, pool: str, has: Mapping[str, Amounts], what: str) -> dict[str, Any]:
-        wanted = sorted(request.demand[pool].items())
-        machine = max(has, key=lambda name: ([min(has[name].get(each, 0), amount) for each, amount in wanted], name))
-        resource, amount = next(each for each in wanted if each[1] > has[machine].get(each[0], 0))
-        available = max(0, has[machine].get(resource, 0))
-        return {"pool": pool, "machine": machine, "resource": resource, "wants": amount, what: available}
-
-    def start_ms(
-        self, request: Request, pool: str, ends: Sequence[tuple[Milliseconds, Request]], now_ms: Milliseconds
-    ) -> Milliseconds:
-        """The latest time at which it fits on one machine if no others are granted. `ends`: of the grants, in order."""
-        if self.fitting(request, pool):
-            return now_ms
-        free = self.free(pool)
-        missing = {
-            machine: {
-                resource: lack
-                for resource, amount in request.demand[pool].items()
-                if (lack := amount - free[machine].get(resource, 0)) > 0
-            }
-            for machine in self.large_enough(request, pool)
-        }
-        for ends_ms, running in ends:
-            lacks = missing.get(running.machines.get(pool, ""))
-            if lacks is None:
-                continue
-            for resource, amount in running.demand[pool].items():
-                if resource in lacks:
-                    lacks[resource] -= amount
-            if all(lack <= 0 for lack in lacks.values()):
-                return ends_ms
-        return _NEVER_MS
+    def room_ms(self, wanted: Amounts, among: Bits, ends: Mapping[str, Ends]) -> Milliseconds:
+        """The latest time at which one of the machines has room, if no others are granted. 0: now."""
+        if self.free.enough(wanted, among):
+            return 0
+        first_ms, names, free = NEVER_MS, self.names, self.free.of
+        for machine in numbers(among):
+            on_it = ends.get(names[machine])
+            if on_it is not None:
+                first_ms = on_it.room_ms(wanted, free[machine], first_ms)
+        return first_ms

@@ -38,6 +38,8 @@ class Pool:
     max_run_ms: Milliseconds = 0
     grace_ms: Milliseconds = 0
     machines: dict[str, Amounts] = field(default_factory=dict)
+    share: bool = False
+    tenant_weights: dict[str, int] = field(default_factory=dict)
 
     def pack(self) -> bytes:
         return _pack(astuple(self), 10)
@@ -146,6 +148,11 @@ def weight_milli(request: Request, pools: Mapping[str, Pool], now_ms: Millisecon
 def threshold_milli(request: Request, pools: Mapping[str, Pool]) -> int:
     """The weight that a request must reach before it can be granted: the highest threshold of its pools."""
     return max((pools[name].threshold for name in request.demand if name in pools), default=0) * MILLI
+
+
+def grace_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds:
+    """The time between the notice and the end of a grant: the longest of its pools."""
+    return max((pools[name].grace_ms for name in request.demand if name in pools), default=0)
 
 
 def eligible_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds | None:

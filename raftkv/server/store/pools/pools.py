@@ -48,7 +48,7 @@ class Pools:
             del self.pools[name]
         else:
             self.pools[name] = pool
-            self.requests.arrange_all()
+        self.requests.follow_pool(name)
         self._mark_changed(POOL_RECORD + name.encode())
 
     def set_request(self, request: Request) -> None:
@@ -121,10 +121,14 @@ def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
         window = keyspace.window(META, start, _END, _SCAN_ITEMS, _SCAN_BYTES)
         for name, data in window.items:
             if name.startswith(POOL_RECORD):
-                loaded.pools[name[len(POOL_RECORD) :].decode()] = unpack_pool(data)
-            elif name.startswith(REQUEST_RECORD):
+                pool_name = name[len(POOL_RECORD) :].decode()
+                loaded.pools[pool_name] = unpack_pool(data)
+                loaded.requests.follow_pool(pool_name)
+            elif name.startswith(REQUEST_RECORD):  # these sort after all pools
                 loaded.requests.set(unpack_request(data))
         start = window.resume
-    loaded.requests.arrange_all()
+    loaded.requests.advance(clock_ms)
+    for line in loaded.requests.lines.values():  # now, so that the first decision is as quick as the others
+        line.refresh(loaded.requests.able(), loaded.requests.waiting)
     loaded.deadline_ms = loaded.requests.next_deadline_ms(clock_ms)
     return loaded

@@ -3,77 +3,138 @@
 The reasons are not stored. They are computed by running the scheduler again, at the applied replicated time.
 """
 
-from typing import Any, Mapping, Sequence
+from typing import Any, Final, Sequence
 
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import PoolNotFound, PoolRequestNotFound
-from raftkv.server.store.pools.model import Pool, Request, settings_of, weight_milli
+from raftkv.server.store.pools.ladder import Bits, Item, numbers
+from raftkv.server.store.pools.line import Line
+from raftkv.server.store.pools.model import Request, settings_of, weight_milli
 from raftkv.server.store.pools.pools import Pools
-from raftkv.server.store.pools.schedule import Decision, decide, in_order
+from raftkv.server.store.pools.requests import Requests
+from raftkv.server.store.pools.schedule import Decision, Reason
 from raftkv.wire.commands import OK, Answer
 from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
 
+FIGURES_ROWS_MAX: Final = 500  # further down a listing, a request behind another one does not say what it lacks
+SHARES_BEFORE_MAX: Final = 5
 
-def read_pools(pools: Pools, revision: Revision, clock_ms: Milliseconds, command: Sequence[Any]) -> Answer:
+
+def read_pools(
+    pools: Pools, revision: Revision, clock_ms: Milliseconds, store_format: int, command: Sequence[Any]
+) -> Answer:
     """Answer a valid POOLS, POOL_QUEUE or POOL_WHY. Raises PoolNotFound or PoolRequestNotFound."""
-    kind = command[0]
-    requests = list(pools.requests.values())
+    kind, requests = command[0], pools.requests
     if kind == POOLS:
-        return [OK, revision, [_pool_map(name, pools.pools[name], requests) for name in sorted(pools.pools)]]
-    decision = decide(pools.pools, requests, clock_ms)
-    waiting = in_order(pools.pools, requests, clock_ms)
-    ahead = _count_ahead(waiting)
+        return [OK, revision, [_pool_map(requests.lines[name]) for name in sorted(pools.pools)]]
     if kind == POOL_WHY:
-        request = pools.requests.get(command[2])
+        request = requests.get(command[2])
         if request is None:
             raise PoolRequestNotFound(f"there is no request {command[2]!r}")
-        return [OK, revision, _request_map(request, pools, decision, ahead, clock_ms)]
+        return [OK, revision, _why(requests, request, clock_ms, store_format)]
     assert kind == POOL_QUEUE, "there are three reads"
     wanted = command[2]
     if wanted and wanted not in pools.pools:
         raise PoolNotFound(f"there is no pool {wanted!r}")
-    granted = sorted((request for request in requests if not request.waits), key=lambda held: (held.token, held.id))
-    rows = [
-        _request_map(request, pools, decision, ahead, clock_ms)
-        for request in (*granted, *waiting)
-        if not wanted or wanted in request.demand
-    ]
-    return [OK, revision, rows]
+    return [OK, revision, _queue(requests, wanted, clock_ms, store_format)]
 
 
-def _pool_map(name: str, pool: Pool, requests: Sequence[Request]) -> dict[str, Any]:
-    used = dict.fromkeys(pool.capacity, 0)
-    used_on = {machine: dict.fromkeys(amounts, 0) for machine, amounts in pool.machines.items()}
-    granted = waiting = 0
-    for request in requests:
-        if name in request.demand:
-            if request.waits:
-                waiting += 1
-                continue
-            granted += 1
-            for resource, amount in request.demand[name].items():
-                used[resource] = used.get(resource, 0) + amount
-                if name in request.machines:  # one that was removed is listed while it is used
-                    on_machine = used_on.setdefault(request.machines[name], {})
-                    on_machine[resource] = on_machine.get(resource, 0) + amount
-    found = {"name": name, **settings_of(pool), "used": used, "granted": granted, "waiting": waiting}
-    return {**found, "machines_used": used_on} if pool.machines else found
+def _pool_map(line: Line) -> dict[str, Any]:
+    pool = line.pool
+    found = {"name": line.name, **settings_of(pool), "used": dict.fromkeys(pool.capacity, 0) | line.used}
+    found |= {"granted": line.granted, "waiting": line.order.all.bit_count()}
+    if pool.machines:
+        used_on = found["machines_used"] = {name: dict.fromkeys(has, 0) for name, has in pool.machines.items()}
+        for name in sorted(line.used_on):  # one that was removed is listed while it is used
+            used_on[name] = used_on.get(name, {}) | line.used_on[name]
+    return found
 
 
-def _count_ahead(waiting: Sequence[Request]) -> dict[str, int]:
-    """For each request, how many before it want one of its pools."""
-    ahead: dict[str, int] = {}
-    seen: dict[frozenset[str], int] = {}
-    for request in waiting:
+def _queue(requests: Requests, pool: str, clock_ms: Milliseconds, store_format: int) -> list[dict[str, Any]]:
+    granted = [request for request in requests.granted.values() if not pool or pool in request.demand]
+    rows = [_request_map(request, clock_ms) for request in sorted(granted, key=lambda held: (held.token, held.id))]
+    decisions: dict[str, Decision] = {}
+    for name in [pool] if pool else requests.lines:
+        if name not in decisions:
+            decision = Decision(requests, requests.linked(name), clock_ms, store_format, explains=True)
+            decisions |= {line.name: decision for line in decision.lines}
+    turns: list[Item] = []
+    for name, decision in decisions.items():
+        line = requests.lines[name]
+        ranked = set(numbers(line.ranked))
+        shares = {number: share for share, _, bits in line.shares for number in _few_numbers(bits)}
+        turns += [decision.turn(line, place, shares.get(place[-1], 0)) for place in line.order if place[-1] in ranked]
+    seen: dict[frozenset[str], int] = {}  # how many requests so far want each combination of pools
+    figures_until = len(rows) + FIGURES_ROWS_MAX
+    for turn in sorted(turns):
+        request = requests.waiting[turn[-1]]
         names = frozenset(request.demand)
-        ahead[request.id] = sum(count for others, count in seen.items() if not names.isdisjoint(others))
+        if not pool or pool in names:
+            ahead = sum([count for others, count in seen.items() if not names.isdisjoint(others)])
+            reason = decisions[min(names)].reason(request, with_figures=len(rows) < figures_until)
+            rows.append(_waiting_map(requests, request, clock_ms, ahead, reason))
         seen[names] = seen.get(names, 0) + 1
-    return ahead
+    return rows
 
 
-def _request_map(
-    request: Request, pools: Pools, decision: Decision, ahead: Mapping[str, int], clock_ms: Milliseconds
+def _few_numbers(bits: Bits) -> list[int]:
+    """As `numbers`, but quicker for the many small sets of tenants."""
+    found = []
+    while bits:
+        found.append(bits.bit_length() - 1)
+        bits ^= 1 << found[-1]
+    return found
+
+
+def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_format: int) -> dict[str, Any]:
+    lane = requests.lane(request)
+    if not request.waits:
+        found = _request_map(request, clock_ms)
+        return found | {"shares": [_share_map(lane, request.tenant)]} if lane.pool.share else found
+    decision = Decision(requests, requests.linked(lane.name), clock_ms, store_format, explains=True)
+    number = requests.number_of[request.id]
+    share = lane.shares.first(1 << number)[0] if lane.pool.share else 0
+    turn = decision.turn(lane, lane.place(request, number), share)
+    before = competing = 0
+    for line in decision.lines:
+        before |= decision.before(line, turn)
+        if line.name in request.demand:
+            competing |= line.order.all
+    found = _waiting_map(requests, request, clock_ms, (before & competing).bit_count(), decision.reason(request))
+    if lane.pool.share:
+        others = before & lane.order.all & ~lane.tenants[request.tenant].waiting
+        found["shares"] = [_share_map(lane, request.tenant)]
+        while others and len(found["shares"]) <= SHARES_BEFORE_MAX:
+            tenant = lane.shares.first(others)[1]
+            others &= ~lane.tenants[tenant].waiting
+            found["shares"].append(_share_map(lane, tenant))
+    return found
+
+
+def _share_map(line: Line, tenant: str) -> dict[str, Any]:
+    used = line.tenants[tenant].used
+    resource = line.dominant(tenant, used)[1]
+    return {
+        "tenant": tenant,
+        "resource": resource,
+        "used": used.get(resource, 0),
+        "capacity": line.pool.capacity.get(resource, 0),
+        "weight": line.weight_of(tenant),
+    }
+
+
+def _waiting_map(
+    requests: Requests, request: Request, clock_ms: Milliseconds, ahead: int, reason: Reason
 ) -> dict[str, Any]:
+    found = _request_map(request, clock_ms)
+    found["state"] = "waiting"
+    found["weight_milli"] = weight_milli(request, requests.pools, clock_ms)
+    found["ahead"] = ahead
+    found["reason"], found["details"] = reason
+    return found
+
+
+def _request_map(request: Request, clock_ms: Milliseconds) -> dict[str, Any]:
     found: dict[str, Any] = {
         "id": request.id,
         "lease": request.lease,
@@ -84,16 +145,7 @@ def _request_map(
         "machines": request.machines,
         "waited_ms": (clock_ms if request.waits else request.granted_ms) - request.submitted_ms,
     }
-    if request.waits:
-        reason = decision.reasons[request.id]
-        found |= {
-            "state": "waiting",
-            "weight_milli": weight_milli(request, pools.pools, clock_ms),
-            "ahead": ahead[request.id],
-            "reason": reason.kind,
-            "details": reason.details,
-        }
-    else:
+    if not request.waits:
         found |= {
             "state": "ending" if request.notice_ms else "granted",
             "running_ms": clock_ms - request.granted_ms,

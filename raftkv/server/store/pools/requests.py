@@ -1,37 +1,44 @@
-"""The requests of all pools, arranged for the scheduler: it decides without walking all of them.
+"""The requests of all pools, with the indexes that let the scheduler decide without walking them.
 
-Waiting requests that ask for the same with the same fixed weight are one queue. The oldest of them has the highest
-weight at any time, and if it is passed over, so are the others. The amounts in use and the deadlines are kept, too.
+Each waiting request has a bit (ladder.py), and each pool an index (line.py). The deadlines are kept here, too.
 """
 
-from heapq import heappop, heappush
-from typing import Any, Iterator, Mapping, TypeAlias, ValuesView
+from heapq import heapify, heappop, heappush
+from typing import Any, Iterator, Mapping, ValuesView
 
 from raftkv.common.units import Milliseconds
-from raftkv.server.store.pools.model import MILLI, Pool, Request, eligible_ms, main_pool
-
-QueueName: TypeAlias = tuple[Any, ...]
-Queue: TypeAlias = dict[str, Request]  # waiting requests by id, oldest first
+from raftkv.server.store.pools.ladder import Bits, Ladder, numbers
+from raftkv.server.store.pools.line import Line
+from raftkv.server.store.pools.machines import NEVER_MS, Machines
+from raftkv.server.store.pools.model import Pool, Request, eligible_ms, grace_ms, main_pool
 
 
 class Requests:
     """All requests by id.
 
-    `used` has the amounts in use by pool and resource, `used_by` also by tenant, `used_on` by machine.
+    `unsettled` has the pools in which a decision might grant something. It only saves work: a member that has just
+    started has all pools in it, and grants the same.
     """
 
     def __init__(self, pools: Mapping[str, Pool]) -> None:
-        self._pools = pools
+        self.pools = pools
         self.by_id: dict[str, Request] = {}
-        self._queue_of: dict[str, QueueName] = {}
-        self._deadlines: list[
-            tuple[Milliseconds, str]
-        ] = []  # a heap; entries that do not hold any more stay for a while
-        self.queues: dict[QueueName, Queue] = {}
         self.granted: dict[str, Request] = {}
-        self.used: dict[tuple[str, str], int] = {}
-        self.used_by: dict[tuple[str, str, str], int] = {}
-        self.used_on: dict[tuple[str, str, str], int] = {}
+        self.lines: dict[str, Line] = {name: Line(name, pool) for name, pool in pools.items()}
+        self.unsettled: set[str] = set()
+        self.settled_by_teams_rules = False
+        self.waiting: dict[int, Request] = {}  # by the number of their bit
+        self.number_of: dict[str, int] = {}
+        self.by_age = Ladder()
+        self.by_run = Ladder()  # those with a run limit, by that limit plus the grace
+        self.in_several: Bits = 0  # those that want more than one pool
+        self._numbers: Bits = 0
+        self._early = Ladder()  # those below the threshold, by the time at which they reach it
+        self._unable: Bits = 0
+        self._early_ms: dict[int, Milliseconds] = {}  # what each request is entered with in the indexes
+        self._run_ms: dict[int, Milliseconds] = {}
+        self._ends_ms: dict[str, Milliseconds] = {}
+        self._deadlines: list[tuple[Milliseconds, str]] = []  # a heap; outdated entries stay for a while
 
     def __len__(self) -> int:
         return len(self.by_id)
@@ -49,7 +56,7 @@ class Requests:
         return self.by_id.values()
 
     def set(self, request: Request) -> None:
-        """Add or replace a request. New ones come in the order in which they were submitted."""
+        """Add or replace a request."""
         if request.id in self.by_id:
             self._take_out(self.by_id[request.id])
         self.by_id[request.id] = request
@@ -59,13 +66,91 @@ class Requests:
         """Remove a request."""
         self._take_out(self.by_id.pop(request_id))
 
-    def arrange_all(self) -> None:
-        """Arrange all requests again, because the weights or thresholds of a pool have changed."""
-        self._deadlines.clear()
-        for request in self.by_id.values():
-            self._take_out(request)
-        for request in sorted(self.by_id.values(), key=lambda request: request.order):
-            self._arrange(request)
+    def follow_pool(self, name: str) -> None:
+        """A pool was added, replaced or deleted: update what depends on the settings that have changed."""
+        pool, line = self.pools.get(name), self.lines.get(name)
+        if pool is None:
+            del self.lines[name]
+            self.unsettled.discard(name)
+            return
+        if line is None:
+            self.lines[name] = Line(name, pool)
+            return
+        old, line.pool = line.pool, pool
+        waiting = [(self.waiting[number], number) for number in numbers(line.order.all)]
+        if old.machines != pool.machines:
+            line.machines = Machines(pool.machines, line.used_on)
+        if (old.machines, old.capacity, old.quotas) != (pool.machines, pool.capacity, pool.quotas):
+            line.unable = line.cornered = self._unable = 0
+            for request, number in waiting:
+                line.check_size(request, number)
+            for each in self.lines.values():
+                self._unable |= each.unable
+        if _order_settings(old) != _order_settings(pool):
+            line.order = Ladder([line.place(request, number) for request, number in waiting])
+            for request, number in waiting:
+                self._set_lane(request, number)
+                self._set_early(request, number)
+            self._renew_deadlines()
+        if old.grace_ms != pool.grace_ms:
+            for request, number in waiting:
+                self._run_ms[number] = self._longest_run_ms(request)
+            self.by_run = Ladder([(run_ms, number) for number, run_ms in self._run_ms.items() if run_ms])
+            for request in self.granted.values():
+                if name in request.demand:
+                    self.forget_end(request)
+                    self.expect_end(request)
+        self.unsettled.add(name)
+        for linked in [name, *line.links]:
+            self.lines[linked].stale.update(self.lines[linked].tenants)
+
+    # For the scheduler.
+
+    def advance(self, now_ms: Milliseconds) -> None:
+        """Take note of the requests that have reached the threshold."""
+        for number in numbers(self._early.below((now_ms + 1,))):
+            self._early.remove((self._early_ms.pop(number), number))
+            request = self.waiting[number]
+            for name in request.demand:
+                self.lines[name].stale.add(request.tenant)
+                self.unsettled.add(name)
+
+    def able(self) -> Bits:
+        """The waiting requests that have reached the threshold, and that their pools and quotas are large enough for."""
+        return self._numbers & ~(self._unable | self._early.all)
+
+    def linked(self, name: str) -> list[Line]:
+        """A pool and all that are connected to it by waiting requests for several pools."""
+        found = {name: self.lines[name]}
+        unvisited = [name]
+        while unvisited:
+            for other in self.lines[unvisited.pop()].links:
+                if other not in found:
+                    found[other] = self.lines[other]
+                    unvisited.append(other)
+        return [found[each] for each in sorted(found)]
+
+    def lane(self, request: Request) -> Line:
+        """The pool that decides the turn of a request: its first one with fair shares, or else its first one."""
+        shared = [name for name in request.demand if self.pools[name].share]
+        return self.lines[min(shared) if shared else main_pool(request)]
+
+    def use(self, request: Request, sign: int) -> None:
+        for name in request.demand:
+            self.lines[name].use(request, sign)
+
+    def expect_end(self, request: Request) -> None:
+        if request.max_run_ms:
+            ends_ms = request.ends_ms if request.notice_ms else request.granted_ms + self._longest_run_ms(request)
+            self._ends_ms[request.id] = ends_ms
+            for name in request.demand:
+                self.lines[name].expect_end(request, ends_ms, 1)
+
+    def forget_end(self, request: Request) -> None:
+        if request.id in self._ends_ms:
+            ends_ms = self._ends_ms.pop(request.id)
+            for name in request.demand:
+                self.lines[name].expect_end(request, ends_ms, -1)
 
     # Deadlines.
 
@@ -82,61 +167,86 @@ class Requests:
         while heap:
             when_ms, request_id = heap[0]
             request = self.by_id.get(request_id)
-            if request is not None and when_ms in deadlines_ms(request, self._pools, now_ms):
+            if request is not None and when_ms in deadlines_ms(request, self.pools, now_ms):
                 return when_ms
             heappop(heap)
         return None
 
+    def _renew_deadlines(self) -> None:
+        self._deadlines = [
+            (when_ms, request.id)
+            for request in self.by_id.values()
+            for when_ms in deadlines_ms(request, self.pools, request.submitted_ms)
+        ]
+        heapify(self._deadlines)
+
     # Arrangement.
 
     def _arrange(self, request: Request) -> None:
-        for when_ms in deadlines_ms(request, self._pools, request.submitted_ms):
+        for when_ms in deadlines_ms(request, self.pools, request.submitted_ms):
             heappush(self._deadlines, (when_ms, request.id))
-        if request.waits:
-            name = self._queue_of[request.id] = self._queue_name(request)
-            queue = self.queues.setdefault(name, {})
-            is_last = not queue or next(reversed(queue.values())).order <= request.order
-            queue[request.id] = request
-            if not is_last:  # it waited in another queue before
-                self.queues[name] = dict(sorted(queue.items(), key=lambda item: item[1].order))
-        else:
+        self.unsettled.update(request.demand)
+        if not request.waits:
             self.granted[request.id] = request
-            self._use(request, 1)
+            self.use(request, 1)
+            self.expect_end(request)
+            return
+        bit = ~self._numbers & (self._numbers + 1)  # the lowest one that is not in use
+        number = self.number_of[request.id] = bit.bit_length() - 1
+        self._numbers |= bit
+        self.waiting[number] = request
+        self.by_age.add((request.order, request.id, number))
+        self._run_ms[number] = self._longest_run_ms(request)
+        if request.max_run_ms:
+            self.by_run.add((self._run_ms[number], number))
+        if len(request.demand) > 1:
+            self.in_several |= bit
+        for name in request.demand:
+            self.lines[name].add(request, number)
+            self._unable |= self.lines[name].unable
+        self._set_lane(request, number)
+        self._set_early(request, number)
 
     def _take_out(self, request: Request) -> None:
-        name = self._queue_of.pop(request.id, None)
-        if name is None:
-            if self.granted.pop(request.id, None) is not None:
-                self._use(request, -1)
+        self.unsettled.update(request.demand)
+        if self.granted.pop(request.id, None) is not None:
+            self.use(request, -1)
+            self.forget_end(request)
             return
-        queue = self.queues[name]
-        del queue[request.id]
-        if not queue:
-            del self.queues[name]
+        number = self.number_of.pop(request.id)
+        others = ~(1 << number)
+        del self.waiting[number]
+        self._numbers &= others
+        self._unable &= others
+        self.in_several &= others
+        self.by_age.remove((request.order, request.id, number))
+        if run_ms := self._run_ms.pop(number):
+            self.by_run.remove((run_ms, number))
+        if number in self._early_ms:
+            self._early.remove((self._early_ms.pop(number), number))
+        for name in request.demand:
+            self.lines[name].remove(request, number)
 
-    def _use(self, request: Request, sign: int) -> None:
-        for pool, amounts in request.demand.items():
-            for resource, amount in amounts.items():
-                place, owner = (pool, resource), (pool, resource, request.tenant)
-                self.used[place] = self.used.get(place, 0) + sign * amount
-                self.used_by[owner] = self.used_by.get(owner, 0) + sign * amount
-                if not self.used_by[owner]:
-                    del self.used_by[owner]
-                if pool in request.machines:
-                    machine = (pool, request.machines[pool], resource)
-                    self.used_on[machine] = self.used_on.get(machine, 0) + sign * amount
-                    if not self.used_on[machine]:
-                        del self.used_on[machine]
+    def _set_lane(self, request: Request, number: int) -> None:
+        if len(request.demand) > 1:
+            for name in request.demand:
+                self.lines[name].ranked &= ~(1 << number)
+        self.lane(request).ranked |= 1 << number
 
-    def _queue_name(self, request: Request) -> QueueName:
-        demand = tuple((pool, tuple(sorted(request.demand[pool].items()))) for pool in sorted(request.demand))
-        pool = self._pools.get(main_pool(request))
-        weight = request.weight * MILLI
-        wants = demand, request.tenant, request.max_run_ms, tuple(request.avoid)
-        if pool is None:
-            return *wants, weight, 0
-        weight += pool.classes.get(request.klass, 0) * MILLI
-        return *wants, weight, pool.staleness_weight * request.staleness_ms
+    def _set_early(self, request: Request, number: int) -> None:
+        if number in self._early_ms:
+            self._early.remove((self._early_ms.pop(number), number))
+        when_ms = eligible_ms(request, self.pools)
+        if when_ms is None or when_ms > request.submitted_ms:
+            self._early_ms[number] = NEVER_MS if when_ms is None else when_ms
+            self._early.add((self._early_ms[number], number))
+
+    def _longest_run_ms(self, request: Request) -> Milliseconds:
+        return request.max_run_ms + grace_ms(request, self.pools) if request.max_run_ms else 0
+
+
+def _order_settings(pool: Pool) -> tuple[Any, ...]:
+    return pool.threshold, pool.age_weight, pool.staleness_weight, pool.classes, pool.share
 
 
 def deadlines_ms(request: Request, pools: Mapping[str, Pool], now_ms: Milliseconds) -> list[Milliseconds]:

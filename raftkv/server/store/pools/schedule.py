@@ -1,37 +1,57 @@
-"""The scheduler of pools: decides which requests are granted, as pure functions of pools, requests and a time.
+"""The scheduler of pools: decides which requests are granted, as a function of pools, requests, time and format.
 
-Requests are considered by weight, highest first. A request that does not fit blocks its pools for those behind it, so
-that large requests do not starve. A request is granted completely or not at all, over all its pools, so there are no
-deadlocks.
+The rules. Those marked (T) hold from TEAMS_FORMAT on. tests/properties/pool_rules.py has them as a plain loop.
 
-If a pool has machines, a request gets one of them, and blocks only those that are large enough for it (machines.py).
+1. Requests take turns by weight, highest first, then by age. (T) Weights are not rounded to milli-points for that.
+2. (T) In a pool with `share`, they take turns by the weight of their class, then by their tenant's dominant share of
+   the pool divided by its weight, lowest first, then as in 1. Each grant changes the share at once. Grants that have
+   overtaken a tenant's first request do not count against that request.
+3. A request that is below the threshold, over a quota or larger than the pool is passed over and blocks no others.
+   (T) If it only waits for its tenant's grants to end, the tenant's later requests for that resource of that pool are
+   passed over, too.
+4. A request is granted completely or not at all, over all its pools, so there are no deadlocks. In a pool with machines
+   it gets one of them (machines.py).
+5. A request that is not granted blocks its pools for those behind it, so that large requests do not starve. In a pool
+   with machines it blocks only those that are large enough. The first one to block a pool or machine is its *head*.
+6. With `backfill`, a request is granted behind a head if it must end before the head can start at the latest. That time
+   follows from the run limits of the grants; (T) also of those of the same decision. In a pool without machines it is
+   also granted if enough is left for all requests ahead of it, and (T) fewer than BACKFILL_DEPTH of them want each of
+   its resources.
 
-With *backfill*, a smaller request behind the head is granted if it cannot delay the head. Either enough is left for all
-requests ahead of it, or it must end before the head can start at the latest. That time follows from the run limits of
-the granted requests. A request that is below the threshold, over a quota or larger than the pool is skipped and blocks
-no others.
+A decision does not give each request its turn. It keeps the set of those whose turn could still change the outcome, and
+ends when none of them can be granted. It skips the pools in which nothing has changed.
 """
 
-from bisect import bisect_left
-from collections import ChainMap
-from dataclasses import dataclass, field, replace
-from heapq import heapify, heappop, heapreplace
-from typing import Any, Callable, Collection, Final, Iterable, Mapping, MutableMapping, NamedTuple, Sequence, TypeAlias
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
 
-from raftkv.common.units import Milliseconds, Revision
-from raftkv.server.store.pools.machines import Machines
-from raftkv.server.store.pools.model import Pool, Request, eligible_ms, threshold_milli, weight_milli
+from raftkv.common.units import Milliseconds
+from raftkv.server.store.pools.ladder import Bits, Item
+from raftkv.server.store.pools.line import NO_MACHINE, Line
+from raftkv.server.store.pools.machines import NEVER_MS
+from raftkv.server.store.pools.model import (
+    HOUR_MS,
+    MILLI,
+    Amounts,
+    Request,
+    eligible_ms,
+    grace_ms,
+    threshold_milli,
+    weight_milli,
+)
 from raftkv.server.store.pools.requests import Requests
+from raftkv.wire.versions import TEAMS_FORMAT
 
 FITS: Final = "granted now"
 TOO_LARGE: Final = "larger than the pool"
 BELOW_THRESHOLD: Final = "below the threshold"
 OVER_QUOTA: Final = "over the quota of its tenant"
+BEHIND_OWN: Final = "behind an earlier request of its tenant"
 HEAD: Final = "first in line, does not fit yet"
 BEHIND: Final = "behind another one"
-PASSED_OVER: Final = frozenset({TOO_LARGE, BELOW_THRESHOLD, OVER_QUOTA})
 
-_NEVER_MS: Final = 1 << 62
+BACKFILL_DEPTH = 32  # a rule of apply: another value needs a new format
+_MILLI_POINT: Final = HOUR_MS // MILLI  # in the unit of Line.place
 
 
 class Reason(NamedTuple):
@@ -41,324 +61,386 @@ class Reason(NamedTuple):
     details: dict[str, Any]
 
 
-Rank: TypeAlias = tuple[int, Revision, str]  # what waiting requests are sorted by: weight, then age
+class _Blocked:
+    """What the blocked requests have claimed of one pool."""
+
+    __slots__ = ("counts", "heads", "kept", "wanted")
+
+    def __init__(self) -> None:
+        self.heads: list[tuple[Request, Bits]] = []  # with their machines; a pool without machines has one head
+        self.kept: Bits = 0  # the machines of all heads
+        self.wanted: Amounts = {}  # in a pool without machines
+        self.counts: dict[str, int] = {}  # how many want each resource
 
 
-@dataclass(slots=True)
-class _QueueHead:
-    """The first blocked request of a pool, and the demand of all blocked requests there."""
-
-    head: Request
-    _wanted: dict[str, int] = field(default_factory=dict)
-    _alike: list[tuple[Mapping[str, int], Iterable[Request]]] = field(default_factory=list)
-
-    def add(self, amounts: Mapping[str, int]) -> None:
-        for resource, amount in amounts.items():
-            self._wanted[resource] = self._wanted.get(resource, 0) + amount
-
-    def add_alike(self, amounts: Mapping[str, int], requests: Iterable[Request]) -> None:
-        """Add blocked requests that want the same amounts, in order. Others may come between them."""
-        self._alike.append((amounts, requests))
-
-    def wanted_before(self, rank: Rank, rank_of: Callable[[Request], Rank]) -> dict[str, int]:
-        """The total demand of the blocked requests that come before a rank."""
-        total = dict(self._wanted)
-        for place, (amounts, requests) in enumerate(self._alike):
-            if not isinstance(requests, list):
-                requests = list(requests)
-                self._alike[place] = amounts, requests
-            count = bisect_left(requests, rank, key=rank_of)
-            for resource, amount in amounts.items():
-                total[resource] = total.get(resource, 0) + count * amount
-        return total
-
-
-@dataclass(slots=True)
 class Decision:
-    """The requests to grant, in order, and the reasons why the others wait."""
+    """One decision about linked pools. The indexes are afterwards as they were before.
 
-    granted: list[Request] = field(default_factory=list)
-    reasons: dict[str, Reason] = field(default_factory=dict)
-
-
-class _SchedulerState:
-    """The usage and queues of the pools during one decision.
-
-    `explains`: somebody reads the reasons, so that they need the figures of machines.
+    `explains`: find all heads, for `reason`. `is_settled`: no later decision grants anything unless something changes.
     """
 
     def __init__(
-        self, pools: Mapping[str, Pool], running: Collection[Request], now_ms: Milliseconds, *, explains: bool = True
+        self, requests: Requests, lines: list[Line], now_ms: Milliseconds, store_format: int, *, explains: bool = False
     ) -> None:
-        self.explains = explains
-        self.pools = pools
+        self.requests = requests
+        self.lines = lines
         self.now_ms = now_ms
-        self.running = running
-        self.used: MutableMapping[tuple[str, str], int] = {}
-        self.used_by: MutableMapping[tuple[str, str, str], int] = {}
-        self.machines = Machines(pools, {})
-        self.heads: dict[str, _QueueHead] = {}  # of the pools without machines
-        self._starts: dict[str, Milliseconds] = {}
-        self._ends: list[tuple[Milliseconds, Request]] | None = None
+        self.has_teams = store_format >= TEAMS_FORMAT
+        self.granted: dict[str, Request] = {}
+        self.is_settled = True
+        self._blocked = {line.name: _Blocked() for line in lines}
+        self._starts_ms: dict[str, Milliseconds] = {}
+        self._blocked_kinds: dict[str, set[Item]] = {}  # by tenant; see `_take_turn`
+        self._able = requests.able()
+        self._open: Bits = 0  # the requests whose turn could change the outcome
+        for line in lines:
+            self._open |= line.order.all & self._able
+        self._open &= ~self._stopped()
+        self._fitting = self._hopeful = self._open  # contain all that fit, and all that can still be granted
+        self._run(explains)
 
-    def judge(self, request: Request) -> tuple[Reason, Request]:
-        """Allocate what the next request in order wants (FITS), pass it over, or add it to the queues of its pools.
+    def _run(self, explains: bool) -> None:
+        self._narrow()
+        self._fitting = self._hopeful
+        while self._open & (-1 if explains else self._hopeful):
+            number = self._next()
+            self._open ^= 1 << number
+            if self._take_turn(self.requests.waiting[number], number):
+                self._narrow()
+        # Time only makes backfill harder. But it can change the order: by rounding, or by different rates.
+        slopes = {line.slope for line in self.lines if line.ranked}
+        shares = {line.pool.share for line in self.lines if line.ranked}
+        keeps_order = slopes <= {0} or (self.has_teams and len(slopes) == len(shares) == 1)
+        self.is_settled = not self.granted and (keeps_order or not self._fitting)
+        for request in self.granted.values():
+            self.requests.use(request, -1)
+            self.requests.forget_end(request)
+        if explains and self.granted:
+            self._able = self.requests.able()
+            self._stopped()
 
-        Returns the request with the machines that it gets.
-        """
-        passed_over = self.too_large(request) or self.below_threshold(request) or self.over_quota(request)
-        if passed_over is not None:
-            return passed_over, request
-        heads = self.heads_before(request)
-        shortage = self.shortage(request)
-        if shortage is None and (not heads or self.delays_no_head(request)):
-            request = self.on_machines(request)
-            self.allocate(request)
-            return Reason(FITS, {}), request
-        self.add_to_queue(request)
-        if heads:
-            return Reason(BEHIND, {"head": heads[0].id, **(shortage or {})}), request
-        assert shortage is not None, "no request is ahead of it, so it does not fit"
-        return Reason(HEAD, shortage), request
+    def _stopped(self) -> Bits:
+        """The requests that a quota stops."""
+        stopped = 0
+        for line in self.lines:
+            line.refresh(self._able, self.requests.waiting)
+            stopped |= line.over_quota | line.held if self.has_teams else line.over_quota
+        return stopped
 
-    def heads_before(self, request: Request) -> list[Request]:
-        """The first blocked request of each pool, or of a machine that this one could get."""
-        heads: list[Request] = []
-        for pool in sorted(request.demand):
-            if self.pools[pool].machines:
-                head = self.machines.first_before(request, pool)
-                heads += [head] if head is not None else []
-            elif pool in self.heads:
-                heads.append(self.heads[pool].head)
-        return heads
+    # The order.
 
-    def on_machines(self, request: Request) -> Request:
-        """The request, which can be granted, with the best machine of each pool that has machines."""
-        chosen = {
-            pool: self.machines.best(request, pool, self.open_machines(request, pool))
-            for pool in sorted(request.demand)
-            if self.pools[pool].machines
-        }
-        return replace(request, machines=chosen) if chosen else request
+    def turn(self, line: Line, place: Item, share: int) -> Item:
+        """What the requests of all pools are sorted by, from the place of one in the pool that decides its turn."""
+        lead, at_zero, *age = place
+        weight = line.slope * self.now_ms - at_zero
+        if not self.has_teams:
+            return -(weight // _MILLI_POINT), 0, 0, *age
+        return lead * HOUR_MS if line.pool.share else -weight, share, -weight, *age
 
-    def open_machines(self, request: Request, pool: str) -> list[str]:
-        """The machines on which it fits and delays no request before it. Those that others wait for come last."""
-        fitting = self.machines.fitting(request, pool)
-        free = [name for name in fitting if self.machines.kept_for(pool, name) is None]
-        if free or not self.pools[pool].backfill or not request.max_run_ms:
-            return free
-        ends_ms = self.latest_end_ms(request)
-        heads = {name: self.machines.kept_for(pool, name) for name in fitting}
-        return [name for name, head in heads.items() if head is None or ends_ms <= self.start_ms(head)]
+    def before(self, line: Line, turn: Item) -> Bits:
+        """The requests whose turn a pool decides, and that come before a turn if nothing is granted."""
+        primary, share, secondary, *age = turn
+        grown = line.slope * self.now_ms
+        if not self.has_teams:
+            heavier = line.order.below((0, grown + (primary - 1) * _MILLI_POINT + 1))
+            as_heavy = line.order.below((0, grown + primary * _MILLI_POINT + 1))
+            return line.ranked & (heavier | as_heavy & self.requests.by_age.below(tuple(age)))
+        if not line.pool.share:
+            if share or secondary > primary:
+                return line.ranked & line.order.below((0, grown + primary + 1))
+            return line.ranked & line.order.below((0, grown + primary, *(age if secondary == primary else ())))
+        lead, rest = divmod(primary, HOUR_MS)
+        if rest:
+            return line.ranked & line.order.below((lead + 1,))
+        smaller = line.shares.below((share,)) & line.order.below((lead + 1,))
+        equal = line.shares.below((share + 1,)) & line.order.below((lead, grown + secondary, *age))
+        return line.ranked & (line.order.below((lead,)) | smaller | equal)
 
-    def allocate(self, request: Request) -> None:
-        self.machines.allocate(request)
-        for pool, amounts in request.demand.items():
-            for resource, amount in amounts.items():
-                self.used[pool, resource] = self.used.get((pool, resource), 0) + amount
-                owner = (pool, resource, request.tenant)
-                self.used_by[owner] = self.used_by.get(owner, 0) + amount
+    def _next(self) -> int:
+        number: int = min(self._first_of(line) for line in self.lines if self._open & line.ranked)[-1]
+        return number
 
-    def rank(self, request: Request) -> Rank:
-        return -weight_milli(request, self.pools, self.now_ms), request.order, request.id
+    def _first_of(self, line: Line) -> Item:
+        among, share = self._open & line.ranked, 0
+        place = line.order.first(among)
+        if not self.has_teams:  # the oldest of those whose rounded weights are equal
+            grown = line.slope * self.now_ms
+            lightest = grown - (grown - place[1]) // _MILLI_POINT * _MILLI_POINT
+            number = self.requests.by_age.first(among & line.order.below((place[0], lightest + 1)))[-1]
+            place = line.place(self.requests.waiting[number], number)
+        elif line.pool.share:
+            among &= line.order.below((place[0] + 1,))
+            share = line.shares.first(among)[0]
+            place = line.order.first(among & line.shares.below((share + 1,)))
+        return self.turn(line, place, share)
 
-    def free(self, pool: str, resource: str) -> int:
-        return self.pools[pool].capacity.get(resource, 0) - self.used.get((pool, resource), 0)
+    # The turn of one request.
 
-    def too_large(self, request: Request) -> Reason | None:
-        for pool, amounts in request.demand.items():
-            if pool in self.pools and self.pools[pool].machines:
-                if not self.machines.large_enough(request, pool):
-                    return Reason(TOO_LARGE, self.machines.lacking_capacity(request, pool))
+    def _take_turn(self, request: Request, number: int) -> bool:
+        """Grant a request, or let it block others. Returns whether it is worth to narrow the open requests."""
+        lines = [self.requests.lines[name] for name in request.demand]
+        if self._blocked_kinds and self._over_quota(request) is not None:
+            # FIRST_FORMAT counts what is like a blocked request as blocked, even if a grant has used up its quota since.
+            if self._kind(request) in self._blocked_kinds.get(request.tenant, ()):
+                self._block(request, lines[0])
+            return False
+        if self._fitting >> number & 1 and self.fits(request):
+            machines = self._find_room(request, lines)
+            if machines is not None:
+                self._grant(replace(request, machines=machines, granted_ms=self.now_ms), number)
+                return False
+        was_hopeful = self._hopeful >> number & 1
+        only_adds = [self._block(request, line) for line in lines]
+        return not any(only_adds) or bool(was_hopeful and sum(self._blocked[lines[0].name].counts.values()) % 8 == 0)
+
+    def fits(self, request: Request) -> bool:
+        for name, wanted in request.demand.items():
+            line = self.requests.lines[name]
+            if line.pool.machines:
+                if not line.machines.free.enough(wanted, line.machines.large_enough(wanted, request.avoid)):
+                    return False
+            elif any(amount > self.free(line, resource) for resource, amount in wanted.items()):
+                return False
+        return True
+
+    def free(self, line: Line, resource: str) -> int:
+        return line.pool.capacity.get(resource, 0) - line.used.get(resource, 0)
+
+    def _spare(self, line: Line, resource: str) -> int:
+        """What is free in a pool without machines and not wanted by a blocked request."""
+        blocked = self._blocked[line.name]
+        if self.has_teams and blocked.counts.get(resource, 0) >= BACKFILL_DEPTH:
+            return 0
+        return self.free(line, resource) - blocked.wanted.get(resource, 0)
+
+    def _find_room(self, request: Request, lines: list[Line]) -> dict[str, str] | None:
+        """The machines for a request that fits, by pool. None if it would delay a head."""
+        chosen: dict[str, str] = {}
+        ends_ms = self.now_ms + request.max_run_ms + grace_ms(request, self.requests.pools)
+        for line in lines:
+            wanted, blocked = request.demand[line.name], self._blocked[line.name]
+            may_backfill = line.pool.backfill and request.max_run_ms
+            if line.pool.machines:
+                machines = line.machines
+                fitting = machines.free.enough(wanted, machines.large_enough(wanted, request.avoid))
+                usable = fitting & ~blocked.kept  # those that others wait for come last
+                if not usable and may_backfill:
+                    for head, kept in blocked.heads:
+                        if kept & fitting and ends_ms <= self._start_ms(head):
+                            usable |= kept & fitting
+                if not usable:
+                    return None
+                chosen[line.name] = machines.names[machines.free.smallest(sorted(wanted), usable)]
+            elif blocked.heads:
+                if line.pool.backfill and all(amount <= self._spare(line, name) for name, amount in wanted.items()):
+                    continue
+                if not may_backfill or ends_ms > self._start_ms(blocked.heads[0][0]):
+                    return None
+        return dict(sorted(chosen.items()))
+
+    def _start_ms(self, head: Request) -> Milliseconds:
+        """The latest time at which a head fits if no others are granted. It is fixed at its first use."""
+        if head.id not in self._starts_ms:
+            start_ms = self.now_ms
+            for name, wanted in head.demand.items():
+                line = self.requests.lines[name]
+                if line.pool.machines:
+                    large_enough = line.machines.large_enough(wanted, head.avoid)
+                    start_ms = max(start_ms, line.machines.room_ms(wanted, large_enough, line.ends))
+                    continue
+                free = {resource: self.free(line, resource) for resource in wanted}
+                if any(amount > free[resource] for resource, amount in wanted.items()):
+                    ends = line.ends.get(NO_MACHINE)
+                    start_ms = max(start_ms, ends.room_ms(wanted, free, NEVER_MS) if ends else NEVER_MS)
+            self._starts_ms[head.id] = start_ms
+        return self._starts_ms[head.id]
+
+    def _grant(self, request: Request, number: int) -> None:
+        self.granted[request.id] = request
+        self.requests.use(request, 1)
+        if self.has_teams:
+            self.requests.expect_end(request)
+        self._able ^= 1 << number
+        stopped = self._stopped()
+        if not self._blocked_kinds:
+            self._open &= ~stopped
+        self._hopeful &= ~stopped
+
+    def _block(self, request: Request, line: Line) -> bool:
+        """Keep a pool or its machines for a request. Returns whether that only makes a spare amount smaller."""
+        wanted, blocked = request.demand[line.name], self._blocked[line.name]
+        if line.pool.machines:
+            if kept := line.machines.large_enough(wanted, request.avoid) & ~blocked.kept:
+                blocked.heads.append((request, kept))
+                blocked.kept |= kept
+            return False
+        had_spare = [resource for resource in wanted if self._spare(line, resource) > 0]
+        for resource, amount in wanted.items():
+            blocked.wanted[resource] = blocked.wanted.get(resource, 0) + amount
+            blocked.counts[resource] = blocked.counts.get(resource, 0) + 1
+        if not self.has_teams and line.pool.backfill and line.pool.quotas and len(request.demand) == 1:
+            self._blocked_kinds.setdefault(request.tenant, set()).add(self._kind(request))
+        if not blocked.heads:
+            blocked.heads.append((request, 0))
+            return False
+        return line.pool.backfill and bool(had_spare) and all(self._spare(line, name) > 0 for name in had_spare)
+
+    def _kind(self, request: Request) -> Item:
+        pool = self.requests.lane(request).pool
+        demand = tuple((name, *sorted(wanted.items())) for name, wanted in request.demand.items())
+        weight = request.weight + pool.classes.get(request.klass, 0)
+        return demand, request.max_run_ms, weight, pool.staleness_weight * request.staleness_ms, *request.avoid
+
+    # The requests that need no turn.
+
+    def _narrow(self) -> None:
+        """Drop the requests that can neither be granted nor block more than is blocked. Neither can change back."""
+        hopeful = self._hopeful & self._open
+        needed = 0
+        for line in self.lines:
+            mine = hopeful & line.order.all
+            hopeful ^= mine ^ self._grantable(line, mine)
+        self._hopeful = hopeful
+        for line in self.lines:
+            mine, blocked = self._open & line.order.all, self._blocked[line.name]
+            if line.pool.machines:
+                needed |= line.placeable(line.machines.capacity, line.machines.all ^ blocked.kept, mine)
+            elif not blocked.heads:
+                needed |= mine
+            elif line.pool.backfill:
+                for resource, ladder in line.wants.items():
+                    if hopeful & ladder.all and self._spare(line, resource) > 0:
+                        needed |= mine & ladder.all
+            # A request that another pool stops can still be the first one to ask for the start of a head in this pool.
+            asking = mine & self._fitting & self.requests.in_several & self.requests.by_run.all
+            if hopeful and asking and line.pool.backfill:
+                for head, kept in blocked.heads:
+                    if head.id not in self._starts_ms:
+                        needed |= line.placeable(line.machines.free, kept, asking) if kept else asking
+        self._open &= needed | hopeful
+
+    def _grantable(self, line: Line, among: Bits) -> Bits:
+        """The requests that one pool could grant now. A start that is not known yet counts as late enough."""
+        blocked = self._blocked[line.name]
+        heads = blocked.heads if line.pool.backfill else []
+        if line.pool.machines:
+            free = line.machines.free
+            roomy = line.roomy(free, among)
+            found = line.placeable(free, roomy & ~blocked.kept, among)
+            for head, kept in heads:
+                if roomy & kept:
+                    found |= line.placeable(free, roomy & kept, self._short(head, among ^ found))
+            return found
+        fitting = line.within({resource: self.free(line, resource) for resource in line.wants}, among)
+        if not heads:
+            return 0 if blocked.heads else fitting
+        spare = {resource: self._spare(line, resource) for resource in line.wants}
+        return line.within(spare, fitting) | self._short(heads[0][0], fitting)
+
+    def _short(self, head: Request, among: Bits) -> Bits:
+        return among & self.requests.by_run.below((self._starts_ms.get(head.id, NEVER_MS) - self.now_ms + 1,))
+
+    # Reasons.
+
+    def reason(self, request: Request, *, with_figures: bool = True) -> Reason:
+        """Why a request waits. Without figures, it does not say what a request behind another one lacks."""
+        if request.id in self.granted:
+            return Reason(FITS, {})
+        number = self.requests.number_of[request.id]
+        if not self._able >> number & 1:
+            found = self._too_large(request) or self._below_threshold(request) or self._over_quota(request)
+            assert found is not None, "these are the reasons for which a request is not able"
+            return found
+        if stopped := self._over_quota(request) or self._behind_own(request, number):
+            return stopped
+        for name in sorted(request.demand):
+            line = self.requests.lines[name]
+            large_enough = line.machines.large_enough(request.demand[name], request.avoid) if line.pool.machines else 0
+            for head, kept in self._blocked[name].heads:
+                if head is request:
+                    break
+                if not kept or kept & large_enough:
+                    return Reason(BEHIND, {"head": head.id, **(self._shortage(request) if with_figures else {})})
+        return Reason(HEAD, self._shortage(request))
+
+    def _too_large(self, request: Request) -> Reason | None:
+        for name, wanted in request.demand.items():
+            line = self.requests.lines[name]
+            machines = line.machines
+            if line.pool.machines:
+                if not machines.large_enough(wanted, []):
+                    lack = machines.lack(machines.capacity, wanted, machines.all, "capacity")
+                    return Reason(TOO_LARGE, {"pool": name, **lack})
                 continue
-            for resource, amount in amounts.items():
-                capacity = self.pools[pool].capacity.get(resource, 0) if pool in self.pools else 0
+            for resource, amount in wanted.items():
+                capacity = line.pool.capacity.get(resource, 0)
                 if amount > capacity:
-                    details = {"pool": pool, "resource": resource, "wants": amount, "capacity": capacity}
+                    details = {"pool": name, "resource": resource, "wants": amount, "capacity": capacity}
                     return Reason(TOO_LARGE, details)
         return None
 
-    def below_threshold(self, request: Request) -> Reason | None:
-        threshold, weight = threshold_milli(request, self.pools), weight_milli(request, self.pools, self.now_ms)
+    def _below_threshold(self, request: Request) -> Reason | None:
+        pools = self.requests.pools
+        threshold, weight = threshold_milli(request, pools), weight_milli(request, pools, self.now_ms)
         if weight >= threshold:
             return None
-        when_ms = eligible_ms(request, self.pools)
+        when_ms = eligible_ms(request, pools)
         details = {"weight_milli": weight, "threshold_milli": threshold, "eligible_in_ms": None}
         if when_ms is not None:
             details["eligible_in_ms"] = when_ms - self.now_ms
         return Reason(BELOW_THRESHOLD, details)
 
-    def over_quota(self, request: Request) -> Reason | None:
-        for pool, amounts in request.demand.items():
-            quota = self.pools[pool].quota_of(request.tenant)
-            for resource, amount in amounts.items() if quota is not None else ():
-                limit = quota.get(resource) if quota is not None else None
-                used = self.used_by.get((pool, resource, request.tenant), 0)
-                if limit is not None and used + amount > limit:
-                    details = {"pool": pool, "resource": resource, "wants": amount, "used": used, "quota": limit}
-                    return Reason(OVER_QUOTA, {**details, "tenant": request.tenant})
+    def _over_quota(self, request: Request) -> Reason | None:
+        for name, wanted in request.demand.items():
+            line = self.requests.lines[name]
+            quota = line.pool.quota_of(request.tenant)
+            if not quota:
+                continue
+            for resource, amount in wanted.items():
+                used = line.tenants[request.tenant].used.get(resource, 0)
+                if resource in quota and used + amount > quota[resource]:
+                    details = {"pool": name, "resource": resource, "wants": amount, "used": used}
+                    return Reason(OVER_QUOTA, {**details, "quota": quota[resource], "tenant": request.tenant})
         return None
 
-    def shortage(self, request: Request) -> dict[str, Any] | None:
-        for pool, amounts in request.demand.items():
-            if self.pools[pool].machines:
-                if not self.machines.fitting(request, pool):
-                    return self.machines.shortage(request, pool) if self.explains else {}
+    def _behind_own(self, request: Request, number: int) -> Reason | None:
+        for name, wanted in request.demand.items():
+            line = self.requests.lines[name]
+            if self.has_teams and line.held >> number & 1:
+                holders = line.tenants[request.tenant].holders
+                first = min(holders[resource] for resource in wanted if resource in holders)
+                return Reason(BEHIND_OWN, {"request": self.requests.waiting[first[-1]].id})
+        return None
+
+    def _shortage(self, request: Request) -> dict[str, Any]:
+        for name, wanted in request.demand.items():
+            line = self.requests.lines[name]
+            machines = line.machines
+            if line.pool.machines:
+                large_enough = machines.large_enough(wanted, request.avoid)
+                if not machines.free.enough(wanted, large_enough):
+                    return {"pool": name, **machines.lack(machines.free, wanted, large_enough, "free")}
                 continue
-            for resource, amount in amounts.items():
-                free = self.free(pool, resource)
+            for resource, amount in wanted.items():
+                free = self.free(line, resource)
                 if amount > free:
-                    return {"pool": pool, "resource": resource, "wants": amount, "free": max(0, free)}
-        return None
-
-    def add_to_queue(self, request: Request) -> None:
-        """Add a request that does not fit to the queues of its pools."""
-        for pool, amounts in request.demand.items():
-            if self.pools[pool].machines:
-                self.machines.keep_for(request, pool)
-            else:
-                self.heads.setdefault(pool, _QueueHead(request)).add(amounts)
-
-    def is_exhausted(self, pool: str) -> bool:
-        """Whether a pool with a blocked request can grant no others: it has no backfill, or nothing is free."""
-        if self.pools[pool].machines:
-            return not self.pools[pool].backfill and self.machines.are_all_kept(pool)
-        if not self.pools[pool].backfill:
-            return True
-        return all(self.free(pool, resource) <= 0 for resource in self.pools[pool].capacity)
-
-    def delays_no_head(self, request: Request) -> bool:
-        """Whether granting this request, which fits, delays none of the blocked requests of its pools."""
-        for pool, amounts in request.demand.items():
-            if self.pools[pool].machines and not self.open_machines(request, pool):
-                return False
-            queue = self.heads.get(pool)
-            if queue is None:
-                continue
-            if not self.pools[pool].backfill:
-                return False
-            wanted = queue.wanted_before(self.rank(request), self.rank)
-            if all(
-                self.free(pool, resource) - amount >= wanted.get(resource, 0) for resource, amount in amounts.items()
-            ):
-                continue
-            if not request.max_run_ms or self.latest_end_ms(request) > self.start_ms(queue.head):
-                return False
-        return True
-
-    def latest_end_ms(self, request: Request) -> Milliseconds:
-        """The time at which a grant must end, or would have to if it started now.
-
-        Far in the future without a run limit.
-        """
-        if not request.max_run_ms:
-            return _NEVER_MS
-        if request.notice_ms:
-            return request.ends_ms
-        begins_ms = self.now_ms if request.waits else request.granted_ms
-        return begins_ms + request.max_run_ms + grace_ms(request, self.pools)
-
-    def start_ms(self, head: Request) -> Milliseconds:
-        """The latest time at which the head fits if no others are granted: all grants use their whole run time."""
-        if head.id not in self._starts:
-            ends = self._ends
-            if ends is None:
-                ends = self._ends = sorted(
-                    ((self.latest_end_ms(request), request) for request in self.running),
-                    key=lambda pair: (pair[0], pair[1].id),
-                )
-            starts_ms = [
-                self.machines.start_ms(head, pool, ends, self.now_ms)
-                for pool in head.demand
-                if self.pools[pool].machines
-            ]
-            self._starts[head.id] = max(self._counted_start_ms(head, ends), *starts_ms, self.now_ms)
-        return self._starts[head.id]
-
-    def _counted_start_ms(self, head: Request, ends: Sequence[tuple[Milliseconds, Request]]) -> Milliseconds:
-        """The same for its pools without machines."""
-        missing = {
-            (pool, resource): amount - self.free(pool, resource)
-            for pool, amounts in head.demand.items()
-            for resource, amount in amounts.items()
-            if not self.pools[pool].machines and amount > self.free(pool, resource)
-        }
-        starts_ms = self.now_ms
-        for ends_ms, request in ends:
-            if not missing:
-                break
-            starts_ms = ends_ms
-            for pool, amounts in request.demand.items():
-                for resource, amount in amounts.items():
-                    if (pool, resource) in missing:
-                        missing[pool, resource] -= amount
-                        if missing[pool, resource] <= 0:
-                            del missing[pool, resource]
-        return _NEVER_MS if missing else starts_ms
+                    return {"pool": name, "resource": resource, "wants": amount, "free": max(0, free)}
+        return {}
 
 
-def grace_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds:
-    """The time between the notice and the end of a grant: the longest of its pools."""
-    return max((pools[name].grace_ms for name in request.demand if name in pools), default=0)
-
-
-def in_order(pools: Mapping[str, Pool], requests: Sequence[Request], now_ms: Milliseconds) -> list[Request]:
-    """The waiting requests, by weight, then by age."""
-    waiting = [request for request in requests if request.waits]
-    return sorted(waiting, key=_SchedulerState(pools, (), now_ms).rank)
-
-
-def decide(pools: Mapping[str, Pool], requests: Sequence[Request], now_ms: Milliseconds) -> Decision:
-    """Decide about all requests, with the reasons why they wait."""
-    running = [request for request in requests if not request.waits]
-    state = _SchedulerState(pools, running, now_ms)
-    for request in running:
-        state.allocate(request)
-    decision = Decision()
-    for request in in_order(pools, requests, now_ms):
-        reason, judged = state.judge(request)
-        decision.reasons[request.id] = reason
-        if reason.kind == FITS:
-            decision.granted.append(judged)
-    return decision
-
-
-def choose_grants(pools: Mapping[str, Pool], requests: Requests, now_ms: Milliseconds) -> list[Request]:
-    """The requests that `decide` grants, in order. It looks only at the first requests of each queue."""
-    state = _SchedulerState(pools, requests.granted.values(), now_ms, explains=False)
-    state.used, state.used_by = ChainMap({}, requests.used), ChainMap({}, requests.used_by)
-    state.machines = Machines(pools, requests.used_on)
+def choose_grants(requests: Requests, now_ms: Milliseconds, store_format: int) -> list[Request]:
+    """The requests to grant, with their machines, by weight and age."""
+    requests.advance(now_ms)
+    if requests.settled_by_teams_rules != (store_format >= TEAMS_FORMAT):
+        requests.settled_by_teams_rules = store_format >= TEAMS_FORMAT
+        requests.unsettled.update(requests.lines)
     granted: list[Request] = []
-    open_pools: set[str] = set()
-    heads: list[tuple[Any, ...]] = []
-    for queue in requests.queues.values():
-        rest = iter(queue.values())
-        first = next(rest)
-        open_pools.update(first.demand)
-        heads.append((*state.rank(first), first, rest))
-    heapify(heads)
-    while heads and open_pools:
-        request, rest = heads[0][-2:]
-        if open_pools.isdisjoint(request.demand):
-            heappop(heads)  # requests for exhausted pools only do not affect the others
-            continue
-        reason, judged = state.judge(request)
-        if reason.kind == FITS:
-            granted.append(judged)
-        elif reason.kind in PASSED_OVER:
-            heappop(heads)  # and with it all that want the same
-            continue
-        else:
-            open_pools.difference_update([pool for pool in request.demand if state.is_exhausted(pool)])
-            if len(request.demand) == 1:  # all that want the same are blocked, too
-                ((pool, amounts),) = request.demand.items()
-                if pool in state.heads:
-                    state.heads[pool].add_alike(amounts, rest)
-                heappop(heads)
-                continue
-        following = next(rest, None)
-        if following is None:
-            heappop(heads)
-        else:
-            heapreplace(heads, (*state.rank(following), following, rest))
-    return granted
+    undecided = set(requests.unsettled)
+    while undecided:  # in any order: pools that are not linked do not affect each other
+        decision = Decision(requests, requests.linked(undecided.pop()), now_ms, store_format)
+        names = [line.name for line in decision.lines]
+        undecided.difference_update(names)
+        if decision.is_settled:
+            requests.unsettled.difference_update(names)
+        granted += decision.granted.values()
+    return sorted(granted, key=lambda one: (-weight_milli(one, requests.pools, now_ms), one.order, one.id))

@@ -13,9 +13,11 @@ from raftkv.server.store.pools.schedule import (
     HEAD,
     OVER_QUOTA,
     TOO_LARGE,
+    Decision,
+    Reason,
     choose_grants,
-    decide,
 )
+from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 
 
 def request(name: str, demand: dict[str, Any], order: int = 0, **fields: Any) -> Request:
@@ -33,9 +35,17 @@ def running(name: str, demand: dict[str, Any], **fields: Any) -> Request:
 
 
 def granted(pools: dict[str, Pool], *requests: Request, now_ms: int = 0) -> list[str]:
-    with_reasons = [one.id for one in decide(pools, requests, now_ms).granted]
-    assert [one.id for one in choose_grants(pools, arranged(pools, requests), now_ms)] == with_reasons
-    return with_reasons
+    """What is granted, which is the same in both formats."""
+    first, teams = (choose_grants(arranged(pools, requests), now_ms, each) for each in (FIRST_FORMAT, TEAMS_FORMAT))
+    assert first == teams
+    return [one.id for one in first]
+
+
+def reasons(pools: dict[str, Pool], requests: Sequence[Request], now_ms: int) -> dict[str, Reason]:
+    made = arranged(pools, requests)
+    made.advance(now_ms)
+    decision = Decision(made, list(made.lines.values()), now_ms, TEAMS_FORMAT, explains=True)
+    return {one.id: decision.reason(one) for one in requests if one.waits}
 
 
 def arranged(pools: dict[str, Pool], requests: Sequence[Request]) -> Requests:
@@ -50,7 +60,7 @@ def next_deadline_ms(pools: dict[str, Pool], requests: list[Request], now_ms: in
 
 
 def kinds(pools: dict[str, Pool], *requests: Request, now_ms: int = 0) -> dict[str, str]:
-    return {name: reason.kind for name, reason in decide(pools, requests, now_ms).reasons.items()}
+    return {name: reason.kind for name, reason in reasons(pools, requests, now_ms).items()}
 
 
 GPU8 = {"p": Pool({"gpu": 8, "mem": 100})}
@@ -82,7 +92,7 @@ def test_the_head_stays_at_the_head() -> None:
     small = request("small", {"gpu": 1}, 2)
     assert granted(GPU8, holder, wide, small) == []
     assert kinds(GPU8, holder, wide, small) == {"wide": HEAD, "small": BEHIND}
-    reason = decide(GPU8, [holder, wide, small], 0).reasons
+    reason = reasons(GPU8, [holder, wide, small], 0)
     assert reason["wide"].details == {"pool": "p", "resource": "gpu", "wants": 8, "free": 7}
     assert reason["small"].details["head"] == "wide"
 
@@ -160,7 +170,7 @@ def test_a_pool_reduced_below_its_usage_grants_nothing_and_revokes_nothing() -> 
     pools = {"p": Pool({"gpu": 4})}
     holders = [running("h1", {"gpu": 4}), running("h2", {"gpu": 4})]
     assert granted(pools, *holders, request("next", {"gpu": 1}, 1)) == []
-    assert decide(pools, [*holders, request("next", {"gpu": 1}, 1)], 0).reasons["next"].details["free"] == 0
+    assert reasons(pools, [*holders, request("next", {"gpu": 1}, 1)], 0)["next"].details["free"] == 0
     assert granted(pools, holders[0], request("next", {"gpu": 1}, 1)) == []
     assert granted(pools, request("next", {"gpu": 1}, 1)) == ["next"]
 
@@ -207,4 +217,4 @@ def test_deadlines() -> None:
     assert next_deadline_ms(pools, [waits, runs], 20) == 320
     assert next_deadline_ms(pools, [waits, runs, ending], 130) == 170
     assert next_deadline_ms(pools, [running("r", {"gpu": 1})], 0) is None
-    assert decide(pools, [request("w", {"gpu": 1})], 0).reasons["w"].kind == FITS
+    assert reasons(pools, [request("w", {"gpu": 1})], 0)["w"].kind == FITS

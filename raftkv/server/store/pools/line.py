@@ -1,0 +1,253 @@
+"""The index of one pool: its waiting requests by order, demand and tenant, and what its grants hold.
+
+All of it is derived from the records of pools and requests. Sets of requests are bits (ladder.py). Members number the
+requests differently, so no result may depend on the number of a bit.
+"""
+
+from bisect import bisect_left, insort
+from typing import Final
+
+from raftkv.common.units import Revision
+from raftkv.server.store.pools.ladder import Bits, Item, Ladder
+from raftkv.server.store.pools.machines import NEVER_MS, Ends, Levels, Machines
+from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, Request
+
+NO_MACHINE: Final = ""
+# Shares are fractions with denominators below 2**128. Scaled by this, their whole parts compare as they do.
+_SHARE_SCALE: Final = 1 << 256
+
+
+class Tenant:
+    """What one tenant waits for and holds in a pool."""
+
+    __slots__ = ("grants", "holders", "share_items", "used", "waiting")
+
+    def __init__(self) -> None:
+        self.waiting: Bits = 0
+        self.used: Amounts = {}
+        self.grants: list[tuple[Revision, str, Request]] = []  # in the order in which they were submitted
+        self.holders: dict[str, Item] = {}  # by resource, its first request that is over the quota for now
+        self.share_items: list[Item] = []
+
+
+class Line:
+    """One pool. The sets `over_quota` and `held` and the ladder `shares` are valid after `refresh`."""
+
+    def __init__(self, name: str, pool: Pool) -> None:
+        self.name = name
+        self.pool = pool
+        self.order = Ladder()  # all waiting requests, by `place`
+        self.ranked: Bits = 0  # those whose turn this pool decides
+        self.wants: dict[str, Ladder] = {}  # by resource
+        self.avoiders: dict[str, Bits] = {}  # by machine
+        self.cornered: Bits = 0  # those that avoid every machine that is large enough
+        self.unable: Bits = 0  # those that are larger than the pool or than their whole quota
+        self.over_quota: Bits = 0
+        self.held: Bits = 0  # those behind a request of their tenant that is over the quota for now
+        self.shares = Ladder(bits_of=int)  # share, tenant, set of requests
+        self.tenants: dict[str, Tenant] = {}
+        self.stale: set[str] = set()  # the tenants that `refresh` must look at
+        self.links: dict[str, int] = {}  # how many waiting requests also want each other pool
+        self.granted = 0
+        self.used: Amounts = {}
+        self.used_on: dict[str, Amounts] = {}
+        self.ends: dict[str, Ends] = {}  # by machine, or NO_MACHINE
+        self.machines = Machines(pool.machines, {})
+
+    @property
+    def slope(self) -> int:
+        """The points that a waiting request gains in an hour."""
+        return self.pool.age_weight + self.pool.staleness_weight
+
+    def place(self, request: Request, number: int) -> Item:
+        """What waiting requests are sorted by. All gain weight at the same rate, so time does not change it.
+
+        The second field is the negated weight at time 0, in points multiplied by HOUR_MS.
+        """
+        pool = self.pool
+        of_class = pool.classes.get(request.klass, 0)
+        weight = (request.weight + of_class) * HOUR_MS + pool.staleness_weight * request.staleness_ms
+        lead = -of_class if pool.share else 0
+        return lead, self.slope * request.submitted_ms - weight, request.order, request.id, number
+
+    # Changes.
+
+    def add(self, request: Request, number: int) -> None:
+        bit = 1 << number
+        self.order.add(self.place(request, number))
+        for resource, amount in request.demand[self.name].items():
+            if resource not in self.wants:
+                self.wants[resource] = Ladder()
+            self.wants[resource].add((amount, number))
+        for machine in request.avoid:
+            self.avoiders[machine] = self.avoiders.get(machine, 0) | bit
+        self._tenant(request.tenant).waiting |= bit
+        self._link(request, 1)
+        self.check_size(request, number)
+
+    def check_size(self, request: Request, number: int) -> None:
+        """Add a waiting request to `unable` and `cornered` if it belongs there."""
+        wanted, quota = request.demand[self.name], self.pool.quota_of(request.tenant)
+        if self.pool.machines:
+            large_enough = self.machines.large_enough(wanted, request.avoid)
+            is_too_large = not large_enough
+            if request.avoid and large_enough & self.machines.named(request.avoid):
+                self.cornered |= 1 << number
+        else:
+            is_too_large = any(amount > self.pool.capacity.get(resource, 0) for resource, amount in wanted.items())
+        if is_too_large or (quota and any(amount > quota.get(name, amount) for name, amount in wanted.items())):
+            self.unable |= 1 << number
+
+    def remove(self, request: Request, number: int) -> None:
+        others = ~(1 << number)
+        self.order.remove(self.place(request, number))
+        for resource, amount in request.demand[self.name].items():
+            self.wants[resource].remove((amount, number))
+            if not self.wants[resource].all:
+                del self.wants[resource]
+        for machine in request.avoid:
+            if rest := self.avoiders.pop(machine, 0) & others:
+                self.avoiders[machine] = rest
+        self._tenant(request.tenant).waiting &= others
+        self._link(request, -1)
+        self.ranked &= others
+        self.cornered &= others
+        self.unable &= others
+        self.over_quota &= others
+        self.held &= others
+
+    def use(self, request: Request, sign: int) -> None:
+        """Count what a grant holds (1), or stop counting it (-1)."""
+        tenant, amounts = self._tenant(request.tenant), request.demand[self.name]
+        self.granted += sign
+        _add(self.used, amounts, sign)
+        _add(tenant.used, amounts, sign)
+        if sign > 0:
+            insort(tenant.grants, (request.order, request.id, request))
+        else:
+            del tenant.grants[bisect_left(tenant.grants, (request.order, request.id))]
+        machine = request.machines.get(self.name)
+        if machine is not None:
+            _add(self.used_on.setdefault(machine, {}), amounts, sign)
+            if not self.used_on[machine]:
+                del self.used_on[machine]
+            if machine in self.machines.number_of:  # else it was removed
+                for resource, amount in amounts.items():
+                    self.machines.free.add(self.machines.number_of[machine], resource, -sign * amount)
+
+    def expect_end(self, request: Request, ends_ms: int, sign: int) -> None:
+        """Note when a grant must end (1), or forget it (-1)."""
+        machine = request.machines.get(self.name, NO_MACHINE)
+        self.ends.setdefault(machine, Ends()).change(ends_ms, request.id, request.demand[self.name], sign)
+        if not self.ends[machine]:
+            del self.ends[machine]
+
+    def _tenant(self, name: str) -> Tenant:
+        self.stale.add(name)
+        if name not in self.tenants:
+            self.tenants[name] = Tenant()
+        return self.tenants[name]
+
+    def _link(self, request: Request, sign: int) -> None:
+        _add(self.links, {name: 1 for name in request.demand if name != self.name}, sign)
+
+    # Quotas and shares.
+
+    def refresh(self, able: Bits, waiting: dict[int, Request]) -> None:
+        """Update what depends on the tenants that have changed. `able`: the requests that only wait for room."""
+        for name in self.stale:  # all old items go first, because a bit may have passed to another tenant
+            while self.tenants[name].share_items:
+                self.shares.remove(self.tenants[name].share_items.pop())
+        for name in self.stale:
+            tenant = self.tenants[name]
+            if not tenant.waiting and not tenant.grants:
+                del self.tenants[name]
+                continue
+            self._apply_quota(name, tenant, able)
+            if self.pool.share and tenant.waiting:
+                self._rank_by_share(name, tenant, able, waiting)
+        self.stale.clear()
+
+    def _apply_quota(self, name: str, tenant: Tenant, able: Bits) -> None:
+        over = held = 0
+        tenant.holders.clear()
+        for resource, limit in (self.pool.quota_of(name) or {}).items():
+            if resource in self.wants and resource in tenant.used:
+                found = tenant.waiting & able & self.wants[resource].above(limit - tenant.used[resource])
+                if found:
+                    over |= found
+                    first = tenant.holders[resource] = self.order.first(found)
+                    held |= tenant.waiting & self.wants[resource].all & ~self.order.below((*first, 0))
+        if over or self.over_quota:
+            self.over_quota = self.over_quota & ~tenant.waiting | over
+        if held or self.held:
+            self.held = self.held & ~tenant.waiting | held
+
+    def _rank_by_share(self, name: str, tenant: Tenant, able: Bits, waiting: dict[int, Request]) -> None:
+        rest = tenant.waiting
+        if tenant.grants and rest & able & self.ranked:
+            # The grants that have overtaken a tenant's first request do not count against that request. Otherwise
+            # backfill could keep the share high for ever, and a large request would starve.
+            number = self.order.first(rest & able & self.ranked)[-1]
+            first, used = waiting[number], dict(tenant.used)
+            for _, _, grant in tenant.grants[bisect_left(tenant.grants, (first.order + 1,)) :]:
+                if grant.klass == first.klass and grant.weight <= first.weight:
+                    _add(used, grant.demand[self.name], -1)
+            if used != tenant.used:
+                tenant.share_items.append((self.dominant(name, used)[0], name, 1 << number))
+                rest ^= 1 << number
+        if rest:
+            tenant.share_items.append((self.dominant(name, tenant.used)[0], name, rest))
+        for item in tenant.share_items:
+            self.shares.add(item)
+
+    def weight_of(self, tenant: str) -> int:
+        return self.pool.tenant_weights.get(tenant, self.pool.tenant_weights.get(ANY_TENANT, 1))
+
+    def dominant(self, tenant: str, used: Amounts) -> tuple[int, str]:
+        """The largest part of a resource that `used` is, scaled and divided by the weight, and that resource."""
+        capacity, weight = self.pool.capacity, self.weight_of(tenant)
+        parts = [(used[name] * _SHARE_SCALE // (capacity[name] * weight), name) for name in used if capacity.get(name)]
+        return max(parts, default=(0, ""))
+
+    # Sets of requests.
+
+    def within(self, has: Amounts, among: Bits) -> Bits:
+        """The requests that want no more of this pool than `has`."""
+        for resource, ladder in self.wants.items():
+            if among:
+                among ^= among & ladder.above(has.get(resource, 0))
+        return among
+
+    def roomy(self, levels: Levels, among: Bits) -> Bits:
+        """The machines without those that have too little of a resource for each of the requests."""
+        machines = self.machines.all if among else 0
+        for resource, ladder in self.wants.items():
+            if machines and among & ladder.all == among:
+                machines &= levels.above(resource, ladder.first(among)[0] - 1)
+        return machines
+
+    def placeable(self, levels: Levels, machines: Bits, among: Bits) -> Bits:
+        """The requests for which one of the machines has enough."""
+        rest = among
+        caps = [(resource, NEVER_MS) for resource in self.wants]
+        while machines and rest:
+            machine = levels.largest(caps, machines)
+            has = levels.of[machine]
+            found = self.within(has, rest)
+            avoiding = found & self.avoiders.get(self.machines.names[machine], 0) & ~self.cornered
+            rest ^= found ^ avoiding
+            machines ^= 1 << machine
+            if not avoiding:  # only a machine that has more of something can take another request
+                larger = 0
+                for resource in self.wants:
+                    larger |= levels.above(resource, max(0, has.get(resource, 0)))
+                machines &= larger
+        return among ^ rest
+
+
+def _add(total: Amounts, amounts: Amounts, sign: int) -> None:
+    for name, amount in amounts.items():
+        total[name] = total.get(name, 0) + sign * amount
+        if not total[name]:
+            del total[name]
