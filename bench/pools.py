@@ -10,10 +10,12 @@ from dataclasses import replace
 from random import Random
 from statistics import median
 from typing import Any, Callable
+from unittest.mock import patch
 
 from raftkv.common.limits import Limits
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.server.store.pools import commands
 from raftkv.server.store.store import Store
 from raftkv.wire import pools as wire
 from raftkv.wire.builders import upgrade_format
@@ -24,6 +26,7 @@ from raftkv.wire.versions import TEAMS_FORMAT
 SCENARIOS: dict[str, dict[str, Any]] = {
     "plain": {},
     "unlike-machines": {"unlike": True},
+    "small-grants": {"small": True},
     "quotas": {"tenants": 1_000, "quota": 8},
     "shares": {"tenants": 1_000, "share": True},
     "few-tenants": {"tenants": 3, "share": True, "quota": 3_000},
@@ -53,12 +56,19 @@ class Fleet:
         if not scenario.get("counted"):
             fleet = [(f"m{number}", self._machine(number)) for number in range(machines - 1)]
             fleet.append(("small", {"cpu": 4, "mem": 64_000}))
-            for start in range(0, machines, 500):
-                self.apply([wire.POOL_SET_MACHINES, 0, "fleet", 0, {}, dict(fleet[start : start + 500])])
+            total = {name: sum(has.get(name, 0) for _, has in fleet) for name in capacity}
+            # Not by a command, so that the first format is measured with as many machines.
+            self.pools.set_pool("fleet", replace(self.pools.pools["fleet"], machines=dict(fleet), capacity=total))
         if scenario.get("share") and has_teams:
             self.pools.set_pool("fleet", replace(self.pools.pools["fleet"], share=True, tenant_weights={"t1": 3}))
-        while len(self.pools.requests.waiting) < waiting:
-            self.apply(self.request())
+        with patch.object(commands, "choose_grants", lambda *_: []):  # one decision for all fills the pool faster
+            for _ in range((8 if scenario.get("small") else 3) * machines):
+                self.apply(self.request())
+        self.apply(self.request())
+        with patch.object(commands, "choose_grants", lambda *_: []):
+            while len(self.pools.requests.waiting) < waiting:
+                self.apply(self.request())
+        self.apply(self.request())
 
     def _machine(self, number: int) -> dict[str, int]:
         if not self.scenario.get("unlike"):
@@ -78,6 +88,15 @@ class Fleet:
         self.count += 1
         self.apply([LEASE_GRANT, 0, self.count, 60_000])
         wanted = {"gpu": random.choice([1, 1, 2, 4, 8]), "cpu": random.randint(1, 32)}
+        if scenario.get("small") and self.count <= 8 * len(self.pools.pools["fleet"].machines) - 8:
+            return [
+                wire.POOL_ASK,
+                0,
+                f"r{self.count}",
+                self.count,
+                {pool: {"gpu": 1}},
+                {"max_run_ms": random.randint(10**6, 10**8)},
+            ]
         demand = {pool: {**wanted, "mem": random.randint(10_000, 500_000)} if pool == "fleet" else {"seat": 1}}
         options = {
             "tenant": f"t{random.randrange(scenario.get('tenants', 1))}",
@@ -142,11 +161,9 @@ def main() -> None:
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=", ".join(SCENARIOS))
     parser.add_argument("--machines", type=int, default=1_000)
     parser.add_argument("--waiting", type=int, default=10_000)
-    parser.add_argument("--rounds", type=int, default=100)
+    parser.add_argument("--rounds", type=int, default=60)
     parser.add_argument("--first-format", action="store_true", help="with the rules of version 0.3.1")
     options = parser.parse_args()
-    wire.MACHINES_MAX = max(wire.MACHINES_MAX, options.machines)  # type: ignore[misc]
-    from raftkv.server.store.pools import commands; commands.MACHINES_MAX = wire.MACHINES_MAX
     for name in options.scenarios or SCENARIOS:
         fleet = Fleet(SCENARIOS[name], options.machines, options.waiting, has_teams=not options.first_format)
         report(name, fleet, options.rounds)

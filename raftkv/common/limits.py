@@ -103,8 +103,8 @@ class Limits:
     lease_expiry_keys_max: int = 2_000
     keep_alive_leases_max: int = 4_096
 
-    # Pools. Over a count, requests are refused. Listing 5,000 requests with their reasons takes a tenth of a second in
-    # the event loop; a decision takes less than a millisecond for any number.
+    # Pools. Over a count, requests are refused. With 1,000 machines and 10,000 waiting requests, a decision takes a few
+    # milliseconds. Listing all those with their reasons takes a fifth of a second in the event loop (bench/pools.py).
     pools_max: int = 1_000
     pool_requests_max: int = 1_500
 

@@ -6,7 +6,7 @@ scheduler can ask "which requests want at most 4 GPUs" without looking at any of
 
 from bisect import bisect_left, insort
 from functools import reduce
-from itertools import accumulate
+from itertools import accumulate, compress, count
 from operator import itemgetter, or_
 from typing import Any, Callable, Final, Iterable, Iterator, TypeAlias
 
@@ -15,15 +15,23 @@ Item: TypeAlias = tuple[Any, ...]  # what it is sorted by, and at the end the nu
 
 BLOCK_ITEMS = 24  # a block is split at twice this size
 _LAST: Final = itemgetter(-1)
+_FLAGS: Final = bytes.maketrans(b"01", b"\0\1")
 
 
-def numbers(bits: Bits) -> Iterator[int]:
+def flags(bits: Bits) -> bytes:
+    """One byte for each bit up to the highest that is set, for `itertools.compress`."""
+    return bin(bits)[:1:-1].encode().translate(_FLAGS)
+
+
+def numbers(bits: Bits) -> list[int]:
     """The numbers of the bits that are set, ascending."""
-    text = bin(bits)[:1:-1]
-    number = text.find("1")
-    while number >= 0:
-        yield number
-        number = text.find("1", number + 1)
+    if bits.bit_count() * 16 > bits.bit_length():
+        return list(compress(count(), flags(bits)))
+    found = []
+    while bits:
+        found.append(bits.bit_length() - 1)
+        bits ^= 1 << found[-1]
+    return found[::-1]
 
 
 class Ladder:
@@ -108,10 +116,10 @@ class Ladder:
         bits_of = self._bits_of
         return next(item for item in reversed(self._blocks[index]) if bits_of(item[-1]) & among)
 
-    def _prefixes(self, count: int) -> list[Bits]:
+    def _prefixes(self, blocks: int) -> list[Bits]:
         before = self._before
-        if len(before) <= count:
-            before[-1:] = accumulate(self._bits[len(before) - 1 : count], or_, initial=before[-1])
+        if len(before) <= blocks:
+            before[-1:] = accumulate(self._bits[len(before) - 1 : blocks], or_, initial=before[-1])
         return before
 
     def _flip(self, index: int, item: Item) -> None:

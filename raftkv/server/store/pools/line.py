@@ -5,16 +5,21 @@ requests differently, so no result may depend on the number of a bit.
 """
 
 from bisect import bisect_left, insort
+from functools import reduce
+from itertools import compress
+from operator import or_
 from typing import Final
 
-from raftkv.common.units import Revision
-from raftkv.server.store.pools.ladder import Bits, Item, Ladder
-from raftkv.server.store.pools.machines import NEVER_MS, Ends, Levels, Machines
+from raftkv.common.units import Milliseconds, Revision
+from raftkv.server.store.pools.ladder import Bits, Item, Ladder, flags, numbers
+from raftkv.server.store.pools.machines import Ends, Levels, Machines
 from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, Request
 
 NO_MACHINE: Final = ""
 # Shares are fractions with denominators below 2**128. Scaled by this, their whole parts compare as they do.
 _SHARE_SCALE: Final = 1 << 256
+_NEW_REQUESTS_MAX: Final = 32  # for more, it is quicker to look at each machine again
+_KNOWN_MAX: Final = 128
 
 
 class Tenant:
@@ -52,7 +57,8 @@ class Line:
         self.used: Amounts = {}
         self.used_on: dict[str, Amounts] = {}
         self.ends: dict[str, Ends] = {}  # by machine, or NO_MACHINE
-        self.machines = Machines(pool.machines, {})
+        self.first_ends: list[tuple[Milliseconds, str]] = []  # the first of each of those, sorted
+        self.set_machines()
 
     @property
     def slope(self) -> int:
@@ -72,6 +78,11 @@ class Line:
 
     # Changes.
 
+    def set_machines(self) -> None:
+        self.machines = Machines(self.pool.machines, self.used_on)
+        self.could_get = Matches(self, self.machines.capacity)
+        self.fit_now = Matches(self, self.machines.free)
+
     def add(self, request: Request, number: int) -> None:
         bit = 1 << number
         self.order.add(self.place(request, number))
@@ -83,20 +94,37 @@ class Line:
             self.avoiders[machine] = self.avoiders.get(machine, 0) | bit
         self._tenant(request.tenant).waiting |= bit
         self._link(request, 1)
-        self.check_size(request, number)
-
-    def check_size(self, request: Request, number: int) -> None:
-        """Add a waiting request to `unable` and `cornered` if it belongs there."""
         wanted, quota = request.demand[self.name], self.pool.quota_of(request.tenant)
         if self.pool.machines:
-            large_enough = self.machines.large_enough(wanted, request.avoid)
-            is_too_large = not large_enough
-            if request.avoid and large_enough & self.machines.named(request.avoid):
-                self.cornered |= 1 << number
+            is_too_large = not self.machines.large_enough(wanted, [])
+            self._check_avoid(request, number)
+            self.could_get.add(request, number)
+            self.fit_now.add(request, number)
         else:
             is_too_large = any(amount > self.pool.capacity.get(resource, 0) for resource, amount in wanted.items())
         if is_too_large or (quota and any(amount > quota.get(name, amount) for name, amount in wanted.items())):
-            self.unable |= 1 << number
+            self.unable |= bit
+
+    def check_sizes(self, waiting: dict[int, Request], *, has_new_machines: bool) -> None:
+        """Find the requests that are `unable` again, after a change of the capacity, the machines or the quotas."""
+        if has_new_machines:
+            self.set_machines()
+            self.cornered = 0
+            for number in numbers(reduce(or_, self.avoiders.values(), 0)):
+                self._check_avoid(waiting[number], number)
+        if self.pool.machines:
+            self.unable = self.order.all ^ self.could_get.on(self.machines.all, self.order.all)
+        else:
+            self.unable = self.order.all ^ self.within(self.pool.capacity, self.order.all)
+        for name, tenant in self.tenants.items():
+            for resource, limit in (self.pool.quota_of(name) or {}).items():
+                if resource in self.wants:
+                    self.unable |= tenant.waiting & self.wants[resource].above(limit)
+
+    def _check_avoid(self, request: Request, number: int) -> None:
+        avoided = self.machines.named(request.avoid)
+        if avoided and avoided & self.machines.large_enough(request.demand[self.name], request.avoid):
+            self.cornered |= 1 << number
 
     def remove(self, request: Request, number: int) -> None:
         others = ~(1 << number)
@@ -132,14 +160,20 @@ class Line:
             if not self.used_on[machine]:
                 del self.used_on[machine]
             if machine in self.machines.number_of:  # else it was removed
+                self.fit_now.change(self.machines.number_of[machine])
                 for resource, amount in amounts.items():
                     self.machines.free.add(self.machines.number_of[machine], resource, -sign * amount)
 
-    def expect_end(self, request: Request, ends_ms: int, sign: int) -> None:
+    def expect_end(self, request: Request, ends_ms: Milliseconds, sign: int) -> None:
         """Note when a grant must end (1), or forget it (-1)."""
         machine = request.machines.get(self.name, NO_MACHINE)
-        self.ends.setdefault(machine, Ends()).change(ends_ms, request.id, request.demand[self.name], sign)
-        if not self.ends[machine]:
+        ends = self.ends.setdefault(machine, Ends())
+        if ends:
+            del self.first_ends[bisect_left(self.first_ends, (ends.first_ms, machine))]
+        ends.change(ends_ms, request.id, request.demand[self.name], sign)
+        if ends:
+            insort(self.first_ends, (ends.first_ms, machine))
+        else:
             del self.ends[machine]
 
     def _tenant(self, name: str) -> Tenant:
@@ -210,8 +244,6 @@ class Line:
         parts = [(used[name] * _SHARE_SCALE // (capacity[name] * weight), name) for name in used if capacity.get(name)]
         return max(parts, default=(0, ""))
 
-    # Sets of requests.
-
     def within(self, has: Amounts, among: Bits) -> Bits:
         """The requests that want no more of this pool than `has`."""
         for resource, ladder in self.wants.items():
@@ -219,31 +251,60 @@ class Line:
                 among ^= among & ladder.above(has.get(resource, 0))
         return among
 
-    def roomy(self, levels: Levels, among: Bits) -> Bits:
-        """The machines without those that have too little of a resource for each of the requests."""
-        machines = self.machines.all if among else 0
-        for resource, ladder in self.wants.items():
-            if machines and among & ladder.all == among:
-                machines &= levels.above(resource, ladder.first(among)[0] - 1)
-        return machines
 
-    def placeable(self, levels: Levels, machines: Bits, among: Bits) -> Bits:
-        """The requests for which one of the machines has enough."""
-        rest = among
-        caps = [(resource, NEVER_MS) for resource in self.wants]
-        while machines and rest:
-            machine = levels.largest(caps, machines)
-            has = levels.of[machine]
-            found = self.within(has, rest)
-            avoiding = found & self.avoiders.get(self.machines.names[machine], 0) & ~self.cornered
-            rest ^= found ^ avoiding
-            machines ^= 1 << machine
-            if not avoiding:  # only a machine that has more of something can take another request
-                larger = 0
-                for resource in self.wants:
-                    larger |= levels.above(resource, max(0, has.get(resource, 0)))
-                machines &= larger
-        return among ^ rest
+class Matches:
+    """For each machine of a pool, the waiting requests that it has enough for and that do not avoid it.
+
+    Changes are only noted, and worked in at the next question. The bits of requests that have left stay until then.
+    """
+
+    __slots__ = ("_known", "_levels", "_line", "_new", "_of", "_outdated")
+
+    def __init__(self, line: Line, levels: Levels) -> None:
+        self._line = line
+        self._levels = levels
+        self._of: list[Bits] = [0] * len(levels.of)
+        self._outdated: Bits = line.machines.all
+        self._new: dict[int, Request] = {}
+        self._known: dict[Bits, Bits] = {}  # recent results of `on`
+
+    def add(self, request: Request, number: int) -> None:
+        self._new[number] = request
+        if len(self._new) > _NEW_REQUESTS_MAX:
+            self._new.clear()
+            self._outdated = self._line.machines.all
+
+    def change(self, machine: int) -> None:
+        self._outdated |= 1 << machine
+
+    def on(self, machines: Bits, among: Bits) -> Bits:
+        """The requests that one of the machines has enough for."""
+        if not machines or not among:
+            return 0
+        if self._new or self._outdated or len(self._known) > _KNOWN_MAX:
+            self._update()
+        if machines not in self._known:
+            self._known[machines] = reduce(or_, filter(None, compress(self._of, flags(machines))), 0)
+        return self._known[machines] & among
+
+    def _update(self) -> None:
+        line, known = self._line, self._known
+        if len(known) > _KNOWN_MAX:
+            known.clear()
+        for number, request in self._new.items():
+            bit, wanted = 1 << number, request.demand[line.name]
+            enough = self._levels.enough(wanted, line.machines.large_enough(wanted, request.avoid))
+            self._of = [found ^ bit if found & bit else found for found in self._of]  # left by an earlier request
+            for machine in numbers(enough):
+                self._of[machine] |= bit
+            for machines, found in known.items():
+                known[machines] = found | bit if machines & enough else found & ~bit
+        self._new.clear()
+        for machine in numbers(self._outdated):
+            avoiding = line.avoiders.get(line.machines.names[machine], 0) & ~line.cornered
+            self._of[machine] = line.within(self._levels.of[machine], line.order.all ^ avoiding)
+        self._known = {machines: found for machines, found in known.items() if not machines & self._outdated}
+        self._outdated = 0
 
 
 def _add(total: Amounts, amounts: Amounts, sign: int) -> None:

@@ -8,7 +8,7 @@ from bisect import bisect_left, insort
 from typing import Any, Final, Iterable, Mapping
 
 from raftkv.common.units import Milliseconds
-from raftkv.server.store.pools.ladder import Bits, Ladder, numbers
+from raftkv.server.store.pools.ladder import Bits, Ladder
 from raftkv.server.store.pools.model import Amounts
 
 NEVER_MS: Final = 1 << 62
@@ -25,6 +25,10 @@ class Ends:
 
     def __bool__(self) -> bool:
         return bool(self._grants)
+
+    @property
+    def first_ms(self) -> Milliseconds:
+        return self._grants[0][0]
 
     def change(self, ends_ms: Milliseconds, request_id: str, amounts: Amounts, sign: int) -> None:
         place = bisect_left(self._grants, (ends_ms, request_id))
@@ -134,13 +138,20 @@ class Machines:
         available = max(0, has.get(resource, 0))
         return {"machine": self.names[machine], "resource": resource, "wants": amount, what: available}
 
-    def room_ms(self, wanted: Amounts, among: Bits, ends: Mapping[str, Ends]) -> Milliseconds:
-        """The latest time at which one of the machines has room, if no others are granted. 0: now."""
+    def room_ms(
+        self, wanted: Amounts, among: Bits, ends: Mapping[str, Ends], first_ends: list[tuple[Milliseconds, str]]
+    ) -> Milliseconds:
+        """The latest time at which one of the machines has room, if no others are granted. 0: now.
+
+        `first_ends` has the machines in the order in which their first grant must end.
+        """
         if self.free.enough(wanted, among):
             return 0
-        first_ms, names, free = NEVER_MS, self.names, self.free.of
-        for machine in numbers(among):
-            on_it = ends.get(names[machine])
-            if on_it is not None:
-                first_ms = on_it.room_ms(wanted, free[machine], first_ms)
-        return first_ms
+        room_ms = NEVER_MS
+        for first_ms, name in first_ends:
+            if first_ms >= room_ms:
+                break
+            machine = self.number_of.get(name)
+            if machine is not None and among >> machine & 1:
+                room_ms = ends[name].room_ms(wanted, self.free.of[machine], room_ms)
+        return room_ms

@@ -21,9 +21,17 @@ SHARES_BEFORE_MAX: Final = 5
 
 
 def read_pools(
-    pools: Pools, revision: Revision, clock_ms: Milliseconds, store_format: int, command: Sequence[Any]
+    pools: Pools,
+    revision: Revision,
+    clock_ms: Milliseconds,
+    store_format: int,
+    command: Sequence[Any],
+    waiting_max: int | None = None,
 ) -> Answer:
-    """Answer a valid POOLS, POOL_QUEUE or POOL_WHY. Raises PoolNotFound or PoolRequestNotFound."""
+    """Answer a valid POOLS, POOL_QUEUE or POOL_WHY. Raises PoolNotFound or PoolRequestNotFound.
+
+    `waiting_max`: how many of the waiting requests a queue lists.
+    """
     kind, requests = command[0], pools.requests
     if kind == POOLS:
         return [OK, revision, [_pool_map(requests.lines[name]) for name in sorted(pools.pools)]]
@@ -36,7 +44,7 @@ def read_pools(
     wanted = command[2]
     if wanted and wanted not in pools.pools:
         raise PoolNotFound(f"there is no pool {wanted!r}")
-    return [OK, revision, _queue(requests, wanted, clock_ms, store_format)]
+    return [OK, revision, _queue(requests, wanted, clock_ms, store_format, waiting_max)]
 
 
 def _pool_map(line: Line) -> dict[str, Any]:
@@ -50,7 +58,9 @@ def _pool_map(line: Line) -> dict[str, Any]:
     return found
 
 
-def _queue(requests: Requests, pool: str, clock_ms: Milliseconds, store_format: int) -> list[dict[str, Any]]:
+def _queue(
+    requests: Requests, pool: str, clock_ms: Milliseconds, store_format: int, waiting_max: int | None
+) -> list[dict[str, Any]]:
     granted = [request for request in requests.granted.values() if not pool or pool in request.demand]
     rows = [_request_map(request, clock_ms) for request in sorted(granted, key=lambda held: (held.token, held.id))]
     decisions: dict[str, Decision] = {}
@@ -62,28 +72,21 @@ def _queue(requests: Requests, pool: str, clock_ms: Milliseconds, store_format: 
     for name, decision in decisions.items():
         line = requests.lines[name]
         ranked = set(numbers(line.ranked))
-        shares = {number: share for share, _, bits in line.shares for number in _few_numbers(bits)}
+        shares = {number: share for share, _, bits in line.shares for number in numbers(bits)}
         turns += [decision.turn(line, place, shares.get(place[-1], 0)) for place in line.order if place[-1] in ranked]
     seen: dict[frozenset[str], int] = {}  # how many requests so far want each combination of pools
-    figures_until = len(rows) + FIGURES_ROWS_MAX
     for turn in sorted(turns):
+        listed = len(rows) - len(granted)
+        if listed == waiting_max:
+            break
         request = requests.waiting[turn[-1]]
         names = frozenset(request.demand)
         if not pool or pool in names:
             ahead = sum([count for others, count in seen.items() if not names.isdisjoint(others)])
-            reason = decisions[min(names)].reason(request, with_figures=len(rows) < figures_until)
+            reason = decisions[min(names)].reason(request, with_figures=listed < FIGURES_ROWS_MAX)
             rows.append(_waiting_map(requests, request, clock_ms, ahead, reason))
         seen[names] = seen.get(names, 0) + 1
     return rows
-
-
-def _few_numbers(bits: Bits) -> list[int]:
-    """As `numbers`, but quicker for the many small sets of tenants."""
-    found = []
-    while bits:
-        found.append(bits.bit_length() - 1)
-        bits ^= 1 << found[-1]
-    return found
 
 
 def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_format: int) -> dict[str, Any]:

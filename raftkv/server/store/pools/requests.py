@@ -9,7 +9,7 @@ from typing import Any, Iterator, Mapping, ValuesView
 from raftkv.common.units import Milliseconds
 from raftkv.server.store.pools.ladder import Bits, Ladder, numbers
 from raftkv.server.store.pools.line import Line
-from raftkv.server.store.pools.machines import NEVER_MS, Machines
+from raftkv.server.store.pools.machines import NEVER_MS
 from raftkv.server.store.pools.model import Pool, Request, eligible_ms, grace_ms, main_pool
 
 
@@ -77,15 +77,12 @@ class Requests:
             self.lines[name] = Line(name, pool)
             return
         old, line.pool = line.pool, pool
-        waiting = [(self.waiting[number], number) for number in numbers(line.order.all)]
-        if old.machines != pool.machines:
-            line.machines = Machines(pool.machines, line.used_on)
         if (old.machines, old.capacity, old.quotas) != (pool.machines, pool.capacity, pool.quotas):
-            line.unable = line.cornered = self._unable = 0
-            for request, number in waiting:
-                line.check_size(request, number)
+            line.check_sizes(self.waiting, has_new_machines=old.machines != pool.machines)
+            self._unable = 0
             for each in self.lines.values():
                 self._unable |= each.unable
+        waiting = [(self.waiting[number], number) for number in numbers(line.order.all)]
         if _order_settings(old) != _order_settings(pool):
             line.order = Ladder([line.place(request, number) for request, number in waiting])
             for request, number in waiting:

@@ -88,6 +88,7 @@ class Decision:
         self.has_teams = store_format >= TEAMS_FORMAT
         self.granted: dict[str, Request] = {}
         self.is_settled = True
+        self._explains = explains
         self._blocked = {line.name: _Blocked() for line in lines}
         self._starts_ms: dict[str, Milliseconds] = {}
         self._blocked_kinds: dict[str, set[Item]] = {}  # by tenant; see `_take_turn`
@@ -97,12 +98,12 @@ class Decision:
             self._open |= line.order.all & self._able
         self._open &= ~self._stopped()
         self._fitting = self._hopeful = self._open  # contain all that fit, and all that can still be granted
-        self._run(explains)
+        self._run()
 
-    def _run(self, explains: bool) -> None:
+    def _run(self) -> None:
         self._narrow()
         self._fitting = self._hopeful
-        while self._open & (-1 if explains else self._hopeful):
+        while self._open & (-1 if self._explains else self._hopeful):
             number = self._next()
             self._open ^= 1 << number
             if self._take_turn(self.requests.waiting[number], number):
@@ -115,7 +116,7 @@ class Decision:
         for request in self.granted.values():
             self.requests.use(request, -1)
             self.requests.forget_end(request)
-        if explains and self.granted:
+        if self._explains and self.granted:
             self._able = self.requests.able()
             self._stopped()
 
@@ -246,7 +247,7 @@ class Decision:
                 line = self.requests.lines[name]
                 if line.pool.machines:
                     large_enough = line.machines.large_enough(wanted, head.avoid)
-                    start_ms = max(start_ms, line.machines.room_ms(wanted, large_enough, line.ends))
+                    start_ms = max(start_ms, line.machines.room_ms(wanted, large_enough, line.ends, line.first_ends))
                     continue
                 free = {resource: self.free(line, resource) for resource in wanted}
                 if any(amount > free[resource] for resource, amount in wanted.items()):
@@ -301,10 +302,12 @@ class Decision:
             mine = hopeful & line.order.all
             hopeful ^= mine ^ self._grantable(line, mine)
         self._hopeful = hopeful
+        if not hopeful and not self._explains:
+            return
         for line in self.lines:
             mine, blocked = self._open & line.order.all, self._blocked[line.name]
             if line.pool.machines:
-                needed |= line.placeable(line.machines.capacity, line.machines.all ^ blocked.kept, mine)
+                needed |= line.could_get.on(line.machines.all ^ blocked.kept, mine) if blocked.kept else mine
             elif not blocked.heads:
                 needed |= mine
             elif line.pool.backfill:
@@ -316,7 +319,7 @@ class Decision:
             if hopeful and asking and line.pool.backfill:
                 for head, kept in blocked.heads:
                     if head.id not in self._starts_ms:
-                        needed |= line.placeable(line.machines.free, kept, asking) if kept else asking
+                        needed |= line.fit_now.on(kept, asking) if kept else asking
         self._open &= needed | hopeful
 
     def _grantable(self, line: Line, among: Bits) -> Bits:
@@ -324,12 +327,9 @@ class Decision:
         blocked = self._blocked[line.name]
         heads = blocked.heads if line.pool.backfill else []
         if line.pool.machines:
-            free = line.machines.free
-            roomy = line.roomy(free, among)
-            found = line.placeable(free, roomy & ~blocked.kept, among)
+            found = line.fit_now.on(line.machines.all ^ blocked.kept, among)
             for head, kept in heads:
-                if roomy & kept:
-                    found |= line.placeable(free, roomy & kept, self._short(head, among ^ found))
+                found |= self._short(head, line.fit_now.on(kept, among))
             return found
         fitting = line.within({resource: self.free(line, resource) for resource in line.wants}, among)
         if not heads:
@@ -338,7 +338,7 @@ class Decision:
         return line.within(spare, fitting) | self._short(heads[0][0], fitting)
 
     def _short(self, head: Request, among: Bits) -> Bits:
-        return among & self.requests.by_run.below((self._starts_ms.get(head.id, NEVER_MS) - self.now_ms + 1,))
+        return among and among & self.requests.by_run.below((self._starts_ms.get(head.id, NEVER_MS) - self.now_ms + 1,))
 
     # Reasons.
 
@@ -353,13 +353,12 @@ class Decision:
             return found
         if stopped := self._over_quota(request) or self._behind_own(request, number):
             return stopped
+        bit = 1 << number
         for name in sorted(request.demand):
-            line = self.requests.lines[name]
-            large_enough = line.machines.large_enough(request.demand[name], request.avoid) if line.pool.machines else 0
             for head, kept in self._blocked[name].heads:
                 if head is request:
                     break
-                if not kept or kept & large_enough:
+                if not kept or self.requests.lines[name].could_get.on(kept, bit):
                     return Reason(BEHIND, {"head": head.id, **(self._shortage(request) if with_figures else {})})
         return Reason(HEAD, self._shortage(request))
 
