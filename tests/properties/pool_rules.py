@@ -1,4 +1,4 @@
-"""The rules in the header of store/pools/schedule.py as a plain, slow loop: each request gets its turn, without indexes."""
+"""The rules in the header of store/pools/schedule.py as a plain, slow loop, without indexes."""
 
 from dataclasses import replace
 from fractions import Fraction
@@ -42,6 +42,8 @@ class Rules:
             return kind
         is_behind = any(self.head(name, place) for name in request.demand for place in self.places(request, name))
         self.blocked.append(request)
+        if self.has_teams:
+            self.start_ms(request)
         return schedule.BEHIND if is_behind else schedule.HEAD
 
     # The order.
@@ -76,7 +78,9 @@ class Rules:
         parts = [
             Fraction(total(grants, name, resource), amount) for resource, amount in pool.capacity.items() if amount
         ]
-        share = Fraction(max(parts, default=0), pool.tenant_weights.get(request.tenant, pool.tenant_weights.get("*", 1)))
+        share = Fraction(
+            max(parts, default=0), pool.tenant_weights.get(request.tenant, pool.tenant_weights.get("*", 1))
+        )
         return -pool.classes.get(request.klass, 0), share, -weight, request.order
 
     # What is passed over.
@@ -153,6 +157,7 @@ class Rules:
     def start_ms(self, head: Request | None) -> int:
         assert head is not None
         if head.id not in self.starts_ms:
+            # After the last end it fits, because it is not too large.
             times_ms = sorted({self.now_ms, NEVER_MS, *map(self.end_ms, self.running)})
             self.starts_ms[head.id] = next(
                 at_ms for at_ms in times_ms if all(self.fitting(head, name, at_ms) for name in head.demand)

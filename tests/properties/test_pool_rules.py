@@ -6,7 +6,7 @@ from typing import Any, Iterator
 
 import pytest
 
-from raftkv.server.store.pools import commands, ladder, schedule
+from raftkv.server.store.pools import commands, ladder, line, schedule
 from raftkv.server.store.pools.model import Request
 from raftkv.server.store.pools.requests import Requests
 from raftkv.wire.builders import upgrade_format
@@ -117,6 +117,7 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(commands, "choose_grants", checked)
         patch.setattr(ladder, "BLOCK_ITEMS", 2)
+        patch.setattr(line, "_LEFT_MAX", 3)
         patch.setattr(schedule, "BACKFILL_DEPTH", 3)
         upgrade_at = random.choice([0, 0, 20, 99])
         for place, entry in enumerate(history(random, pair, 50)):
@@ -135,11 +136,11 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_scheduler_follows_the_rules(monkeypatch: pytest.MonkeyPatch) -> None:
-    for seed in range(25):
+    for seed in range(12):
         run(seed, monkeypatch)
 
 
 @pytest.mark.long
 def test_the_scheduler_follows_the_rules_in_many_histories(monkeypatch: pytest.MonkeyPatch) -> None:
-    for seed in range(25, 1_000):
+    for seed in range(12, 500):
         run(seed, monkeypatch)

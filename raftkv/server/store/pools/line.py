@@ -18,7 +18,7 @@ from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, 
 NO_MACHINE: Final = ""
 # Shares are fractions with denominators below 2**128. Scaled by this, their whole parts compare as they do.
 _SHARE_SCALE: Final = 1 << 256
-_NEW_REQUESTS_MAX: Final = 32  # for more, it is quicker to look at each machine again
+_LEFT_MAX = 32
 _KNOWN_MAX: Final = 128
 
 
@@ -136,6 +136,8 @@ class Line:
         for machine in request.avoid:
             if rest := self.avoiders.pop(machine, 0) & others:
                 self.avoiders[machine] = rest
+        self.could_get.remove(request, number)
+        self.fit_now.remove(request, number)
         self._tenant(request.tenant).waiting &= others
         self._link(request, -1)
         self.ranked &= others
@@ -188,7 +190,9 @@ class Line:
     # Quotas and shares.
 
     def refresh(self, able: Bits, waiting: dict[int, Request]) -> None:
-        """Update what depends on the tenants that have changed. `able`: the requests that only wait for room."""
+        """Update what depends on changed tenants and machines. `able`: the requests that only wait for room."""
+        self.could_get.update()
+        self.fit_now.update()
         for name in self.stale:  # all old items go first, because a bit may have passed to another tenant
             while self.tenants[name].share_items:
                 self.shares.remove(self.tenants[name].share_items.pop())
@@ -255,24 +259,33 @@ class Line:
 class Matches:
     """For each machine of a pool, the waiting requests that it has enough for and that do not avoid it.
 
-    Changes are only noted, and worked in at the next question. The bits of requests that have left stay until then.
+    The bit of a request that has left stays at first: the next request gets it, and often matches the same machines.
     """
 
-    __slots__ = ("_known", "_levels", "_line", "_new", "_of", "_outdated")
+    __slots__ = ("_known", "_left", "_levels", "_line", "_of", "_outdated")
 
     def __init__(self, line: Line, levels: Levels) -> None:
         self._line = line
         self._levels = levels
         self._of: list[Bits] = [0] * len(levels.of)
-        self._outdated: Bits = line.machines.all
-        self._new: dict[int, Request] = {}
+        self._outdated: Bits = line.machines.all  # the machines that `update` must look at
+        self._left: dict[int, Bits] = {}  # by the number of a request that has left, the machines that have its bit
         self._known: dict[Bits, Bits] = {}  # recent results of `on`
 
     def add(self, request: Request, number: int) -> None:
-        self._new[number] = request
-        if len(self._new) > _NEW_REQUESTS_MAX:
-            self._new.clear()
-            self._outdated = self._line.machines.all
+        bit, machines = 1 << number, self._machines_of(request)
+        for machine in numbers(machines ^ self._left.pop(number, 0)):
+            self._of[machine] ^= bit
+        for asked, found in self._known.items():
+            self._known[asked] = found | bit if asked & machines else found & ~bit
+
+    def remove(self, request: Request, number: int) -> None:
+        if machines := self._machines_of(request):
+            self._left[number] = machines
+        if len(self._left) > _LEFT_MAX:
+            others = ~sum(1 << each for each in self._left)
+            self._of = [found & others for found in self._of]
+            self._left.clear()
 
     def change(self, machine: int) -> None:
         self._outdated |= 1 << machine
@@ -281,30 +294,29 @@ class Matches:
         """The requests that one of the machines has enough for."""
         if not machines or not among:
             return 0
-        if self._new or self._outdated or len(self._known) > _KNOWN_MAX:
-            self._update()
+        self.update()
         if machines not in self._known:
+            if len(self._known) > _KNOWN_MAX:
+                self._known.clear()
             self._known[machines] = reduce(or_, filter(None, compress(self._of, flags(machines))), 0)
         return self._known[machines] & among
 
-    def _update(self) -> None:
-        line, known = self._line, self._known
-        if len(known) > _KNOWN_MAX:
-            known.clear()
-        for number, request in self._new.items():
-            bit, wanted = 1 << number, request.demand[line.name]
-            enough = self._levels.enough(wanted, line.machines.large_enough(wanted, request.avoid))
-            self._of = [found ^ bit if found & bit else found for found in self._of]  # left by an earlier request
-            for machine in numbers(enough):
-                self._of[machine] |= bit
-            for machines, found in known.items():
-                known[machines] = found | bit if machines & enough else found & ~bit
-        self._new.clear()
-        for machine in numbers(self._outdated):
-            avoiding = line.avoiders.get(line.machines.names[machine], 0) & ~line.cornered
-            self._of[machine] = line.within(self._levels.of[machine], line.order.all ^ avoiding)
-        self._known = {machines: found for machines, found in known.items() if not machines & self._outdated}
-        self._outdated = 0
+    def update(self) -> None:
+        line, outdated = self._line, self._outdated
+        if outdated:
+            for machine in numbers(outdated):
+                avoiding = line.avoiders.get(line.machines.names[machine], 0) & ~line.cornered
+                self._of[machine] = line.within(self._levels.of[machine], line.order.all ^ avoiding)
+            self._left = {number: machines & ~outdated for number, machines in self._left.items()}
+            self._known = {machines: found for machines, found in self._known.items() if not machines & outdated}
+            self._outdated = 0
+
+    def _machines_of(self, request: Request) -> Bits:
+        wanted, machines = request.demand[self._line.name], self._line.machines
+        among = machines.all ^ self._outdated
+        if request.avoid:
+            among &= machines.large_enough(wanted, request.avoid)
+        return self._levels.enough(wanted, among)
 
 
 def _add(total: Amounts, amounts: Amounts, sign: int) -> None:

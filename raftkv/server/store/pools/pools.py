@@ -130,7 +130,5 @@ def load_pools(keyspace: Keyspace, clock_ms: Milliseconds) -> Pools:
     loaded.requests.advance(clock_ms)
     for line in loaded.requests.lines.values():  # now, so that the first decision is as quick as the others
         line.refresh(loaded.requests.able(), loaded.requests.waiting)
-        for matches in (line.could_get, line.fit_now):
-            matches.on(line.machines.all, line.order.all)
     loaded.deadline_ms = loaded.requests.next_deadline_ms(clock_ms)
     return loaded

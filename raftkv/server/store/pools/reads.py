@@ -7,7 +7,7 @@ from typing import Any, Final, Sequence
 
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import PoolNotFound, PoolRequestNotFound
-from raftkv.server.store.pools.ladder import Bits, Item, numbers
+from raftkv.server.store.pools.ladder import Item, numbers
 from raftkv.server.store.pools.line import Line
 from raftkv.server.store.pools.model import Request, settings_of, weight_milli
 from raftkv.server.store.pools.pools import Pools

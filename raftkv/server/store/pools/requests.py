@@ -113,7 +113,7 @@ class Requests:
                 self.unsettled.add(name)
 
     def able(self) -> Bits:
-        """The waiting requests that have reached the threshold, and that their pools and quotas are large enough for."""
+        """The waiting requests that have reached the threshold, and are not larger than a pool or a quota."""
         return self._numbers & ~(self._unable | self._early.all)
 
     def linked(self, name: str) -> list[Line]:

@@ -50,7 +50,7 @@ BEHIND_OWN: Final = "behind an earlier request of its tenant"
 HEAD: Final = "first in line, does not fit yet"
 BEHIND: Final = "behind another one"
 
-BACKFILL_DEPTH = 32  # a rule of apply: another value needs a new format
+BACKFILL_DEPTH = 16  # a rule of apply: another value needs a new format
 _MILLI_POINT: Final = HOUR_MS // MILLI  # in the unit of Line.place
 
 
@@ -90,6 +90,7 @@ class Decision:
         self.is_settled = True
         self._explains = explains
         self._blocked = {line.name: _Blocked() for line in lines}
+        self._blocked_count = 0
         self._starts_ms: dict[str, Milliseconds] = {}
         self._blocked_kinds: dict[str, set[Item]] = {}  # by tenant; see `_take_turn`
         self._able = requests.able()
@@ -116,7 +117,7 @@ class Decision:
         for request in self.granted.values():
             self.requests.use(request, -1)
             self.requests.forget_end(request)
-        if self._explains and self.granted:
+        if self._explains and self.granted:  # the reads need the quotas and shares as they are without these grants
             self._able = self.requests.able()
             self._stopped()
 
@@ -178,23 +179,25 @@ class Decision:
     # The turn of one request.
 
     def _take_turn(self, request: Request, number: int) -> bool:
-        """Grant a request, or let it block others. Returns whether it is worth to narrow the open requests."""
+        """Grant a request, or let it block others. Returns whether the open requests should be narrowed."""
         lines = [self.requests.lines[name] for name in request.demand]
         if self._blocked_kinds and self._over_quota(request) is not None:
-            # FIRST_FORMAT counts what is like a blocked request as blocked, even if a grant has used up its quota since.
+            # In FIRST_FORMAT a request like a blocked one is blocked, even if a grant has used up its quota since.
             if self._kind(request) in self._blocked_kinds.get(request.tenant, ()):
                 self._block(request, lines[0])
             return False
-        if self._fitting >> number & 1 and self.fits(request):
+        if self._fitting >> number & 1 and self._fits(request):
             machines = self._find_room(request, lines)
             if machines is not None:
                 self._grant(replace(request, machines=machines, granted_ms=self.now_ms), number)
                 return False
         was_hopeful = self._hopeful >> number & 1
         only_adds = [self._block(request, line) for line in lines]
-        return not any(only_adds) or bool(was_hopeful and sum(self._blocked[lines[0].name].counts.values()) % 8 == 0)
+        self._blocked_count += 1
+        # Narrowing costs more than a turn. While a spare amount only shrinks, it rarely drops anything.
+        return not any(only_adds) or bool(was_hopeful and self._blocked_count % 8 == 0)
 
-    def fits(self, request: Request) -> bool:
+    def _fits(self, request: Request) -> bool:
         for name, wanted in request.demand.items():
             line = self.requests.lines[name]
             if line.pool.machines:
@@ -240,7 +243,10 @@ class Decision:
         return dict(sorted(chosen.items()))
 
     def _start_ms(self, head: Request) -> Milliseconds:
-        """The latest time at which a head fits if no others are granted. It is fixed at its first use."""
+        """The latest time at which a head fits if no others are granted.
+
+        It is fixed when the head is blocked; in FIRST_FORMAT at the first turn that asks for it.
+        """
         if head.id not in self._starts_ms:
             start_ms = self.now_ms
             for name, wanted in head.demand.items():
@@ -257,6 +263,9 @@ class Decision:
         return self._starts_ms[head.id]
 
     def _grant(self, request: Request, number: int) -> None:
+        for line in self.lines if self.has_teams else ():  # the last moment at which nothing has changed for the heads
+            for head, _ in self._blocked[line.name].heads if line.pool.backfill else ():
+                self._start_ms(head)
         self.granted[request.id] = request
         self.requests.use(request, 1)
         if self.has_teams:
@@ -316,14 +325,14 @@ class Decision:
                         needed |= mine & ladder.all
             # A request that another pool stops can still be the first one to ask for the start of a head in this pool.
             asking = mine & self._fitting & self.requests.in_several & self.requests.by_run.all
-            if hopeful and asking and line.pool.backfill:
+            if not self.has_teams and line.pool.backfill and asking and hopeful & line.order.all:
                 for head, kept in blocked.heads:
                     if head.id not in self._starts_ms:
                         needed |= line.fit_now.on(kept, asking) if kept else asking
         self._open &= needed | hopeful
 
     def _grantable(self, line: Line, among: Bits) -> Bits:
-        """The requests that one pool could grant now. A start that is not known yet counts as late enough."""
+        """The requests that one pool could grant now."""
         blocked = self._blocked[line.name]
         heads = blocked.heads if line.pool.backfill else []
         if line.pool.machines:
@@ -338,7 +347,11 @@ class Decision:
         return line.within(spare, fitting) | self._short(heads[0][0], fitting)
 
     def _short(self, head: Request, among: Bits) -> Bits:
-        return among and among & self.requests.by_run.below((self._starts_ms.get(head.id, NEVER_MS) - self.now_ms + 1,))
+        """The requests that end before a head starts. A start that must not be fixed yet counts as late enough."""
+        if not among & self.requests.by_run.all:
+            return 0
+        start_ms = self._start_ms(head) if self.has_teams else self._starts_ms.get(head.id, NEVER_MS)
+        return among & self.requests.by_run.below((start_ms - self.now_ms + 1,))
 
     # Reasons.
 

@@ -1,0 +1,171 @@
+"""Pools that several tenants use: fair shares, a tenant's own queue, and the work of a decision in a long queue."""
+
+import sys
+from collections import Counter
+from dataclasses import replace
+from typing import Any, Callable
+
+import pytest
+
+from raftkv.server.store.pools import schedule
+from raftkv.server.store.pools.model import Pool, Request
+from raftkv.server.store.pools.reads import read_pools
+from raftkv.server.store.pools.requests import Requests
+from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA, choose_grants
+from raftkv.wire.builders import upgrade_format
+from raftkv.wire.pools import POOL_QUEUE, POOL_SET, POOL_TICK, POOL_WHY
+from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
+from tests.unit.server.store.test_pool_schedule import arranged, request, running
+from tests.unit.server.store.test_pools import Bench
+
+
+class Teams(Bench):
+    def __init__(self, **settings: Any) -> None:
+        super().__init__()
+        self.done(upgrade_format(TEAMS_FORMAT))
+        pools = self.store._state.pools
+        pools.set_pool("gpus", replace(pools.pools["gpus"], **settings))
+        self.done([POOL_TICK, 0])
+
+    def want(self, name: str, tenant: str, gpus: int = 1, **options: Any) -> int:
+        return self.ask(name, demand={"gpus": {"gpu": gpus}}, tenant=tenant, **options)
+
+    def end(self, name: str) -> None:
+        assert self.release(name, self.token(name))[0] == 0
+
+
+def test_an_urgent_request_holds_back_the_sweep_of_its_tenant_and_nobody_else() -> None:
+    bench = Teams(capacity={"gpu": 16, "disk": 1}, quotas={"*": {"gpu": 2}}, classes={"urgent": 1_000})
+    assert [bool(bench.want(f"s{number}", "speech")) for number in range(4)] == [True, True, False, False]
+    bench.want("urgent", "speech", 2, **{"class": "urgent"})
+    bench.end("s0")
+    assert bench.why("urgent")[0] == OVER_QUOTA
+    assert bench.why("s2") == (BEHIND_OWN, {"request": "urgent"})
+    assert bench.want("other", "vision")
+    assert bench.ask("disk", demand={"gpus": {"disk": 1}}, tenant="speech"), "it does not compete for that quota"
+    bench.end("s1")
+    assert bench.token("urgent")
+
+
+def test_a_request_above_the_whole_quota_holds_nothing_back() -> None:
+    bench = Teams(capacity={"gpu": 16}, quotas={"*": {"gpu": 4}})
+    bench.want("held", "speech")
+    bench.want("wide", "speech", 4)
+    assert not bench.want("small", "speech")
+    bench.done([POOL_SET, 0, "gpus", 0, {"quotas": {"*": {"gpu": 3}}}])
+    assert bench.token("small")
+
+
+@pytest.mark.parametrize(("weights", "counts"), [({}, {"a": 3, "b": 2}), ({"*": 4, "b": 1}, {"a": 4, "b": 1})])
+def test_the_example_of_dominant_resource_fairness(weights: dict[str, int], counts: dict[str, int]) -> None:
+    """Ghodsi et al. 2011, section 4.1, in one decision."""
+    pools = {"p": Pool({"cpu": 9, "mem": 18}, share=True, tenant_weights=weights)}
+    asked = [request(f"a{n}", {"cpu": 1, "mem": 4}, n, tenant="a") for n in range(9)]
+    asked += [request(f"b{n}", {"cpu": 3, "mem": 1}, 9 + n, tenant="b") for n in range(9)]
+    assert Counter(one.tenant for one in choose_grants(arranged(pools, asked), 0, TEAMS_FORMAT)) == counts
+
+
+def test_a_higher_class_comes_before_a_smaller_share_and_a_higher_weight_does_not() -> None:
+    bench = Teams(capacity={"gpu": 3}, share=True, classes={"urgent": 1})
+    for name in ("a0", "a1", "a2"):
+        bench.want(name, "a")
+    bench.want("heavy", "a", weight=99)
+    bench.want("b0", "b")
+    bench.want("urgent", "a", **{"class": "urgent"})
+    assert [name for name, state in bench.queue() if state == "waiting"] == ["urgent", "b0", "heavy"]
+    assert len(read_pools(bench.store._state.pools, 0, 0, TEAMS_FORMAT, [POOL_QUEUE, 0, ""], 1)[2]) == 3 + 1
+
+
+def test_backfill_of_its_own_tenant_does_not_keep_a_large_request_from_the_head() -> None:
+    pools = {"p": Pool({"gpu": 4}, share=True, backfill=True)}
+    wide, other = request("wide", {"gpu": 4}, 2, tenant="a"), request("other", {"gpu": 1}, 4, tenant="b")
+    overtaker, older = (running("own", {"gpu": 1}, order=order, tenant="a") for order in (3, 1))
+    assert choose_grants(arranged(pools, [wide, overtaker, other]), 0, TEAMS_FORMAT) == []
+    assert [one.id for one in choose_grants(arranged(pools, [wide, older, other]), 0, TEAMS_FORMAT)] == ["other"]
+
+
+def test_explain_names_the_shares_of_the_tenants_that_come_first() -> None:
+    bench = Teams(capacity={"gpu": 8}, share=True, tenant_weights={"big": 2})
+    bench.want("b", "big", 7)
+    bench.want("s", "small")
+    bench.want("mine", "big")
+    bench.want("theirs", "small")
+    assert bench.store.read([POOL_WHY, 0, "mine"])[2]["shares"] == [
+        {"tenant": "big", "resource": "gpu", "used": 7, "capacity": 8, "weight": 2},
+        {"tenant": "small", "resource": "gpu", "used": 1, "capacity": 8, "weight": 1},
+    ]
+    for number in range(7):
+        bench.want(f"n{number}", f"new{number}")
+    shares = bench.store.read([POOL_WHY, 0, "mine"])[2]["shares"]
+    assert shares[1:] == [
+        {"tenant": f"new{n}", "resource": "", "used": 0, "capacity": 0, "weight": 1} for n in range(5)
+    ]
+
+
+def test_backfill_knows_the_run_limits_of_grants_of_the_same_decision() -> None:
+    pools = {"p": Pool({"gpu": 4}, backfill=True)}
+    asked = [request("short", {"gpu": 2}, 1, max_run_ms=10), request("wide", {"gpu": 4}, 2)]
+    asked.append(request("long", {"gpu": 2}, 3, max_run_ms=11))
+    assert [one.id for one in choose_grants(arranged(pools, asked), 0, TEAMS_FORMAT)] == ["short"]
+    assert [one.id for one in choose_grants(arranged(pools, asked), 0, FIRST_FORMAT)] == ["short", "long"]
+
+
+def count_calls(work: Callable[[], object]) -> int:
+    calls = 0
+
+    def count(_frame: Any, event: str, _argument: Any) -> None:
+        nonlocal calls
+        calls += event == "call"
+
+    before = sys.getprofile()
+    sys.setprofile(count)
+    try:
+        work()
+    finally:
+        sys.setprofile(before)
+    return calls
+
+
+def crowded(machines: int, store_format: int) -> Requests:
+    """Each machine has room for each request, but only until the head needs it. Many tenants are at their quota."""
+    fleet = {f"m{n}": {"gpu": 8, "mem": 10_000 + n} for n in range(machines)} | {"small": {"mem": 5}}
+    pool = Pool({"gpu": 8 * machines}, backfill=True, age_weight=9, quotas={"*": {"gpu": 8}}, machines=fleet)
+    pools = {"p": replace(pool, share=store_format == TEAMS_FORMAT), "other": Pool({"gpu": 1})}
+    asked: list[Request] = [request(name, {"gpu": 8}, 0, weight=1, tenant=name) for name in ("head", "second")]
+    for n in range(machines):
+        on = {"p": f"m{n}"}
+        asked.append(running(f"g{n}", {"gpu": 4}, tenant=f"t{n // 2}", machines=on, max_run_ms=100 + n))
+    asked += [
+        request(f"w{n}", {"gpu": 1, "mem": n}, n, tenant=f"t{n % machines}", max_run_ms=1_000 + n)
+        for n in range(1, 10 * machines)
+    ]
+    requests = arranged(pools, asked)
+    assert choose_grants(requests, 0, store_format) == []
+    return requests
+
+
+@pytest.mark.parametrize("store_format", [FIRST_FORMAT, TEAMS_FORMAT])
+def test_the_work_of_a_decision_does_not_grow_with_machines_tenants_and_requests(store_format: int) -> None:
+    def work(machines: int) -> int:
+        requests = crowded(machines, store_format)
+        requests.drop("g7")
+        granted: list[Request] = []
+        calls = count_calls(lambda: granted.extend(choose_grants(requests, 0, store_format)))
+        assert [one.id for one in granted] == ["head"]
+        return calls
+
+    assert work(120) < 2 * work(12)
+
+
+def test_a_change_in_one_pool_starts_no_decision_in_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests, decide = crowded(10, TEAMS_FORMAT), schedule.Decision
+    decided: list[str] = []
+
+    def noted(requests: Requests, lines: list[Any], *rest: Any) -> schedule.Decision:
+        decided.extend(line.name for line in lines)
+        return decide(requests, lines, *rest)
+
+    monkeypatch.setattr(schedule, "Decision", noted)
+    requests.set(request("new", {"other": {"gpu": 1}}, 999))
+    assert [one.id for one in choose_grants(requests, 5, TEAMS_FORMAT)] == ["new"]
+    assert decided == ["other"]
