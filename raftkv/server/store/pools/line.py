@@ -12,13 +12,14 @@ from typing import Final
 
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.server.store.pools.ladder import Bits, Item, Ladder, flags, numbers
-from raftkv.server.store.pools.machines import Ends, Levels, Machines
+from raftkv.server.store.pools.machines import NEVER_MS, Ends, Levels, Machines
 from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, Request
 
 NO_MACHINE: Final = ""
 # Shares are fractions with denominators below 2**128. Scaled by this, their whole parts compare as they do.
 _SHARE_SCALE: Final = 1 << 256
 _LEFT_MAX = 32
+_ROOMS_MAX: Final = 32
 _KNOWN_MAX: Final = 128
 
 
@@ -80,6 +81,7 @@ class Line:
 
     def set_machines(self) -> None:
         self.machines = Machines(self.pool.machines, self.used_on)
+        self._rooms: dict[Item, tuple[Milliseconds, str, set[str]]] = {}  # time, its machine, changed machines
         self.could_get = Matches(self, self.machines.capacity)
         self.fit_now = Matches(self, self.machines.free)
 
@@ -158,6 +160,7 @@ class Line:
             del tenant.grants[bisect_left(tenant.grants, (request.order, request.id))]
         machine = request.machines.get(self.name)
         if machine is not None:
+            self._note_change(machine)
             _add(self.used_on.setdefault(machine, {}), amounts, sign)
             if not self.used_on[machine]:
                 del self.used_on[machine]
@@ -169,6 +172,7 @@ class Line:
     def expect_end(self, request: Request, ends_ms: Milliseconds, sign: int) -> None:
         """Note when a grant must end (1), or forget it (-1)."""
         machine = request.machines.get(self.name, NO_MACHINE)
+        self._note_change(machine)
         ends = self.ends.setdefault(machine, Ends())
         if ends:
             del self.first_ends[bisect_left(self.first_ends, (ends.first_ms, machine))]
@@ -247,6 +251,39 @@ class Line:
         capacity, weight = self.pool.capacity, self.weight_of(tenant)
         parts = [(used[name] * _SHARE_SCALE // (capacity[name] * weight), name) for name in used if capacity.get(name)]
         return max(parts, default=(0, ""))
+
+    def room_ms(self, wanted: Amounts, among: Bits) -> Milliseconds:
+        """The latest time at which one of the machines has room, if no others are granted. 0: now."""
+        machines = self.machines
+        if machines.free.enough(wanted, among):
+            return 0
+
+        def on(name: str, before_ms: Milliseconds) -> Milliseconds:
+            number = machines.number_of.get(name)
+            if number is None or not among >> number & 1 or name not in self.ends:
+                return before_ms
+            return self.ends[name].room_ms(wanted, machines.free.of[number], before_ms)
+
+        # The answer of the last decision still holds for the machines that have not changed since.
+        question = (among, *wanted.items())
+        room_ms, best, changed = self._rooms.pop(question, (NEVER_MS, NO_MACHINE, None))
+        if changed is None or (best in changed and on(best, NEVER_MS) > room_ms):
+            room_ms, best, candidates = NEVER_MS, NO_MACHINE, self.first_ends
+        else:
+            candidates = [(0, name) for name in changed]
+        for first_ms, name in candidates:
+            if first_ms >= room_ms:
+                break
+            if (found_ms := on(name, room_ms)) < room_ms:
+                room_ms, best = found_ms, name
+        if len(self._rooms) >= _ROOMS_MAX:
+            del self._rooms[next(iter(self._rooms))]
+        self._rooms[question] = room_ms, best, set()
+        return room_ms
+
+    def _note_change(self, machine: str) -> None:
+        for _, _, changed in self._rooms.values():
+            changed.add(machine)
 
     def within(self, has: Amounts, among: Bits) -> Bits:
         """The requests that want no more of this pool than `has`."""

@@ -1,4 +1,4 @@
-"""The machines of one pool: which of them have enough for a request, which one it gets, and when one has room.
+"""The machines of one pool: which of them have enough for a request, and which one it gets; and when grants end.
 
 A request gets the machine on which the least is left afterwards, so that large ones stay free for large requests. Sets
 of machines are bits (ladder.py), numbered in the order of the names.
@@ -137,21 +137,3 @@ class Machines:
         resource, amount = next(each for each in ordered if each[1] > has.get(each[0], 0))
         available = max(0, has.get(resource, 0))
         return {"machine": self.names[machine], "resource": resource, "wants": amount, what: available}
-
-    def room_ms(
-        self, wanted: Amounts, among: Bits, ends: Mapping[str, Ends], first_ends: list[tuple[Milliseconds, str]]
-    ) -> Milliseconds:
-        """The latest time at which one of the machines has room, if no others are granted. 0: now.
-
-        `first_ends` has the machines in the order in which their first grant must end.
-        """
-        if self.free.enough(wanted, among):
-            return 0
-        room_ms = NEVER_MS
-        for first_ms, name in first_ends:
-            if first_ms >= room_ms:
-                break
-            machine = self.number_of.get(name)
-            if machine is not None and among >> machine & 1:
-                room_ms = ends[name].room_ms(wanted, self.free.of[machine], room_ms)
-        return room_ms

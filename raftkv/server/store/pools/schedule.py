@@ -186,7 +186,8 @@ class Decision:
             if self._kind(request) in self._blocked_kinds.get(request.tenant, ()):
                 self._block(request, lines[0])
             return False
-        if self._fitting >> number & 1 and self._fits(request):
+        # In FIRST_FORMAT even a request without hope can fix the start of a head.
+        if (self._hopeful if self.has_teams else self._fitting) >> number & 1 and self._fits(request):
             machines = self._find_room(request, lines)
             if machines is not None:
                 self._grant(replace(request, machines=machines, granted_ms=self.now_ms), number)
@@ -253,7 +254,7 @@ class Decision:
                 line = self.requests.lines[name]
                 if line.pool.machines:
                     large_enough = line.machines.large_enough(wanted, head.avoid)
-                    start_ms = max(start_ms, line.machines.room_ms(wanted, large_enough, line.ends, line.first_ends))
+                    start_ms = max(start_ms, line.room_ms(wanted, large_enough))
                     continue
                 free = {resource: self.free(line, resource) for resource in wanted}
                 if any(amount > free[resource] for resource, amount in wanted.items()):
