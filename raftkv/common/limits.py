@@ -103,8 +103,8 @@ class Limits:
     lease_expiry_keys_max: int = 2_000
     keep_alive_leases_max: int = 4_096
 
-    # Pools. Over a count, requests are refused. With 1,000 machines and 10,000 waiting requests, a decision takes a few
-    # milliseconds. Listing all those with their reasons takes a fifth of a second in the event loop (bench/pools.py).
+    # Pools. Over a count, requests are refused. With 1,000 machines and 10,000 waiting requests, a command takes 1 to
+    # 3 ms, and 1 ms more for each grant. Listing them all holds the event loop for 0.25 s (bench/pools.py).
     pools_max: int = 1_000
     pool_requests_max: int = 1_500
 

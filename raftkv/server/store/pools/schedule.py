@@ -14,9 +14,9 @@ The rules. Those marked (T) hold from TEAMS_FORMAT on. tests/properties/pool_rul
 5. A request that is not granted blocks its pools for those behind it, so that large requests do not starve. In a pool
    with machines it blocks only those that are large enough. The first one to block a pool or machine is its *head*.
 6. With `backfill`, a request is granted behind a head if it must end before the head can start at the latest. That time
-   follows from the run limits of the grants; (T) also of those of the same decision. In a pool without machines it is
-   also granted if enough is left for all requests ahead of it, and (T) fewer than BACKFILL_DEPTH of them want each of
-   its resources.
+   follows from the run limits of the grants; (T) also of those just made. In a pool without machines it is also
+   granted if enough is left for all requests ahead of it, and (T) fewer than BACKFILL_DEPTH of them want each of its
+   resources.
 
 A decision does not give each request its turn. It keeps the set of those whose turn could still change the outcome, and
 ends when none of them can be granted. It skips the pools in which nothing has changed.
