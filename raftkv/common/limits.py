@@ -124,8 +124,8 @@ class Limits:
     lease_expiry_keys_max: int = 2_000
     keep_alive_leases_max: int = 4_096
 
-    # Pools. Over a count, requests are refused. Listing 5,000 requests with their reasons takes a tenth of a second in
-    # the event loop; a decision takes less than a millisecond for any number.
+    # Pools. Over a count, requests are refused. With 1,000 machines and 10,000 waiting requests, a command takes 1 to
+    # 3 ms, and 1 ms more for each grant. Listing them all holds the event loop for 0.25 s (bench/pools.py).
     pools_max: int = 1_000
     pool_requests_max: int = 20_000
 
@@ -182,7 +182,7 @@ DOCUMENTED: Final[Mapping[str, str]] = {
     ),
     "map_bytes": "address space reserved for the store; sparse, fixed at the first start",
     "quota_bytes": "size of the store above which puts and new leases are refused",
-    "history_ms_max": "how long old revisions are kept; older ones are compacted",
+    "history_ms_max": "how long old revisions are kept; older ones are compacted, and newer ones near the quota",
     "history_revisions_max": "number of old revisions to keep; compaction starts when there are a tenth more",
     "pool_requests_max": "pool requests, granted and waiting",
 }

@@ -332,7 +332,11 @@ _OWN: Final = (
         "NAME",
     ),
     Setting(
-        "log_level", OneOf(LOG_LEVELS), "info", "debug, info, warning or error; SIGUSR2 switches to the next", "LEVEL"
+        "log_level",
+        OneOf(LOG_LEVELS),
+        "info",
+        "debug, info, warning or error; SIGUSR2 switches to the next. Audit lines are written at every level",
+        "LEVEL",
     ),
     Setting("log_format", OneOf(LOG_FORMATS), "text", "text or json, one record per line", "FORMAT"),
     Setting("heartbeat_ms", read_heartbeat, 100, "interval of the leader's heartbeats"),

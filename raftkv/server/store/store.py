@@ -419,10 +419,10 @@ class Store:
         if kind in AUTH_READS:
             return read_auth(state, command)
         if kind == POOL_QUEUE_HEAD:
-            *start, rows = self.read([POOL_QUEUE, *command[1:3]])
-            return [*start, rows[: sum(1 for row in rows if row["token"]) + command[3]]]
+            listing = [POOL_QUEUE, *command[1:3]]
+            return read_pools(state.pools, self.revision, state.clock_ms, state.cluster.format, listing, command[3])
         if kind in POOL_READS:
-            return read_pools(state.pools, self._mvcc.revision, state.clock_ms, command)
+            return read_pools(state.pools, self._mvcc.revision, state.clock_ms, state.cluster.format, command)
         raise InvalidRequest(f"operation {kind} is not a read")
 
     def range_cursor(self, command: Command) -> Cursor:

@@ -62,7 +62,7 @@ def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool]
     if listed:
         return own.intersection(*listed)
     counted = {name for name, pool in pools.items() if pool.share or ANY_TENANT in pool.quotas}
-    if not counted:
+    if not counted or not all_pools.counts.tally.of(grants.user):
         return own
     user = grants.user
     in_use: set[str] = set()

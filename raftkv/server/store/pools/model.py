@@ -156,6 +156,11 @@ def threshold_milli(request: Request, pools: Mapping[str, Pool]) -> int:
     return max((pools[name].threshold for name in request.demand if name in pools), default=0) * MILLI
 
 
+def grace_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds:
+    """The time between the notice and the end of a grant: the longest of its pools."""
+    return max((pools[name].grace_ms for name in request.demand if name in pools), default=0)
+
+
 def eligible_ms(request: Request, pools: Mapping[str, Pool]) -> Milliseconds | None:
     """The first time at which the weight reaches the threshold. None: never.
 
