@@ -281,7 +281,7 @@ class Store:
         if request.user:
             return request.user != user
         known = self.auth.users.get(user or "")
-        return request.tenant not in ("", user, *(() if known is None else known.roles))
+        return request.tenant not in ("", user) and (known is None or request.tenant not in known.roles)
 
     # Writes.
 
