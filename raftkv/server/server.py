@@ -68,6 +68,7 @@ class Server:
         self._reports = MemberReports(member, self.view, lambda: self.client_port.connections_open)
         timeout_ms = REQUEST_TIMEOUT_MS + 2 * config.election_timeout_ms
         self._usage = Usage(member, self._reports.write_rates_of_others)
+        self._reports.on_usage_asked = self._usage.count_for_metrics
         self.api = LocalApi(member, self.view, self._usage, timeout_ms)
 
         answer_budget = AnswerBudget(answer_bytes_max())

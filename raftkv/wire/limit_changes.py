@@ -13,7 +13,6 @@ from raftkv.wire.settings import Settings
 
 REQUEST_BYTES_CEILING: Final = 16 * MIB
 _COUNT_MAX: Final = 2**31 - 1
-_FOUNDED_VALUE_BYTES: Final = 1536 * KIB  # what a cluster with the defaults has stored: the bound for clients of etcd
 
 
 class Rule(NamedTuple):
@@ -26,9 +25,10 @@ class Rule(NamedTuple):
 
 
 RULES: Final[Mapping[str, Rule]] = {
-    "key_bytes_max": Rule("largest key", 256, 64 * KIB),
-    "value_bytes_max": Rule("largest value", KIB, REQUEST_BYTES_CEILING),
-    "request_bytes_max": Rule("keys and values of one request", 64 * KIB, REQUEST_BYTES_CEILING),
+    # The recipes write stored keys and values again. Below the default sizes, one stored job could block its queue.
+    "key_bytes_max": Rule("largest key", 16 * KIB, 64 * KIB),
+    "value_bytes_max": Rule("largest value", MIB, REQUEST_BYTES_CEILING),
+    "request_bytes_max": Rule("keys and values of one request", 1536 * KIB, REQUEST_BYTES_CEILING),
     "txn_operations_max": Rule("operations in one branch of a transaction", 128, 10_000),
     "range_reply_bytes_max": Rule("one answer to a range; clients read on", 64 * KIB, 32 * MIB),
     "session_window": Rule("unanswered writes of one client", 1024, 65_536, "clients send that many writes at once"),
@@ -79,9 +79,6 @@ def changed(old: Settings, changes: Mapping[str, int]) -> Settings:
     new = replace(old, **changes)
     if "value_bytes_max" in changes:
         new = replace(new, value_is_set=1)
-    elif not old.value_is_set and old.value_bytes_max == _FOUNDED_VALUE_BYTES:
-        # What clients of etcd may write beyond 1 MiB gives way to the request, as in the configuration.
-        new = replace(new, value_bytes_max=max(MIB, min(old.value_bytes_max, new.request_bytes_max)))
     if new.key_bytes_max < old.readable_key_bytes_max:
         new = replace(new, former_key_bytes_max=old.readable_key_bytes_max)
     if new.request_bytes_max < old.request_bytes_max:

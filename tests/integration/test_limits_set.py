@@ -37,7 +37,7 @@ def test_limits_change_for_a_connected_client(make_cluster):
         assert kv.txn().then(*puts).commit().succeeded
         kv.put(long_key, bytes(2 * MIB))
 
-        kv.limits_set({"value_bytes_max": 1024, "request_bytes_max": MIB, "key_bytes_max": 256, "sessions_max": 1})
+        kv.limits_set({"value_bytes_max": MIB, "request_bytes_max": 2 * MIB, "key_bytes_max": 16384, "sessions_max": 1})
         assert len(kv.get(long_key)) == 2 * MIB
         with pytest.raises(ValueTooLarge):
             kv.put("large", bytes(2 * MIB))

@@ -13,8 +13,8 @@ from raftkv_cli.parse import suggestion
 from raftkv_cli.spec import Argument, UsageError, Verb
 
 ACTIONS = ("set",)
-HEADINGS = ("name", "value", "default", "set by", "bounds")
-SET_BY = {"cluster": "limits set", "member": "each member's [limits]"}
+HEADINGS = ("name", "value", "default", "change with", "bounds")
+CHANGE_WITH = {"cluster": "limits set", "member": "each member's [limits]"}
 
 
 def run(call: Call) -> None:
@@ -40,14 +40,14 @@ def show(call: Call) -> None:
         for name, value, scope, bounds in (*known, *own)
     ]
     rows = [
-        (name, shown(name, value), shown(name, getattr(DEFAULT_LIMITS, name)), SET_BY[scope], bounds)
+        (name, shown(name, value), shown(name, getattr(DEFAULT_LIMITS, name)), CHANGE_WITH[scope], bounds)
         for name, value, scope, bounds in (*known, *own)
     ]
     call.show(document, [show_limit(name, values[name]) for name in RULES], table=(HEADINGS, rows))
 
 
 def shown(name: str, value: int | None) -> str:
-    return "-" if value is None else show_limit(name, value).partition("=")[2]
+    return "per member" if value is None else show_limit(name, value).partition("=")[2]
 
 
 def read_changes(words: Sequence[str]) -> dict[str, int]:
@@ -58,7 +58,7 @@ def read_changes(words: Sequence[str]) -> dict[str, int]:
     for word in words:
         name, equals, text = word.removeprefix(LIMITS_PREFIX).partition("=")
         if LIMITS_PREFIX + name not in BY_NAME:
-            raise UsageError(f"there is no limit {name!r}{suggestion(name, RULES)}: `raftkv limits` lists them")
+            raise UsageError(f"there is no limit {name!r} (`raftkv limits` lists them){suggestion(name, RULES)}")
         try:
             check_name(name)
         except InvalidRequest as error:

@@ -121,6 +121,7 @@ def diagnose(rows: Sequence[Mapping[str, Any]], members: Sequence[Member]) -> li
         *_lag(answering),
         *(finding for row in answering for finding in _resources(row)),
         *(Finding(NOTICE, row["name"], *found) for row in answering for found in row.get("limit_conflicts", ())),
+        *_near_limits(answering),
         *_membership(members, {row["id"] for row in answering}, has_majority),
         *_versions(answering),
     ]
@@ -371,6 +372,13 @@ def _lag(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
         for row in answering
         if newest - row["applied_index"] > LAG_ENTRIES_MAX
     ]
+
+
+def _near_limits(answering: Sequence[Mapping[str, Any]]) -> list[Finding]:
+    """Limits of the cluster and quotas of roles. All members count the same, so the most recent one is enough."""
+    with_store = [row for row in answering if row.get("lacks") != "store"]
+    newest = max(with_store, key=lambda row: row["applied_index"], default=None)
+    return [Finding(NOTICE, "cluster", *found) for found in (newest or {}).get("near_limits", ())]
 
 
 def is_short_of_space(row: Mapping[str, Any]) -> bool:

@@ -7,6 +7,8 @@ Every wait has a deadline, as a reading of time.monotonic().
 An exception can come out of a signal handler between any two steps, so nothing is counted up and down. Each place for a
 connection refers to the call that uses it, and is free as soon as that call is over, whether the call has given it back
 or not. A connection knows by itself if an answer is still due on it; then it is replaced.
+
+While all places are borrowed, threads get them in the order in which they began to wait.
 """
 
 import socket
@@ -278,6 +280,18 @@ class Place:
         return self.connection is not None and self.connection.is_idle
 
 
+class Waiter:
+    """A call that waits for a place. Like a place, it counts only as long as its borrower runs."""
+
+    __slots__ = ("address", "borrower", "thread_id", "woken")
+
+    def __init__(self, borrower: Borrower, address: str, lock: SignalSafeLock) -> None:
+        self.address = address
+        self.borrower = ref(borrower)
+        self.thread_id = get_ident()
+        self.woken = threading.Condition(lock)
+
+
 class Pool:
     """Thread-safe. `new_wire` creates the protocol state of a new connection for a session."""
 
@@ -296,16 +310,16 @@ class Pool:
         self._clock = clock
         # `with` on the lock itself, as one on a Condition can be interrupted between taking and releasing it.
         self._lock = SignalSafeLock()
-        self._changed = threading.Condition(self._lock)
         self._places: dict[str, list[Place]] = {}
-        self._is_waited_for = False
-        """A call has had to wait for a place, so from now on it is woken when one is free."""
+        self._waiters: dict[Waiter, None] = {}  # the oldest first
         self._closed = False
 
     def take_ready(self, borrower: Borrower, address: str, session: ClientSession | None) -> Place | None:
         """As `borrow`, but only with a connection that was used a moment ago. None: there is none that works."""
         now = self._clock()
         with self._lock:
+            if self._waiters:
+                return None  # `borrow` keeps the order
             for place in self._places.get(address, ()):
                 connection = place.connection
                 if (
@@ -367,8 +381,8 @@ class Pool:
                 connection.close()
                 place.connection = None
             place.borrower = None
-            if self._is_waited_for:
-                self._changed.notify()
+            if self._waiters:
+                self._wake()
 
     def drop_idle(self) -> None:
         """Close idle connections. The next call opens a new one."""
@@ -381,7 +395,8 @@ class Pool:
         """Close idle connections, and end the calls that use the others or wait for one."""
         with self._lock:
             self._closed = True
-            self._changed.notify_all()
+            for waiter in list(self._waiters):
+                waiter.woken.notify()
             for place in self._all_places():
                 if place.connection is not None and place.is_free:
                     place.connection.close()
@@ -404,23 +419,56 @@ class Pool:
         """Take one of the address's places, if possible with a connection."""
         with self._lock:
             places = self._places.setdefault(address, [])
-            while True:
-                if self._closed:
-                    raise ClientClosed()
-                free = [place for place in places if place.is_free]
-                if not free and len(places) < self._connections_max:
-                    places.append(Place())
-                    continue
-                if free:
-                    place = ([place for place in free if place.is_ready] or free)[0]
-                    place.since, place.thread_id = self._clock(), get_ident()
-                    place.borrower = ref(borrower)  # from here on it is taken
-                    return place
-                remaining_s = deadline - self._clock()
-                if remaining_s <= 0:
-                    raise self._exhausted(address, places)
-                self._is_waited_for = True
-                self._changed.wait(min(remaining_s, RECHECK_S))
+            waiter = None
+            try:
+                while True:
+                    if self._closed:
+                        raise ClientClosed()
+                    if waiter is None and self._waiters:
+                        waiter = self._line_up(borrower, address)
+                    free = [place for place in places if place.is_free]
+                    if not free and len(places) < self._connections_max:
+                        places.append(Place())
+                        continue
+                    if free and (waiter is None or waiter in self._next_waiters(address)):
+                        place = ([place for place in free if place.is_ready] or free)[0]
+                        place.since, place.thread_id = self._clock(), get_ident()
+                        place.borrower = ref(borrower)  # from here on it is taken
+                        return place
+                    remaining_s = deadline - self._clock()
+                    if remaining_s <= 0:
+                        raise self._exhausted(address, places)
+                    waiter = waiter or self._line_up(borrower, address)
+                    waiter.woken.wait(min(remaining_s, RECHECK_S))
+            finally:
+                if waiter is not None:
+                    self._waiters.pop(waiter, None)
+                    self._wake()  # it may leave a place that was kept for it
+
+    def _line_up(self, borrower: Borrower, address: str) -> Waiter:
+        waiter = Waiter(borrower, address, self._lock)
+        self._waiters[waiter] = None
+        return waiter
+
+    def _next_waiters(self, address: str) -> list[Waiter]:
+        """The waiters for which the address has a place now."""
+        room = self._connections_max - sum(not place.is_free for place in self._places[address])
+        # Threads are counted, not calls: the call of a signal handler must not wait for the call that it interrupts.
+        threads: set[int] = set()
+        found = []
+        for waiter in list(self._waiters) if room else ():
+            borrower = waiter.borrower()
+            if borrower is None or borrower.is_over:
+                self._waiters.pop(waiter, None)
+            elif waiter.address == address and (len(threads) < room or waiter.thread_id in threads):
+                threads.add(waiter.thread_id)
+                found.append(waiter)
+        return found
+
+    def _wake(self) -> None:
+        for address in list(self._places):
+            for waiter in self._next_waiters(address):
+                waiter.woken.notify()
 
     def _open(
         self, address: str, session: ClientSession | None, connect_timeout_s: float, deadline: float

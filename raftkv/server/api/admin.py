@@ -79,10 +79,11 @@ def _ping(api: LocalApi, request: AdminRequest) -> None:
 
 
 def _status(api: LocalApi, request: AdminRequest) -> None:
+    status = partial(api.view.status, shows_names=api.usage.is_root(request.caller))
     if request.command[1:] == [WITH_USAGE] and api.service.no_store is None:
-        api.usage.answer(request.caller, lambda usage: request.done([OK, api.view.status() | {"usage": usage}]))
+        api.usage.answer(request.caller, lambda usage: request.done([OK, status() | {"usage": usage}]))
     else:
-        request.done([OK, api.view.status()])
+        request.done([OK, status()])
 
 
 def _members(api: LocalApi, request: AdminRequest) -> None:

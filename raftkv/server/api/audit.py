@@ -156,6 +156,8 @@ def record(command: Command, caller: Caller, answer: Answer) -> None:
         outcome, reason = audit_log.REFUSED, answer[1]
     row = AUDITED[command[0]]
     subject = _plain(command[row.subject]) if 0 < row.subject < len(command) else ""
+    if command[0] == protocol.MOVE_LEADER and not subject and answer[0] == OK and answer[1]["leader"]:
+        subject = answer[1]["leader"]["name"]  # the leader has chosen its successor
     details = {name: _plain(command[place]) for name, place in row.details.items() if place < len(command)}
     for name, value in details.items():
         if name in _WORDS and type(value) is int:

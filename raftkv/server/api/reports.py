@@ -71,6 +71,7 @@ class MemberReports:
         self._loop = asyncio.get_running_loop()
         self._peers: dict[NodeId, _Peer] = {}
         self._reading_times: asyncio.Task[None] | None = None
+        self.on_usage_asked: Callable[[], None] = lambda: None  # another member makes a report on usage
         member.service.answer_report = self._answer
 
     def tick(self, now: float) -> None:
@@ -168,6 +169,7 @@ class MemberReports:
             if command[1] == PIECE:
                 return [OK, list(self.comparison.answer(*command[2:]))]
             if command[1] == WRITERS:
+                self.on_usage_asked()
                 return [OK, [list(rate) for rate in self._service.writers.rates()[:WRITERS_MAX]]]
             return [OK, self._revision_times.rows() if TIMES in command else self._figures()]
         except RaftKVError as error:

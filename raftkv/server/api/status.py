@@ -9,6 +9,7 @@ from raftkv.common.queued_output import dropped_lines
 from raftkv.common.units import NO_NODE, Index, NodeId, Revision, Term
 from raftkv.errors import RaftKVError
 from raftkv.server.api.limit_conflicts import limit_conflicts
+from raftkv.server.api.limit_use import near_limits
 from raftkv.server.member.answer_waiter import ask
 from raftkv.server.member.build import BUILD
 from raftkv.server.member.member import Member
@@ -165,14 +166,16 @@ class MemberStatusView:
         """Whether a leader is known."""
         return self._raft.leader != NO_NODE
 
-    def status(self) -> dict[str, Any]:
+    def status(self, *, shows_names: bool = False) -> dict[str, Any]:
         """This member's row of `raftkv status`. Indexes are of the log, `db_size_bytes` is what the store holds.
 
+        `shows_names`: of the roles and users that are near a limit.
         A member without a store cannot check logins. So it tells only what is public, and no figure of its store.
         """
         status, no_store = self._full_status(), self._service.no_store
         if no_store is None:
-            return status
+            near = near_limits(self._storage.store, shows_names=shows_names)
+            return status | {"near_limits": near} if near else status
         errors = status["errors"]
         # Before the first leader there are no users, and the errors are all that says why there is no leader.
         if no_store is not NoStore.FOUNDING or self.knows_leader:

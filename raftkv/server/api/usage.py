@@ -75,7 +75,7 @@ class Usage:
         prefixes = self._prefixes
         if prefixes is None:
             prefixes = [] if self._census is None else self._census.largest(PREFIXES_KEPT)
-        is_root = self._may(caller, builders.compact(1))
+        is_root = self.is_root(caller)
         if not is_root:
             prefixes = [row for row in prefixes if row.prefix is not None and self._may_read(caller, row.prefix)]
             rates = [rate for rate in rates if rate.user is not None and rate.user == caller.user]
@@ -90,8 +90,16 @@ class Usage:
 
     def prefixes_for_metrics(self) -> list[PrefixUsage]:
         """The last count, without regard to permissions. Starts the next one if it is due."""
-        self._count_unless_recent(*REUSE_FOR_METRICS)
+        self.count_for_metrics()
         return _first_rows(self._prefixes or [])
+
+    def count_for_metrics(self) -> None:
+        """Start a count if one is due, so that the next scrape has it."""
+        self._count_unless_recent(*REUSE_FOR_METRICS)
+
+    def is_root(self, caller: Caller) -> bool:
+        """Whether the caller may learn all names. Without users, everybody may."""
+        return self._may(caller, builders.compact(1))
 
     def _may_read(self, caller: Caller, prefix: bytes) -> bool:
         return self._may(caller, builders.range_(prefix, prefix_range_end(prefix)))

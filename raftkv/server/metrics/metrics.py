@@ -14,6 +14,7 @@ import raftkv
 from raftkv.common.printable import printable
 from raftkv.common.queued_output import dropped_lines
 from raftkv.common.units import NodeId
+from raftkv.server.api.limit_use import ROLES_SHOWN_MAX, use_of_limits, use_of_roles
 from raftkv.server.api.status import MemberStatusView
 from raftkv.server.api.usage import ROWS_MAX, Usage
 from raftkv.server.member.member import Member
@@ -195,6 +196,22 @@ def _add_usage(scrape: Scrape, member: Member, usage: Usage) -> None:
     }
     text = "Writes that the largest writers sent to this member in the last minutes; by rank with users or TLS"
     scrape.gauge("raftkv_writer_bytes_per_second", text, rates, "writer")
+    _add_limits(scrape, member, shows_names)
+
+
+def _add_limits(scrape: Scrape, member: Member, shows_names: bool) -> None:
+    gauge, store = scrape.gauge, member.storage.store
+    limits = {(use.name,): use for use in use_of_limits(store)}
+    gauge("raftkv_limit", "A limit of the cluster", {key: use.limit for key, use in limits.items()}, "name")
+    gauge("raftkv_limit_used", "What is used of raftkv_limit", {key: use.used for key, use in limits.items()}, "name")
+    quotas = use_of_roles(store)
+    fullest = list(dict.fromkeys(use.role for use in quotas))[:ROLES_SHOWN_MAX]
+    names = {role: printable(role) if shows_names else f"#{rank}" for rank, role in enumerate(fullest, 1)}
+    shown = {(names[use.role], use.kind): use for use in quotas if use.role in names}
+    text = "Quotas of the roles that are nearest to one; by rank with users or TLS"
+    gauge("raftkv_role_quota", text, {key: use.limit for key, use in shown.items()}, "role", "kind")
+    text = "What is used of raftkv_role_quota"
+    gauge("raftkv_role_quota_used", text, {key: use.used for key, use in shown.items()}, "role", "kind")
 
 
 def _add_snapshots(scrape: Scrape, member: Member) -> None:

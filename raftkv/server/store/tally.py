@@ -33,6 +33,10 @@ class Tally:
     def of(self, holder: Hashable) -> int:
         return self._amounts.get(holder, 0)
 
+    def largest_user(self) -> str | None:
+        """The user that has the most; None if no user has anything."""
+        return max((holder for holder in self._amounts if isinstance(holder, str)), key=self.of, default=None)
+
     def add(self, holder: Hashable, amount: int) -> None:
         """Count an amount, which may be negative. None and "" are no holders: anonymous clients, and members."""
         if not holder:

@@ -12,7 +12,7 @@ from raftkv_cli.commands.limits import read_changes
         (["get"], "unknown action 'get'"),
         (["set"], "set needs NAME=VALUE"),
         (["set", "leases_max", "5"], "write leases_max=VALUE"),
-        (["set", "lease_max=5"], "leases_max"),
+        (["set", "lease_max=5"], "lists them); did you mean leases_max?"),
         (["set", "leases_max=5", "leases_max=6"], "given twice"),
         (["set", "leases_max=0"], "must be a positive integer"),
         (["set", "value_bytes_max=4MB"], "64KiB, 1MiB"),

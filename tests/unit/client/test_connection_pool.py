@@ -2,6 +2,7 @@
 borrowed.
 """
 
+import signal
 import threading
 import time
 from typing import Any
@@ -144,6 +145,58 @@ def test_borrowing_waits_for_a_returned_connection(pool, first):
     thread.join(timeout=5)
     assert got[0].connection is one.connection
     other.__exit__()
+
+
+def wait_for_waiters(pool: Pool, count: int) -> None:
+    deadline = time.monotonic() + 10
+    while len(pool._waiters) < count:
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+
+
+def test_waiting_threads_are_served_in_order_and_before_the_one_that_gave_back(pool, first):
+    served = []
+
+    def wait(number: int) -> None:
+        with borrow(pool, first):
+            served.append(number)
+
+    threads = [threading.Thread(target=wait, args=(number,)) for number in range(5)]
+    with borrow(pool, first):
+        loan = borrow(pool, first)
+        for count, thread in enumerate(threads, 1):
+            thread.start()
+            wait_for_waiters(pool, count)
+        with pool._lock:  # no waiter can run in between
+            loan.__exit__()
+            assert pool.take_ready(Borrower(), first.address, None) is None
+            wait(5)
+    for thread in threads:
+        thread.join(timeout=5)
+    assert served == [0, 1, 2, 3, 4, 5]
+    assert pool.take_ready(Borrower(), first.address, None) is not None
+
+
+def test_a_signal_handler_does_not_wait_for_the_call_that_it_interrupts(pool, first):
+    def handle(*_: Any) -> None:
+        loan.__exit__()
+        with borrow(pool, first):
+            raise InterruptedError
+
+    def interrupt() -> None:
+        wait_for_waiters(pool, 1)
+        signal.pthread_kill(waiting_thread, signal.SIGUSR1)
+
+    waiting_thread, before = threading.get_ident(), signal.signal(signal.SIGUSR1, handle)
+    try:
+        with borrow(pool, first):
+            loan = borrow(pool, first)
+            threading.Timer(0, interrupt).start()
+            with pytest.raises(InterruptedError):
+                borrow(pool, first)
+            assert pool.take_ready(Borrower(), first.address, None) is not None
+    finally:
+        signal.signal(signal.SIGUSR1, before)
 
 
 def test_an_exhausted_pool_names_the_borrower(pool, first):

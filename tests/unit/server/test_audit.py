@@ -16,6 +16,7 @@ from raftkv.server.support.logs import JsonFormatter, TextFormatter
 from raftkv.wire import users
 from raftkv.wire.commands import CLIENT_WRITES, COMPACT, OK, SYSTEM_WRITES, failure
 from raftkv.wire.identity import MEMBER, Caller, at_address
+from raftkv.wire.protocol import MOVE_LEADER
 
 ANN = at_address(Caller("ann", 1), "10.0.0.1:5")
 SERVICE = SimpleNamespace()
@@ -109,3 +110,8 @@ def test_the_level_of_the_log_does_not_hide_a_line(lines, caplog):
     caplog.handler.setLevel(logging.NOTSET)
     audit.record([users.AUTH_DISABLE, 0], ANN, [OK, 1])
     assert len(lines()) == 1
+
+
+def test_a_transfer_without_a_name_has_the_new_leader(lines):
+    audit.record([MOVE_LEADER, ""], ANN, [OK, {"leader": {"id": 2, "name": "n2", "address": "h:1"}}])
+    assert lines()[0]["object"] == "n2"

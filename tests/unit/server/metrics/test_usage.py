@@ -5,14 +5,17 @@ import logging
 
 import pytest
 
+from raftkv.client.sansio.diagnosis import diagnose
 from raftkv.common.limits import Limits
+from raftkv.server.api.reports import WRITERS
 from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.replica.writers import WINDOW_S, WRITERS_MAX, Writers
 from raftkv.server.store import census
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.mvcc.records import HEADER_BYTES
 from raftkv.server.store.store import Store
-from raftkv.wire.commands import PUT, encode_batch
+from raftkv.wire import builders, users
+from raftkv.wire.commands import LEASE_GRANT, LIMITS_SET, PUT, encode_batch
 from tests.unit.server.metrics.test_metrics import scrape, server  # noqa: F401
 
 
@@ -89,3 +92,44 @@ async def test_shortened_history_is_logged_once_a_minute(server, caplog):  # noq
             server.member.service.space.compactions += 1
             server.api.usage.tick()
     assert caplog.text.count("history was shortened") == 1
+
+
+@pytest.mark.asyncio
+async def test_what_is_nearly_used_up_has_notices_and_metrics(server, monkeypatch):  # noqa: F811
+    def notices(**options):
+        return [found.text for found in diagnose([server.api.view.status(**options)], []) if found.subject == "cluster"]
+
+    for command in (
+        [LIMITS_SET, 0, {"leases_max": 10}],
+        [users.ROLE_ADD, 0, "secret"],
+        [users.ROLE_GRANT_PERMISSION, 0, "secret", users.READWRITE, b"a", b"b"],
+        [users.ROLE_SET_QUOTA, 0, "secret", {"bytes": 100}],
+        *([LEASE_GRANT, 0, lease, 60_000] for lease in range(1, 8)),
+    ):
+        await server.api.execute(command)
+    assert notices() == []
+    for command in ([LEASE_GRANT, 0, 8, 60_000], [LEASE_GRANT, 0, 9, 60_000], [PUT, 0, b"a", bytes(99), 0, 0]):
+        await server.api.execute(command)
+    server.member.storage.store.quota_use.step()
+    server.member.storage.store.leases.by_user.add("ann", 6)
+    leases = "uses 9 of 10 leases (leases_max), and the rest is reserved for locks and for work that ends"
+    assert notices() == [leases, "a role uses 100 of its quota of 100 bytes"]
+    assert notices(shows_names=True) == [
+        f"{leases}; user 'ann' has the most: 6",
+        "role 'secret' uses 100 of its quota of 100 bytes",
+    ]
+    assert b'raftkv_role_quota{kind="bytes",role="secret"} 100' in server.metrics_text()
+    monkeypatch.setattr(server.member.storage.store.auth, "enabled", True)
+    text = server.metrics_text()
+    assert b"secret" not in text
+    assert b'raftkv_role_quota_used{kind="bytes",role="#1"} 100' in text
+    assert b'raftkv_limit{name="leases_max"} 10' in text
+    assert b'raftkv_limit_used{name="leases_max"} 9' in text
+
+
+@pytest.mark.asyncio
+async def test_a_report_of_another_member_starts_the_count_for_the_first_scrape(server):  # noqa: F811
+    await server.api.execute([PUT, 0, b"a/k", b"v", 0, 0])
+    server.member.service.answer_report(builders.report(WRITERS))
+    await server.api.usage._counting
+    assert b'raftkv_prefix_bytes{kind="live",prefix="a/"}' in server.metrics_text()

@@ -72,9 +72,10 @@ def test_each_limit_can_be_raised_during_an_alarm_and_survives_a_restart(name: s
         ({"quota_bytes": 5}, "RAFTKV_LIMITS_QUOTA_BYTES"),
         *(({"leases_max": bad}, "positive integer") for bad in (0, -1, "5", 1.5, True, None, 2**63)),
         ({"value_bytes_max": 2 * MIB}, "value_bytes_max=2MiB must not be above request_bytes_max=1536KiB"),
-        ({"request_bytes_max": 512 * KIB}, "value_bytes_max=1MiB must not be above request_bytes_max=512KiB"),
+        ({"key_bytes_max": 16 * KIB - 1}, "the lowest is key_bytes_max=16KiB"),
+        ({"value_bytes_max": MIB - 1}, "the lowest is value_bytes_max=1MiB"),
+        ({"request_bytes_max": 1536 * KIB - 1}, "the lowest is request_bytes_max=1536KiB"),
         ({"request_bytes_max": 17 * MIB}, "the highest is request_bytes_max=16MiB"),
-        ({"value_bytes_max": KIB, "request_bytes_max": 64 * KIB, "key_bytes_max": 32 * KIB}, "four times"),
         ({"session_window": 16}, "the lowest is session_window=1024"),
         ({"leases_max": 5, "session_ttl_ms": 1000}, "cannot be lowered"),
     ],
@@ -90,17 +91,22 @@ def test_a_limit_that_was_founded_below_its_range_can_be_raised_a_little():
     assert change(founded(limits=replace(LIMITS, txn_operations_max=4)), txn_operations_max=8) == ""
 
 
+def test_a_request_that_was_founded_small_must_hold_four_keys():
+    driver = founded(limits=replace(LIMITS, value_bytes_max=KIB, request_bytes_max=64 * KIB))
+    assert "four times" in change(driver, key_bytes_max=32 * KIB)
+
+
 def test_long_keys_can_be_read_compared_and_deleted_after_the_limit_was_lowered(tmp_path: Path):
     driver = founded(keyspace_of("lmdb", tmp_path))
     first, second = b"a" * 64 * KIB, b"b" * 64 * KIB
     assert change(driver, key_bytes_max=64 * KIB) == ""
     revision = driver.apply(put(first), put(second))[0][1]
-    assert change(driver, key_bytes_max=512) == change(driver, key_bytes_max=256) == ""
+    assert change(driver, key_bytes_max=32 * KIB) == change(driver, key_bytes_max=16 * KIB) == ""
     driver.commit()
     driver.store.close()
     driver = Driver(keyspace_of("lmdb", tmp_path))
     assert driver.store.read(get(first))[2][5] == b"v"
-    assert "`raftkv limits set key_bytes_max=...`" in driver.apply(put(b"c" * 257))[0][3]
+    assert "`raftkv limits set key_bytes_max=...`" in driver.apply(put(b"c" * (16 * KIB + 1)))[0][3]
     answers = driver.apply([GUARDED, 0, [[first, revision]], delete(first)], [TAKE, 0, [], second, 1, b""])
     assert [answer[0] for answer in answers] == [OK, OK]
     assert driver.keys() == []

@@ -91,7 +91,7 @@ class FakeBackups:
 
 
 class FakeApi:
-    """A LocalApi that is its own status view."""
+    """A LocalApi that is its own status view and usage report."""
 
     cluster_name = "mini"
     backups = FakeBackups()
@@ -99,12 +99,15 @@ class FakeApi:
 
     def __init__(self, service) -> None:
         self.service = service
-        self.view = self
+        self.view = self.usage = self
+
+    def is_root(self, caller) -> bool:
+        return True
 
     def hello(self) -> dict[str, Any]:
         return {"member_name": "n1"}
 
-    def status(self) -> dict[str, Any]:
+    def status(self, shows_names) -> dict[str, Any]:
         return {"role": "leader"}
 
     def members(self) -> list[dict[str, Any]]:
@@ -469,7 +472,7 @@ class SlowApi(FakeApi):
 
     statuses = 0
 
-    def status(self):
+    def status(self, shows_names):
         self.statuses += 1
         began_s = perf_counter()
         while perf_counter() - began_s < 0.001:

@@ -1,0 +1,86 @@
+"""How much is used of the quotas of roles, and of the limits that clients share: for doctor and metrics."""
+
+from typing import Final, NamedTuple
+
+from raftkv.errors.base import how_to_raise
+from raftkv.server.replica.shares import RESERVE_PERCENT
+from raftkv.server.store.store import Store
+from raftkv.server.store.tally import SHARE_PERCENT, Tally
+
+NOTICE_PERCENT: Final = SHARE_PERCENT  # below it, no holder is refused because of its share
+ROLES_SHOWN_MAX: Final = 10
+
+
+class LimitUse(NamedTuple):
+    """`name`: of the limit of the cluster. `what`: the things that it counts."""
+
+    name: str
+    what: str
+    used: int
+    limit: int
+    holders: Tally
+
+
+class RoleUse(NamedTuple):
+    """One quota of a role."""
+
+    role: str
+    kind: str
+    used: int
+    limit: int
+
+
+def use_of_limits(store: Store) -> list[LimitUse]:
+    """The limits of the cluster that ordinary clients can use up."""
+    settings, leases, sessions, pools = store.cluster.settings, store.leases, store.sessions, store.pools
+    return [
+        LimitUse("leases_max", "leases", len(leases), settings.leases_max, leases.by_user),
+        LimitUse("sessions_max", "sessions", len(sessions), settings.sessions_max, sessions.by_user),
+        LimitUse(
+            "pool_requests_max", "pool requests", len(pools.requests), settings.pool_requests_max, pools.counts.tally
+        ),
+    ]
+
+
+def use_of_roles(store: Store) -> list[RoleUse]:
+    """All quotas of roles, the fullest first."""
+    found = [
+        RoleUse(role, kind, store.quota_use.used(role, kind), limit)
+        for role, quotas in store.auth.quotas.items()
+        for kind, limit in quotas.items()
+    ]
+    return sorted(found, key=lambda use: (-use.used / max(use.limit, 1), use.role, use.kind))
+
+
+def near_limits(store: Store, *, shows_names: bool) -> list[tuple[str, str]]:
+    """What is nearly used up, each with its repair. `shows_names`: of roles and users."""
+    found = [_limit_notice(use, shows_names) for use in use_of_limits(store) if _is_near(use)]
+    # A quota of 0 that nothing uses is a ban, which has no repair.
+    roles = [use for use in use_of_roles(store) if use.used and _is_near(use)]
+    found += [_role_notice(use, shows_names) for use in roles[:ROLES_SHOWN_MAX]]
+    if len(roles) > ROLES_SHOWN_MAX:
+        text = f"{len(roles) - ROLES_SHOWN_MAX} more quotas of roles are nearly used up"
+        found.append((text, "`raftkv role get ROLE` shows the quotas of a role"))
+    return found
+
+
+def _is_near(use: LimitUse | RoleUse) -> bool:
+    return 100 * use.used >= NOTICE_PERCENT * use.limit
+
+
+def _limit_notice(use: LimitUse, shows_names: bool) -> tuple[str, str]:
+    text = f"uses {use.used} of {use.limit} {use.what} ({use.name})"
+    if use.used >= use.limit:
+        text += ", so new ones are refused"
+    elif use.name == "leases_max" and use.limit - use.used <= use.limit * RESERVE_PERCENT // 100:
+        text += ", and the rest is reserved for locks and for work that ends"
+    if shows_names and (user := use.holders.largest_user()):
+        text += f"; user {user!r} has the most: {use.holders.of(user)}"
+    return text, f"end the {use.what} that are not needed; {how_to_raise(use.name)}"
+
+
+def _role_notice(use: RoleUse, shows_names: bool) -> tuple[str, str]:
+    role = f"role {use.role!r}" if shows_names else "a role"
+    text = f"{role} uses {use.used} of its quota of {use.limit} {use.kind.replace('_', ' ')}"
+    repair = "its users are refused at the quota: have them free some, or raise it with `raftkv role set-quota`"
+    return text, repair if shows_names else f"{repair}. `raftkv doctor` names the role to a user with the role root"
