@@ -76,8 +76,15 @@ class QueuedOutput(io.TextIOBase):
         ends = time.monotonic() + DRAIN_S_MAX
         with self._changed:
             while (self._bytes or self._gap) and (left_s := ends - time.monotonic()) > 0:
-                if not self._changed.wait(min(left_s, DRAIN_STALL_S)):
+                # On a busy machine it may be the writing thread that is late, and not the reader.
+                if not self._changed.wait(min(left_s, DRAIN_STALL_S)) and not self._has_room():
                     return
+
+    def _has_room(self) -> bool:
+        try:
+            return bool(select.select([], [self._descriptor], [], 0)[1])
+        except (OSError, ValueError):  # it is closed, or a pipe of Windows
+            return False
 
     @property
     def buffer(self) -> BinaryIO:

@@ -105,7 +105,7 @@ def run(config: DaemonConfig) -> int:
         print(f"raftkv serve: {with_repair(error)}", file=sys.stderr)
         return 1
     finally:
-        audit_log.end_periods()
+        _finish_log()
         for number, handler in before.items():
             signal.signal(number, handler)
 

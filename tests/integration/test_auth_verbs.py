@@ -87,6 +87,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "member replace": (THE_ROLE_ROOT, "none none2"),
     "member remove": (THE_ROLE_ROOT, "n9"),
     "move-leader": (THE_ROLE_ROOT, ""),
+    "limits set": (THE_ROLE_ROOT, "leases_max=200000"),
     "compact": (THE_ROLE_ROOT, "2"),
     "user add": (THE_ROLE_ROOT, "zoe:x"),
     "user get": (KEYS, "ann"),

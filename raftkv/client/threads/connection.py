@@ -8,7 +8,8 @@ An exception can come out of a signal handler between any two steps, so nothing 
 connection refers to the call that uses it, and is free as soon as that call is over, whether the call has given it back
 or not. A connection knows by itself if an answer is still due on it; then it is replaced.
 
-While all places are borrowed, threads get them in the order in which they began to wait.
+While all places are borrowed, threads get them in the order in which they began to wait. A thread that is running
+may overtake them for OVERTAKE_S, which saves a switch of threads for each call.
 """
 
 import socket
@@ -240,6 +241,7 @@ class BlockingConnection:
 
 
 STACK_FRAMES_MAX: Final = 12
+OVERTAKE_S: Final = 0.05
 RECHECK_S: Final = 0.5
 """A waiting thread looks again after this time: a call that was interrupted may not have woken it."""
 
@@ -283,10 +285,11 @@ class Place:
 class Waiter:
     """A call that waits for a place. Like a place, it counts only as long as its borrower runs."""
 
-    __slots__ = ("address", "borrower", "thread_id", "woken")
+    __slots__ = ("address", "borrower", "since", "thread_id", "woken")
 
-    def __init__(self, borrower: Borrower, address: str, lock: SignalSafeLock) -> None:
+    def __init__(self, borrower: Borrower, address: str, lock: SignalSafeLock, since: float) -> None:
         self.address = address
+        self.since = since
         self.borrower = ref(borrower)
         self.thread_id = get_ident()
         self.woken = threading.Condition(lock)
@@ -318,7 +321,7 @@ class Pool:
         """As `borrow`, but only with a connection that was used a moment ago. None: there is none that works."""
         now = self._clock()
         with self._lock:
-            if self._waiters:
+            if self._waiters and self._has_overdue_waiter():
                 return None  # `borrow` keeps the order
             for place in self._places.get(address, ()):
                 connection = place.connection
@@ -424,7 +427,7 @@ class Pool:
                 while True:
                     if self._closed:
                         raise ClientClosed()
-                    if waiter is None and self._waiters:
+                    if waiter is None and self._has_overdue_waiter():
                         waiter = self._line_up(borrower, address)
                     free = [place for place in places if place.is_free]
                     if not free and len(places) < self._connections_max:
@@ -445,8 +448,12 @@ class Pool:
                     self._waiters.pop(waiter, None)
                     self._wake()  # it may leave a place that was kept for it
 
+    def _has_overdue_waiter(self) -> bool:
+        oldest = next(iter(self._waiters), None)
+        return oldest is not None and self._clock() - oldest.since >= OVERTAKE_S
+
     def _line_up(self, borrower: Borrower, address: str) -> Waiter:
-        waiter = Waiter(borrower, address, self._lock)
+        waiter = Waiter(borrower, address, self._lock, self._clock())
         self._waiters[waiter] = None
         return waiter
 

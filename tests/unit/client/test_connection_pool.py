@@ -154,7 +154,8 @@ def wait_for_waiters(pool: Pool, count: int) -> None:
         time.sleep(0.001)
 
 
-def test_waiting_threads_are_served_in_order_and_before_the_one_that_gave_back(pool, first):
+def test_waiting_threads_are_served_in_order_and_before_the_one_that_gave_back(pool, first, monkeypatch):
+    monkeypatch.setattr("raftkv.client.threads.connection.OVERTAKE_S", 0)
     served = []
 
     def wait(number: int) -> None:
