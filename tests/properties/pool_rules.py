@@ -26,6 +26,16 @@ class Rules:
             request = min(rest, key=self.turn)
             self.turns.append(request.id)
             self.kinds[request.id] = self.judge(request)
+        self.keepers = {one.id for one in self.blocked if has_teams and self.starts_to_keep_turn(one)}
+
+    def starts_to_keep_turn(self, request: Request) -> bool:
+        if request.keeps_turn or not self.pools[self.lane(request)].share:
+            return False
+        return any(
+            self.head(name, place) is request and covers(self.free(name, place), dict.fromkeys(wanted, 1))
+            for name, wanted in request.demand.items()
+            for place in self.places(request, name)
+        )
 
     def judge(self, request: Request) -> str:
         kind = self.passed_over(request)
@@ -67,8 +77,11 @@ class Rules:
         pool, weight = self.pools[name], self.weight(request, name)
         if not pool.share:
             return -weight, 0, -weight, request.order
+        if request.keeps_turn:
+            return -pool.classes.get(request.klass, 0), -1, -weight, request.order
         grants = [one for one in self.running if one.tenant == request.tenant and name in one.demand]
         own = [one for one in self.waiting if one.tenant == request.tenant and self.lane(one) == name]
+        own = [one for one in own if not one.keeps_turn]
         if request is min(filter(self.is_able, own), key=lambda one: self.seniority(one, name), default=None):
             grants = [
                 one

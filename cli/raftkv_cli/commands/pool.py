@@ -4,6 +4,7 @@ shared by priority.
 
 import os
 import re
+from contextlib import suppress
 from functools import partial
 from typing import Any, Iterator, Mapping
 
@@ -116,6 +117,7 @@ def create(call: Call) -> None:
     if (capacity is None) == ("--machines" not in call.options):
         raise UsageError("create needs the capacity of the pool (gpu=8,mem=512) or --machines")
     call.client.pool(call.arguments["NAME"]).create(None if capacity is None else amounts(capacity), **settings(call))
+    _warn_of_idle_quotas(call, settings(call))
     call.show_ok()
 
 
@@ -131,7 +133,23 @@ def set_(call: Call) -> None:
     if not changed:
         raise UsageError("set needs a new capacity (gpu=8,mem=512) or one of the settings")
     call.client.pool(call.arguments["NAME"]).set(replace=call.flag("--replace"), **changed)
+    _warn_of_idle_quotas(call, changed)
     call.show_ok()
+
+
+def _warn_of_idle_quotas(call: Call, changed: Mapping[str, Any]) -> None:
+    """A quota for a resource that the pool lacks is accepted, because programs may add the resource later."""
+    quotas = [quota for quota in (changed.get("quotas") or {}).values() if quota]
+    limited = {resource for quota in quotas for resource, amount in quota.items() if amount is not None}
+    if not limited:
+        return
+    with suppress(RaftKVError):  # the change was made
+        info = call.client.pool(call.arguments["NAME"]).info()
+        if unknown := sorted(limited - info.capacity.keys()):
+            write_message(
+                f"raftkv pool: warning: the quota for {', '.join(map(repr, unknown))} limits nothing: "
+                f"pool {info.name!r} has only {', '.join(map(repr, sorted(info.capacity)))}"
+            )
 
 
 def delete(call: Call) -> None:

@@ -15,7 +15,7 @@ from raftkv.server.replica.groups import LEADER_ONLY, Group, ResponseSink
 from raftkv.server.replica.ports import StateMachine
 from raftkv.server.store.store import Cursor
 from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
-from raftkv.wire.pools import POOL_READS
+from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
 from raftkv.wire.protocol import KEEP_ALIVE
 
 
@@ -173,6 +173,7 @@ PORTION_STEPS_MAX = 2  # of a range; a step takes some milliseconds at most
 PORTION_READS_MAX = 1024
 PORTION_BYTES = 1024 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
+_LISTINGS = (POOL_QUEUE, POOL_QUEUE_HEAD)
 CURSORS_MAX = 8  # ranges that are read in part; each holds up to 10 MiB
 
 
@@ -243,7 +244,8 @@ class ReadExecutor:
         store = self._state_machine.store
         store.keyspace.may_be_changed = True
         for group in groups:
-            if store.is_applying:
+            # A listing of a pool can be long, so many of them must not be answered in one turn of the loop.
+            if store.is_applying or group.commands[0][0] in _LISTINGS:
                 self._wait(_Unfinished(group))
             else:
                 self._serve_portion(_Unfinished(group), PORTION_STEPS_MAX)
@@ -324,10 +326,14 @@ class ReadExecutor:
                         if steps <= 0:
                             break
                         answer, unfinished.cursor = cursor.answer(), None
+                    elif command[0] in POOL_READS:
+                        if answers:
+                            break  # each takes as long as a whole portion
+                        answer = store.read(command)
+                        if is_guarded:
+                            answer = store.access.visible_pools(command, answer, *group.caller)
                     else:
                         answer = store.read(command)
-                        if is_guarded and command[0] in POOL_READS:
-                            answer = store.access.visible_pools(command, answer, *group.caller)
                 except Corruption:
                     raise  # no answer: it stops this member, and the client asks another one
                 except RaftKVError as error:

@@ -13,9 +13,10 @@ from raftkv.errors import NoSpace, RaftKVError, TooManyLeases, TooManyPoolReques
 from raftkv.errors.base import how_to_raise
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.growth import growth_bytes
+from raftkv.server.store.auth.tenants import expected_tenant
 from raftkv.server.store.pools.counts import Holder, holders_of
 from raftkv.server.store.store import Store
-from raftkv.server.store.tally import SHARE_PERCENT, Tally, is_over_share, share_text
+from raftkv.server.store.tally import LAST_PERCENT, SHARE_PERCENT, Tally, is_over_last_share, is_over_share, share_text
 from raftkv.wire.commands import LEASE_GRANT, RESERVED, Answer, Command, command_bytes, failure
 from raftkv.wire.identity import MEMBER_USER
 from raftkv.wire.pools import POOL_ASK, POOL_ASK_LARGE, POOL_REQUEST
@@ -113,7 +114,8 @@ class Shares:
             if store.pools.requests.get(command[2]) is None:
                 for role in roles:
                     wanted += self._of_quota(store, role, QUOTA_POOL_REQUESTS, 1, is_reserved)
-                wanted += self._pool_request(store, holders_of(user, command[4], command[5].get("tenant", "")))
+                tenant = expected_tenant(store.auth, store.pools, user, command)
+                wanted += self._pool_request(store, holders_of(user, command[4], tenant))
         else:
             for role in roles:
                 if QUOTA_BYTES in store.auth.quotas[role]:
@@ -155,10 +157,14 @@ class Shares:
     def _pool_request(self, store: Store, holders: Sequence[str | Holder]) -> Claims:
         limit, kind = store.cluster.settings.pool_requests_max, QUOTA_POOL_REQUESTS
         free = limit - len(store.pools.requests) - self._claimed.of((kind,))
-        for holder in holders:
-            own = store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder))
+        owns = [store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder)) for holder in holders]
+        # A first request passes the shares of its tenant and pool. Names can be made up, so that ends before the limit.
+        is_first = not owns[0] and 200 * free > LAST_PERCENT * limit
+        for holder, own in () if is_first else zip(holders, owns, strict=True):
             is_wide = isinstance(holder, Holder) and None in holder
-            if is_over_share(own, free, WIDE_SHARE_PERCENT if is_wide else SHARE_PERCENT):
+            is_pool = isinstance(holder, Holder) and holder.tenant is None
+            percent = WIDE_SHARE_PERCENT if is_wide else SHARE_PERCENT
+            if is_over_share(own, free, percent) or (not is_pool and is_over_last_share(own, free, limit)):
                 text = share_text(_describe(holder), own, "pool requests", "pool_requests_max", limit)
                 raise TooManyPoolRequests(f"{text}: release or cancel some; {how_to_raise('pool_requests_max')}")
         return [((kind,), 1), *(((kind, holder), 1) for holder in holders)]
@@ -166,7 +172,8 @@ class Shares:
     def _session(self, store: Store, user: str | None) -> Claims:
         limit = store.cluster.settings.sessions_max
         own = store.sessions.by_user.of(user) + self._claimed.of((_SESSIONS, user))
-        if is_over_share(own, limit - len(store.sessions) - self._claimed.of((_SESSIONS,))):
+        free = limit - len(store.sessions) - self._claimed.of((_SESSIONS,))
+        if is_over_share(own, free) or is_over_last_share(own, free, limit):
             text = share_text(f"user {user!r}", own, "sessions", "sessions_max", limit)
             raise TooManySessions(f"{text}: use fewer clients; unused sessions expire")
         return [((_SESSIONS,), 1), ((_SESSIONS, user), 1)]

@@ -7,11 +7,19 @@ limit, and something is always left for the next one.
 from typing import Final, Hashable, Mapping, Sequence
 
 SHARE_PERCENT: Final = 80
+LAST_PERCENT: Final = 10
+"""The end of a limit, which is for holders that have little."""
+LAST_SHARE_PERCENT: Final = 20
 
 
 def is_over_share(own: int, free: int, percent: int = SHARE_PERCENT) -> bool:
-    """Whether a holder that has `own` may get no more, while `free` is left of the limit."""
-    return own > 0 and 100 * own >= percent * (own + free)
+    """Whether a holder that has `own` may get no more, while `free` is left of the limit. The last is for a new one."""
+    return own > 0 and (free <= 1 or 100 * own >= percent * (own + free))
+
+
+def is_over_last_share(own: int, free: int, limit: int) -> bool:
+    """Whether a holder has too much to get more of the end of a limit. Without this, three holders can use it up."""
+    return 100 * free <= LAST_PERCENT * limit and is_over_share(own, free, LAST_SHARE_PERCENT)
 
 
 def share_text(holder: str, own: int, what: str, limit_name: str, limit: int) -> str:

@@ -135,7 +135,15 @@ class Access:
         if not grants.is_root:
             if self._pool_rights is not None:
                 grants = self._pool_rights.extended(grants, self._auth.generation)
-            _RULES.get(command[0], _root_only)(self._leases, grants, command)
+            rule = _RULES.get(command[0], _root_only)
+            try:
+                rule(self._leases, grants, command)
+            except PermissionDenied:
+                # Users without rights for pools are spared those rules, until they can permit or explain something.
+                outsider = self._pool_rights.of_outsider(grants) if self._pool_rights and rule in _POOL_RULES else None
+                if outsider is None:
+                    raise
+                rule(self._leases, outsider, command)
 
     def visible_pools(self, command: Sequence[Any], answer: Answer, user: str | None, auth_revision: int) -> Answer:
         """The answer to a read of pools that `check` has permitted, without the pools that the user may not see."""
@@ -236,7 +244,8 @@ def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _lease_revoke(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _require(grants.write.covers_all(_keys_of(leases, command[2])))
+    keys = _keys_of(leases, command[2])
+    _require(grants.write.covers_all(keys) or (isinstance(grants, PoolGrants) and all(map(grants.may_end_key, keys))))
 
 
 def _keep_alive(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -251,7 +260,7 @@ def _lease_ttl(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _require(grants.read.covers_key(command[2]))
+    _require(grants.read.covers_key(command[2]) or (isinstance(grants, PoolGrants) and grants.owns_key(command[2])))
 
 
 def _watch(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -273,7 +282,13 @@ def _role_get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _pool_change(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    _require(grants.write.covers_key(pool_key(command[2])))
+    """Answers are stored, so the older commands keep their refusal in the first format."""
+    key = pool_key(command[2])
+    if not grants.write.covers_key(key):
+        _require(isinstance(grants, PoolGrants) or command[0] == POOL_CONFIGURE)
+        raise PermissionDenied(
+            f"user {grants.user!r} may not administer pool {command[2]!r}: it needs write on {key.decode()}"
+        )
 
 
 def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -305,6 +320,7 @@ def _keys_of(leases: Leases, lease_id: int) -> Iterable[bytes]:
     return () if lease is None else lease.keys
 
 
+_POOL_RULES: Final = (_pool_change, _pool_request, _pool_release, _pool_read, _lease_revoke, _get)
 _RULES: Final[dict[int, Callable[[Leases, Grants, Sequence[Any]], None]]] = {
     PUT: _put,
     DELETE_RANGE: _delete_range,

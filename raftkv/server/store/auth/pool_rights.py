@@ -36,6 +36,10 @@ def administers(grants: Grants, pool: str) -> bool:
     return grants.is_root or grants.write.covers_key(pool_key(pool))
 
 
+def _key_of(request: Request) -> bytes:
+    return request_key(request.id) if request.waits else grant_key(request.id)
+
+
 def _touches(coverage: Coverage, prefix: bytes) -> bool:
     return bool(coverage.parts(prefix, prefix_range_end(prefix)))
 
@@ -92,11 +96,23 @@ class PoolGrants(Grants):
     def check_release(self, request_id: str) -> None:
         """Raises PermissionDenied."""
         request = self._pools.requests.get(request_id)
-        if request is not None and not self.controls(request):
+        if request is not None and request.user != self.user and not self.controls(request):
+            pool = next(filter(self.sees, sorted(request.demand)), "NAME")
             raise PermissionDenied(
-                f"user {self.user!r} may not end request {request_id!r}: only its owner, while it may use the pool, "
-                "and an administrator of the pool can"
+                f"user {self.user!r} may not end request {request_id!r}: only its owner can, and an administrator of "
+                f"one of its pools, who needs write on {pool_key(pool).decode()}"
             )
+
+    def owns_key(self, key: bytes) -> bool:
+        """Whether it is the key of one of the user's requests. Without any right, the user may still see and end it."""
+        request = self.request_at(key) if key.startswith(_REQUEST_PREFIXES) else None
+        return request is not None and request.user == self.user
+
+    def may_end_key(self, key: bytes) -> bool:
+        request = self.request_at(key)
+        if request is not None and request.user == self.user and key == _key_of(request):
+            return True
+        return self.write.covers_key(key)
 
     def check_read(self, command: Sequence[Any]) -> None:
         """Raises PermissionDenied. `PoolRights.visible` removes other pools from the answers that list all."""
@@ -107,8 +123,11 @@ class PoolGrants(Grants):
         elif command[0] != POOLS and command[2]:
             pools = (command[2],)
         if not (any(map(self.sees, pools)) if pools else self.sees_any):
+            # The pool of another user's request is not revealed.
+            pool = "" if command[0] in (POOLS, POOL_WHY) else command[2]
+            what = f"pool {pool!r}" if pool else "the pool of this request" if pools else "any pool"
             raise PermissionDenied(
-                f"user {self.user!r} may not see this pool: it needs read on {pool_key('NAME').decode()}"
+                f"user {self.user!r} may not see {what}: it needs read on {pool_key(pool or 'NAME').decode()}"
             )
 
 
@@ -148,8 +167,7 @@ class _Writable(Coverage):
         request = self._grants.request_at(key) if key.startswith(_REQUEST_PREFIXES) else None
         if request is None:
             return Coverage.covers_key(self, key)
-        is_in_use = key == (request_key(request.id) if request.waits else grant_key(request.id))
-        return self._grants.controls(request) and (is_in_use or Coverage.covers_key(self, key))
+        return self._grants.controls(request) and (key == _key_of(request) or Coverage.covers_key(self, key))
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
         # A range can hold the requests of anybody, and to look at each of them would take too long.
@@ -186,6 +204,12 @@ class PoolRights:
             found = self._by_user[grants.user] = PoolGrants(grants, self._pools) if has_rights else grants
         return found
 
+    def of_outsider(self, grants: Grants) -> PoolGrants | None:
+        """For a user without any right for pools, who may still own requests. None for others."""
+        if self._cluster.format < TEAMS_FORMAT or isinstance(grants, PoolGrants):
+            return None
+        return PoolGrants(grants, self._pools)
+
     def visible(self, grants: Grants, command: Sequence[Any], answer: Answer) -> Answer:
         """The answer to a permitted read of pools, with only what the user sees."""
         if command[0] == POOL_WHY:
@@ -194,8 +218,4 @@ class PoolRights:
         seen = set(filter(grants.sees, pools)) if isinstance(grants, PoolGrants) else set(pools)
         if command[0] != POOLS:
             return [*answer[:2], [row for row in answer[2] if not seen.isdisjoint(row["demand"])]]
-        rows = [row for row in answer[2] if row["name"] in seen]
-        for row in rows:  # this setting has an effect only with users
-            if (weight_max := pools[row["name"]].weight_max) is not None:
-                row["weight_max"] = weight_max
-        return [*answer[:2], rows]
+        return [*answer[:2], [row for row in answer[2] if row["name"] in seen]]

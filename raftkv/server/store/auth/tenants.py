@@ -2,17 +2,23 @@
 
 The tenant is the user or one of its roles. A user has several such names, and must not gain by choosing among them. So
 a name for which a pool has a quota or a weight has to be used. Of the other names, a user has one at a time in a pool.
+
+Before TEAMS_FORMAT the tenant was free text. Programs with the right of that time keep the names that are nobody's.
 """
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Mapping
 
 from raftkv.errors import PermissionDenied
 from raftkv.server.store.auth.permissions import Grants
 from raftkv.server.store.auth.pool_rights import administers
+from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.pools.model import ANY_TENANT, Pool
 from raftkv.server.store.pools.pools import Pools
 from raftkv.wire.commands import Command, prefix_range_end
-from raftkv.wire.pools import GRANT_PREFIX, WEIGHT_MAX
+from raftkv.wire.identity import NEVER_OUTDATED
+from raftkv.wire.pools import GRANT_PREFIX, WEIGHT_MAX, grant_key
+from raftkv.wire.users import ROOT
 from raftkv.wire.versions import TEAMS_FORMAT
 
 if TYPE_CHECKING:
@@ -34,24 +40,54 @@ def user_and_tenant(state: "State", command: Command) -> tuple[str, str]:
         _check_weight(grants, pools, options)
     if known is not None:
         return grants.user, named  # it is refused later unless this is the tenant that it has
+    return grants.user, _new_tenant(state.auth, state.pools, grants, command)
+
+
+def expected_tenant(auth: Auth, all_pools: Pools, user: str | None, command: Command) -> str:
+    """The tenant that apply would give a valid new request now."""
+    named: str = command[5].get("tenant", "")
+    if user and auth.enabled and not named:
+        with suppress(PermissionDenied):  # apply refuses it
+            return _new_tenant(auth, all_pools, auth.grants_of(user, NEVER_OUTDATED), command)
+    return named
+
+
+def _new_tenant(auth: Auth, all_pools: Pools, grants: Grants, command: Command) -> str:
+    _, _, request_id, _, demand, options = command
+    named: str = options.get("tenant", "")
+    pools = {name: all_pools.pools[name] for name in sorted(demand) if name in all_pools.pools}
     is_administrator = all(administers(grants, name) for name in pools)
     if named and is_administrator:
-        return grants.user, named
-    allowed = _allowed_tenants(state.pools, grants, pools, named or grants.user)
+        return named
+    is_nobodys = named not in auth.users and named not in auth.roles and named not in ("", ANY_TENANT, ROOT)
+    has_older_right = grants.write.covers_key(grant_key(request_id))
+    if is_nobodys and has_older_right and all(_takes_free_name(pool, named) for pool in pools.values()):
+        return named
+    allowed = _allowed_tenants(all_pools, grants, pools, named or grants.user)
     if named in allowed:
-        return grants.user, named
+        return named
     if not named and (allowed or is_administrator):
-        return grants.user, grants.user if grants.user in allowed or not allowed else min(allowed)
+        return grants.user if grants.user in allowed or not allowed else min(allowed)
     where = f"in pool {' and '.join(map(repr, pools))}"
     if not allowed:
         raise PermissionDenied(
             f"user {grants.user!r} counts for different tenants {where}: ask for each pool in a request of its own, "
             "or give one of its roles a quota in all of them"
         )
+    advice = ""
+    if is_nobodys:
+        advice = f"; or have root create the role {named!r} and grant it (`raftkv role add`, `raftkv user grant-role`)"
+    elif named in auth.roles and named not in grants.roles:
+        advice = f"; or have root grant the role {named!r} (`raftkv user grant-role`)"
     raise PermissionDenied(
         f"user {grants.user!r} may not use tenant {named!r} {where}: "
-        f"name {' or '.join(map(repr, sorted(allowed)))}, or no tenant"
+        f"name {' or '.join(map(repr, sorted(allowed)))}, or no tenant{advice}"
     )
+
+
+def _takes_free_name(pool: Pool, name: str) -> bool:
+    """Whether the pool knows the name, or else gives nothing to a new name."""
+    return name in pool.quotas or name in pool.tenant_weights or not (pool.share or ANY_TENANT in pool.quotas)
 
 
 def _allowed_tenants(all_pools: Pools, grants: Grants, pools: Mapping[str, Pool], wanted: str) -> set[str]:

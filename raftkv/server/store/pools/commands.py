@@ -283,9 +283,7 @@ def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Re
             _enforce_run_limit(state, request, now_ms)
         elif request.id != new_id and request.max_wait_ms and request.submitted_ms + request.max_wait_ms <= now_ms:
             _drop(state, request)
-    granted = choose_grants(pools.requests, now_ms, state.cluster.format)
-    for request in granted:
-        _grant(state, request, now_ms, is_new=request.id == new_id)
+    granted = _decide(state, now_ms, new_id)
     written = pools.requests.get(new_id or changed_id)
     if written is not None and written.waits:
         key = request_key(written.id)
@@ -299,6 +297,20 @@ def schedule_pools(state: "State", new_id: str = "", changed_id: str = "") -> Re
     pools.deadline_ms = pools.requests.next_deadline_ms(now_ms)
     state.effects += pools.take_effects()
     return revision
+
+
+def _decide(state: "State", now_ms: Milliseconds, new_id: str) -> list[Request]:
+    """Make the grants, and return them. A head that starts to keep its turn changes the order, so it decides again."""
+    granted: list[Request] = []
+    while True:
+        keepers: list[Request] = []
+        for request in choose_grants(state.pools.requests, now_ms, state.cluster.format, keepers):
+            _grant(state, request, now_ms, is_new=request.id == new_id)
+            granted.append(request)
+        if not keepers:
+            return granted
+        for request in sorted(keepers, key=lambda one: one.id):
+            state.pools.set_request(replace(request, keeps_turn=True))
 
 
 def _enforce_run_limit(state: "State", request: Request, now_ms: Milliseconds) -> None:

@@ -7,19 +7,19 @@ from raftkv.server.store.tally import Tally
 
 
 class Holder(NamedTuple):
-    """Whose requests are counted together if they have no user. None: those of any pool, or of any tenant."""
+    """Whose requests are counted together. None: those of any pool, or of any tenant."""
 
     pool: str | None
     tenant: str | None
 
 
 def holders_of(user: str | None, pools: Iterable[str], tenant: str) -> list[str | Holder]:
-    """The holders that a request counts for: its user, if it has one."""
+    """The holders that a request counts for: first its user, or else its tenant."""
+    of_tenant: list[str | Holder] = [Holder(None, tenant)] if tenant else []
     if user:
-        return [user]
+        return [user, *of_tenant]
     # Requests without a tenant may be those of different teams, so they are not summed over pools.
-    holders: list[str | Holder] = [Holder(pool, each) for pool in pools for each in (tenant, None)]
-    return [*holders, Holder(None, tenant)] if tenant else holders
+    return [*of_tenant, *(Holder(pool, each) for pool in pools for each in (tenant, None))]
 
 
 class RequestCounts:

@@ -18,6 +18,7 @@ from raftkv.server.store.pools.model import ANY_TENANT, HOUR_MS, Amounts, Pool, 
 NO_MACHINE: Final = ""
 # Shares are fractions with denominators below 2**128. Scaled by this, their whole parts compare as they do.
 _SHARE_SCALE: Final = 1 << 256
+_BEFORE_ALL_SHARES: Final = -1
 _LEFT_MAX = 32
 _ROOMS_MAX: Final = 32
 _KNOWN_MAX: Final = 128
@@ -50,6 +51,7 @@ class Line:
         self.unable: Bits = 0  # those that are larger than the pool or than their whole quota
         self.over_quota: Bits = 0
         self.held: Bits = 0  # those behind a request of their tenant that is over the quota for now
+        self.keeping: Bits = 0  # those that keep their turn
         self.shares = Ladder(bits_of=int)  # share, tenant, set of requests
         self.tenants: dict[str, Tenant] = {}
         self.stale: set[str] = set()  # the tenants that `refresh` must look at
@@ -96,6 +98,8 @@ class Line:
             self.avoiders[machine] = self.avoiders.get(machine, 0) | bit
         self._tenant(request.tenant).waiting |= bit
         self._link(request, 1)
+        if request.keeps_turn:
+            self.keeping |= bit
         wanted, quota = request.demand[self.name], self.pool.quota_of(request.tenant)
         if self.pool.machines:
             is_too_large = not self.machines.large_enough(wanted, [])
@@ -147,6 +151,7 @@ class Line:
         self.unable &= others
         self.over_quota &= others
         self.held &= others
+        self.keeping &= others
 
     def use(self, request: Request, sign: int) -> None:
         """Count what a grant holds (1), or stop counting it (-1)."""
@@ -227,6 +232,9 @@ class Line:
 
     def _rank_by_share(self, name: str, tenant: Tenant, able: Bits, waiting: dict[int, Request]) -> None:
         rest = tenant.waiting
+        if keeping := rest & self.keeping:
+            tenant.share_items.append((_BEFORE_ALL_SHARES, name, keeping))
+            rest ^= keeping
         if tenant.grants and rest & able & self.ranked:
             # The grants that have overtaken a tenant's first request do not count against that request. Otherwise
             # backfill could keep the share high for ever, and a large request would starve.

@@ -77,6 +77,7 @@ class Request:
     avoid: list[str] = field(default_factory=list)
     machines: dict[str, str] = field(default_factory=dict)
     user: str = ""  # the owner; none for a request that was made without users, or in the first format
+    keeps_turn: bool = False  # rule 7 of schedule.py
 
     def pack(self) -> bytes:
         return _pack(astuple(self), 15)
@@ -129,7 +130,8 @@ def unpack_request(data: bytes) -> Request:
 def settings_of(pool: Pool) -> dict[str, Any]:
     """The settings of a pool as in POOL_SET, and the later ones that are in use."""
     settings = {name: getattr(pool, name) for name in Pool.__dataclass_fields__}
-    del settings["weight_max"]
+    if pool.weight_max is None:
+        del settings["weight_max"]
     for name in ("machines", "share", "tenant_weights"):
         if not settings[name]:
             del settings[name]

@@ -74,18 +74,25 @@ def _queue(
         ranked = set(numbers(line.ranked))
         shares = {number: share for share, _, bits in line.shares for number in numbers(bits)}
         turns += [decision.turn(line, place, shares.get(place[-1], 0)) for place in line.order if place[-1] in ranked]
-    seen: dict[frozenset[str], int] = {}  # how many requests so far want each combination of pools
+    seen = dict.fromkeys(decisions, 0)  # how many requests so far want each pool
+    seen_several = dict.fromkeys(decisions, 0)  # the set of those among them that want several pools
     for turn in sorted(turns):
         listed = len(rows) - len(granted)
         if listed == waiting_max:
             break
         request = requests.waiting[turn[-1]]
-        names = frozenset(request.demand)
+        names = request.demand
+        ahead = several = 0
+        for name in names:
+            ahead += seen[name]
+            seen[name] += 1
+            if len(names) > 1:  # one that wants two of these pools counts once
+                ahead -= (several & seen_several[name]).bit_count()
+                several |= seen_several[name]
+                seen_several[name] |= 1 << turn[-1]
         if not pool or pool in names:
-            ahead = sum([count for others, count in seen.items() if not names.isdisjoint(others)])
             reason = decisions[min(names)].reason(request, with_figures=listed < FIGURES_ROWS_MAX)
             rows.append(_waiting_map(requests, request, clock_ms, ahead, reason))
-        seen[names] = seen.get(names, 0) + 1
     return rows
 
 

@@ -17,6 +17,9 @@ The rules. Those marked (T) hold from TEAMS_FORMAT on. tests/properties/pool_rul
    follows from the run limits of the grants; (T) also of those just made. In a pool without machines it is also
    granted if enough is left for all requests ahead of it, and (T) fewer than BACKFILL_DEPTH of them want each of its
    resources.
+7. (T) A head whose turn depends on shares *keeps its turn* once a decision leaves some of each resource that it wants
+   idle in a pool or machine that it blocks. From then on it comes before all shares of its class. Otherwise the
+   releases that it waits for would lower the shares of others, who would take the room back. The decision is repeated.
 
 A decision does not give each request its turn. It keeps the set of those whose turn could still change the outcome, and
 ends when none of them can be granted. It skips the pools in which nothing has changed.
@@ -26,7 +29,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from raftkv.common.units import Milliseconds
-from raftkv.server.store.pools.ladder import Bits, Item
+from raftkv.server.store.pools.ladder import Bits, Item, numbers
 from raftkv.server.store.pools.line import NO_MACHINE, Line
 from raftkv.server.store.pools.machines import NEVER_MS
 from raftkv.server.store.pools.model import (
@@ -76,7 +79,8 @@ class _Blocked:
 class Decision:
     """One decision about linked pools. The indexes are afterwards as they were before.
 
-    `explains`: find all heads, for `reason`. `is_settled`: no later decision grants anything unless something changes.
+    `explains`: for `reason`. `keepers`: the heads that keep their turn from now on. `is_settled`: no later decision
+    grants anything or finds a keeper unless something changes.
     """
 
     def __init__(
@@ -88,7 +92,11 @@ class Decision:
         self.has_teams = store_format >= TEAMS_FORMAT
         self.granted: dict[str, Request] = {}
         self.is_settled = True
+        self.keepers: dict[str, Request] = {}
         self._explains = explains
+        self._has_shares = self.has_teams and any(line.pool.share and line.ranked for line in lines)
+        self._finds_all_heads = explains or self._has_shares
+        self._heads_of: dict[str, dict[int, Request]] = {}  # see `_first_heads`
         self._blocked = {line.name: _Blocked() for line in lines}
         self._blocked_count = 0
         self._starts_ms: dict[str, Milliseconds] = {}
@@ -104,7 +112,7 @@ class Decision:
     def _run(self) -> None:
         self._narrow()
         self._fitting = self._hopeful
-        while self._open & (-1 if self._explains else self._hopeful):
+        while self._open & (-1 if self._finds_all_heads else self._hopeful):
             number = self._next()
             self._open ^= 1 << number
             if self._take_turn(self.requests.waiting[number], number):
@@ -113,13 +121,24 @@ class Decision:
         slopes = {line.slope for line in self.lines if line.ranked}
         shares = {line.pool.share for line in self.lines if line.ranked}
         keeps_order = slopes <= {0} or (self.has_teams and len(slopes) == len(shares) == 1)
-        self.is_settled = not self.granted and (keeps_order or not self._fitting)
+        if self._has_shares:
+            self._find_keepers()
+        is_idle = not self._fitting and not self._has_shares
+        self.is_settled = not self.granted and not self.keepers and (keeps_order or is_idle)
         for request in self.granted.values():
             self.requests.use(request, -1)
             self.requests.forget_end(request)
         if self._explains and self.granted:  # the reads need the quotas and shares as they are without these grants
             self._able = self.requests.able()
             self._stopped()
+
+    def _find_keepers(self) -> None:
+        for line in self.lines:
+            for head, kept in self._blocked[line.name].heads:
+                if not head.keeps_turn and self.requests.lane(head).pool.share:
+                    some = dict.fromkeys(head.demand[line.name], 1)
+                    if line.machines.free.enough(some, kept) if kept else all(self.free(line, one) > 0 for one in some):
+                        self.keepers[head.id] = head
 
     def _stopped(self) -> Bits:
         """The requests that a quota stops."""
@@ -148,6 +167,8 @@ class Decision:
             as_heavy = line.order.below((0, grown + primary * _MILLI_POINT + 1))
             return line.ranked & (heavier | as_heavy & self.requests.by_age.below(tuple(age)))
         if not line.pool.share:
+            if share < 0:
+                return line.ranked & line.order.below((0, grown + primary))
             if share or secondary > primary:
                 return line.ranked & line.order.below((0, grown + primary + 1))
             return line.ranked & line.order.below((0, grown + primary, *(age if secondary == primary else ())))
@@ -312,7 +333,7 @@ class Decision:
             mine = hopeful & line.order.all
             hopeful ^= mine ^ self._grantable(line, mine)
         self._hopeful = hopeful
-        if not hopeful and not self._explains:
+        if not hopeful and not self._finds_all_heads:
             return
         for line in self.lines:
             mine, blocked = self._open & line.order.all, self._blocked[line.name]
@@ -361,20 +382,28 @@ class Decision:
         if request.id in self.granted:
             return Reason(FITS, {})
         number = self.requests.number_of[request.id]
-        if not self._able >> number & 1:
+        if not self._able & 1 << number:
             found = self._too_large(request) or self._below_threshold(request) or self._over_quota(request)
             assert found is not None, "these are the reasons for which a request is not able"
             return found
         if stopped := self._over_quota(request) or self._behind_own(request, number):
             return stopped
-        bit = 1 << number
         for name in sorted(request.demand):
-            for head, kept in self._blocked[name].heads:
-                if head is request:
-                    break
-                if not kept or self.requests.lines[name].could_get.on(kept, bit):
-                    return Reason(BEHIND, {"head": head.id, **(self._shortage(request) if with_figures else {})})
+            head = self._first_heads(name).get(number, request)
+            if head is not request:
+                return Reason(BEHIND, {"head": head.id, **(self._shortage(request) if with_figures else {})})
         return Reason(HEAD, self._shortage(request))
+
+    def _first_heads(self, name: str) -> dict[int, Request]:
+        """By the number of each request, the first head of a pool that blocks a place which it could get."""
+        if name not in self._heads_of:
+            line, found = self.requests.lines[name], self._heads_of.setdefault(name, {})
+            rest = line.order.all
+            for head, kept in self._blocked[name].heads:
+                behind = line.could_get.on(kept, rest) if kept else rest
+                found.update(dict.fromkeys(numbers(behind), head))
+                rest ^= behind
+        return self._heads_of[name]
 
     def _too_large(self, request: Request) -> Reason | None:
         for name, wanted in request.demand.items():
@@ -419,7 +448,7 @@ class Decision:
     def _behind_own(self, request: Request, number: int) -> Reason | None:
         for name, wanted in request.demand.items():
             line = self.requests.lines[name]
-            if self.has_teams and line.held >> number & 1:
+            if self.has_teams and line.held and line.held & 1 << number:
                 holders = line.tenants[request.tenant].holders
                 first = min(holders[resource] for resource in wanted if resource in holders)
                 return Reason(BEHIND_OWN, {"request": self.requests.waiting[first[-1]].id})
@@ -441,8 +470,10 @@ class Decision:
         return {}
 
 
-def choose_grants(requests: Requests, now_ms: Milliseconds, store_format: int) -> list[Request]:
-    """The requests to grant, with their machines, by weight and age."""
+def choose_grants(
+    requests: Requests, now_ms: Milliseconds, store_format: int, keepers: list[Request] | None = None
+) -> list[Request]:
+    """The requests to grant, with their machines, by weight and age. Adds to `keepers` those of rule 7."""
     requests.advance(now_ms)
     if requests.settled_by_teams_rules != (store_format >= TEAMS_FORMAT):
         requests.settled_by_teams_rules = store_format >= TEAMS_FORMAT
@@ -456,4 +487,6 @@ def choose_grants(requests: Requests, now_ms: Milliseconds, store_format: int) -
         if decision.is_settled:
             requests.unsettled.difference_update(names)
         granted += decision.granted.values()
+        if keepers is not None:
+            keepers += decision.keepers.values()
     return sorted(granted, key=lambda one: (-weight_milli(one, requests.pools, now_ms), one.order, one.id))

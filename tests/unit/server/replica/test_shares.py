@@ -29,7 +29,7 @@ from raftkv.wire.commands import (
     error_of,
 )
 from raftkv.wire.identity import ANONYMOUS, NEVER_OUTDATED, Caller
-from raftkv.wire.pools import POOL_RELEASE, POOL_REQUEST, POOL_SET
+from raftkv.wire.pools import POOL_CONFIGURE, POOL_QUEUE, POOL_RELEASE, POOL_REQUEST, POOL_SET
 from raftkv.wire.protocol import WAIT, WATCH_CREATE
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 from raftkv.wire.watching import UNTIL_EXISTS
@@ -261,8 +261,48 @@ def test_one_tenant_closes_no_pool(tenant):
 
 def test_many_tenants_in_one_pool_leave_room_for_other_pools():
     teams = Teams(has_users=False, pool_requests_max=20)
-    assert sum(teams.granted(ANONYMOUS, asks(teams, "gpus", f"t{number}", 1)) for number in range(20)) == 18
+    assert sum(teams.granted(ANONYMOUS, asks(teams, "gpus", f"t{number}", 1)) for number in range(20)) == 19
     assert teams.granted(ANONYMOUS, asks(teams, "merge", "", 1)) == 1
+
+
+def test_a_program_without_a_tenant_leaves_room_however_many_pools_it_floods():
+    teams = Teams(has_users=False, pool_requests_max=50)
+    assert [teams.granted(ANONYMOUS, asks(teams, pool, "", 42)) for pool in "abc"] == [40, 5, 1]
+    assert teams.granted(ANONYMOUS, asks(teams, "a", "other", 1) + asks(teams, "d", "", 1)) == 2
+
+
+@pytest.mark.parametrize("tenant", ["a", ""])
+def test_the_users_of_one_tenant_leave_room(tenant):
+    teams = Teams(pool_requests_max=50)
+    for role in "ab":
+        teams.permit(role, b"raftkv.pools/u/", b"raftkv.pools/u0")
+    teams.do([POOL_CONFIGURE, 0, "p", 1, {"capacity": {"gpu": 1}, "quotas": {"a": {"gpu": 1}}}])
+    assert teams.granted(ANN, asks(teams, "p", tenant, 42)) == 40
+    answers = teams.write(AMY, *asks(teams, "p", tenant, 9, 50))
+    assert answers.codes.count("ok") == 5
+    assert "tenant 'a' has 45 pool requests" in error_of(answers[-1]).message
+    assert teams.granted(BOB, asks(teams, "p", "b", 1)) == 1
+
+
+def test_no_share_takes_the_last_session_or_lease():
+    teams = Teams(sessions_max=20, leases_max=20)
+    for caller in (ANN, AMY, EVE):
+        for number in range(20):
+            teams.write(caller, put(b"a/1", 1), session=caller.user.encode() + bytes([number]) * 13, register=True)
+    for caller in (ANN, AMY):
+        teams.write(caller, *[[RESERVED, 0, SHORT]] * 20)
+    assert teams.write(BOB, [RESERVED, 0, SHORT], session=b"b" * 16, register=True).codes == ["ok"]
+
+
+def test_listings_of_pools_are_answered_one_in_each_turn():
+    teams = Teams(has_users=False)
+    executor, answers = teams.leader.service._read_executor, Answers()
+    listings = [[POOL_QUEUE, 0, ""]] * 2
+    executor.serve([Group(answers, [0, 1], list(listings), size_bytes=9, deadline_ms=FAR_MS) for _ in range(2)])
+    for answered in range(4):
+        assert len(answers) == answered
+        assert executor.step()
+    assert answers.codes == ["ok"] * 4
 
 
 def test_a_user_has_a_share_of_sessions_and_of_queued_writes():

@@ -3,7 +3,9 @@
 import sys
 from collections import Counter
 from dataclasses import replace
-from typing import Any, Callable
+from itertools import count
+from random import Random
+from typing import Any, Callable, Iterator
 
 import pytest
 
@@ -84,6 +86,42 @@ def test_backfill_of_its_own_tenant_does_not_keep_a_large_request_from_the_head(
     assert [one.id for one in choose_grants(arranged(pools, [wide, older, other]), 0, TEAMS_FORMAT)] == ["other"]
 
 
+def sweep(bench: Teams, tenants: str, depth: int, releases: int) -> Iterator[Request]:
+    """Each tenant always has `depth` requests, of a size that is its letter's place. Yields the oldest grant, ended."""
+    requests, names = bench.store._state.pools.requests, (f"s{number}" for number in count())
+    for _ in range(depth):
+        for tenant in tenants:
+            bench.want(next(names), tenant, ord(tenant) - 96)
+    for _ in range(releases):
+        oldest = min((one for one in requests.granted.values() if one.id != "held"), key=lambda one: one.token)
+        bench.end(oldest.id)
+        bench.want(next(names), oldest.tenant, oldest.demand["gpus"]["gpu"])
+        yield oldest
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_an_endless_sweep_of_others_starves_no_request(seed: int) -> None:
+    """Its tenant may hold a grant for ever, below its fair share. A sweep need not fill the pool."""
+    random = Random(seed)
+    tenants, weight = random.choice(["a", "ab"]), random.choice([1, 2])
+    room = {"machines": {"m": {"gpu": 16}}} if seed % 2 else {}
+    bench = Teams(capacity={"gpu": 16}, share=True, tenant_weights={"a": weight}, backfill=seed % 4 > 1, **room)
+    held = random.randint(1, 4)
+    assert bench.want("held", "large", held)
+    ended = sweep(bench, tenants, random.choice([3, 5, 14]), 40)
+    next(ended)
+    bench.want("wide", "large", 16 - held - random.randint(0, 1))
+    assert any(one.id == "wide" or bench.token("wide") for one in ended)
+
+
+def test_shares_converge_to_the_weights_although_heads_keep_their_turn() -> None:
+    bench = Teams(capacity={"gpu": 24}, share=True, tenant_weights={"b": 2})
+    used: Counter[str] = Counter()
+    for one in list(sweep(bench, "bc", 14, 130))[30:]:
+        used[one.tenant] += one.demand["gpus"]["gpu"]
+    assert 1.6 < used["b"] / used["c"] < 2.4
+
+
 def test_explain_names_the_shares_of_the_tenants_that_come_first() -> None:
     bench = Teams(capacity={"gpu": 8}, share=True, tenant_weights={"big": 2})
     bench.want("b", "big", 7)
@@ -113,12 +151,12 @@ def test_backfill_knows_the_run_limits_of_grants_of_the_same_decision() -> None:
 def count_calls(work: Callable[[], object]) -> int:
     calls = 0
 
-    def count(_frame: Any, event: str, _argument: Any) -> None:
+    def note(_frame: Any, event: str, _argument: Any) -> None:
         nonlocal calls
         calls += event == "call"
 
     before = sys.getprofile()
-    sys.setprofile(count)
+    sys.setprofile(note)
     try:
         work()
     finally:
@@ -140,6 +178,10 @@ def crowded(machines: int, store_format: int) -> Requests:
         for n in range(1, 10 * machines)
     ]
     requests = arranged(pools, asked)
+    keepers: list[Request] = []
+    assert choose_grants(requests, 0, store_format, keepers) == []
+    for keeper in keepers:
+        requests.set(replace(keeper, keeps_turn=True))
     assert choose_grants(requests, 0, store_format) == []
     return requests
 

@@ -184,11 +184,50 @@ def test_the_first_format_keeps_its_rules_and_its_requests_have_no_owner() -> No
 )
 def test_a_user_cannot_escape_its_quota(settings: dict[str, Any], default: str, allowed: set[str]) -> None:
     teams = Teams(**settings)
+    assert teams.do("root", [users.ROLE_ADD, 0, "visoin"]) == "ok"  # bob has the older right: see the next test
     assert teams.ask("bob", "first") == "ok"
     assert teams.request("first")["tenant"] == default
     for name in ("bob", "pools", "vision", "visoin", "speech"):
         assert teams.ask("bob", name, tenant=name) == ("ok" if name in allowed else DENIED)
     assert [teams.ask(user, f"by-{user}", tenant="any") for user in ("dan", "root")] == ["ok", "ok"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "result"),
+    [
+        ({}, "ok"),
+        ({"quotas": {"free": GPU, "*": GPU}}, "ok"),
+        ({"share": True, "tenant_weights": {"free": 2}}, "ok"),
+        ({"quotas": {"*": GPU}}, DENIED),
+        ({"share": True}, DENIED),
+    ],
+)
+def test_the_older_right_keeps_tenants_that_are_no_user_or_role(settings: dict[str, Any], result: str) -> None:
+    teams = Teams(**settings)
+    assert teams.ask("fay", "first", tenant="free") == result
+    assert [teams.ask("ann", "new-right", tenant="free"), teams.ask("fay", "user", tenant="ann")] == [DENIED, DENIED]
+    assert teams.do("root", [users.ROLE_ADD, 0, "free"]) == "ok"
+    assert teams.ask("fay", "second", tenant="free") == DENIED
+    assert teams.ask("fay", "first", tenant="free") == result, "a request keeps its tenant"
+
+
+def test_an_owner_without_rights_still_ends_its_requests_and_is_told_what_it_lacks() -> None:
+    teams = Teams()
+    assert [teams.ask("ann", "held"), teams.ask("ann", "waits"), teams.ask("fay", "other")] == ["ok"] * 3
+    assert teams.do("root", [users.USER_REVOKE_ROLE, 0, "ann", "speech"]) == "ok"
+    for command, right in (
+        (pool_requests.request("new", LEASES["ann"], {"gpu": GPU}, {}), "write on raftkv.pools/u/gpu"),
+        (pool_requests.set_pool("gpu", {"threshold": 1}, None, create=False), "write on raftkv.pools/p/gpu"),
+        (pool_requests.queue("gpu"), "read on raftkv.pools/p/gpu"),
+    ):
+        with pytest.raises(PermissionDenied, match=f"pool 'gpu': it needs {right}"):
+            teams.store.access.check(command, "ann", teams.store.auth.revision)
+    assert [teams.may("ann", [GET, 0, request_key(name)]) for name in ("waits", "other")] == [True, False]
+    assert not teams.may("ann", [KEEP_ALIVE, [LEASES["ann"]]])
+    assert [teams.do("ann", command) for command in ways_to_end(teams, "other")] == [DENIED] * 12
+    assert teams.do("ann", pool_requests.release("held", teams.request("held")["token"])) == "ok"
+    assert teams.do("ann", [LEASE_REVOKE, 0, LEASES["ann"]]) == "ok"
+    assert [row["id"] for row in teams.read("root", pool_requests.queue())] == ["other"]
 
 
 def test_under_the_default_quota_a_user_keeps_its_name_while_it_has_requests() -> None:
@@ -207,6 +246,7 @@ def test_the_administrator_decides_how_much_weight_users_give_themselves() -> No
     teams.commit()
     teams.store = Store.open(teams.store.keyspace, LIMITS)
     assert teams.read("ann", pool_requests.pools())[0]["weight_max"] == 5
+    assert teams.store.read(pool_requests.pools())[2][1]["weight_max"] == 5, "also without users"
     assert teams.ask("fay", "g", weight=6) == DENIED
     assert [teams.ask("ann", "a", weight=5), teams.ask("ann", "a", weight=6)] == ["ok", DENIED]
 
