@@ -147,8 +147,9 @@ def _warn_of_idle_quotas(call: Call, changed: Mapping[str, Any]) -> None:
         info = call.client.pool(call.arguments["NAME"]).info()
         if unknown := sorted(limited - info.capacity.keys()):
             write_message(
-                f"raftkv pool: warning: the quota for {', '.join(map(repr, unknown))} limits nothing: "
-                f"pool {info.name!r} has only {', '.join(map(repr, sorted(info.capacity)))}"
+                call.verb,
+                f"warning: the quota for {', '.join(map(repr, unknown))} limits nothing: "
+                f"pool {info.name!r} has only {', '.join(map(repr, sorted(info.capacity)))}",
             )
 
 

@@ -160,7 +160,8 @@ class Shares:
         owns = [store.pools.counts.tally.of(holder) + self._claimed.of((kind, holder)) for holder in holders]
         # A first request passes the shares of its tenant and pool. Names can be made up, so that ends before the limit.
         is_first = not owns[0] and 200 * free > LAST_PERCENT * limit
-        for holder, own in () if is_first else zip(holders, owns, strict=True):
+        # The one that has the most is named, because that is where requests have to end.
+        for holder, own in () if is_first else sorted(zip(holders, owns, strict=True), key=lambda pair: -pair[1]):
             is_wide = isinstance(holder, Holder) and None in holder
             is_pool = isinstance(holder, Holder) and holder.tenant is None
             percent = WIDE_SHARE_PERCENT if is_wide else SHARE_PERCENT

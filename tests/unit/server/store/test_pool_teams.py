@@ -3,7 +3,7 @@
 import sys
 from collections import Counter
 from dataclasses import replace
-from itertools import count
+from itertools import count, islice
 from random import Random
 from typing import Any, Callable, Iterator
 
@@ -15,7 +15,7 @@ from raftkv.server.store.pools.reads import read_pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA, choose_grants
 from raftkv.wire.builders import upgrade_format
-from raftkv.wire.pools import POOL_QUEUE, POOL_SET, POOL_TICK, POOL_WHY
+from raftkv.wire.pools import POOL_QUEUE, POOL_REQUEST, POOL_SET, POOL_TICK, POOL_WHY
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 from tests.unit.server.store.test_pool_schedule import arranged, request, running
 from tests.unit.server.store.test_pools import Bench
@@ -30,7 +30,8 @@ class Teams(Bench):
         self.done([POOL_TICK, 0])
 
     def want(self, name: str, tenant: str, gpus: int = 1, **options: Any) -> int:
-        return self.ask(name, demand={"gpus": {"gpu": gpus}}, tenant=tenant, **options)
+        token: int = self.done([POOL_REQUEST, 0, name, 1, {"gpus": {"gpu": gpus}}, {"tenant": tenant, **options}])[0]
+        return token
 
     def end(self, name: str) -> None:
         assert self.release(name, self.token(name))[0] == 0
@@ -101,16 +102,21 @@ def sweep(bench: Teams, tenants: str, depth: int, releases: int) -> Iterator[Req
 
 @pytest.mark.parametrize("seed", range(16))
 def test_an_endless_sweep_of_others_starves_no_request(seed: int) -> None:
-    """Its tenant may hold a grant for ever, below its fair share. A sweep need not fill the pool."""
+    """Its tenant holds a grant: for ever if that is less than its fair share. A sweep need not fill the pool."""
     random = Random(seed)
     tenants, weight = random.choice(["a", "ab"]), random.choice([1, 2])
     room = {"machines": {"m": {"gpu": 16}}} if seed % 2 else {}
     bench = Teams(capacity={"gpu": 16}, share=True, tenant_weights={"a": weight}, backfill=seed % 4 > 1, **room)
-    held = random.randint(1, 4)
+    held = random.randint(1, 7)
     assert bench.want("held", "large", held)
-    ended = sweep(bench, tenants, random.choice([3, 5, 14]), 40)
+    ended = sweep(bench, tenants, random.choice([3, 5, 14]), 60)
     next(ended)
     bench.want("wide", "large", 16 - held - random.randint(0, 1))
+    if held * (len(tenants) + weight) >= 16:
+        if any(one.id == "wide" or bench.token("wide") for one in islice(ended, 20)):
+            return
+        assert bench.store._state.pools.requests.lines["gpus"].used["gpu"] >= 15, "the others use the pool meanwhile"
+        bench.end("held")
     assert any(one.id == "wide" or bench.token("wide") for one in ended)
 
 
