@@ -13,6 +13,7 @@ from raftkv.common.units import Index, Milliseconds
 from raftkv.errors import Corruption, DeadlineExceeded, RaftKVError, Unreachable
 from raftkv.server.replica.groups import LEADER_ONLY, Group, ResponseSink
 from raftkv.server.replica.ports import StateMachine
+from raftkv.server.store.pools.reads import QueueCursor
 from raftkv.server.store.store import Cursor
 from raftkv.wire.commands import FAILED, GET, LEASES, RANGE, READ_TXN, TXN, Answer, Command, failure
 from raftkv.wire.pools import POOL_QUEUE, POOL_QUEUE_HEAD, POOL_READS
@@ -185,7 +186,7 @@ class _Unfinished:
 
     __slots__ = ("cursor", "group", "is_held_back")
 
-    def __init__(self, group: Group, cursor: Cursor | None = None, *, is_held_back: bool = False) -> None:
+    def __init__(self, group: Group, cursor: Cursor | QueueCursor | None = None, *, is_held_back: bool = False) -> None:
         self.group = group
         self.cursor = cursor
         self.is_held_back = is_held_back
@@ -329,7 +330,13 @@ class ReadExecutor:
                     elif command[0] in POOL_READS:
                         if answers:
                             break  # each takes as long as a whole portion
-                        answer = store.read(command)
+                        if command[0] in _LISTINGS:
+                            listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(command)
+                            if not listing.step():
+                                break
+                            answer, unfinished.cursor = listing.answer(), None
+                        else:
+                            answer = store.read(command)
                         if is_guarded:
                             answer = store.access.visible_pools(command, answer, *group.caller)
                     else:

@@ -38,7 +38,7 @@ from raftkv.server.store.mvcc.ranges import RangeCursor
 from raftkv.server.store.mvcc.records import key_value
 from raftkv.server.store.mvcc.transactions import TxnCursor
 from raftkv.server.store.pools.pools import load_pools
-from raftkv.server.store.pools.reads import read_pools
+from raftkv.server.store.pools.reads import QueueCursor, read_pools
 from raftkv.server.store.sessions import load_sessions
 from raftkv.server.store.state import State
 from raftkv.server.store.steps import KEYS_PER_STEP, Steps
@@ -424,6 +424,13 @@ class Store:
         if kind in POOL_READS:
             return read_pools(state.pools, self._mvcc.revision, state.clock_ms, state.cluster.format, command)
         raise InvalidRequest(f"operation {kind} is not a read")
+
+    def queue_cursor(self, command: Command) -> QueueCursor:
+        """Start a POOL_QUEUE or POOL_QUEUE_HEAD, to be used like a `range_cursor`. Raises the same errors as `read`."""
+        state = self._state
+        validate(command, state.cluster.settings)
+        most = command[3] if command[0] == POOL_QUEUE_HEAD else None
+        return QueueCursor(state.pools.requests, self.revision, state.clock_ms, state.cluster.format, command[2], most)
 
     def range_cursor(self, command: Command) -> Cursor:
         """Start a RANGE or READ_TXN. Call `step` between other work until it returns True, then `answer()`.

@@ -3,13 +3,13 @@
 The reasons are not stored. They are computed by running the scheduler again, at the applied replicated time.
 """
 
-from typing import Any, Final, Sequence
+from typing import Any, Final, Mapping, Sequence
 
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import PoolNotFound, PoolRequestNotFound
 from raftkv.server.store.pools.ladder import Item, numbers
 from raftkv.server.store.pools.line import Line
-from raftkv.server.store.pools.model import Request, settings_of, weight_milli
+from raftkv.server.store.pools.model import Pool, Request, settings_of, weight_milli
 from raftkv.server.store.pools.pools import Pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import Decision, Reason
@@ -18,6 +18,7 @@ from raftkv.wire.pools import POOL_QUEUE, POOL_WHY, POOLS
 
 FIGURES_ROWS_MAX: Final = 500  # further down a listing, a request behind another one does not say what it lacks
 SHARES_BEFORE_MAX: Final = 5
+STEP_ROWS = 1000
 
 
 def read_pools(
@@ -41,10 +42,46 @@ def read_pools(
             raise PoolRequestNotFound(f"there is no request {command[2]!r}")
         return [OK, revision, _why(requests, request, clock_ms, store_format)]
     assert kind == POOL_QUEUE, "there are three reads"
-    wanted = command[2]
-    if wanted and wanted not in pools.pools:
-        raise PoolNotFound(f"there is no pool {wanted!r}")
-    return [OK, revision, _queue(requests, wanted, clock_ms, store_format, waiting_max)]
+    cursor = QueueCursor(requests, revision, clock_ms, store_format, command[2], waiting_max)
+    while not cursor.step():
+        pass
+    return cursor.answer()
+
+
+class QueueCursor:
+    """A queue as it is now, whose rows are made in steps. Raises PoolNotFound.
+
+    The records of pools and requests are replaced, never changed, so later entries do not affect it.
+    """
+
+    def __init__(
+        self,
+        requests: Requests,
+        revision: Revision,
+        clock_ms: Milliseconds,
+        store_format: int,
+        pool: str,
+        waiting_max: int | None,
+    ) -> None:
+        if pool and pool not in requests.pools:
+            raise PoolNotFound(f"there is no pool {pool!r}")
+        self._revision, self._clock_ms, self._pools = revision, clock_ms, dict(requests.pools)
+        granted = [request for request in requests.granted.values() if not pool or pool in request.demand]
+        self._listed = sorted(granted, key=lambda held: (held.token, held.id))
+        self._waiting = _waiting_rows(requests, pool, clock_ms, store_format, waiting_max)
+        self._rows: list[dict[str, Any]] = []
+
+    def step(self) -> bool:
+        """Make some rows. True: the answer is complete."""
+        rows, done = self._rows, len(self._rows)
+        rows += [_request_map(request, self._clock_ms) for request in self._listed[done : done + STEP_ROWS]]
+        start = max(0, done - len(self._listed))
+        for request, ahead, reason in self._waiting[start : start + STEP_ROWS - (len(rows) - done)]:
+            rows.append(_waiting_map(self._pools, request, self._clock_ms, ahead, reason))
+        return len(rows) == len(self._listed) + len(self._waiting)
+
+    def answer(self) -> Answer:
+        return [OK, self._revision, self._rows]
 
 
 def _pool_map(line: Line) -> dict[str, Any]:
@@ -58,11 +95,11 @@ def _pool_map(line: Line) -> dict[str, Any]:
     return found
 
 
-def _queue(
+def _waiting_rows(
     requests: Requests, pool: str, clock_ms: Milliseconds, store_format: int, waiting_max: int | None
-) -> list[dict[str, Any]]:
-    granted = [request for request in requests.granted.values() if not pool or pool in request.demand]
-    rows = [_request_map(request, clock_ms) for request in sorted(granted, key=lambda held: (held.token, held.id))]
+) -> list[tuple[Request, int, Reason]]:
+    """The waiting requests in order, each with how many are ahead of it and why it waits."""
+    rows: list[tuple[Request, int, Reason]] = []
     decisions: dict[str, Decision] = {}
     for name in [pool] if pool else requests.lines:
         if name not in decisions:
@@ -77,7 +114,7 @@ def _queue(
     seen = dict.fromkeys(decisions, 0)  # how many requests so far want each pool
     seen_several = dict.fromkeys(decisions, 0)  # the set of those among them that want several pools
     for turn in sorted(turns):
-        listed = len(rows) - len(granted)
+        listed = len(rows)
         if listed == waiting_max:
             break
         request = requests.waiting[turn[-1]]
@@ -92,7 +129,7 @@ def _queue(
                 seen_several[name] |= 1 << turn[-1]
         if not pool or pool in names:
             reason = decisions[min(names)].reason(request, with_figures=listed < FIGURES_ROWS_MAX)
-            rows.append(_waiting_map(requests, request, clock_ms, ahead, reason))
+            rows.append((request, ahead, reason))
     return rows
 
 
@@ -110,7 +147,7 @@ def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_for
         before |= decision.before(line, turn)
         if line.name in request.demand:
             competing |= line.order.all
-    found = _waiting_map(requests, request, clock_ms, (before & competing).bit_count(), decision.reason(request))
+    found = _waiting_map(requests.pools, request, clock_ms, (before & competing).bit_count(), decision.reason(request))
     if lane.pool.share:
         others = before & lane.order.all & ~lane.tenants[request.tenant].waiting
         found["shares"] = [_share_map(lane, request.tenant)]
@@ -134,11 +171,11 @@ def _share_map(line: Line, tenant: str) -> dict[str, Any]:
 
 
 def _waiting_map(
-    requests: Requests, request: Request, clock_ms: Milliseconds, ahead: int, reason: Reason
+    pools: Mapping[str, Pool], request: Request, clock_ms: Milliseconds, ahead: int, reason: Reason
 ) -> dict[str, Any]:
     found = _request_map(request, clock_ms)
     found["state"] = "waiting"
-    found["weight_milli"] = weight_milli(request, requests.pools, clock_ms)
+    found["weight_milli"] = weight_milli(request, pools, clock_ms)
     found["ahead"] = ahead
     found["reason"], found["details"] = reason
     return found

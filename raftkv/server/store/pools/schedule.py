@@ -29,7 +29,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from raftkv.common.units import Milliseconds
-from raftkv.server.store.pools.ladder import Bits, Item, numbers
+from raftkv.server.store.pools.ladder import Bits, Item, flags, numbers
 from raftkv.server.store.pools.line import NO_MACHINE, Line
 from raftkv.server.store.pools.machines import NEVER_MS
 from raftkv.server.store.pools.model import (
@@ -96,6 +96,7 @@ class Decision:
         self._explains = explains
         self._has_shares = self.has_teams and any(line.pool.share and line.ranked for line in lines)
         self._finds_all_heads = explains or self._has_shares
+        self._plain: bytes | None = None  # for `reason`, by number: whether a request only waits for room
         self._heads_of: dict[str, dict[int, Request]] = {}  # see `_first_heads`
         self._blocked = {line.name: _Blocked() for line in lines}
         self._blocked_count = 0
@@ -382,12 +383,22 @@ class Decision:
         if request.id in self.granted:
             return Reason(FITS, {})
         number = self.requests.number_of[request.id]
+        if self._plain is None:
+            stopped = 0
+            for line in self.lines:
+                stopped |= line.over_quota | line.held
+            self._plain = flags(self._able & ~stopped).ljust(self.requests.by_age.all.bit_length(), b"\0")
+        if self._plain[number]:
+            return self._blocked_reason(request, number, with_figures)
         if not self._able & 1 << number:
             found = self._too_large(request) or self._below_threshold(request) or self._over_quota(request)
             assert found is not None, "these are the reasons for which a request is not able"
             return found
         if stopped := self._over_quota(request) or self._behind_own(request, number):
             return stopped
+        return self._blocked_reason(request, number, with_figures)
+
+    def _blocked_reason(self, request: Request, number: int, with_figures: bool) -> Reason:
         for name in sorted(request.demand):
             head = self._first_heads(name).get(number, request)
             if head is not request:

@@ -9,7 +9,7 @@ from typing import Any, Callable, Iterator
 
 import pytest
 
-from raftkv.server.store.pools import schedule
+from raftkv.server.store.pools import reads, schedule
 from raftkv.server.store.pools.model import Pool, Request
 from raftkv.server.store.pools.reads import read_pools
 from raftkv.server.store.pools.requests import Requests
@@ -126,6 +126,17 @@ def test_shares_converge_to_the_weights_although_heads_keep_their_turn() -> None
     for one in list(sweep(bench, "bc", 14, 130))[30:]:
         used[one.tenant] += one.demand["gpus"]["gpu"]
     assert 1.6 < used["b"] / used["c"] < 2.4
+
+
+def test_a_queue_is_listed_in_steps_as_it_was_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Teams(capacity={"gpu": 3})
+    for number in range(7):
+        bench.want(f"r{number}", "a")
+    whole, cursor = bench.store.read([POOL_QUEUE, 0, ""]), bench.store.queue_cursor([POOL_QUEUE, 0, ""])
+    monkeypatch.setattr(reads, "STEP_ROWS", 2)
+    bench.end("r0")
+    assert [cursor.step() for _ in range(4)] == [False, False, False, True]
+    assert cursor.answer() == whole
 
 
 def test_explain_names_the_shares_of_the_tenants_that_come_first() -> None:
