@@ -3,17 +3,19 @@
 import sys
 from collections import Counter
 from dataclasses import replace
-from typing import Any, Callable
+from itertools import count, islice
+from random import Random
+from typing import Any, Callable, Iterator
 
 import pytest
 
-from raftkv.server.store.pools import schedule
+from raftkv.server.store.pools import reads, schedule
 from raftkv.server.store.pools.model import Pool, Request
 from raftkv.server.store.pools.reads import read_pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA, choose_grants
 from raftkv.wire.builders import upgrade_format
-from raftkv.wire.pools import POOL_QUEUE, POOL_SET, POOL_TICK, POOL_WHY
+from raftkv.wire.pools import POOL_QUEUE, POOL_REQUEST, POOL_SET, POOL_TICK, POOL_WHY
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
 from tests.unit.server.store.test_pool_schedule import arranged, request, running
 from tests.unit.server.store.test_pools import Bench
@@ -28,7 +30,8 @@ class Teams(Bench):
         self.done([POOL_TICK, 0])
 
     def want(self, name: str, tenant: str, gpus: int = 1, **options: Any) -> int:
-        return self.ask(name, demand={"gpus": {"gpu": gpus}}, tenant=tenant, **options)
+        token: int = self.done([POOL_REQUEST, 0, name, 1, {"gpus": {"gpu": gpus}}, {"tenant": tenant, **options}])[0]
+        return token
 
     def end(self, name: str) -> None:
         assert self.release(name, self.token(name))[0] == 0
@@ -84,6 +87,58 @@ def test_backfill_of_its_own_tenant_does_not_keep_a_large_request_from_the_head(
     assert [one.id for one in choose_grants(arranged(pools, [wide, older, other]), 0, TEAMS_FORMAT)] == ["other"]
 
 
+def sweep(bench: Teams, tenants: str, depth: int, releases: int) -> Iterator[Request]:
+    """Each tenant always has `depth` requests, of a size that is its letter's place. Yields the oldest grant, ended."""
+    requests, names = bench.store._state.pools.requests, (f"s{number}" for number in count())
+    for _ in range(depth):
+        for tenant in tenants:
+            bench.want(next(names), tenant, ord(tenant) - 96)
+    for _ in range(releases):
+        oldest = min((one for one in requests.granted.values() if one.id != "held"), key=lambda one: one.token)
+        bench.end(oldest.id)
+        bench.want(next(names), oldest.tenant, oldest.demand["gpus"]["gpu"])
+        yield oldest
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_an_endless_sweep_of_others_starves_no_request(seed: int) -> None:
+    """Its tenant holds a grant: for ever if that is less than its fair share. A sweep need not fill the pool."""
+    random = Random(seed)
+    tenants, weight = random.choice(["a", "ab"]), random.choice([1, 2])
+    room = {"machines": {"m": {"gpu": 16}}} if seed % 2 else {}
+    bench = Teams(capacity={"gpu": 16}, share=True, tenant_weights={"a": weight}, backfill=seed % 4 > 1, **room)
+    held = random.randint(1, 7)
+    assert bench.want("held", "large", held)
+    ended = sweep(bench, tenants, random.choice([3, 5, 14]), 60)
+    next(ended)
+    bench.want("wide", "large", 16 - held - random.randint(0, 1))
+    if held * (len(tenants) + weight) >= 16:
+        if any(one.id == "wide" or bench.token("wide") for one in islice(ended, 20)):
+            return
+        assert bench.store._state.pools.requests.lines["gpus"].used["gpu"] >= 15, "the others use the pool meanwhile"
+        bench.end("held")
+    assert any(one.id == "wide" or bench.token("wide") for one in ended)
+
+
+def test_shares_converge_to_the_weights_although_heads_keep_their_turn() -> None:
+    bench = Teams(capacity={"gpu": 24}, share=True, tenant_weights={"b": 2})
+    used: Counter[str] = Counter()
+    for one in list(sweep(bench, "bc", 14, 130))[30:]:
+        used[one.tenant] += one.demand["gpus"]["gpu"]
+    assert 1.6 < used["b"] / used["c"] < 2.4
+
+
+def test_a_queue_is_listed_in_steps_as_it_was_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Teams(capacity={"gpu": 3})
+    for number in range(7):
+        bench.want(f"r{number}", "a")
+    whole, cursor = bench.store.read([POOL_QUEUE, 0, ""]), bench.store.queue_cursor([POOL_QUEUE, 0, ""])
+    monkeypatch.setattr(reads, "STEP_ROWS", 2)
+    bench.end("r0")
+    assert [cursor.step() for _ in range(4)] == [False, False, False, True]
+    assert cursor.answer() == whole
+
+
 def test_explain_names_the_shares_of_the_tenants_that_come_first() -> None:
     bench = Teams(capacity={"gpu": 8}, share=True, tenant_weights={"big": 2})
     bench.want("b", "big", 7)
@@ -113,12 +168,12 @@ def test_backfill_knows_the_run_limits_of_grants_of_the_same_decision() -> None:
 def count_calls(work: Callable[[], object]) -> int:
     calls = 0
 
-    def count(_frame: Any, event: str, _argument: Any) -> None:
+    def note(_frame: Any, event: str, _argument: Any) -> None:
         nonlocal calls
         calls += event == "call"
 
     before = sys.getprofile()
-    sys.setprofile(count)
+    sys.setprofile(note)
     try:
         work()
     finally:
@@ -140,6 +195,10 @@ def crowded(machines: int, store_format: int) -> Requests:
         for n in range(1, 10 * machines)
     ]
     requests = arranged(pools, asked)
+    keepers: list[Request] = []
+    assert choose_grants(requests, 0, store_format, keepers) == []
+    for keeper in keepers:
+        requests.set(replace(keeper, keeps_turn=True))
     assert choose_grants(requests, 0, store_format) == []
     return requests
 
