@@ -131,6 +131,24 @@ def test_a_short_timeout_gives_the_result_that_is_there(tasks, timeout):
     assert tasks.app.AsyncResult(task_id).get(timeout=timeout) == 7
 
 
+@pytest.mark.parametrize("before", [None, "STARTED"])
+def test_a_retry_does_not_replace_a_success_that_is_stored_while_it_is_written(tasks, monkeypatch, before):
+    backend, task_id = tasks.app.backend, f"late-retry-{before}"
+    if before:
+        backend.store_result(task_id, None, before)
+    get_kv = type(backend.kv).get_kv
+
+    def succeed_after_the_read(kv, *arguments, **options):
+        found = get_kv(kv, *arguments, **options)
+        backend.store_result(task_id, 7, "SUCCESS")
+        return found
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(backend.kv), "get_kv", succeed_after_the_read)
+        backend.store_result(task_id, RuntimeError("again"), "RETRY")
+    assert tasks.app.AsyncResult(task_id).get(timeout=5) == 7
+
+
 def test_priorities_eta_revoke_and_remote_control(tasks, kv):
     app = tasks.app
     for priority in (0, 0, 9, 9, 5, 5):

@@ -5,6 +5,7 @@ Each is a key that expires by its lease, and a client that asks for one waits at
 
 import threading
 from contextlib import suppress
+from functools import partial
 from time import monotonic, sleep
 from typing import Any, Callable, Final, Iterable, Iterator, cast
 
@@ -14,7 +15,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.signals import worker_process_shutdown
 
 import raftkv
-from raftkv import Get, Put, Range, RangeResult, exists
+from raftkv import Compare, Get, ModRevision, Put, Range, RangeResult, exists
 from raftkv.client.process import fork
 from raftkv.errors import LeaseNotFound
 from raftkv.integrations.celery.address import find, without_password
@@ -125,11 +126,26 @@ class Backend(KeyValueStoreBackend):
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
-        if state != states.SUCCESS:  # it must not replace a success, so this reads first
-            return super()._store_result(task_id, result, state, traceback=traceback, request=request, **options)
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
-        self.set(self.get_key_for_task(task_id), self.encode({**meta, "task_id": task_id}))
+        key, value = self.get_key_for_task(task_id), self.encode({**meta, "task_id": task_id})
+        if state == states.SUCCESS:
+            self.set(key, value)
+        else:
+            self._set_unless_succeeded(self._prefix + key, value)
         return result
+
+    def _set_unless_succeeded(self, key: bytes, value: str | bytes) -> None:
+        """The next try of a task can succeed before its RETRY is stored, also between the read and the write here."""
+        while True:
+            stored = self.kv.get_kv(key)
+            if stored is not None and self.decode(stored.value)["status"] == states.SUCCESS:
+                return
+            unchanged = ModRevision(key) == (0 if stored is None else stored.mod_revision)
+            if self._with_lease(partial(self._put_if, unchanged, key, value)):
+                return
+
+    def _put_if(self, condition: Compare, key: bytes, value: str | bytes, lease_id: int) -> bool:
+        return self.kv.txn().if_(condition).then(Put(key, value, lease=lease_id)).commit().succeeded
 
     # Waiting.
 
