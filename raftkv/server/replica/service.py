@@ -11,6 +11,7 @@ Linearizable reads and requests about leases wait for a ReadIndex round (reads.p
 system_proposals.py.
 """
 
+from operator import itemgetter
 from typing import Any, Callable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.common.limits import Limits
@@ -39,7 +40,7 @@ from raftkv.server.replica.ports import StateMachine
 from raftkv.server.replica.reads import PendingReads, ReadExecutor
 from raftkv.server.replica.reconfiguration import Reconfiguration, Request
 from raftkv.server.replica.replica import LEASES, PORTIONS, READ_ROUNDS, WATCHES, WRITES, RunQueue
-from raftkv.server.replica.shares import Shares
+from raftkv.server.replica.shares import COUNTED, Shares
 from raftkv.server.replica.space import SPACE, SpaceControl
 from raftkv.server.replica.system_proposals import AutoCompaction, BootstrapRecord, SystemProposals
 from raftkv.server.replica.watch_service import BARRIER, WatchService
@@ -200,6 +201,7 @@ PAUSE_MS_MIN = 500
 OLD_LEADER_GRACE_DIVISOR = 4  # of an election timeout: how long answers of the previous leader are still awaited
 READ_ROUND_TIMEOUT_MS = 500  # or the election timeout, if that is longer
 BACKUP_CONFIRMATION_MS_MAX = 10_000  # a member that is further behind leaves the backup to another one
+_operation_of: Final = itemgetter(0)
 
 
 class Service:
@@ -314,7 +316,8 @@ class Service:
             return
         if store.auth.enabled and store.cluster.format < TEAMS_FORMAT:
             self._upgrade_format_for(group)
-        admitted = self._shares.admit(store, group)
+        is_unlimited = group.caller.user is None and COUNTED.isdisjoint(map(_operation_of, group.commands))
+        admitted = group if is_unlimited else self._shares.admit(store, group)
         if admitted is not None:
             self._write_queue.add(admitted, self.now_ms)
         self.run_queue.schedule(WRITES)
@@ -723,7 +726,8 @@ class Service:
                 data = encode_batch(self._clock_ms(), list(map(Group.items, groups)))
                 index, term = raft.propose(ENTRY_COMMANDS, data)
                 proposed.add(index, term, groups, self.now_ms)
-                space.on_proposed(len(data))
+                space.written_bytes += len(data)
+                space.credit_bytes -= len(data)
 
     def _clock_ms(self) -> Milliseconds:
         """Replicated time. It advances only while there is a leader, and never goes back (apply takes the maximum)."""

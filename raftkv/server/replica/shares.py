@@ -34,7 +34,8 @@ WIDE_SHARE_PERCENT: Final = 90
 """The share of a whole pool, and of a tenant in all pools: a tenant that has its share in one pool leaves room."""
 
 _POOL_REQUESTS: Final = frozenset({POOL_REQUEST, POOL_ASK, POOL_ASK_LARGE})
-_COUNTED: Final = _POOL_REQUESTS | {LEASE_GRANT, RESERVED}
+COUNTED: Final = _POOL_REQUESTS | {LEASE_GRANT, RESERVED}
+"""Without a user, only these writes can be refused here."""
 _SESSIONS: Final = "sessions"
 _ERRORS: Final[dict[str, tuple[type[RaftKVError], str]]] = {
     QUOTA_BYTES: (NoSpace, "delete keys"),
@@ -61,7 +62,7 @@ class Shares:
         is_new_session = bool(user) and group.register and store.sessions.get(group.session or b"") is None
         if not (roles or is_new_session):
             for command in group.commands:
-                if command[0] in _COUNTED:
+                if command[0] in COUNTED:
                     break
             else:
                 return group

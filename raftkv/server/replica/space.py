@@ -107,7 +107,7 @@ class SpaceControl:
         self._ask_member = ask_member
         self._own = _Member()
         self._others: dict[NodeId, _Member] = {}
-        self._written_bytes = 0
+        self.written_bytes = 0  # the leader adds each entry that it proposes, and takes it from `credit_bytes`
         self._is_compacting = False  # a COMPACT is proposed and not answered
         self._next_compaction_ms: Milliseconds = 0
         self._over_quota_since_ms: Milliseconds | None = None
@@ -133,11 +133,6 @@ class SpaceControl:
         store = self._state_machine.store
         compaction = store.compaction
         return StoreSize(store.expected_size_bytes, self._limits.quota_bytes, compaction.done, compaction.steps)
-
-    def on_proposed(self, size_bytes: int) -> None:
-        """The leader has proposed an entry of this size."""
-        self._written_bytes += size_bytes
-        self.credit_bytes -= size_bytes
 
     def tick(self, now_ms: Milliseconds, pending_bytes: int) -> None:
         """`pending_bytes`: of the writes that are proposed and not applied."""
@@ -191,12 +186,12 @@ class SpaceControl:
         self._others = {node_id: self._others.get(node_id) or _Member() for node_id in node_ids}
         sizes = []
         for node_id, member in self._others.items():
-            size, written_bytes = member.size, self._written_bytes - member.written_at_report
+            size, written_bytes = member.size, self.written_bytes - member.written_at_report
             is_filling = size is not None and _is_above(size, COMPACT_PERCENT)
             is_urgent = written_bytes >= ASK_AFTER_BYTES or (is_filling and (self.is_slowing or written_bytes > 0))
             interval_ms = INTERVAL_MS if is_urgent and not member.is_older else QUIET_INTERVAL_MS
             if not member.is_asked and now_ms >= member.asked_ms + interval_ms:
-                member.is_asked, member.asked_ms, member.written_at_question = True, now_ms, self._written_bytes
+                member.is_asked, member.asked_ms, member.written_at_question = True, now_ms, self.written_bytes
                 question = Group(member, [0], [builders.report(SPACE)], deadline_ms=now_ms + REPORT_AGE_MS_MAX)
                 self._ask_member(question, node_id)
             if size is not None and now_ms - member.reported_ms <= REPORT_AGE_MS_MAX:

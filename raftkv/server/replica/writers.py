@@ -1,9 +1,11 @@
 """Who has sent the most writes to this member in the last minutes: users, or hosts for clients without a login."""
 
+from collections import deque
 from typing import Final, NamedTuple
 
 WRITERS_MAX: Final = 1_024  # in one window; then the smaller half is forgotten
 WINDOW_S: Final = 300
+UNCOUNTED_MAX: Final = 16_384
 
 
 class WriteRate(NamedTuple):
@@ -23,6 +25,8 @@ class Writers:
         self._previous: dict[tuple[str | None, str], list[int]] = {}
         self._current_s = self._previous_s = 0.0
         self._ticked_at: float | None = None
+        self.uncounted: deque[tuple[str | None, str, int, int]] = deque(maxlen=UNCOUNTED_MAX)
+        """Arguments for `count`. A put only appends here, and the next tick counts them all."""
 
     def count(self, user: str | None, host: str, size_bytes: int, writes: int) -> None:
         """Count a group of writes, whether it will be accepted or not."""
@@ -35,8 +39,13 @@ class Writers:
         counts[0] += size_bytes
         counts[1] += writes
 
+    def _count_all(self) -> None:
+        while self.uncounted:
+            self.count(*self.uncounted.popleft())
+
     def tick(self, now_s: float) -> None:
         """`now_s`: monotonic time."""
+        self._count_all()
         if self._ticked_at is not None:
             self._current_s += now_s - self._ticked_at
         self._ticked_at = now_s
@@ -46,6 +55,7 @@ class Writers:
 
     def rates(self) -> list[WriteRate]:
         """One rate for each writer, the largest first."""
+        self._count_all()
         seconds = max(1.0, self._previous_s + self._current_s)
         return add_rates(
             [

@@ -80,7 +80,8 @@ class Store:
         self.quota_use: Final = self._state.quota_use
         self.keyspace = keyspace
         self._limits = limits
-        self._limits_in_force = LimitsInForce(limits, cluster.settings)
+        self.limits_in_force = LimitsInForce(limits, cluster.settings)
+        """This member's limits with those of the cluster. It is the same object until they change."""
         self.applied_index: Index = stored.applied_index
         self.applied_term: Term = stored.applied_term  # of the last applied entry
         self._durable_applied_index: Index = stored.applied_index
@@ -108,14 +109,6 @@ class Store:
         """
         keyspace.renew()
         return cls(keyspace, limits, load_state(keyspace), keys_per_step)
-
-    @property
-    def limits_in_force(self) -> LimitsInForce:
-        """This member's limits with those of the cluster. It is the same object until they change."""
-        settings = self._state.cluster.settings
-        if self._limits_in_force.settings is not settings:
-            self._limits_in_force = LimitsInForce(self._limits, settings)
-        return self._limits_in_force
 
     def attach_watch_hub(self, watches: WatchHub) -> None:
         """Send all events to the hub from now on. The hub outlives this store."""
@@ -354,7 +347,10 @@ class Store:
         summary = _SUMMARY.pack(entry.index, mvcc.revision, state.clock_ms, len(state.sessions.by_id))
         self.digest = zlib.crc32(b"".join((*piece, *state.effects, summary)), digest)
         self.applied_index, self.applied_term = entry.index, entry.term
-        self.history.on_applied()
+        if state.cluster.settings is not self.limits_in_force.settings:
+            self.limits_in_force = LimitsInForce(self._limits, state.cluster.settings)
+        if mvcc.history_bytes_added >= self.history.next_mark_bytes:
+            self.history.mark()
         mvcc.events.clear()
         state.effects.clear()
 

@@ -248,11 +248,13 @@ class FrameReader:
     After a ProtocolError, close the connection.
     """
 
-    __slots__ = ("_buffer", "frame_bytes_max")
+    __slots__ = ("_buffer", "frame_bytes_max", "needed_message_bytes")
 
     def __init__(self, frame_bytes_max: int) -> None:
         assert frame_bytes_max > 0, "a frame needs room"
         self.frame_bytes_max = frame_bytes_max  # raised by the owner once the handshake is over
+        self.needed_message_bytes: Callable[[], int] | None = None
+        """Asked when a frame is too large, because the limits of the cluster may have been raised."""
         self._buffer = bytearray()
 
     @property
@@ -285,6 +287,8 @@ class FrameReader:
         with memoryview(chunk) as view:
             while end - position >= _HEADER.size:
                 length, crc = _HEADER.unpack_from(chunk, position)
+                if length > self.frame_bytes_max and self.needed_message_bytes is not None:
+                    self.frame_bytes_max = max(self.frame_bytes_max, self.needed_message_bytes() + FRAME_OVERHEAD_BYTES)
                 if length > self.frame_bytes_max:
                     raise ProtocolError(f"a frame of {length} bytes exceeds the limit of {self.frame_bytes_max}")
                 body_start = position + _HEADER.size

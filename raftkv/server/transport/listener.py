@@ -18,7 +18,6 @@ from raftkv.errors import InvalidRequest, ProtocolError, RaftKVError
 from raftkv.server.transport.addresses import remote_host
 from raftkv.server.transport.conflicts import Conflicts, Origin
 from raftkv.server.transport.frames import (
-    FRAME_OVERHEAD_BYTES,
     HELLO_FRAME_BYTES_MAX,
     FrameReader,
     Goodbye,
@@ -185,9 +184,6 @@ class IncomingConnection(asyncio.Protocol):
                 return
             routed: list[RoutedMessage] = []
             own_id = self._owner.identity.node_id
-            needed_bytes = self._owner.needed_message_bytes() + FRAME_OVERHEAD_BYTES
-            if needed_bytes > self._reader.frame_bytes_max:
-                self._reader.frame_bytes_max = needed_bytes
             for message in self._reader.feed(data):
                 if isinstance(message, Goodbye):
                     self._note_goodbye()
@@ -245,6 +241,7 @@ class IncomingConnection(asyncio.Protocol):
         self.hello = hello
         self.node_id = hello.node_id
         self._reader.frame_bytes_max = self._owner.limits.peer_frame_bytes_max
+        self._reader.needed_message_bytes = self._owner.needed_message_bytes
         self._transport.write(encode_frame([self._owner.identity.hello()]))
         self._listener.establish(self, hello)
 

@@ -627,7 +627,7 @@ class NativeConnection(asyncio.Protocol, BufferingConnection, AnswerHolder):
         writes, self._writes = self._writes, Group()
         writes.session, writes.register, writes.ack_below = self._session, self._register, self._ack_below
         self._in_flight_bytes += writes.size_bytes
-        self._service.writers.count(self._caller.user, self._host, writes.size_bytes, len(writes.commands))
+        self._service.writers.uncounted.append((self._caller.user, self._host, writes.size_bytes, len(writes.commands)))
         self._service.submit_writes(self._complete(writes))
 
     def _complete(self, group: Group) -> Group:

@@ -32,7 +32,7 @@ class HistorySizes:
         # Revisions in ascending order, each with `Mvcc.history_bytes_added` at that revision. Those from before the
         # store was opened have negative figures.
         self._marks: list[tuple[Revision, int]] = [(mvcc.revision, 0)]
-        self._next_mark_bytes = MARK_BYTES_MIN
+        self.next_mark_bytes = MARK_BYTES_MIN
         self._stride = 1 + (mvcc.revision - self._oldest) // SAMPLES_MAX
         self._opened_at = mvcc.revision
         self._has_skipped = self._stride > 1
@@ -41,13 +41,12 @@ class HistorySizes:
     def _oldest(self) -> Revision:
         return max(self._mvcc.compact_revision, 1)
 
-    def on_applied(self) -> None:
-        """An entry was applied."""
+    def mark(self) -> None:
+        """Note the present size. Call it after an entry with which the history has reached `next_mark_bytes`."""
         added_bytes = self._mvcc.history_bytes_added
-        if added_bytes >= self._next_mark_bytes:
-            self._marks.append((self._mvcc.revision, added_bytes))
-            del self._marks[: self._oldest_mark()]
-            self._next_mark_bytes = added_bytes + max(MARK_BYTES_MIN, self.total_bytes // MARKS_PER_HISTORY)
+        self._marks.append((self._mvcc.revision, added_bytes))
+        del self._marks[: self._oldest_mark()]
+        self.next_mark_bytes = added_bytes + max(MARK_BYTES_MIN, self.total_bytes // MARKS_PER_HISTORY)
 
     def _oldest_mark(self) -> int:
         return max(0, bisect_right(self._marks, self._oldest, key=_revision_in) - 1)
