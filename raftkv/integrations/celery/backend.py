@@ -15,8 +15,9 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.signals import worker_process_shutdown
 
 import raftkv
-from raftkv import Compare, Get, ModRevision, Put, Range, RangeResult, exists
+from raftkv import Get, ModRevision, Put, Range, RangeResult, exists
 from raftkv.client.process import fork
+from raftkv.client.sansio.txn import Compare
 from raftkv.errors import LeaseNotFound
 from raftkv.integrations.celery.address import find, without_password
 from raftkv.integrations.celery.transport import CONNECTION_ERRORS, flush

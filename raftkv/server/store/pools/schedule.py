@@ -394,8 +394,8 @@ class Decision:
             found = self._too_large(request) or self._below_threshold(request) or self._over_quota(request)
             assert found is not None, "these are the reasons for which a request is not able"
             return found
-        if stopped := self._over_quota(request) or self._behind_own(request, number):
-            return stopped
+        if held_back := self._over_quota(request) or self._behind_own(request, number):
+            return held_back
         return self._blocked_reason(request, number, with_figures)
 
     def _blocked_reason(self, request: Request, number: int, with_figures: bool) -> Reason:
