@@ -855,9 +855,10 @@ class AsyncVerbs(AsyncWrites):
     ) -> None:
         """Set quotas of a role. None removes a quota; one that is not named stays as it is.
 
-        `bytes`: of the keys and values in the ranges that the role may write. `leases`, `pool_requests`: how many its
-        users may have together. Above a quota they get NoSpace, TooManyLeases or TooManyPoolRequests. Raises
-        RoleNotFound, InvalidRequest, or Unsupported on etcd and while a member is older than version 0.3.2.
+        `bytes`: of the keys in the ranges that the role may write; each counts 256 bytes, three times its length, and
+        its value. `leases`, `pool_requests`: how many its users may have together. Above a quota they get NoSpace,
+        TooManyLeases or TooManyPoolRequests. Raises RoleNotFound, InvalidRequest, or Unsupported on etcd and while a
+        member is older than version 0.3.2.
         """
         command = auth_requests.set_quota(role, bytes=bytes, leases=leases, pool_requests=pool_requests)
         try:

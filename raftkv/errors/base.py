@@ -3,7 +3,7 @@
 The classes name `raftkv.errors` as their module, so that tracebacks and pickles show the public path.
 """
 
-from typing import Any, ClassVar, Mapping
+from typing import Any, ClassVar, Final, Mapping
 
 _BY_CODE: dict[str, type["RaftKVError"]] = {}
 
@@ -49,6 +49,9 @@ class InvalidRequest(RaftKVError):
     __module__ = "raftkv.errors"
 
     code = "invalid_request"
+
+
+SESSIONS_ADVICE: Final = "use fewer clients, and reuse them: the session of a closed client stays for session_ttl_ms"
 
 
 def how_to_raise(limit: str) -> str:

@@ -88,8 +88,9 @@ def test_a_role_at_its_quota_ends_its_jobs_and_a_user_has_a_share_of_connections
             claim.complete("a long result" * 100)
             assert jobs.show("a").state == "succeeded"
             quotas = kv.role_quotas("team")
+            used = sum(256 + 3 * len(one.key) + len(one.value) for one in kv.range(prefix="team/").kvs)
             assert json.loads(cli("get", "team", "-o", "json"))["quotas"] == {
-                "bytes": {"limit": 1, "used": sum(len(one.key + one.value) for one in kv.range(prefix="team/").kvs)},
+                "bytes": {"limit": 1, "used": used},
                 "leases": {"limit": 1, "used": quotas["leases"].used},
             }
 

@@ -2,7 +2,7 @@
 
 from typing import Sequence
 
-from raftkv.server.store.mvcc.range_sizes import size_of
+from raftkv.server.store.mvcc.range_sizes import charge, size_of
 from raftkv.server.store.quotas import QuotaUse
 from raftkv.wire.commands import APPEND, DELETE_RANGE, GUARDED, IGNORE_VALUE, INCREMENT, PUT, TAKE, TXN, Command
 
@@ -21,10 +21,10 @@ def growth_bytes(use: QuotaUse, role: str, command: Command) -> int:
         return 0
     key, old_bytes = command[2], size_of(use.record_of(command[2]))
     if kind == PUT:
-        return 0 if command[5] & IGNORE_VALUE else len(key) + len(command[3]) - old_bytes
+        return 0 if command[5] & IGNORE_VALUE else charge(len(key), len(command[3])) - old_bytes
     if kind == APPEND:
-        return len(command[3]) + (0 if old_bytes else len(key))
-    return 0 if old_bytes else len(key) + len(str(command[3]))
+        return len(command[3]) + (0 if old_bytes else charge(len(key), 0))
+    return 0 if old_bytes else charge(len(key), len(str(command[3])))
 
 
 def _of_branch(use: QuotaUse, role: str, branch: Sequence[Command]) -> int:

@@ -10,7 +10,7 @@ The errors are those of a full cluster, because clients of all versions, and tho
 from typing import Final, Hashable, Sequence
 
 from raftkv.errors import NoSpace, RaftKVError, TooManyLeases, TooManyPoolRequests, TooManySessions
-from raftkv.errors.base import how_to_raise
+from raftkv.errors.base import SESSIONS_ADVICE, how_to_raise
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.growth import growth_bytes
 from raftkv.server.store.auth.tenants import expected_tenant
@@ -71,12 +71,16 @@ class Shares:
     def _admit_each(self, store: Store, group: Group, roles: Sequence[str], is_new_session: bool) -> Group | None:
         user = group.caller.user
         claims: Claims = []
-        if is_new_session:
+        # Root has no share, because it must be able to mend a cluster whose sessions are nearly used up.
+        if is_new_session and not store.auth.has_root_role(user):
             try:
                 self._claim(self._session(store, user), claims)
             except TooManySessions as error:
-                group.refuse(error)
-                return None
+                if any(command[1] for command in group.commands):
+                    group.refuse(error)
+                    return None
+                # Writes without a sequence only carry the session of their connection, and do not need it.
+                group.session, group.register = None, False
         session = store.sessions.get(group.session or b"")
         refusals: dict[int, Answer] = {}
         for position, command in enumerate(group.commands):
@@ -177,7 +181,7 @@ class Shares:
         free = limit - len(store.sessions) - self._claimed.of((_SESSIONS,))
         if is_over_share(own, free) or is_over_last_share(own, free, limit):
             text = share_text(f"user {user!r}", own, "sessions", "sessions_max", limit)
-            raise TooManySessions(f"{text}: use fewer clients; unused sessions expire")
+            raise TooManySessions(f"{text}: {SESSIONS_ADVICE}")
         return [((_SESSIONS,), 1), ((_SESSIONS, user), 1)]
 
 

@@ -24,7 +24,7 @@ from raftkv.errors import (
     TooManySessions,
     ValueTooLarge,
 )
-from raftkv.errors.base import how_to_raise
+from raftkv.errors.base import SESSIONS_ADVICE, how_to_raise
 from raftkv.server.store.alarms import check_alarms
 from raftkv.server.store.auth.access import caller_error, check_access, is_system_command
 from raftkv.server.store.auth.commands import AUTH_HANDLERS
@@ -145,8 +145,8 @@ def _open_session(state: State, session_id: Any, register: bool, ack_below: Any,
             raise SessionExpired()
         if len(state.sessions) >= settings.sessions_max:
             raise TooManySessions(
-                f"the limit of {settings.sessions_max} sessions is reached (sessions_max): use fewer clients; "
-                f"unused sessions expire; {how_to_raise('sessions_max')}"
+                f"the limit of {settings.sessions_max} sessions is reached (sessions_max): {SESSIONS_ADVICE}; "
+                f"{how_to_raise('sessions_max')}"
             )
         session = state.sessions.create(session_id, user)
     elif session.user != user:

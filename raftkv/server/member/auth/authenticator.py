@@ -116,7 +116,8 @@ class Authenticator:
         """A connection of `former` logs in as `user`, or ends (None). Returns the error if that exceeds a share."""
         connections, limit = self._connections, self._limits.client_connections_max
         own = connections.of(user)
-        if user != former and is_over_share(own, limit - connections.total):
+        has_share = not self._holder.store.auth.has_root_role(user)
+        if has_share and user != former and is_over_share(own, limit - connections.total):
             text = share_text(f"user {user!r}", own, "connections to this member", "client_connections_max", limit)
             return Overloaded(f"{text}: use fewer clients, or another member", details={"user": user})
         connections.add(former, -1)

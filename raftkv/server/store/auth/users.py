@@ -107,6 +107,11 @@ class Auth:
             grants = self._grants[user] = Grants(user, known.roles, permissions, is_root=ROOT in known.roles)
         return grants
 
+    def has_root_role(self, user: str | None) -> bool:
+        """Whether the user exists and has the role root."""
+        known = self.users.get(user or "")
+        return known is not None and ROOT in known.roles
+
     def is_current(self, user: str, auth_revision: int) -> bool:
         """Whether a login of this user at that auth revision is still valid."""
         known = self.users.get(user)

@@ -5,17 +5,30 @@ the position of that scan; otherwise the scan will see it. Sizes are not stored:
 """
 
 from bisect import bisect_left, bisect_right
-from typing import Callable, Iterable, Sequence, TypeAlias
+from typing import Callable, Final, Iterable, Sequence, TypeAlias
 
-from raftkv.server.store.mvcc.records import HEADER_BYTES
+from raftkv.server.store.mvcc.records import HEADER_BYTES, unpack_header
 
 Range: TypeAlias = tuple[bytes, bytes | None]  # an end of None is the end of the key space
 Scan: TypeAlias = Callable[[bytes, bytes | None], tuple[list[bytes], bytes | None]]
 
+# A key costs the store headers and room in pages, and is held more often than its value: also as the key of HEAD, and
+# in LEASES. With these charges, keys of any shape take up to about 3.5 times what they count (docs/auth.md).
+KEY_OVERHEAD_BYTES: Final = 256
+KEY_COPIES: Final = 3
+
+
+def charge(key_bytes: int, value_bytes: int) -> int:
+    """What a key and its value count for a quota."""
+    return KEY_OVERHEAD_BYTES + KEY_COPIES * key_bytes + value_bytes
+
 
 def size_of(record: bytes | None) -> int:
-    """The bytes of the key and the value of a record. 0 for None."""
-    return 0 if record is None else len(record) - HEADER_BYTES
+    """The charge for a record. 0 for None."""
+    if record is None:
+        return 0
+    key_bytes: int = unpack_header(record)[6]
+    return charge(key_bytes, len(record) - HEADER_BYTES - key_bytes)
 
 
 class RangeSize:

@@ -103,7 +103,7 @@ async def test_what_is_nearly_used_up_has_notices_and_metrics(server, monkeypatc
         [LIMITS_SET, 0, {"leases_max": 10}],
         [users.ROLE_ADD, 0, "secret"],
         [users.ROLE_GRANT_PERMISSION, 0, "secret", users.READWRITE, b"a", b"b"],
-        [users.ROLE_SET_QUOTA, 0, "secret", {"bytes": 100}],
+        [users.ROLE_SET_QUOTA, 0, "secret", {"bytes": 358}],
         *([LEASE_GRANT, 0, lease, 60_000] for lease in range(1, 8)),
     ):
         await server.api.execute(command)
@@ -113,16 +113,16 @@ async def test_what_is_nearly_used_up_has_notices_and_metrics(server, monkeypatc
     server.member.storage.store.quota_use.step()
     server.member.storage.store.leases.by_user.add("ann", 6)
     leases = "uses 9 of 10 leases (leases_max), and the rest is reserved for locks and for work that ends"
-    assert notices() == [leases, "a role uses 100 of its quota of 100 bytes"]
+    assert notices() == [leases, "a role uses 358 of its quota of 358 bytes"]
     assert notices(shows_names=True) == [
         f"{leases}; user 'ann' has the most: 6",
-        "role 'secret' uses 100 of its quota of 100 bytes",
+        "role 'secret' uses 358 of its quota of 358 bytes",
     ]
-    assert b'raftkv_role_quota{kind="bytes",role="secret"} 100' in server.metrics_text()
+    assert b'raftkv_role_quota{kind="bytes",role="secret"} 358' in server.metrics_text()
     monkeypatch.setattr(server.member.storage.store.auth, "enabled", True)
     text = server.metrics_text()
     assert b"secret" not in text
-    assert b'raftkv_role_quota_used{kind="bytes",role="#1"} 100' in text
+    assert b'raftkv_role_quota_used{kind="bytes",role="#1"} 358' in text
     assert b'raftkv_limit{name="leases_max"} 10' in text
     assert b'raftkv_limit_used{name="leases_max"} 9' in text
 

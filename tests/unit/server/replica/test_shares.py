@@ -20,6 +20,7 @@ from raftkv.wire.commands import (
     INCREMENT,
     LEASE_GRANT,
     LEASE_REVOKE,
+    LIMITS_SET,
     OK,
     PUT,
     RESERVED,
@@ -144,7 +145,7 @@ def test_a_quota_is_set_changed_and_removed_alone():
 def test_at_the_quota_of_bytes_only_growth_is_refused_and_only_for_that_role():
     teams = Teams(size=3)
     teams.do(put(b"a/1", 47), put(b"a/2", 47))
-    teams.set_quota("a", bytes=100)
+    teams.set_quota("a", bytes=624)
     growing = [
         put(b"a/3", 0),
         put(b"a/1", 48),
@@ -158,22 +159,47 @@ def test_at_the_quota_of_bytes_only_growth_is_refused_and_only_for_that_role():
     answers = teams.write(ANN, *growing, *others, member=teams.cluster.followers()[0])
     assert answers.codes == ["no_space"] * len(growing) + ["ok"] * len(others)
     error = error_of(answers[0])
-    assert error.message.startswith("role 'a' uses 100 of its quota of 100 bytes")
-    assert error.details == {"role": "a", "quota": "bytes", "limit": 100, "used": 100}
+    assert error.message.startswith("role 'a' uses 624 of its quota of 624 bytes")
+    assert error.details == {"role": "a", "quota": "bytes", "limit": 624, "used": 624}
     assert teams.granted(BOB, [put(b"b/1", 1000)]) == teams.granted(ROOT, [put(b"a/root", 1000)]) == 1
     teams.do([users.USER_GRANT_ROLE, 0, "ann", "b"])
     assert teams.write(ANN, put(b"b/2", 1), put(b"a/5", 1), delete(b"a/", b"a0")).codes == ["ok", "no_space", "ok"]
-    assert teams.granted(ANN, [put(b"a/5", 97)]) == 1
+    assert teams.granted(ANN, [put(b"a/5", 359)]) == 1
 
 
 def test_writes_in_progress_count_and_work_ends_from_a_bounded_reserve(monkeypatch):
     monkeypatch.setitem(shares.RESERVE_MIN, "bytes", 1)
     teams = Teams()
-    teams.set_quota("a", bytes=1000)
-    burst = [teams.send(caller, put(b"a/%02d" % number, 96)) for number, caller in enumerate([ANN, AMY] * 10)]
+    teams.set_quota("a", bytes=10_000)
+    burst = [teams.send(caller, put(b"a/%02d" % number, 732)) for number, caller in enumerate([ANN, AMY] * 10)]
     teams.cluster.settle()
     assert [answers.codes[0] for answers in burst] == ["ok"] * 10 + ["no_space"] * 10
-    assert teams.granted(ANN, [[RESERVED, 0, txn(put(b"a/r%d" % number, 46))] for number in range(5)]) == 2
+    assert teams.granted(ANN, [[RESERVED, 0, txn(put(b"a/r%d" % number, 232))] for number in range(5)]) == 2
+
+
+@pytest.mark.parametrize("command", [put(b"a/1", 1), [APPEND, 0, b"a/1", b"x"], [INCREMENT, 0, b"a/1", 1]])
+def test_a_tiny_key_is_charged_its_overhead(command):
+    teams = Teams()
+    teams.set_quota("a", bytes=265)
+    assert teams.write(ANN, command).codes == ["no_space"]
+    teams.set_quota("a", bytes=266)
+    assert teams.write(ANN, command).codes == ["ok"]
+    assert quotas_of(teams.store, "a") == {"bytes": [266, 266]}
+
+
+def test_root_has_no_share_of_sessions_and_writes_without_a_sequence_need_none():
+    teams = Teams(sessions_max=10)
+
+    def in_session(caller: Caller, number: int, command: Command) -> Answers:
+        return teams.write(caller, command, session=bytes([number]) * 16, register=True)
+
+    write = [PUT, 1, b"a/1", b"", 0, 0]
+    assert [in_session(ROOT, n, write).codes[0] for n in range(11)] == ["ok"] * 10 + ["too_many_sessions"]
+    assert "session_ttl_ms" in error_of(in_session(ANN, 20, write)[0]).message
+    lease = teams.write(ANN, LONG)[0][2]
+    assert in_session(ANN, 21, [LEASE_REVOKE, 0, lease]).codes == ["ok"]
+    assert in_session(ROOT, 22, [LIMITS_SET, 0, {"sessions_max": 20}]).codes == ["ok"]
+    assert in_session(ROOT, 23, write).codes == ["ok"]
 
 
 def test_a_retry_gets_its_first_answer_at_the_quota():
@@ -202,7 +228,7 @@ def test_existing_keys_are_counted_in_steps_while_they_change(monkeypatch, seed)
         teams.do(put(one, chance.randrange(20)), put(two, 1), delete(three, three + b"2"), put(four, 3, lease))
         teams.do([APPEND, 0, five, b"xy"], [LEASE_REVOKE, 0, lease])
         teams.store.quota_use.step()
-    sizes = {key: len(key) + len(kv[5]) for key in keys if (kv := teams.store.read(builders.get(key))[2])}
+    sizes = {key: 256 + 3 * len(key) + len(kv[5]) for key in keys if (kv := teams.store.read(builders.get(key))[2])}
     assert quotas_of(teams.store, "a")["bytes"][1] == sum(sizes[key] for key in sizes if not b"b/" <= key < b"b/3")
     assert quotas_of(teams.store, "b")["bytes"][1] == sum(sizes[key] for key in sizes if key.startswith(b"b/"))
 
@@ -214,7 +240,7 @@ def test_every_member_counts_by_itself(monkeypatch):
     teams.set_quota("a", bytes=10)
     teams.cluster.pass_time(300)
     for member in teams.cluster.members.values():
-        assert quotas_of(member.storage.store, "a") == {"bytes": [10, 1000]}
+        assert quotas_of(member.storage.store, "a") == {"bytes": [10, 27_400]}
 
 
 def test_the_users_of_a_role_share_its_leases_and_pool_requests():
@@ -307,7 +333,8 @@ def test_listings_of_pools_are_answered_one_in_each_turn():
 
 def test_a_user_has_a_share_of_sessions_and_of_queued_writes():
     teams = Teams(sessions_max=10, pending_writes_max=20)
-    opened = [teams.write(ANN, put(b"a/1", 1), session=bytes([n]) * 16, register=True).codes[0] for n in range(10)]
+    write = [PUT, 1, b"a/1", b"x", 0, 0]
+    opened = [teams.write(ANN, write, session=bytes([n]) * 16, register=True).codes[0] for n in range(10)]
     assert opened == ["ok"] * 8 + ["too_many_sessions"] * 2
     assert teams.write(BOB, put(b"b/1", 1), session=b"b" * 16, register=True).codes == ["ok"]
     for _ in range(2):
