@@ -18,6 +18,7 @@ class Rules:
         self.running = [one for one in requests if not one.waits]
         self.waiting = [one for one in requests if one.waits]
         self.blocked: list[Request] = []
+        self.heads: dict[tuple[str, str], Request] = {}  # by pool and place
         self.starts_ms: dict[str, int] = {}
         self.granted: dict[str, dict[str, str]] = {}
         self.kinds: dict[str, str] = {}
@@ -52,6 +53,13 @@ class Rules:
             return kind
         is_behind = any(self.head(name, place) for name in request.demand for place in self.places(request, name))
         self.blocked.append(request)
+        for name in request.demand:
+            usable = [place for place in self.fitting(request, name) if self.head(name, place) is None]
+            needs_one = usable and self.pools[name].share
+            for place in (
+                [self.tightest(name, request.demand[name], usable)] if needs_one else self.places(request, name)
+            ):
+                self.heads.setdefault((name, place), request)
         if self.has_teams:
             self.start_ms(request)
         return schedule.BEHIND if is_behind else schedule.HEAD
@@ -158,7 +166,7 @@ class Rules:
         return [place for place in self.places(request, name) if covers(self.free(name, place, at_ms), wanted)]
 
     def head(self, name: str, place: str) -> Request | None:
-        return next((one for one in self.blocked if name in one.demand and place in self.places(one, name)), None)
+        return self.heads.get((name, place))
 
     def end_ms(self, request: Request) -> int:
         if not request.max_run_ms or (request.id in self.granted and not self.has_teams):
@@ -192,17 +200,19 @@ class Rules:
         for name, wanted in request.demand.items():
             pool, fitting = self.pools[name], self.fitting(request, name)
             usable = [place for place in fitting if self.head(name, place) is None]
-            if not usable and pool.backfill:
+            if not usable and (pool.backfill or pool.share):
                 if not pool.machines and self.has_spare(name, wanted):
                     continue
-                if request.max_run_ms:
+                if pool.backfill and request.max_run_ms:
                     usable = [place for place in fitting if ends_ms <= self.start_ms(self.head(name, place))]
             if not usable:
                 return None
             if pool.machines:
-                left = {place: [self.free(name, place)[resource] for resource in sorted(wanted)] for place in usable}
-                machines[name] = min(sorted(usable), key=left.__getitem__)
+                machines[name] = self.tightest(name, wanted, usable)
         return machines
+
+    def tightest(self, name: str, wanted: Amounts, places: list[str]) -> str:
+        return min(sorted(places), key=lambda place: [self.free(name, place)[resource] for resource in sorted(wanted)])
 
 
 def covers(has: Amounts, wanted: Amounts) -> bool:

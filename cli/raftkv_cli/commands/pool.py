@@ -118,6 +118,7 @@ def create(call: Call) -> None:
         raise UsageError("create needs the capacity of the pool (gpu=8,mem=512) or --machines")
     call.client.pool(call.arguments["NAME"]).create(None if capacity is None else amounts(capacity), **settings(call))
     _warn_of_idle_quotas(call, settings(call))
+    _warn_of_unknown_tenants(call, settings(call))
     call.show_ok()
 
 
@@ -134,6 +135,7 @@ def set_(call: Call) -> None:
         raise UsageError("set needs a new capacity (gpu=8,mem=512) or one of the settings")
     call.client.pool(call.arguments["NAME"]).set(replace=call.flag("--replace"), **changed)
     _warn_of_idle_quotas(call, changed)
+    _warn_of_unknown_tenants(call, changed)
     call.show_ok()
 
 
@@ -150,6 +152,21 @@ def _warn_of_idle_quotas(call: Call, changed: Mapping[str, Any]) -> None:
                 call.verb,
                 f"warning: the quota for {', '.join(map(repr, unknown))} limits nothing: "
                 f"pool {info.name!r} has only {', '.join(map(repr, sorted(info.capacity)))}",
+            )
+
+
+def _warn_of_unknown_tenants(call: Call, changed: Mapping[str, Any]) -> None:
+    """Such a tenant is accepted, because its role may be added later, and some users may name any tenant."""
+    entries = [entry for setting in ("quotas", "tenant_weights") for entry in changed.get(setting, {}).items()]
+    named = {tenant for tenant, value in entries if value is not None} - {"*"}
+    with suppress(RaftKVError):  # the change was made, and not every user may list users and roles
+        if not named or not call.client.auth_status().enabled:
+            return
+        if unknown := sorted(named - {*call.client.user_list(), *call.client.role_list()}):
+            write_message(
+                call.verb,
+                f"warning: no user or role is named {', '.join(map(repr, unknown))}: "
+                "check the tenant's spelling with `raftkv role list` and `raftkv user list`",
             )
 
 

@@ -13,10 +13,12 @@ The rules. Those marked (T) hold from TEAMS_FORMAT on. tests/properties/pool_rul
    it gets one of them (machines.py).
 5. A request that is not granted blocks its pools for those behind it, so that large requests do not starve. In a pool
    with machines it blocks only those that are large enough. The first one to block a pool or machine is its *head*.
+   (T) With `share`, one that only waits for another pool blocks just the machine that it would get.
 6. With `backfill`, a request is granted behind a head if it must end before the head can start at the latest. That time
    follows from the run limits of the grants; (T) also of those just made. In a pool without machines it is also
    granted if enough is left for all requests ahead of it, and (T) fewer than BACKFILL_DEPTH of them want each of its
-   resources.
+   resources. (T) With `share`, this second way is open without `backfill`, so that a wait for another pool idles no
+   more than the waiting request wants.
 7. (T) A head whose turn depends on shares *keeps its turn* once a decision leaves some of each resource that it wants
    idle in a pool or machine that it blocks. From then on it comes before all shares of its class. Otherwise the
    releases that it waits for would lower the shares of others, who would take the room back. The decision is repeated.
@@ -74,6 +76,11 @@ class _Blocked:
         self.kept: Bits = 0  # the machines of all heads
         self.wanted: Amounts = {}  # in a pool without machines
         self.counts: dict[str, int] = {}  # how many want each resource
+
+
+def _lends(line: Line) -> bool:
+    """Whether a pool without machines grants what its blocked requests do not want (rule 6)."""
+    return line.pool.backfill or line.pool.share
 
 
 class Decision:
@@ -259,7 +266,7 @@ class Decision:
                     return None
                 chosen[line.name] = machines.names[machines.free.smallest(sorted(wanted), usable)]
             elif blocked.heads:
-                if line.pool.backfill and all(amount <= self._spare(line, name) for name, amount in wanted.items()):
+                if _lends(line) and all(amount <= self._spare(line, name) for name, amount in wanted.items()):
                     continue
                 if not may_backfill or ends_ms > self._start_ms(blocked.heads[0][0]):
                     return None
@@ -304,6 +311,8 @@ class Decision:
         wanted, blocked = request.demand[line.name], self._blocked[line.name]
         if line.pool.machines:
             if kept := line.machines.large_enough(wanted, request.avoid) & ~blocked.kept:
+                if line.pool.share and (fitting := line.machines.free.enough(wanted, kept)):
+                    kept = 1 << line.machines.free.smallest(sorted(wanted), fitting)
                 blocked.heads.append((request, kept))
                 blocked.kept |= kept
             return False
@@ -316,7 +325,7 @@ class Decision:
         if not blocked.heads:
             blocked.heads.append((request, 0))
             return False
-        return line.pool.backfill and bool(had_spare) and all(self._spare(line, name) > 0 for name in had_spare)
+        return _lends(line) and bool(had_spare) and all(self._spare(line, name) > 0 for name in had_spare)
 
     def _kind(self, request: Request) -> Item:
         pool = self.requests.lane(request).pool
@@ -342,7 +351,7 @@ class Decision:
                 needed |= line.could_get.on(line.machines.all ^ blocked.kept, mine) if blocked.kept else mine
             elif not blocked.heads:
                 needed |= mine
-            elif line.pool.backfill:
+            elif _lends(line):
                 for resource, ladder in line.wants.items():
                     if hopeful & ladder.all and self._spare(line, resource) > 0:
                         needed |= mine & ladder.all
@@ -364,10 +373,12 @@ class Decision:
                 found |= self._short(head, line.fit_now.on(kept, among))
             return found
         fitting = line.within({resource: self.free(line, resource) for resource in line.wants}, among)
-        if not heads:
-            return 0 if blocked.heads else fitting
+        if not blocked.heads:
+            return fitting
+        if not _lends(line):
+            return 0
         spare = {resource: self._spare(line, resource) for resource in line.wants}
-        return line.within(spare, fitting) | self._short(heads[0][0], fitting)
+        return line.within(spare, fitting) | (self._short(heads[0][0], fitting) if heads else 0)
 
     def _short(self, head: Request, among: Bits) -> Bits:
         """The requests that end before a head starts. A start that must not be fixed yet counts as late enough."""

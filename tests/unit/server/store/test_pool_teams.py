@@ -228,3 +228,14 @@ def test_a_change_in_one_pool_starts_no_decision_in_another(monkeypatch: pytest.
     requests.set(request("new", {"other": {"gpu": 1}}, 999))
     assert [one.id for one in choose_grants(requests, 5, TEAMS_FORMAT)] == ["new"]
     assert decided == ["other"]
+
+
+@pytest.mark.parametrize("machines", [{}, {f"m{number}": {"gpu": 1} for number in range(3)}])
+def test_a_wait_for_another_pool_idles_only_what_the_request_wants(machines: dict[str, dict[str, int]]) -> None:
+    bench = Teams(capacity={"gpu": 3}, machines=machines, share=True)
+    bench.store._state.pools.set_pool("licences", Pool(capacity={"solver": 1}))
+    assert bench.ask("holder", demand={"licences": {"solver": 1}}, tenant="speech")
+    assert not bench.ask("both", demand={"gpus": {"gpu": 1}, "licences": {"solver": 1}}, tenant="speech")
+    assert [bool(bench.want(f"v{number}", "vision")) for number in range(3)] == [True, True, False]
+    bench.end("holder")
+    assert bench.token("both")
