@@ -204,9 +204,10 @@ class ReadExecutor:
     has been read, so it is dropped and read again later.
     """
 
-    __slots__ = ("_read_in_part", "_state_machine", "_waiting", "has_room", "pending_commands")
+    __slots__ = ("_clock_ms", "_read_in_part", "_state_machine", "_waiting", "has_room", "pending_commands")
 
-    def __init__(self, state_machine: StateMachine) -> None:
+    def __init__(self, state_machine: StateMachine, clock_ms: Callable[[], Milliseconds]) -> None:
+        self._clock_ms = clock_ms  # replicated time
         self._state_machine = state_machine
         # By client, so that thousands of reads of one that does not read its answers are skipped at once. What is held
         # back has a place of its own, because small reads of all clients of a protocol can have the same sink.
@@ -331,12 +332,14 @@ class ReadExecutor:
                         if answers:
                             break  # each takes as long as a whole portion
                         if command[0] in _LISTINGS:
-                            listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(command)
+                            listing = unfinished.cursor = unfinished.cursor or store.queue_cursor(
+                                command, self._clock_ms()
+                            )
                             if not listing.step():
                                 break
                             answer, unfinished.cursor = listing.answer(), None
                         else:
-                            answer = store.read(command)
+                            answer = store.read(command, self._clock_ms())
                         if is_guarded:
                             answer = store.access.visible_pools(command, answer, *group.caller)
                     else:

@@ -235,7 +235,7 @@ class Service:
         self._shares = Shares()
         self._proposed_writes = ProposedWrites()
         self._pending_reads = PendingReads(first_read_context)
-        self._read_executor = ReadExecutor(state_machine)
+        self._read_executor = ReadExecutor(state_machine, self._clock_ms)
         self._lessor = Lessor(state_machine, self._submit_first, self._pending_reads, self.run_queue)
         self._write_queue = WriteQueue(limits.entry_bytes_max)
         self._forwarding = Forwarding(forwarder, first_read_context, limits)

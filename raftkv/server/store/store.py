@@ -393,8 +393,10 @@ class Store:
         mvcc.stats.ranges += len(answers)
         return answers, size_bytes
 
-    def read(self, command: Command) -> Answer:
+    def read(self, command: Command, now_ms: Milliseconds = 0) -> Answer:
         """Answer any read in one step. A range that may be large needs `range_cursor` instead.
+
+        `now_ms`: the replicated time, if it is known to be later than the last entry, for the durations in pools.
 
         Raises InvalidRequest or a subclass, FutureRevision, Compacted, UserNotFound, RoleNotFound, PoolNotFound or
         PoolRequestNotFound.
@@ -416,17 +418,21 @@ class Store:
             return read_auth(state, command)
         if kind == POOL_QUEUE_HEAD:
             listing = [POOL_QUEUE, *command[1:3]]
-            return read_pools(state.pools, self.revision, state.clock_ms, state.cluster.format, listing, command[3])
+            return read_pools(
+                state.pools, self.revision, state.clock_ms, state.cluster.format, listing, command[3], now_ms
+            )
         if kind in POOL_READS:
-            return read_pools(state.pools, self._mvcc.revision, state.clock_ms, state.cluster.format, command)
+            return read_pools(state.pools, self.revision, state.clock_ms, state.cluster.format, command, None, now_ms)
         raise InvalidRequest(f"operation {kind} is not a read")
 
-    def queue_cursor(self, command: Command) -> QueueCursor:
+    def queue_cursor(self, command: Command, now_ms: Milliseconds = 0) -> QueueCursor:
         """Start a POOL_QUEUE or POOL_QUEUE_HEAD, to be used like a `range_cursor`. Raises the same errors as `read`."""
         state = self._state
         validate(command, state.cluster.settings)
         most = command[3] if command[0] == POOL_QUEUE_HEAD else None
-        return QueueCursor(state.pools.requests, self.revision, state.clock_ms, state.cluster.format, command[2], most)
+        return QueueCursor(
+            state.pools.requests, self.revision, state.clock_ms, state.cluster.format, command[2], most, now_ms
+        )
 
     def range_cursor(self, command: Command) -> Cursor:
         """Start a RANGE or READ_TXN. Call `step` between other work until it returns True, then `answer()`.

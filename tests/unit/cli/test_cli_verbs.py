@@ -321,3 +321,19 @@ def test_a_pool_that_may_not_be_read_can_be_used(cli, monkeypatch):
     for options in ((), ("--max-run", "9")):
         ran = cli("pool", "acquire", "fleet", "merges=1", *options, "--", "sh", "-c", script)
         assert ran == (OK, b"r g/r 7 m1\n", "")
+
+
+@pytest.mark.parametrize(
+    ("enabled", "tenant", "warns"), [(True, "speach", True), (True, "speech", False), (False, "speach", False)]
+)
+def test_pool_set_warns_of_a_tenant_that_is_no_user_or_role(cli, monkeypatch, enabled, tenant, warns):
+    client = SimpleNamespace(
+        pool=lambda name: SimpleNamespace(set=lambda **settings: None),
+        auth_status=lambda: SimpleNamespace(enabled=enabled),
+        user_list=lambda: ["ann"],
+        role_list=lambda: ["speech"],
+    )
+    monkeypatch.setattr("raftkv_cli.call.open_client", lambda settings: nullcontext(client))
+    code, _, errors = cli("pool", "set", "gpu", "--tenant-weight", f"{tenant}=2,ann=1,*=1")
+    assert code == OK
+    assert f"no user or role is named {tenant!r}:" in errors if warns else not errors

@@ -1,6 +1,7 @@
 """The reads of pools: their usage, the queue, and why a request waits.
 
 The reasons are not stored. They are computed by running the scheduler again, at the applied replicated time.
+That time stands still on an idle cluster, so durations are counted up to `now_ms` if that is later: the leader's clock.
 """
 
 from typing import Any, Final, Mapping, Sequence
@@ -28,6 +29,7 @@ def read_pools(
     store_format: int,
     command: Sequence[Any],
     waiting_max: int | None = None,
+    now_ms: Milliseconds = 0,
 ) -> Answer:
     """Answer a valid POOLS, POOL_QUEUE or POOL_WHY. Raises PoolNotFound or PoolRequestNotFound.
 
@@ -40,9 +42,10 @@ def read_pools(
         request = requests.get(command[2])
         if request is None:
             raise PoolRequestNotFound(f"there is no request {command[2]!r}")
-        return [OK, revision, _why(requests, request, clock_ms, store_format)]
+        found = _why(requests, request, clock_ms, store_format)
+        return [OK, revision, found | _request_map(request, max(clock_ms, now_ms))]
     assert kind == POOL_QUEUE, "there are three reads"
-    cursor = QueueCursor(requests, revision, clock_ms, store_format, command[2], waiting_max)
+    cursor = QueueCursor(requests, revision, clock_ms, store_format, command[2], waiting_max, now_ms)
     while not cursor.step():
         pass
     return cursor.answer()
@@ -62,10 +65,12 @@ class QueueCursor:
         store_format: int,
         pool: str,
         waiting_max: int | None,
+        now_ms: Milliseconds,
     ) -> None:
         if pool and pool not in requests.pools:
             raise PoolNotFound(f"there is no pool {pool!r}")
         self._revision, self._clock_ms, self._pools = revision, clock_ms, dict(requests.pools)
+        self._now_ms = max(clock_ms, now_ms)
         granted = [request for request in requests.granted.values() if not pool or pool in request.demand]
         self._listed = sorted(granted, key=lambda held: (held.token, held.id))
         self._waiting = _waiting_rows(requests, pool, clock_ms, store_format, waiting_max)
@@ -74,10 +79,12 @@ class QueueCursor:
     def step(self) -> bool:
         """Make some rows. True: the answer is complete."""
         rows, done = self._rows, len(self._rows)
-        rows += [_request_map(request, self._clock_ms) for request in self._listed[done : done + STEP_ROWS]]
+        rows += [_request_map(request, self._now_ms) for request in self._listed[done : done + STEP_ROWS]]
         start = max(0, done - len(self._listed))
         for request, ahead, reason in self._waiting[start : start + STEP_ROWS - (len(rows) - done)]:
-            rows.append(_waiting_map(self._pools, request, self._clock_ms, ahead, reason))
+            row = _waiting_map(self._pools, request, self._clock_ms, ahead, reason)
+            row["waited_ms"] = self._now_ms - request.submitted_ms
+            rows.append(row)
         return len(rows) == len(self._listed) + len(self._waiting)
 
     def answer(self) -> Answer:

@@ -239,3 +239,12 @@ def test_a_wait_for_another_pool_idles_only_what_the_request_wants(machines: dic
     assert [bool(bench.want(f"v{number}", "vision")) for number in range(3)] == [True, True, False]
     bench.end("holder")
     assert bench.token("both")
+
+
+def test_a_later_clock_changes_the_time_waited_and_no_reason() -> None:
+    bench = Teams(threshold=1, age_weight=3_600)
+    assert not bench.want("light", "speech")
+    why = bench.store.read([POOL_WHY, 0, "light"])[2]
+    later = {**why, "waited_ms": 6_000}
+    assert bench.store.read([POOL_WHY, 0, "light"], bench.store.clock_ms + 6_000)[2] == later
+    assert bench.store.read([POOL_QUEUE, 0, ""], bench.store.clock_ms + 6_000)[2] == [later]
