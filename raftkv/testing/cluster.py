@@ -142,7 +142,8 @@ class Cluster:
         patch(pickling, "_make", refusals.remake)  # a pickle names the function that makes its client
         self._earlier_threads = set(threading.enumerate())
         factories: dict[object, _MemoryFactory] = {}  # a client shares its factory with the client of `kv.start`
-        for kv in [each() for each in engine_choice.clients.copy().values()]:
+        # Not `copy`: a garbage collection within it can remove a client, and leaves a damaged copy in Python 3.11.
+        for kv in [each() for each in list(engine_choice.clients.values())]:
             if not hasattr(kv, "_kv_engine") or kv is None or kv._is_closed:  # its constructor may have failed
                 continue
             former = kv._engine_factory
