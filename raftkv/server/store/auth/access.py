@@ -11,10 +11,11 @@ The user of a write group is checked once, before its session is used, so that a
 session unchanged. Commands that members propose have no user. They are not checked, because no client can send them.
 """
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Callable, Final, Iterable, Sequence
 
 from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
-from raftkv.server.store.auth.permissions import Grants
+from raftkv.server.store.auth.permissions import Coverage, Grants
 from raftkv.server.store.auth.pool_rights import PoolGrants, PoolRights
 from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.leases.leases import Leases
@@ -104,6 +105,8 @@ from raftkv.wire.validate import validate
 if TYPE_CHECKING:
     from raftkv.server.store.state import State
 
+_FEW_KEYS: Final = 16
+
 
 class Access:
     """Checks commands against the applied state.
@@ -190,7 +193,7 @@ def _put(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     if flags & PREV_KV:
         _require(grants.read.covers_key(key))
     if lease_id:
-        _require(grants.write.covers_all(_keys_of(leases, lease_id)))
+        _require(grants.write.covers_all(_keys_to_check(leases, lease_id, grants.write)))
 
 
 def _delete_range(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -221,7 +224,7 @@ def _change_in_place(leases: Leases, grants: Grants, command: Sequence[Any]) -> 
     _require(grants.write.covers_key(command[2]))
     _require(grants.read.covers_key(command[2]))
     if len(command) > 4 and command[4]:
-        _require(grants.write.covers_all(_keys_of(leases, command[4])))
+        _require(grants.write.covers_all(_keys_to_check(leases, command[4], grants.write)))
 
 
 def _guarded(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -244,19 +247,19 @@ def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _lease_revoke(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    keys = _keys_of(leases, command[2])
+    keys = _keys_to_check(leases, command[2], grants.write)
     _require(grants.write.covers_all(keys) or (isinstance(grants, PoolGrants) and all(map(grants.may_end_key, keys))))
 
 
 def _keep_alive(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     for lease_id in command[1]:
-        keys = _keys_of(leases, lease_id)
+        keys = _keys_to_check(leases, lease_id, grants.write)
         _require(grants.write.covers_all(map(permission_key, keys)) or grants.write.covers_all(keys))
 
 
 def _lease_ttl(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     if command[1] & WITH_KEYS:
-        _require(grants.read.covers_all(_keys_of(leases, command[2])))
+        _require(grants.read.covers_all(_keys_to_check(leases, command[2], grants.read)))
 
 
 def _get(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -297,7 +300,7 @@ def _pool_request(leases: Leases, grants: Grants, command: Sequence[Any]) -> Non
         grants.check_request(command[2], command[4])
     else:
         _require(grants.write.covers_key(grant_key(command[2])))
-    _require(grants.write.covers_all(_keys_of(leases, command[3])))
+    _require(grants.write.covers_all(_keys_to_check(leases, command[3], grants.write)))
 
 
 def _pool_release(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -315,9 +318,22 @@ def _pool_read(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
         _require(grants.read.covers(KEY_PREFIX, prefix_range_end(KEY_PREFIX)))
 
 
-def _keys_of(leases: Leases, lease_id: int) -> Iterable[bytes]:
+def _keys_to_check(leases: Leases, lease_id: int, coverage: Coverage) -> Iterable[bytes]:
+    """The keys of a lease, without those of a large one that are certainly covered.
+
+    Otherwise each put on a lease would take as long as the lease has keys.
+    """
     lease = leases.get(lease_id)
-    return () if lease is None else lease.keys
+    if lease is None:
+        return ()
+    if len(lease.keys) <= _FEW_KEYS:
+        return lease.keys
+    return lease.keys_where(tuple(coverage.ranges()), partial(_is_in_doubt, coverage))
+
+
+def _is_in_doubt(coverage: Coverage, key: bytes) -> bool:
+    """The rights for the keys of pools depend on the owners of requests, and not only on the ranges."""
+    return key.startswith(KEY_PREFIX) or not coverage.covers_key(key)
 
 
 _POOL_RULES: Final = (_pool_change, _pool_request, _pool_release, _pool_read, _lease_revoke, _get)

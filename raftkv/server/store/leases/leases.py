@@ -10,7 +10,7 @@ expires a lease itself. Leases and attachments are kept in memory. Each commit w
 
 import struct
 from collections import deque
-from typing import Any, Final, Iterator, NamedTuple, Sequence
+from typing import Any, Callable, Final, Hashable, Iterator, NamedTuple, Sequence
 
 import msgpack
 
@@ -25,6 +25,7 @@ _SCAN_ITEMS: Final = 4096
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 
 GRANTED_OR_ENDED_MAX: Final = 1_000_000  # then they are dropped: a store that only replays a log has no lessor
+FILTERS_MAX: Final = 64  # of one lease
 LOST_KEYS_MAX: Final = 100_000  # the last ones are kept
 
 
@@ -35,7 +36,7 @@ class Lease:
     `user`: who was granted it, or "". Unless it `stores_user`, a member forgets that when it restarts.
     """
 
-    __slots__ = ("keys", "remaining_ms", "stores_user", "ttl_ms", "user")
+    __slots__ = ("filters", "keys", "remaining_ms", "stores_user", "ttl_ms", "user")
 
     def __init__(
         self, ttl_ms: Milliseconds, remaining_ms: Milliseconds, user: str = "", stores_user: bool = True
@@ -45,6 +46,20 @@ class Lease:
         self.ttl_ms = ttl_ms
         self.remaining_ms = remaining_ms
         self.keys: set[bytes] = set()
+        self.filters: dict[Hashable, tuple[Callable[[bytes], bool], set[bytes]]] | None = None
+
+    def keys_where(self, name: Hashable, condition: Callable[[bytes], bool]) -> set[bytes]:
+        """The keys that meet a condition. The set is kept up to date, so that the next call costs nothing.
+
+        Conditions of the same `name` must be equal, and depend on nothing but the key.
+        """
+        if self.filters is None:
+            self.filters = {}
+        if name not in self.filters:
+            if len(self.filters) >= FILTERS_MAX:
+                del self.filters[next(iter(self.filters))]
+            self.filters[name] = condition, set(filter(condition, self.keys))
+        return self.filters[name][1]
 
     def record(self) -> tuple[Any, ...]:
         """What is stored of it."""
@@ -179,12 +194,21 @@ class Leases:
 
     def attach(self, lease_id: int, key: bytes) -> None:
         """Attach the newest version of a key to a lease."""
-        self._leases[lease_id].keys.add(key)
+        lease = self._leases[lease_id]
+        lease.keys.add(key)
+        if lease.filters is not None:
+            for condition, keys in lease.filters.values():
+                if condition(key):
+                    keys.add(key)
         self._attachments_changed[_ID.pack(lease_id) + key] = True
 
     def detach(self, lease_id: int, key: bytes) -> None:
         """Detach a key from a lease."""
-        self._leases[lease_id].keys.remove(key)
+        lease = self._leases[lease_id]
+        lease.keys.remove(key)
+        if lease.filters is not None:
+            for _, keys in lease.filters.values():
+                keys.discard(key)
         self._attachments_changed[_ID.pack(lease_id) + key] = False
 
     def _note_granted_or_ended(self, lease_id: int, granted: bool) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from raftkv.client.sansio import pool_requests
 from raftkv.errors import PermissionDenied
+from raftkv.server.store.auth.permissions import Coverage
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.wire import builders, users
@@ -265,3 +266,21 @@ def test_a_refused_change_does_not_upgrade_the_format_and_old_commands_keep_thei
     assert teams.ask("root", "far", avoid=[*machines, "m500"]) == "ok"
     assert teams.store.cluster.format == TEAMS_FORMAT
     assert teams.do("root", one_more) == "ok"
+
+
+def test_the_check_of_a_large_lease_costs_the_same_for_each_put_and_follows_its_keys(monkeypatch) -> None:
+    teams = Teams()
+    lease = LEASES["fay"]
+
+    def put(user: str, key: bytes, lease: int = lease) -> str:
+        return teams.do(user, [PUT, 0, key, b"", lease, 0])
+
+    assert {put("fay", b"data/%d" % number) for number in range(200)} == {"ok"}
+    checked, covers_key = [], Coverage.covers_key
+    monkeypatch.setattr(Coverage, "covers_key", lambda self, key: checked.append(key) or covers_key(self, key))
+    assert put("fay", b"data/next") == "ok"
+    assert set(checked) == {b"data/next"}
+    assert [put("root", b"foreign"), put("fay", b"data/x")] == ["ok", DENIED]
+    assert [put("root", b"foreign", 0), put("fay", b"data/x")] == ["ok", "ok"]
+    assert teams.do("root", [users.ROLE_REVOKE_PERMISSION, 0, "pools", b"data/", b"data0"]) == "ok"
+    assert teams.do("fay", [LEASE_REVOKE, 0, lease]) == DENIED
