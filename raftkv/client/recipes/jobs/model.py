@@ -53,6 +53,7 @@ HISTORY_MAX: Final = 100
 SHORT_HISTORY: Final = 4
 OWNERS_LISTED_MAX: Final = 100
 MACHINES_MAX: Final = 20
+KEYS_PER_JOB_MAX: Final = 16
 
 TEXTS: Final = ("progress", "result", "error")
 ARGUMENTS: Final = (
@@ -360,6 +361,15 @@ _STORED: Final = tuple(each.name for each in fields(Job) if each.name != "revisi
 _DEFAULTS: Final[Mapping[str, Any]] = {
     each.name: each.default if each.default_factory is MISSING else each.default_factory() for each in fields(Job)
 }
+
+
+def size_bytes_max(job: Job) -> int:
+    """A bound for the size of the document and its index entries that is quicker than `pack`."""
+    texts = [job.payload, job.progress, job.result, job.error, job.link, *job.labels, *job.labels.values()]
+    names = [*job.needs, *job.follows, *job.waits_for, *job.unmet, *job.owners, *job.failed_on]
+    letters = sum(map(len, (*texts, *names))) + len(str(job.resources)) + KEYS_PER_JOB_MAX * len(job.id)
+    # JSON takes up to six bytes for a letter, and a label that holds JSON is escaped twice.
+    return 7 * letters + 16 * (len(texts) + len(names)) + KIB * (len(job.history) + 2)
 
 
 def time_in(seconds: float) -> float:

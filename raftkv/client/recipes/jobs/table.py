@@ -21,7 +21,7 @@ version 0.3.0 neither write nor read `u`: they hold up no job, and they do not w
 import re
 from dataclasses import replace
 from itertools import groupby
-from typing import Callable, Final, Iterable, Mapping, NamedTuple, Sequence
+from typing import Callable, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
@@ -32,7 +32,7 @@ from raftkv.client.recipes.base.paging import page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
-from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
 from raftkv.client.sansio.txn import (
     Compare,
     CreateRevision,
@@ -61,6 +61,10 @@ INDEXED: Final = b"raftkv job index"
 """The value of the entries in `s/` and `w/`, but for those with ANY_END. Clients up to version 0.3.0 leave it empty."""
 WAITS_AT_ONCE: Final = 50
 DOCUMENTS_READ: Final = 16
+BATCH_JOBS_MAX: Final = 64
+BATCH_BYTES_MAX: Final = 1024 * 1024
+NESTED_OPERATIONS_MAX: Final = 16
+"""Beside those of the job's own keys. The rest of a transaction's 128 operations is for the batch's `also`."""
 
 _CLAIM_NAME: Final = re.compile(rb"[^/]+/(-?[0-9a-f]+)-[0-9a-f]{8}")
 
@@ -74,6 +78,48 @@ class Attempt(NamedTuple):
     """How many workers have not completed it."""
     timers: Sequence[KeyValue]
     """Of its run limit and its progress limit."""
+
+
+class Change(NamedTuple):
+    """One change of a job: its document, its indexes, and the end of its claims."""
+
+    old: Job | None
+    """The job as it was read; None for a new one. The change is not made if the job is different now."""
+    new: Job
+    conditions: Sequence[Compare] = ()
+    also: Sequence[Operation] = ()
+    claims: Sequence[KeyValue] | None = None
+    """The claims of `old`, if the caller knows all of them."""
+    ends_claim: bool = False
+    """Whether `also` deletes a claim."""
+
+
+class Written(NamedTuple):
+    """The result of a batch of changes."""
+
+    succeeded: bool
+    """Whether the conditions of the whole batch held. If not, nothing was changed."""
+    jobs: Sequence[Job | None]
+    """The job of each change as it is now; None if that change was not made."""
+    answers: Sequence[OperationResult]
+    """Those of the batch's `also`, or of its `otherwise` if it has not succeeded."""
+    revision: Revision
+
+
+class _Plan(NamedTuple):
+    """A change as conditions and operations, and what has to be done after their transaction."""
+
+    new: Job
+    conditions: Sequence[Compare]
+    operations: Sequence[Operation]
+    ends_work: bool
+    wakes_workers: bool
+    has_expiry: bool
+    granted: Sequence[int]
+    """The leases of its new timers."""
+    superfluous: Sequence[int]
+    """The leases of the timers that it ends."""
+    afterwards: Sequence[Operation]
 
 
 class JobTable:
@@ -254,59 +300,105 @@ class JobTable:
         which it adds their documents. `claims`: the claims of `old`, if the caller knows all of them. `ends_claim`:
         `also` deletes a claim.
         """
-        new = new.signed(self.kv._user_name, old)
+        documents = [Get(self.job_key(job_id)) for job_id in reads or ()]
+        written = await self.write_batch([Change(old, new, conditions, also, claims, ends_claim)], also=documents)
+        if reads and written.jobs[0] is not None:
+            for job_id, document in zip(list(reads), written.answers, strict=True):
+                if isinstance(document, RangeResult) and document.kvs:
+                    reads[job_id] = document.kvs[0]
+        return written.jobs[0]
+
+    async def write_batch(
+        self,
+        changes: Sequence[Change],
+        *conditions: Compare,
+        also: Sequence[Operation] = (),
+        otherwise: Sequence[Operation] = (),
+    ) -> Written:
+        """Changes of different jobs in one transaction, each on its own conditions. `batches` says how many fit.
+
+        If one of `conditions` does not hold, only `otherwise` is done. An error ends the whole batch.
+        """
+        # A single change needs no nested transaction, unless the caller has to know which condition has failed.
+        is_nested = len(changes) != 1 or bool(conditions)
+        while True:
+            plans = [await self._plan(change) for change in changes]
+            wake_up = [wake_workers(self.prefix)] if any(plan.wakes_workers for plan in plans) else []
+            txn = self.kv.txn()
+            if is_nested:
+                parts = [self.kv.txn().if_(*plan.conditions).then(*plan.operations) for plan in plans]
+                txn = txn.if_(*conditions).then(*parts, *wake_up, *also).else_(*otherwise)
+            else:
+                txn = txn.if_(*plans[0].conditions).then(*plans[0].operations, *wake_up, *also)
+            try:
+                done = await reserve.commit(self.kv, txn, ends_work=all(plan.ends_work for plan in plans))
+                break
+            except (LeaseNotFound, TooManyKeys):
+                granted = [lease for plan in plans for lease in plan.granted]
+                kept_times = {plan.new.kept_s for plan in plans if plan.has_expiry}
+                for kept_s in sorted(kept_times):
+                    await self.expiry_leases.retire(kept_s)
+                if await revoke_all(self.kv, granted) == len(granted) and not kept_times:
+                    raise  # otherwise the time was over before the transaction arrived
+        results = done.responses[: len(plans)] if is_nested and done.succeeded else [done] * len(plans)
+        jobs = [await self._finish(plan, result, done.revision) for plan, result in zip(plans, results, strict=True)]
+        answers = done.responses[len(done.responses) - len(also) :] if done.succeeded else done.responses
+        return Written(done.succeeded or not is_nested, jobs, answers, done.revision)
+
+    async def _plan(self, change: Change) -> _Plan:
+        old = change.old
+        new = change.new.signed(self.kv._user_name, old)
         before = missing(self.job_key(new.id)) if old is None else self.unchanged(old)
         superfluous = await self._timers_of(old, new)
-        claims_unchanged, ends_of_claims = await self._end_claims(old, new, claims)
+        claims_unchanged, ends_of_claims = await self._end_claims(old, new, change.claims)
         added, dropped = self._waits(old, new)
         # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is
         # harmless.
         await self._commit_all(added[WAITS_AT_ONCE:])
         # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
-        ends_work = old is not None and (ends_claim or new.has_ended or RUNNING == old.state != new.state)
-        while True:
-            timers = {
-                key: await grant_for(self.kv, key, time_s, ends_work=ends_work, holds=new.state == RUNNING)
-                for key, time_s in self._new_timers(old, new).items()
-            }
-            granted = [timer.id for timer in timers.values()]
-            expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
-            operations = [
-                Put(self.job_key(new.id), new.pack(), lease=expiry),
-                *self.index(old, new, timers),
-                *ends_of_claims,
-                *added[:WAITS_AT_ONCE],
-                *dropped[:WAITS_AT_ONCE],
-                *also,
-            ]
-            if new.state == QUEUED or self.delay_key(new.id) in timers or (new.workers > 1 and new.state == RUNNING):
-                operations.append(wake_workers(self.prefix))
-            if new.has_ended:
-                operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
-            operations += [Get(self.job_key(job_id)) for job_id in reads or ()]
-            try:
-                txn = self.kv.txn().if_(before, *conditions, *claims_unchanged).then(*operations)
-                done = await reserve.commit(self.kv, txn, ends_work=ends_work)
-                break
-            except (LeaseNotFound, TooManyKeys):
-                if expiry:
-                    await self.expiry_leases.retire(new.kept_s)
-                elif await revoke_all(self.kv, granted) == len(timers):
-                    raise  # otherwise the time was over before the transaction arrived
-        await revoke_all(self.kv, superfluous if done.succeeded else granted)
-        if not done.succeeded:
+        ends_work = old is not None and (change.ends_claim or new.has_ended or RUNNING == old.state != new.state)
+        timers = {
+            key: await grant_for(self.kv, key, time_s, ends_work=ends_work, holds=new.state == RUNNING)
+            for key, time_s in self._new_timers(old, new).items()
+        }
+        expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
+        operations = [
+            Put(self.job_key(new.id), new.pack(), lease=expiry),
+            *self.index(old, new, timers),
+            *ends_of_claims,
+            *added[:WAITS_AT_ONCE],
+            *dropped[:WAITS_AT_ONCE],
+            *change.also,
+        ]
+        if new.has_ended:
+            operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
+        wakes = new.state == QUEUED or self.delay_key(new.id) in timers or (new.workers > 1 and new.state == RUNNING)
+        return _Plan(
+            new,
+            [before, *change.conditions, *claims_unchanged],
+            operations,
+            ends_work,
+            wakes,
+            has_expiry=bool(expiry),
+            granted=[timer.id for timer in timers.values()],
+            superfluous=superfluous,
+            afterwards=dropped[WAITS_AT_ONCE:],
+        )
+
+    async def _finish(self, plan: _Plan, result: OperationResult, revision: Revision) -> Job | None:
+        """The job after the transaction of a plan; None if its conditions did not hold."""
+        assert isinstance(result, TxnResult), "each plan is a transaction"
+        await revoke_all(self.kv, plan.superfluous if result.succeeded else plan.granted)
+        if not result.succeeded:
             return None
-        found = ranges_of(done)
-        for job_id, document in zip(reads or {}, found[len(found) - len(reads or ()) :], strict=True):
-            if reads is not None and document.kvs:
-                reads[job_id] = document.kvs[0]
+        new = plan.new
         try:
-            await self._commit_all(dropped[WAITS_AT_ONCE:])
-            if new.has_ended and found[0].kvs:
+            await self._commit_all(plan.afterwards)
+            if new.has_ended and _has_keys(result.responses[len(plan.operations) - 1]):
                 await self.tell_waiting(new.id, new.state)
         except RaftKVError:
             pass  # any worker does it later
-        return replace(new, revision=done.revision)
+        return replace(new, revision=revision)
 
     async def confirm_end(self, job_id: str, token: Revision) -> None:
         """The worker of a lost claim has ended its work, so the next attempt may start."""
@@ -472,3 +564,26 @@ def is_own_entry(entry: KeyValue, *, is_named_by_job: bool) -> bool:
 
 def is_claim(claim: KeyValue) -> Compare:
     return CreateRevision(claim.key) == claim.create_revision
+
+
+def _has_keys(answer: OperationResult) -> bool:
+    return isinstance(answer, RangeResult) and bool(answer.kvs)
+
+
+def batches(changes: Iterable[Change]) -> Iterator[list[Change]]:
+    """The changes in their order, in lists that fit into one transaction each."""
+    batch: list[Change] = []
+    size_bytes = 0
+    for change in changes:
+        job = change.new
+        waits = len(job.waits_for) + (0 if change.old is None else len(change.old.waits_for))
+        # A nested transaction may have only as many operations as the outer one leaves.
+        is_wide = waits + len(change.conditions) + len(change.also) > NESTED_OPERATIONS_MAX or job.workers > 1
+        job_bytes = BATCH_BYTES_MAX if is_wide else job_model.size_bytes_max(job)
+        if batch and (len(batch) == BATCH_JOBS_MAX or size_bytes + job_bytes > BATCH_BYTES_MAX):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(change)
+        size_bytes += job_bytes
+    if batch:
+        yield batch
