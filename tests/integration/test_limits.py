@@ -486,7 +486,8 @@ def _(node):
     with node.connect() as connection:
         connection.call([pools.POOL_SET, 0, "few", pools.CREATE, {"capacity": {"slots": 1}}])
         lease = connection.call([commands.LEASE_GRANT, 0, 0, 60_000])[2]
-        ask = [[pools.POOL_REQUEST, 0, f"r{number}", lease, {"few": {"slots": 1}}, {}] for number in range(4)]
+        # Each has a tenant of its own, because one tenant does not get the last request.
+        ask = [[pools.POOL_REQUEST, 0, name, lease, {"few": {"slots": 1}}, {"tenant": name}] for name in "abc"]
         for command in ask[:2]:
             connection.call(command)
         refused(connection, ask[2], "pool_requests_max")

@@ -100,8 +100,9 @@ def test_a_store_is_damaged_while_the_member_runs(cluster, role):
     with store_of(victim).open("r+b") as file:
         pages = os.path.getsize(file.name) // PAGE_BYTES
         for page in range(2, pages):
-            file.seek(page * PAGE_BYTES + FLAGS_AT)
-            file.write(b"\0\0")
+            # Also the unused bytes before the flags: a member that has checksums would flip a single bit back.
+            file.seek(page * PAGE_BYTES + FLAGS_AT - 2)
+            file.write(b"\xff\xff\0\0")
     # The member may notice it before the client has connected.
     with pytest.raises((OSError, ConnectionEnded, RaftKVError)), victim.connect() as connection:
         connection.dump(serializable=True)

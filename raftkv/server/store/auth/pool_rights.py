@@ -96,6 +96,8 @@ class PoolGrants(Grants):
     def check_release(self, request_id: str) -> None:
         """Raises PermissionDenied."""
         request = self._pools.requests.get(request_id)
+        if request is None and not (self.sees_any or self.granted.write.covers_key(grant_key(request_id))):
+            raise PermissionDenied(f"user {self.user!r} has no request {request_id!r}, and no right for any pool")
         if request is not None and request.user != self.user and not self.controls(request):
             pool = next(filter(self.sees, sorted(request.demand)), "NAME")
             raise PermissionDenied(
