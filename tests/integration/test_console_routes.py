@@ -193,9 +193,9 @@ def test_why_a_job_waits_and_what_can_be_done(kv, browser):
 def test_a_paused_queue_and_a_machine_that_is_set_aside(kv, browser):
     with kv.jobs("console/broken", worker="gpu-1") as broken, kv.jobs("console/broken", worker="gpu-2") as other:
         broken.submit_all(["x"] * 5)
-        other.claim(20)
         for _ in range(3):
             broken.claim(20).fail("no GPU")
+            other.claim(20).complete()
         broken.pause()
         shown = browser.get(f"queues/{browser.until_listed('queues', 'console/broken')['id']}")
         assert (shown["paused"], shown["set_aside"]) == (True, ["gpu-1"])

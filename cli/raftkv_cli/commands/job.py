@@ -14,6 +14,7 @@ from typing import Any
 
 from raftkv import Client
 from raftkv.client.blocking.jobs import JobClaim, Jobs
+from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
@@ -243,6 +244,8 @@ def work(call: Call) -> int:
         wait_to_acquire(call, name, jobs.claim, lambda: waiting) as held,
     ):
         outcome, report = run_job(call, held, signals)
+        if not outcome.stopped_by:
+            expect_back(jobs, held.id, held.token)
         try:
             # The code does not say who wanted the end: a stopped training may exit with 0, and `kill 0` gives 143.
             if outcome.stopped_by:
@@ -263,6 +266,18 @@ def work(call: Call) -> int:
                 raise
             raise lost_in_outage(f"job {held.id}", outcome, error) from None
         return outcome.code
+
+
+def expect_back(jobs: Jobs, job_id: str, token: int) -> None:
+    """The worker is usually a loop of the shell, which has no process in the queue between two jobs."""
+    run(jobs._async._workers.expect_back(job_id, token))
+
+
+def reporting_jobs(call: Call) -> Jobs:
+    """The queue, for the report that ends a claim."""
+    jobs = jobs_of(call)
+    expect_back(jobs, *id_and_token(call))
+    return jobs
 
 
 def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, str]:
@@ -307,12 +322,12 @@ def heartbeat(call: Call) -> None:
 
 
 def complete(call: Call) -> None:
-    show_state(call, jobs_of(call).complete(*id_and_token(call), call.arguments.get("RESULT", "")))
+    show_state(call, reporting_jobs(call).complete(*id_and_token(call), call.arguments.get("RESULT", "")))
 
 
 def fail(call: Call) -> None:
     error = call.arguments.get("ERROR", "failed")
-    show_state(call, jobs_of(call).fail(*id_and_token(call), error, retry=not call.flag("--no-retry")))
+    show_state(call, reporting_jobs(call).fail(*id_and_token(call), error, retry=not call.flag("--no-retry")))
 
 
 def nack(call: Call) -> None:
@@ -452,7 +467,8 @@ VERB = Verb(
         "Then run heartbeat ID TOKEN at least once per --ttl, and finally complete ID TOKEN or fail ID TOKEN. "
         "An outdated token is refused. wait ID waits for the end of a job, and prints its result; exit code 1: "
         "it has not succeeded. pause starts no more jobs of the queue until resume. workers lists the workers, and "
-        "which machines are set aside because job after job has failed there; reinstate WORKER gives one jobs again."
+        "which machines are set aside because jobs have failed there and then succeeded elsewhere; "
+        "reinstate WORKER gives one jobs again."
     ),
     actions=ACTIONS,
     arguments=(

@@ -17,7 +17,7 @@ from typing import Container, Final
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.names import nonce
 from raftkv.client.recipes.base.outages import release
-from raftkv.client.recipes.base.paging import page, ranges_of, read
+from raftkv.client.recipes.base.paging import PAGE_KEYS, after, page, ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.requests import put_keeping_lease
@@ -76,19 +76,22 @@ class IdleWorker:
         self._key = self._new_key(revision)
         return [Put(self._key, "woken", lease=self.lease.id)]
 
-    async def wait(self, revision: Revision, *, needs_upkeep: bool) -> None:
+    async def wait(self, revision: Revision, *, needs_upkeep: bool, has_work_for_others: bool = False) -> None:
         """Wait until there may be work that there was not at `revision`, or until the deadline passes.
 
-        With `needs_upkeep`, the coordinator returns sooner, to poll the queue. Raises LockLost when the lease is lost.
+        With `needs_upkeep`, the coordinator returns sooner, to poll the queue. With `has_work_for_others`, a worker
+        that becomes the coordinator returns at once, to wake them. Raises LockLost when the lease is lost.
         """
-        if not self.is_coordinator and not await self._enter(revision):
+        if not self.is_coordinator and (
+            not await self._enter(revision) or (self.is_coordinator and has_work_for_others)
+        ):
             return
         if self.is_coordinator:
-            keys, after = [self._prefix + WAKE_UP_KEY], revision
+            keys, seen = [self._prefix + WAKE_UP_KEY], revision
         else:
-            keys, after = self._watched, self._entered
+            keys, seen = self._watched, self._entered
         until = self.deadline.at_most(UPKEEP_S if needs_upkeep and self.is_coordinator else IDLE_S)
-        await wait_keys(self._kv, keys, until="differs", any=True, after=after, deadline=until, lease=self.lease)
+        await wait_keys(self._kv, keys, until="differs", any=True, after=seen, deadline=until, lease=self.lease)
 
     async def _enter(self, revision: Revision) -> bool:
         """Become idle, or the coordinator if there is none. False if there may be work since `revision`."""
@@ -131,16 +134,23 @@ class IdleWorker:
     async def wake_others(self, count: int, leases: Container[int] | None = None) -> int:
         """Wake so many idle workers, or only those with one of these leases. Returns how many there were."""
         count = min(count, WOKEN_MAX)
-        (idle,) = await read(self._kv, page(self._prefix + b"idle/", limit=count + WOKEN_MAX))
-        # A woken worker still counts as one (worker_counts), so its key stays. It ends with its lease, too.
-        sleeping = [kv for kv in idle.kvs if self._is_sleeping(kv) and (leases is None or kv.lease in leases)][:count]
+        sleeping: list[KeyValue] = []
+        start, limit = b"", count + WOKEN_MAX
+        while len(sleeping) < count:
+            (idle,) = await read(self._kv, page(self._prefix + b"idle/", start=start, limit=limit))
+            # A woken worker still counts as one (worker_counts), so its key stays. It ends with its lease, too.
+            found = [kv for kv in idle.kvs if self._is_sleeping(kv) and (leases is None or kv.lease in leases)]
+            sleeping += found[: count - len(sleeping)]
+            if not idle.more:
+                break
+            start, limit = after(idle.kvs[-1]), PAGE_KEYS
         if sleeping:
             await self._kv.txn().then(*(_wake_up(self._kv, kv.key) for kv in sleeping)).commit()
         return len(sleeping)
 
     def _is_sleeping(self, entry: KeyValue) -> bool:
         """Whether a key below `idle/` is that of a worker that waits, and not one of another program."""
-        return not entry.value and entry.lease != 0 and _IDLE_NAME.fullmatch(entry.key, len(self._prefix)) is not None
+        return not entry.value and is_idle_worker(self._prefix, entry)
 
     async def leave(self) -> None:
         """Stop waiting. A coordinator wakes another worker, which takes its place."""
@@ -166,6 +176,12 @@ class IdleWorker:
 
 def _wake_up(kv: ClientOperations, key: bytes) -> BranchItem:
     return kv.txn().if_(exists(key)).then(Operation(put_keeping_lease(key, "woken")))
+
+
+def is_idle_worker(prefix: bytes, entry: KeyValue) -> bool:
+    """Whether a key is that of an idle worker or of the coordinator, and not one of another program."""
+    name = entry.value if entry.key == prefix + COORDINATOR_KEY else entry.key
+    return entry.lease != 0 and name.startswith(prefix) and _IDLE_NAME.fullmatch(name, len(prefix)) is not None
 
 
 def worker_counts(prefix: bytes) -> list[Operation]:

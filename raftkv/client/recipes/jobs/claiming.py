@@ -20,11 +20,12 @@ from raftkv.client.recipes.base.paging import page, ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.choice import JobChoice, QueueView, SkippedJobs
+from raftkv.client.recipes.jobs.failures import FAILURES_MAX
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job, unpack_job
 from raftkv.client.recipes.jobs.table import Attempt, JobTable, is_claim
 from raftkv.client.recipes.jobs.upkeep import Upkeep
 from raftkv.client.recipes.jobs.work_call import claiming_for, is_claiming_stopped
-from raftkv.client.recipes.jobs.workers import FAILURES_MAX, Wanted, WorkerTable
+from raftkv.client.recipes.jobs.workers import Wanted, WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Compare, Delete, Get, Put, missing
 from raftkv.common.units import Revision
@@ -39,7 +40,7 @@ COMPARED_MAX: Final = 100
 ASIDE_POLL_S: Final = 5.0
 """How often a worker whose machine is set aside checks whether that is still so."""
 PATIENCE_S: Final = 5.0
-"""How long a worker waits for others although there seem to be too few: those between two jobs are not counted."""
+"""How long a worker waits for others although there seem to be too few: those between two jobs may not be counted."""
 
 
 class StartedJob(NamedTuple):
@@ -104,13 +105,13 @@ class JobClaimer:
             if (started := await self._claim_read_ahead(lease)) is not None:
                 return started
 
-            view = await self.choice.read_queue(skipped)
+            view = await self.choice.read_queue(skipped, from_start=idle.is_coordinator)
             _check_not_stopped()  # a later stop writes the wake-up key after this read, which ends the wait below
             queued = [] if view.is_paused else view.queued
             self.has_failures = view.failures > 0
 
-            # A machine on which job after job fails claims nothing for a while, if other machines can work.
-            if view.failures >= FAILURES_MAX and await self._wait_if_set_aside(idle):
+            # A machine on which job after job fails claims only what no other machine can do, for a while.
+            if view.failures >= FAILURES_MAX and await self._leave_if_set_aside(idle, view, skipped):
                 continue
 
             # A job that has just failed on this machine is left to another one, and this worker chooses again.
@@ -151,7 +152,8 @@ class JobClaimer:
             if deadline.has_passed:
                 raise NotAcquired("the queue is paused" if view.is_paused else "no job could be claimed in time")
             # Nothing writes the wake-up key if delegated or skipped jobs stay queued, so the coordinator then polls.
-            await idle.wait(view.revision, needs_upkeep=bool(queued or skipped) or self._upkeep.is_needed)
+            needs_upkeep = bool(queued or skipped) or self._upkeep.is_needed
+            await idle.wait(view.revision, needs_upkeep=needs_upkeep, has_work_for_others=bool(view.others))
             skipped.clear()  # the workers that a skipped job lacked may have come meanwhile
 
     async def _claim_read_ahead(self, lease: LeaseHandle) -> StartedJob | None:
@@ -181,15 +183,24 @@ class JobClaimer:
                 is_worked_on = True
         return is_worked_on
 
-    async def _wait_if_set_aside(self, idle: IdleWorker) -> bool:
-        """If this machine is set aside, wait for a while and return True. Raises NotAcquired after the deadline."""
-        if not await self._workers.is_set_aside(self.worker):
+    async def _leave_if_set_aside(self, idle: IdleWorker, view: QueueView, skipped: SkippedJobs) -> bool:
+        """If this machine is set aside, skip the jobs that others can do, and wait for a while if none is left.
+
+        Returns whether the queue has to be read again. Raises NotAcquired after the deadline.
+        """
+        others = await self._workers.replacements(self.worker)
+        if bool(others) != bool(skipped.left_to):
+            skipped.left_to = others
+            self.choice.forget()
+            return True
+        if not others or (view.queued and not view.is_paused):
             return False
         if idle.deadline.has_passed:
             raise NotAcquired(
-                f"{job_model.machine_of(self.worker)} is set aside, because its last {FAILURES_MAX} attempts or more "
-                "have failed: `reinstate` lets it claim jobs again"
+                f"{job_model.machine_of(self.worker)} is set aside, because {FAILURES_MAX} jobs or more have failed "
+                "there and then succeeded elsewhere: `reinstate` lets it claim jobs again"
             )
+        skipped.clear()
         await idle.leave()  # otherwise it would be woken for jobs that it does not claim
         keys, until = [self._workers.failures_key(self.worker)], idle.deadline.at_most(ASIDE_POLL_S)
         await wait_keys(self._kv, keys, until="deleted", deadline=until, lease=idle.lease)
@@ -199,8 +210,7 @@ class JobClaimer:
         """As the coordinator, wake idle workers for the queued jobs. Returns whether they suffice for `queued`."""
         if view.others:
             # These jobs need resources that this worker lacks, so it wakes the workers that have them.
-            able = await self._workers.able([Wanted(resources) for resources in view.others])
-            await idle.wake_others(len(able), able)
+            await self._workers.wake_able(idle, view.others)
         # An arbitrary idle worker may be unable to do the chosen job. Then this worker claims it.
         if not queued or not view.is_for_any:
             return False
@@ -300,9 +310,9 @@ class JobClaimer:
         at_work_keys = page(self._table.at_work_prefix(job_id), keys_only=True)
         reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id)), at_work_keys]
         done = await self._kv.txn().then(*presence, *worker_counts(self._prefix), *reads).commit()
-        workers = sum(found.count for found in ranges_of(done)[: -len(reads)]) + (not idle.is_counted)
-        if wanted := self.choice.resources_of(entry):
-            workers = await self._workers.count(wanted) + (not idle.is_counted)
+        keys = sum(found.count for found in ranges_of(done)[: -len(reads)])
+        workers = await self._workers.count(self.choice.resources_of(entry), job_model.workers_of(entry), keys)
+        workers += not idle.is_counted
         while True:
             documents, found, at_work = ranges_of(done)[-len(reads) :]
             job = unpack_job(documents.kvs[0]) if documents.kvs else None
@@ -354,9 +364,7 @@ class JobClaimer:
                 lease.check()
                 return self._started(job, key, own.kvs[0].create_revision, rank, lease, started)
             idle = sum(found.count for found in free)
-            workers = claimed.count + idle
-            if job.resources:
-                workers = await self._workers.count(job.resources)
+            workers = await self._workers.count(job.resources, job.workers, claimed.count + idle)
             if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have ended
                 patience = Deadline(PATIENCE_S)
             is_over = deadline.has_passed or patience.has_passed or is_claiming_stopped()

@@ -4,13 +4,12 @@ from typing import Final, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.base.idle_workers import worker_counts
 from raftkv.client.recipes.base.paging import page, read
-from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.kinds import count_before
 from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
-from raftkv.client.recipes.jobs.workers import ELSEWHERE_S, WorkerTable
-from raftkv.client.sansio.txn import Range
+from raftkv.client.recipes.jobs.workers import ELSEWHERE_S, Census, WorkerTable
 
 NEEDED_READ: Final = 50
 NAMES_LISTED: Final = 10
@@ -19,7 +18,7 @@ RUNNING_READ: Final = 1_000
 
 
 class Workers(NamedTuple):
-    """The workers of a queue, as one of its waiting jobs sees them."""
+    """The workers of a queue, that have what one of its waiting jobs needs."""
 
     total: int
     busy: int
@@ -39,16 +38,24 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         if job.has_run and (names := await _still_at_work(table, job)):
             return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
         others = WorkerTable(table, {})
-        if job.resources and not await others.count(job.resources):
+        census = await others.census(job.resources)
+        able = [worker for worker in await others.list() if has_all(worker.resources, job.resources)]
+        if job.resources and not census.total and not any(worker.is_set_aside for worker in able):
             return (
                 f"No worker has what it needs: {', '.join(f'{name}={value}' for name, value in job.resources.items())}."
             )
-        before, workers = await _look(kv, prefix, job)
-        why = _why_queued(job, before, workers)
+        aside = sorted({worker.machine for worker in able if worker.is_set_aside})
+        # A machine that is set aside still does a job for which the others are too few.
+        is_left = bool(aside) and sum(not worker.is_set_aside for worker in able) >= job.workers
+        workers = await _workers_for(table, job, census)
+        if not is_left:  # such workers poll, so the census has only those with a job
+            workers = workers._replace(total=workers.total + sum(one.is_set_aside and not one.jobs for one in able))
+        why = _why_queued(job, await count_before(kv, prefix, job), workers, "available " if is_left else "")
         if job.failed_on and await others.has_other(job, job.failed_on[-1]):
             why += f" It has failed on {', '.join(job.failed_on)}, and is left to other machines for {ELSEWHERE_S:g} s."
-        aside = sorted({worker.machine for worker in await others.list() if worker.is_set_aside})
-        return f"{why} Set aside, because job after job has failed there: {', '.join(aside)}." if aside else why
+        if is_left:
+            why += f" Set aside, because jobs have failed there and then succeeded elsewhere: {', '.join(aside)}."
+        return why
     if job.state == SUBMITTED and job.waits_for:
         return _why_needing(job, await table.find_all(job.waits_for[:NEEDED_READ]))
     if job.state == SUBMITTED:
@@ -63,26 +70,20 @@ async def _still_at_work(table: JobTable, job: Job) -> list[str]:
     return sorted({entry.value.decode(errors="replace") for entry in at_work if entry.create_revision not in tokens})
 
 
-async def _look(kv: ClientOperations, prefix: bytes, job: Job) -> tuple[int, Workers]:
-    """How many jobs come before this one, and the workers, at one revision."""
-    queue = prefix + b"q/"
-    reads = [
-        Range(queue, queue + job_model.queue_name(job), count_only=True),
-        Range(prefix=prefix + b"c/" + job.id.encode() + b"/", count_only=True),
-        *worker_counts(prefix),
-        page(prefix + b"r/", limit=RUNNING_READ),
-    ]
-    before, joined, claimed, *idle, running = await read(kv, *reads)
-    others = claimed.count - joined.count
-    busy = others if running.more else min(others, sum(job_model.unpack_needs(entry)[0] for entry in running.kvs))
-    total = claimed.count + sum(found.count for found in idle)
-    return before.count, Workers(total, busy, joined.count, others - busy)
+async def _workers_for(table: JobTable, job: Job, census: Census) -> Workers:
+    (running,) = await read(table.kv, page(table.prefix + b"r/", limit=RUNNING_READ, keys_only=True))
+    keys = {entry.key for entry in running.kvs}
+    others = [job_id for job_id in census.claims if job_id != job.id]
+    busy = sum(running.more or table.running_key(job_id) in keys for job_id in others)
+    return Workers(census.total, busy, len(census.claims) - len(others), len(others) - busy)
 
 
-def _why_queued(job: Job, before: int, workers: Workers) -> str:
+def _why_queued(job: Job, before: int, workers: Workers, available: str = "") -> str:
+    """`available`: the word for these workers if there are further ones, which are set aside."""
+    which = " with its resources" if job.resources else ""
     place = f"{before} {'job comes' if before == 1 else 'jobs come'} before it" if before else "It is the next one"
     if not workers.total:
-        return f"{place}, but this queue has no worker."
+        return f"{place}, but this queue has no {available}worker."
     if workers.total < job.workers:
         return f"{place}, but it needs {job.workers} workers at once, and there {_are(workers.total)}."
     if workers.joined:
@@ -92,12 +93,12 @@ def _why_queued(job: Job, before: int, workers: Workers) -> str:
         )
     if workers.busy >= workers.total:
         return (
-            f"{place}, and all {workers.total} workers are busy."
+            f"{place}, and all {workers.total} {available}workers{which} are busy."
             if workers.total > 1
-            else f"{place}, and the only worker is busy."
+            else f"{place}, and the only {available}worker{which} is busy."
         )
     if workers.busy + workers.elsewhere >= workers.total:
-        return f"{place}, and all workers are busy or wait for others in a job for several."
+        return f"{place}, and all {available}workers{which} are busy or wait for others in a job for several."
     return f"{place}."
 
 

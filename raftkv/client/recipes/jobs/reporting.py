@@ -84,6 +84,8 @@ class Reporter:
             except InvalidRequest as error:  # also ValueTooLarge: the cluster can have a lower limit
                 await self.send(job_id, token, self.failure(job_id, token, error.message, retry=False))
                 raise
+            if job.failed_on:
+                await self._workers.failures.on_success(job)
             if self._claimer.has_failures:
                 with suppress(RaftKVError):  # the job has succeeded all the same, and the next success tries again
                     await self._workers.reinstate(self._claimer.worker)
@@ -100,9 +102,7 @@ class Reporter:
 
         async def report() -> Job:
             job = await end()
-            if job.workers == 1:  # of several, nobody knows which one was the cause
-                self._claimer.choice.forget()
-                await self._workers.on_failure(job.history[-1]["who"] if job.history else self._claimer.worker)
+            self._claimer.choice.forget()  # the next read of the queue says whether this machine is set aside
             return job
 
         return report

@@ -3,7 +3,7 @@
 | key | is |
 |---|---|
 | `j/ID` | the job's document. Of an ended job with `keep`: on a lease that ends then |
-| `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
+| `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one. ORDER begins with the job's kind (kinds.py) |
 | `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
 | `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token |
 | `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |
@@ -13,6 +13,7 @@
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
+| `back/`, `counted/` | see workers.py and failures.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
 version 0.3.0 neither write nor read `u`: they hold up no job, and they do not wait for the worker before them.

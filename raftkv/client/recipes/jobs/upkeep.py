@@ -20,9 +20,8 @@ from raftkv.client.process.clock import monotonic, time
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, wake_workers
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
-from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, Job
 from raftkv.client.recipes.jobs.table import JobTable, is_own_entry
-from raftkv.client.recipes.jobs.workers import WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, ModRevision, Put, Range, exists, missing
 from raftkv.common.units import Revision
@@ -175,8 +174,6 @@ class Upkeep:
             else:
                 return None
             if changed is not None:
-                if changed.failed_on and job.state == RUNNING and changed.state != TIMED_OUT and job.workers == 1:
-                    await WorkerTable(table, None).on_failure(changed.failed_on[-1])
                 return changed
 
     async def end_lost(self) -> Sequence[str]:

@@ -1,36 +1,38 @@
-"""The workers of a job queue: what they have, and which machines fail job after job.
+"""The workers of a job queue: what they have, how many there are, and which jobs they leave to others.
 
 | key | is |
 |---|---|
 | `v/wLEASE` | a worker, on the lease of its claims: its name and its resources |
-| `f/MACHINE` | how many attempts in a row have failed there. Forgotten after an hour without a failure |
-| `a/MACHINE` | the machine is set aside: it claims no job while there is another one. On a lease that is never renewed |
+| `back/MACHINE/LEASE` | a worker of the shell is expected back after a job. The value is that of its `v/` key |
 
-All this is advice: a job is never kept from the only worker that can do it.
-"""  # noqa: E501 (a row of a table cannot be wrapped)
+A worker leaves a job to others if the job has just failed on its machine, or if that machine is set aside
+(failures.py). All this is advice: a job is never kept from the only worker that can do it.
+"""
 
 import builtins
 import json
-from typing import Any, Final, Mapping, NamedTuple, Sequence
+from contextlib import suppress
+from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import LeaseHandle
-from raftkv.client.recipes.base.idle_workers import COORDINATOR_KEY
-from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.base.idle_workers import COORDINATOR_KEY, IdleWorker, is_idle_worker
+from raftkv.client.recipes.base.paging import after, page, ranges_of, read
+from raftkv.client.recipes.jobs.failures import FailureTable, failures_in, is_aside_key
 from raftkv.client.recipes.jobs.model import Job, machine_of
 from raftkv.client.recipes.jobs.resources import checked_resources, has_all
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.results import KeyValue
-from raftkv.client.sansio.txn import Compare, Delete, Get, ModRevision, Put
-from raftkv.errors import RaftKVError
+from raftkv.client.sansio.txn import Delete, ModRevision, Put
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, RaftKVError
 
-FAILURES_MAX: Final = 3
-"""After so many failed attempts in a row, a machine is set aside."""
-ASIDE_S: Final = 60.0
-"""Twice as long after each further failure."""
-ASIDE_S_MAX: Final = 3600.0
 ELSEWHERE_S: Final = 60.0
 """So long a job that has failed is left to other machines."""
+BACK_S: Final = 15.0
+"""So long a worker of the shell still counts after its job."""
+DECODED_WORKERS_MAX: Final = 64
+"""Each worker of a job counts the others. Those of a larger job count keys, because reading them takes too long."""
 
 
 class Worker(NamedTuple):
@@ -43,9 +45,9 @@ class Worker(NamedTuple):
     jobs: Sequence[str]
     """The ids of the jobs that it has claimed."""
     failures: int
-    """How many attempts in a row have failed on its machine."""
+    """How many times since its last success its machine has failed a job that then succeeded elsewhere."""
     is_set_aside: bool
-    """Its machine gets no jobs for a while, because others fail less."""
+    """For a while, its machine gets only the jobs that no other machine can do."""
 
 
 class Wanted(NamedTuple):
@@ -55,11 +57,25 @@ class Wanted(NamedTuple):
     failed_on: Sequence[str] = ()
 
 
-class _Failures(NamedTuple):
-    """What the keys of a machine say."""
+class Census(NamedTuple):
+    """The workers that have certain resources. One that works on several jobs at once counts for each of them."""
 
-    in_a_row: int
-    unchanged: Sequence[Compare]
+    claims: Sequence[str]
+    """The id of the job for each of their claims."""
+    idle: int
+    expected: int
+    """Workers of the shell between two jobs."""
+
+    @property
+    def total(self) -> int:
+        return len(self.claims) + self.idle + self.expected
+
+
+class _About(NamedTuple):
+    """The value of a worker's key."""
+
+    name: str
+    resources: Mapping[str, Any]
 
 
 class WorkerTable:
@@ -68,54 +84,141 @@ class WorkerTable:
     def __init__(self, table: JobTable, resources: Mapping[str, object] | None) -> None:
         self._table = table
         self.resources = checked_resources(resources)
+        self.failures = FailureTable(table)
         self._registered = 0
         """The lease with which this worker was registered."""
 
     def failures_key(self, worker: str) -> bytes:
         """The key that counts the failures of a worker's machine."""
-        return self._table.prefix + b"f/" + machine_of(worker).encode()
+        return self.failures.keys_of(machine_of(worker))[0]
 
-    def _aside_key(self, worker: str) -> bytes:
-        return self._table.prefix + b"a/" + machine_of(worker).encode()
+    async def reinstate(self, worker: str) -> None:
+        """Forget the failures of a worker's machine."""
+        await self.failures.reinstate(machine_of(worker))
+
+    def _worker_key(self, lease: int) -> bytes:
+        return self._table.prefix + b"v/w%x" % lease  # not the lease alone, as the key of a lock has it
+
+    def _back_prefix(self, worker: str) -> bytes:
+        return self._table.prefix + b"back/" + machine_of(worker).encode() + b"/"
+
+    # Coming and going.
 
     async def register(self, lease: LeaseHandle, name: str) -> None:
         """Let others see this worker for as long as its lease lasts."""
-        if self._registered != lease.id:
-            value = json.dumps({"name": name, "resources": self.resources})
-            # Not the lease alone, as the key of a lock has it.
-            await self._table.kv.put(self._table.prefix + b"v/w%x" % lease.id, value, lease=lease.id)
-            self._registered = lease.id
+        if self._registered == lease.id:
+            return
+        kv, value = self._table.kv, json.dumps({"name": name, "resources": self.resources})
+        put = Put(self._worker_key(lease.id), value, lease=lease.id)
+        (expected,) = ranges_of(await kv.txn().then(put, page(self._back_prefix(name))).commit())
+        self._registered = lease.id
+        # Each run of a shell loop can have another process id. So this worker is any one that is expected back on its
+        # machine with its resources, and must not count twice.
+        for entry in expected.kvs:
+            if (found := self._expected(entry)) is not None and found[1].resources == self.resources:
+                is_there = ModRevision(entry.key) == entry.mod_revision
+                if (await kv.txn().if_(is_there).then(Delete(entry.key)).commit()).succeeded:
+                    return
 
-    async def list(self) -> builtins.list[Worker]:
+    async def expect_back(self, job_id: str, token: Revision) -> None:
+        """Let the worker of a claim count for BACK_S seconds, although its process is about to end.
+
+        Otherwise a job for several workers of the shell would never find enough of them.
+        """
+        table = self._table
+        with suppress(RaftKVError):  # the report on the job matters more, and says what is wrong
+            for claim in await table.claims(job_id):
+                if claim.create_revision == token and (own := await table.kv.get_kv(self._worker_key(claim.lease))):
+                    key = self._back_prefix(claim.value.decode(errors="replace")) + b"%x" % claim.lease
+                    await table.kv.put(key, own.value, lease=await table.expiry_leases.get(BACK_S))
+
+    # Reading. Other programs can have keys in all of these tables, so only what is decoded counts.
+
+    async def _read(self, *parts: bytes) -> builtins.list[builtins.list[KeyValue]]:
+        """All keys of these tables. Large ones are not read at one revision."""
+        kv, prefixes = self._table.kv, [self._table.prefix + part for part in parts]
+        tables = []
+        for prefix, found in zip(prefixes, await read(kv, *map(page, prefixes)), strict=True):
+            entries = [*found.kvs]
+            while found.more:
+                (found,) = await read(kv, page(prefix, start=after(entries[-1]) if entries else b""))
+                entries += found.kvs
+            tables.append(entries)
+        return tables
+
+    def _by_lease(self, entries: Iterable[KeyValue]) -> dict[int, _About]:
+        """The workers among keys of the table `v/`."""
+        own = (entry for entry in entries if entry.lease and entry.key == self._worker_key(entry.lease))
+        return {entry.lease: about for entry in own if (about := _unpack(entry)) is not None}
+
+    def _expected(self, entry: KeyValue) -> tuple[int, _About] | None:
+        """The last lease of a worker and its description, by a key of the table `back/`."""
+        about = _unpack(entry)
+        if about is None or not entry.lease or not entry.key.startswith(prefix := self._back_prefix(about.name)):
+            return None
+        try:
+            return int(entry.key[len(prefix) :], 16), about
+        except ValueError:
+            return None
+
+    def _name_in(self, entry: KeyValue) -> str:
+        """What follows the letter of the table in a key."""
+        return entry.key[len(self._table.prefix) + 2 :].decode(errors="replace")
+
+    async def list(self, *, with_expected: bool = True) -> builtins.list[Worker]:
         """All of them, by name. A worker of version 0.1 is seen only while it has a job."""
-        prefix, kv = self._table.prefix, self._table.kv
-        found = await kv.range(prefix=prefix + b"v/")
-        claims = await kv.range(prefix=prefix + b"c/", revision=found.revision)
-        counts = await kv.range(prefix=prefix + b"f/", revision=found.revision)
-        aside = await kv.range(prefix=prefix + b"a/", revision=found.revision, keys_only=True)
-        failures = {kv.key[len(prefix) + 2 :].decode(errors="replace"): _number(kv) for kv in counts.kvs}
-        set_aside = {kv.key[len(prefix) + 2 :].decode(errors="replace") for kv in aside.kvs}
+        registered, claims, counts, aside, back = await self._read(b"v/", b"c/", b"f/", b"a/", b"back/")
+        failures = {self._name_in(entry): failures_in(entry) for entry in counts}
+        set_aside = {self._name_in(entry) for entry in aside if is_aside_key(entry)}
         jobs: dict[int, list[str]] = {}
-        named: dict[int, tuple[str, Mapping[str, Any]]] = {}
-        for claim in claims.kvs:
-            jobs.setdefault(claim.lease, []).append(
-                claim.key[len(prefix) + 2 :].split(b"/")[0].decode(errors="replace")
-            )
-            named[claim.lease] = claim.value.decode(errors="replace"), {}
-        named.update((entry.lease, about) for entry in found.kvs if (about := _unpack(entry)) is not None)
-        machines = {machine_of(name) for name, _ in named.values()}
-        has_better = {machine for machine in machines if machines - {machine} - set_aside}
-        return sorted(
+        named: dict[int, _About] = {}
+        for claim in sorted(self._table.claims_among(claims), key=lambda claim: claim.key):
+            jobs.setdefault(claim.lease, []).append(self._name_in(claim).partition("/")[0])
+            named[claim.lease] = _About(claim.value.decode(errors="replace"), {})
+        named |= self._by_lease(registered)
+        if {machine_of(name) for name, _ in named.values()} <= set_aside:
+            set_aside = set()  # there is no better machine
+        if with_expected:
+            named = dict(filter(None, map(self._expected, back))) | named
+        workers = (
             Worker(
                 name,
                 machine := machine_of(name),
                 resources,
                 jobs.get(lease, []),
                 failures.get(machine, 0),
-                machine in set_aside & has_better,
+                machine in set_aside,
             )
             for lease, (name, resources) in named.items()
         )
+        return sorted(workers, key=lambda worker: (worker.name, worker.jobs))
+
+    async def census(self, resources: Mapping[str, Any]) -> Census:
+        """The workers with these resources that have a claim, wait for one, or are expected back."""
+        # Any worker can do a job without resources, also one of version 0.1, which does not register.
+        parts = b"c/", b"idle/", COORDINATOR_KEY, b"back/", *([b"v/"] if resources else [])
+        claims, idle, coordinator, back, *registered = await self._read(*parts)
+        prefix, claims = self._table.prefix, self._table.claims_among(claims)
+        idle = [entry for entry in (*idle, *coordinator) if is_idle_worker(prefix, entry)]
+        present = {entry.lease for entry in (*claims, *idle)}
+        able = present
+        if resources:
+            able = {lease for lease, has in self._by_lease(registered[0]).items() if has_all(has.resources, resources)}
+        expected = filter(None, map(self._expected, back))
+        return Census(
+            [self._name_in(claim).partition("/")[0] for claim in claims if claim.lease in able],
+            sum(entry.lease in able for entry in idle),
+            sum(lease not in present and has_all(about.resources, resources) for lease, about in expected),
+        )
+
+    async def count(self, resources: Mapping[str, Any], needed: int, keys: int) -> int:
+        """How many workers there are for a job that needs so many. `keys` is the sum of `worker_counts`."""
+        if resources or needed <= DECODED_WORKERS_MAX:
+            return (await self.census(resources)).total
+        (back,) = await self._read(b"back/")
+        return keys + sum(self._expected(entry) is not None for entry in back)
+
+    # Leaving jobs to others.
 
     async def has_other(self, job: Job, worker: str) -> bool:
         """Whether a job that has failed on this worker's machine should be left to another one."""
@@ -127,77 +230,49 @@ class WorkerTable:
             return False
         return any(
             not other.is_set_aside and other.machine not in job.failed_on and has_all(other.resources, job.resources)
-            for other in await self.list()
+            for other in await self.list(with_expected=False)
         )
 
-    async def is_set_aside(self, worker: str) -> bool:
-        """Whether this worker's machine gets no jobs for a while."""
-        if await self._table.kv.get_kv(self._aside_key(worker)) is None:
-            return False
-        return any(other.is_set_aside and other.machine == machine_of(worker) for other in await self.list())
-
-    async def on_failure(self, worker: str) -> None:
-        """An attempt has failed on its machine."""
-        kv, leases = self._table.kv, self._table.expiry_leases
-        try:
-            if (found := await self._read_failures(worker)) is None:
-                return
-            count = found.in_a_row + 1
-            puts = [Put(self.failures_key(worker), str(count), lease=await leases.get(ASIDE_S_MAX))]
-            if count >= FAILURES_MAX:
-                seconds = min(ASIDE_S * 2.0 ** min(count - FAILURES_MAX, 30), ASIDE_S_MAX)
-                puts.append(Put(self._aside_key(worker), "", lease=await leases.get(seconds)))
-            await kv.txn().if_(*found.unchanged).then(*puts).commit()
-        except RaftKVError:
-            pass  # the next failure counts
-
-    async def reinstate(self, worker: str) -> None:
-        """Forget the failures of a machine."""
-        deletes = Delete(self.failures_key(worker)), Delete(self._aside_key(worker))
-        while (found := await self._read_failures(worker)) is not None:
-            if (await self._table.kv.txn().if_(*found.unchanged).then(*deletes).commit()).succeeded:
-                return
-
-    async def _read_failures(self, worker: str) -> "_Failures | None":
-        """None if another program has one of the two keys of the machine. Then its failures are not counted."""
-        keys = self.failures_key(worker), self._aside_key(worker)
-        count, aside = (found.kvs[0] if found.kvs else None for found in await read(self._table.kv, *map(Get, keys)))
-        if (count and not (count.lease and _number(count))) or (aside and (aside.value or not aside.lease)):
-            return None
-        revisions = [0 if entry is None else entry.mod_revision for entry in (count, aside)]
-        unchanged = [ModRevision(key) == revision for key, revision in zip(keys, revisions, strict=True)]
-        return _Failures(0 if count is None else _number(count), unchanged)
-
-    async def count(self, resources: Mapping[str, Any]) -> int:
-        """How many workers with these resources there are: those with a claim, and those that wait."""
-        prefix, kv = self._table.prefix, self._table.kv
-        found = await kv.range(prefix=prefix + b"v/")
-        able = {entry.lease for entry in found.kvs if (about := _unpack(entry)) and has_all(about[1], resources)}
-        total = 0
-        for part in (b"c/", b"idle/", COORDINATOR_KEY):
-            keys = await kv.range(prefix=prefix + part, revision=found.revision, keys_only=True)
-            total += sum(key.lease in able for key in keys.kvs)
-        return total
+    async def replacements(self, worker: str) -> Sequence[Mapping[str, Any]]:
+        """The resources of the workers to which this one leaves its jobs. Empty unless its machine is set aside."""
+        machine = machine_of(worker)
+        if await self._table.kv.get_kv(self.failures.keys_of(machine)[1]) is None:
+            return []
+        workers = await self.list(with_expected=False)
+        if not any(other.is_set_aside and other.machine == machine for other in workers):
+            return []
+        return [other.resources for other in workers if not other.is_set_aside]
 
     async def able(self, wanted: Sequence[Wanted]) -> set[int]:
         """The leases of the workers that can do one of these jobs."""
-        found = await self._table.kv.range(prefix=self._table.prefix + b"v/")
-        workers = {entry.lease: about for entry in found.kvs if (about := _unpack(entry)) is not None}
-        return {
-            lease
-            for lease, (name, resources) in workers.items()
-            if any(has_all(resources, each.resources) and machine_of(name) not in each.failed_on for each in wanted)
-        }
+        return {lease for leases in await self._able_for_each(wanted) for lease in leases}
+
+    async def wake_able(self, idle: IdleWorker, kinds: Sequence[Mapping[str, Any]]) -> None:
+        """Wake idle workers for jobs that need these resources."""
+        # The number of woken workers is limited. Each kind gets its own, so that a rare one is not left out.
+        for leases in dict.fromkeys(await self._able_for_each([Wanted(resources) for resources in kinds])):
+            if leases:
+                await idle.wake_others(len(leases), leases)
+
+    async def _able_for_each(self, wanted: Sequence[Wanted]) -> builtins.list[frozenset[int]]:
+        workers = self._by_lease((await self._read(b"v/"))[0])
+        return [
+            frozenset(
+                lease
+                for lease, (name, resources) in workers.items()
+                if has_all(resources, each.resources) and machine_of(name) not in each.failed_on
+            )
+            for each in wanted
+        ]
 
 
-def _unpack(entry: KeyValue) -> tuple[str, Mapping[str, Any]] | None:
-    """The name and the resources of a worker. None if the key holds something else."""
+def _unpack(entry: KeyValue) -> _About | None:
+    """None if the key holds something else."""
     try:
-        about = json.loads(entry.value)
-        return about["name"], about["resources"]
-    except (ValueError, TypeError, LookupError, RecursionError):
-        return None
-
-
-def _number(entry: KeyValue) -> int:
-    return int(entry.value) if entry.value.isdigit() and len(entry.value) < 20 else 0
+        match json.loads(entry.value):
+            case {"name": str(name), "resources": dict(resources)}:
+                name.encode()  # it becomes a part of keys
+                return _About(name, checked_resources(resources))
+    except (ValueError, RecursionError, InvalidRequest):
+        pass
+    return None

@@ -58,8 +58,10 @@ async def item(kv):
 async def job(kv):
     jobs = AsyncJobs(kv, NAME)
     for _ in range(3):  # then the machine is set aside
-        await jobs.submit("x", attempts=1, keep_failed=60)
-        await (await jobs.claim(0)).fail("boom")
+        await jobs.submit("x", keep=60)
+        async with AsyncJobs(kv, NAME, worker="broken") as broken:
+            await (await broken.claim(0)).fail("boom")
+        await (await jobs.claim(0)).complete()
     await jobs.submit("x", run_limit=60, progress_limit=60, keep=60)
     await jobs.submit("y", after=60)
     await jobs.claim(0)

@@ -27,6 +27,14 @@ async def enter(*workers):
             await jobs.claim(0)
 
 
+async def fail_and_succeed(broken, good, times=1, **options):
+    """Jobs fail on one machine, and then succeed on another one."""
+    for _ in range(times):
+        await good.submit("x", priority=9, **options)
+        await (await broken.claim(0)).fail("boom")
+        await (await good.claim(0)).complete()
+
+
 async def test_the_next_attempt_is_made_on_another_machine(worker):
     broken, good = worker("broken:1"), worker("good")
     await enter(broken, good)
@@ -38,40 +46,35 @@ async def test_the_next_attempt_is_made_on_another_machine(worker):
     assert (claim.id, claim.job.failed_on) == ("j0", ["broken"])
 
 
-async def test_one_broken_machine_of_three_fails_no_job(worker):
+async def test_one_broken_machine_of_three_fails_no_job(worker, cluster):
     """It is faster than the others, because it fails at once."""
     broken, others = worker("broken"), [worker("a"), worker("b")]
     await enter(broken, *others)
-    for number in range(20):
-        await broken.submit("x", job_id=f"j{number}")
+    await broken.submit_all(["x"] * 20)
     done, attempts = 0, 0
     while done < 20:
-        for _ in range(10):
+        for _ in range(2):
             try:
                 claim = await broken.claim(0)
             except NotAcquired:
                 break
             attempts += 1
+            cluster.advance(0.01)
             await claim.fail("no GPU")
         for jobs in others:
-            try:
-                await (await jobs.claim(0)).complete()
-                done += 1
-            except NotAcquired:
-                pass
+            await (await jobs.claim(0)).complete()
+            done += 1
     assert {job.state for job in await broken.list()} == {"succeeded"}
     assert attempts < 6
     (seen,) = [each for each in await others[0].workers() if each.is_set_aside]
-    assert (seen.name, seen.machine, seen.failures) == ("broken", "broken", attempts)
+    assert (seen.name, seen.machine, seen.failures) == ("broken", "broken", 3), "earlier attempts add no time"
 
 
 async def test_a_machine_that_was_set_aside_says_so_and_comes_back(worker, cluster):
     broken, good = worker("broken"), worker("good")
     await enter(broken, good)
-    for _ in range(10):
-        await good.submit("x", attempts=1)
-    for _ in range(3):
-        await (await broken.claim(0)).fail("boom")
+    await good.submit_all(["x"] * 10)
+    await fail_and_succeed(broken, good, 3)
     with pytest.raises(NotAcquired, match="broken is set aside"):
         await broken.claim(0)
     waiting = asyncio.create_task(broken.claim(1000))
@@ -79,17 +82,65 @@ async def test_a_machine_that_was_set_aside_says_so_and_comes_back(worker, clust
         await asyncio.sleep(0)
     await good.reinstate("broken")
     await (await waiting).fail("boom")
+    await (await good.claim(0)).complete()
+    assert [each.failures for each in await good.workers()] == [1, 0]
     await (await broken.claim(0)).complete()
     assert [each.failures for each in await good.workers()] == [0, 0], "a success ends the row"
-    for _ in range(3):
-        await (await broken.claim(0)).fail("boom")
+    await fail_and_succeed(broken, good, 3)
     with pytest.raises(NotAcquired):
         await broken.claim(0)
     cluster.advance(70)
-    await (await broken.claim(0)).fail("boom")
+    await fail_and_succeed(broken, good)
     cluster.advance(70)
     with pytest.raises(NotAcquired):  # twice as long after the next failure
         await broken.claim(0)
+
+
+async def test_a_sweep_that_fails_everywhere_counts_against_no_machine(worker):
+    busy, others = worker("busy"), [worker(name) for name in "abc"]
+    await enter(*others)
+    await busy.submit("long")
+    await busy.claim(0)
+    await busy.submit_all(["typo"] * 4)
+    for _ in range(4):
+        for jobs in others:
+            await (await jobs.claim(0)).fail("no such file")
+    assert [(each.failures, each.is_set_aside) for each in await busy.workers()] == [(0, False)] * 4
+
+
+@pytest.mark.parametrize("running_s", [0, 3])
+async def test_a_reboot_counts_once(worker, cluster, running_s):
+    good, rebooted = worker("good"), [worker(f"host:{number}") for number in range(8)]
+    await good.submit_all(["x"] * 8)
+    claims = [await jobs.claim(0) for jobs in rebooted]
+    cluster.advance(running_s)
+    for jobs in rebooted:
+        lose_lease(jobs.kv)
+    assert len(await good.reap()) == len(claims)
+    for _ in claims:
+        await (await good.claim(0)).complete()
+    await enter(again := worker("host:9"))
+    assert [(each.failures, each.is_set_aside) for each in await again.workers()] == [(0, False), (1, False)]
+
+
+async def test_a_machine_that_is_set_aside_does_what_no_other_can(worker):
+    gpu, cpu = worker("gpu", gpu=8), worker("cpu")
+    await enter(gpu, cpu)
+    await fail_and_succeed(gpu, cpu, 3)
+    plain = await cpu.submit_all(["x"] * 40)
+    await cpu.submit("x", job_id="train", resources={"gpu": 1})
+    assert await cpu.explain("train") == "40 jobs come before it."
+    await (await gpu.claim(0)).nack(delay=100)
+    assert (await cpu.show("train")).returns == 1
+    with pytest.raises(NotAcquired, match="gpu is set aside"):
+        await gpu.claim(0)
+    await cpu.claim(0)
+    assert await cpu.explain(plain[1].id) == (
+        "It is the next one, and the only available worker is busy. "
+        "Set aside, because jobs have failed there and then succeeded elsewhere: gpu."
+    )
+    await cpu.reinstate("gpu")
+    assert (await gpu.claim(0)).id == plain[1].id
 
 
 @pytest.mark.parametrize("ends", ["its worker is lost", "it makes no progress"])

@@ -1,0 +1,149 @@
+"""Which job a worker finds, what that costs it, and who counts as a worker."""
+
+import asyncio
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from raftkv.client.recipes.jobs import choice
+from raftkv.client.recipes.jobs.choice import JobChoice
+from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.jobs.resources import has_all
+from raftkv.client.recipes.jobs.table import Change, batches
+from raftkv.client.recipes.jobs.workers import BACK_S
+from raftkv.errors import NotAcquired
+from tests.unit.client.recipes.jobs.test_workers import enter, worker  # noqa: F401
+
+# ruff: noqa: F811 (the fixture is imported)
+
+GPU = {"gpu": 1}
+
+
+@pytest.fixture
+def entries_read(monkeypatch):
+    """The entries of the queue that workers have read."""
+    seen, original = [], JobChoice._entries_of
+
+    def entries_of(self, found, others):
+        seen.extend(found.kvs)
+        return original(self, found, others)
+
+    monkeypatch.setattr(JobChoice, "_entries_of", entries_of)
+    return seen
+
+
+async def queue(jobs, new, is_old=lambda job: False):
+    """Submit jobs, some of them without a kind, as clients up to version 0.3.1 do."""
+    made = [replace(each.made(f"j{order}"), order=order, state="queued") for order, each in enumerate(new, 1)]
+    made = [replace(job, kind=0) if is_old(job) else job for job in made]
+    for batch in batches(Change(None, job) for job in made):
+        await jobs._table.write_batch(batch)
+    await jobs.kv.put("jobs/n", str(len(made)))
+    return made
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_the_order_of_priority_and_submission_holds_across_kinds(worker, monkeypatch, seed):
+    monkeypatch.setattr(choice, "QUEUED_READ", 3)
+    chance, kinds = Random(seed), [{}, GPU, {"gpu": 2}, {"gpu": 8}, {"disk": "ssd"}, {"licences": 0}]
+    new = [NewJob("x", priority=chance.randrange(2), resources=chance.choice(kinds)) for _ in range(45)]
+    left = sorted(await queue(worker(), new, lambda _: chance.random() < 0.2), key=lambda job: -job.priority)
+    for has in [*chance.sample([{}, {"gpu": 2}], 2), {"gpu": 8, "disk": "ssd"}]:
+        jobs = worker(**has)
+        for job in [job for job in left if has_all(has, job.resources)]:
+            if has.get("disk"):
+                before = left.index(job)
+                assert (await jobs.explain(job.id)).startswith(f"{before} job" if before else "It is the next")
+            claim = await jobs.claim(0)
+            assert (claim.id, claim.job.order) == (job.id, job.order)
+            await claim.complete()
+            left.remove(job)
+        await enter(jobs)
+    assert await jobs.kv.get_prefix("jobs/q/") == []
+
+
+async def test_queued_jobs_are_listed_in_the_order_of_submission_across_kinds(worker):
+    jobs = worker()
+    made = await jobs.submit_all([NewJob("x", resources=[GPU, {}, {"gpu": 2}][number % 3]) for number in range(9)])
+    for limit in (1, 4, 9):
+        assert await jobs.list(state="queued", limit=limit) == made[:limit]
+
+
+async def test_a_worker_does_not_read_the_jobs_that_it_cannot_do(worker, entries_read):
+    sweep = [NewJob("x", resources={"gpu": 8}, priority=1), NewJob("x", resources={"gpu": 4})] * 200
+    await queue(worker(), [*sweep, NewJob("rare", resources=GPU), NewJob("plain", priority=-1)])
+    for has, payload in (({}, "plain"), (GPU, "rare")):
+        entries_read.clear()
+        assert (await worker(**has).claim(0)).job.payload == payload
+        assert len(entries_read) <= 3 * choice.QUEUED_READ
+
+
+async def test_jobs_without_a_kind_are_not_read_again_while_nothing_is_queued(worker, entries_read):
+    plain = worker()
+    await queue(plain, [NewJob("x", resources=GPU)] * 50, lambda _: True)
+    await enter(plain)
+    entries_read.clear()
+    await enter(plain)
+    assert not entries_read
+    await plain.submit("x", job_id="a")
+    assert (await plain.claim(0)).id == "a"
+
+
+async def test_a_job_wakes_the_last_of_many_idle_workers(worker, cluster, monkeypatch):
+    """Also if the coordinator has left with another job."""
+    monkeypatch.setattr("raftkv.client.recipes.base.idle_workers.WOKEN_MAX", 2)
+    workers, waiting = [worker(f"p{number}", cpu=int(number == 0)) for number in range(12)], []
+    for jobs in [*workers, worker("able", **GPU)]:
+        waiting.append(asyncio.create_task(jobs.claim(100)))
+        for _ in range(30):
+            await asyncio.sleep(0)
+    before = cluster.now_s
+    await queue(worker(), [NewJob("x", resources={"cpu": 1}), NewJob("x", resources=GPU)])
+    assert ((await waiting[-1]).id, cluster.now_s - before < 1) == ("j2", True)
+    for task in waiting:
+        task.cancel()
+    await asyncio.gather(*waiting, return_exceptions=True)
+
+
+async def test_keys_of_other_programs_are_no_workers(worker):
+    jobs = worker("only")
+    lease = await jobs.kv.lease_grant(1000)
+    for key in ("c/x/1", "idle/1", "lookout-tower", "v/w1", "back/only/z", f"v/w{lease.id:x}"):
+        value = '{"name": 1, "resources": []}' if key.endswith(f"{lease.id:x}") else '{"name": "x", "resources": {}}'
+        await jobs.kv.put(f"jobs/{key}", value, lease=lease.id)
+    await jobs.submit("x", job_id="pair", workers=2)
+    await jobs.submit("x", job_id="single")
+    assert await jobs.workers() == []
+    assert await jobs.explain("pair") == "It is the next one, but this queue has no worker."
+    assert (await jobs.claim(3)).id == "single"
+
+
+async def end_as_the_shell_does(jobs, claim):
+    await jobs._workers.expect_back(claim.id, claim.token)
+    await claim.complete()
+    await jobs.close()
+
+
+async def test_workers_of_the_shell_count_between_two_jobs(worker, cluster):
+    observer, loops = worker(), [worker("host:1"), worker("host:2")]
+    await observer.submit_all(["short"] * 5)
+    for jobs, claim in [(jobs, await jobs.claim(0)) for jobs in loops]:
+        await end_as_the_shell_does(jobs, claim)
+    await observer.submit("x", job_id="pair", workers=2, priority=1)
+    first = asyncio.create_task(worker("host:3").claim(60))
+    await asyncio.sleep(0)
+    while "has come" not in await observer.explain("pair"):
+        assert not first.done(), "it has overtaken the job"
+    assert len(await observer.workers()) == 2, "the new process stands for one of the earlier ones"
+    assert [claim.id for claim in await asyncio.gather(first, worker("host:4").claim(60))] == ["pair"] * 2
+
+
+async def test_a_worker_of_the_shell_that_stays_away_delays_others_only_for_a_while(worker, cluster):
+    gone, other = worker("gone"), worker("other")
+    await other.submit_all(["short"] * 2)
+    await end_as_the_shell_does(gone, await gone.claim(0))
+    await other.submit("x", workers=2, priority=1)
+    with pytest.raises(NotAcquired):
+        await other.claim(BACK_S / 2)
+    assert (await other.claim(2 * BACK_S)).job.payload == "short"
