@@ -40,7 +40,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         others = WorkerTable(table, {})
         census = await others.census(job.resources)
         able = [worker for worker in await others.list() if has_all(worker.resources, job.resources)]
-        if job.resources and not census.total and not any(worker.is_set_aside for worker in able):
+        if job.resources and not able:
             return (
                 f"No worker has what it needs: {', '.join(f'{name}={value}' for name, value in job.resources.items())}."
             )
@@ -50,7 +50,8 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         workers = await _workers_for(table, job, census)
         if not is_left:  # such workers poll, so the census has only those with a job
             workers = workers._replace(total=workers.total + sum(one.is_set_aside and not one.jobs for one in able))
-        why = _why_queued(job, await count_before(kv, prefix, job), workers, "available " if is_left else "")
+        is_one_left_out = is_left and any(worker.is_set_aside and not worker.jobs for worker in able)
+        why = _why_queued(job, await count_before(kv, prefix, job), workers, "available " if is_one_left_out else "")
         if job.failed_on and await others.has_other(job, job.failed_on[-1]):
             why += f" It has failed on {', '.join(job.failed_on)}, and is left to other machines for {ELSEWHERE_S:g} s."
         if is_left:
@@ -82,6 +83,8 @@ def _why_queued(job: Job, before: int, workers: Workers, available: str = "") ->
     """`available`: the word for these workers if there are further ones, which are set aside."""
     which = " with its resources" if job.resources else ""
     place = f"{before} {'job comes' if before == 1 else 'jobs come'} before it" if before else "It is the next one"
+    if not workers.total and job.resources:
+        return f"{place}, but no {available}worker with its resources asks for a job."
     if not workers.total:
         return f"{place}, but this queue has no {available}worker."
     if workers.total < job.workers:

@@ -51,6 +51,9 @@ async def test_the_order_of_priority_and_submission_holds_across_kinds(worker, m
     left = sorted(await queue(worker(), new, lambda _: chance.random() < 0.2), key=lambda job: -job.priority)
     for has in [*chance.sample([{}, {"gpu": 2}], 2), {"gpu": 8, "disk": "ssd"}]:
         jobs = worker(**has)
+        await jobs.pause()
+        await enter(jobs)
+        await jobs.resume()
         for job in [job for job in left if has_all(has, job.resources)]:
             if has.get("disk"):
                 before = left.index(job)

@@ -6,6 +6,7 @@ import pytest
 
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.errors import JobNotFound, NotAcquired
+from tests.unit.client.recipes.jobs.test_workers import fail_and_succeed
 
 
 @pytest.fixture
@@ -109,12 +110,14 @@ async def test_waiting_for_other_workers(cluster):
     for name in ("a", "b", "c"):
         await good.submit("x", job_id=name, attempts=1)
     claims = [await good.claim(0), *[await broken.claim(0) for _ in range(2)]]
+    await fail_and_succeed(broken, good, 3)
     await good.submit("x", job_id="next")
     await good.submit("x", job_id="large", resources={"gpu": "a100", "mem_gb": 80})
-    for _ in range(3):
-        await broken._workers.on_failure("broken")
     assert await good.explain("large") == "No worker has what it needs: gpu=a100, mem_gb=80."
-    why = "It is the next one, and all 3 workers are busy. Set aside, because job after job has failed there: broken."
+    why = (
+        "It is the next one, and all 3 workers are busy. "
+        "Set aside, because jobs have failed there and then succeeded elsewhere: broken."
+    )
     assert await good.explain("next") == why
     await good.pause()
     assert await good.explain("next") == "The queue is paused."
