@@ -171,7 +171,9 @@ class JobChoice(EntryChoice):
         self._documents = [
             each.kvs[0] for entry, each in zip(likely, documents, strict=True) if entry in near and each.kvs
         ]
-        self.on_read([entry for entry in singles if entry not in likely], done.revision, is_quiet=done.succeeded)
+        # A job that was read too early keeps its place among the others.
+        taken = [entry for entry in likely if entry in near]
+        self.on_read([entry for entry in singles if entry not in taken], done.revision, is_quiet=done.succeeded)
         job = self._next_queued() or await self._read_job()
         count = failures_in(failures.kvs[0]) if failures.kvs else 0
         last = last_upkeep.kvs[0] if last_upkeep.kvs else None
