@@ -82,9 +82,10 @@ class IdleWorker:
         With `needs_upkeep`, the coordinator returns sooner, to poll the queue. With `has_work_for_others`, a worker
         that becomes the coordinator returns at once, to wake them. Raises LockLost when the lease is lost.
         """
-        if not self.is_coordinator and (
-            not await self._enter(revision) or (self.is_coordinator and has_work_for_others)
-        ):
+        was_coordinator = self.is_coordinator
+        if not was_coordinator and not await self._enter(revision):
+            return
+        if self.is_coordinator and not was_coordinator and has_work_for_others:
             return
         if self.is_coordinator:
             keys, seen = [self._prefix + WAKE_UP_KEY], revision

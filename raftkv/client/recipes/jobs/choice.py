@@ -44,6 +44,8 @@ class QueueView(NamedTuple):
     """How many failures are counted against this machine (failures.py)."""
     others: Sequence[Mapping[str, Any]]
     """The resources of jobs before these that this worker does not have."""
+    plain_end: bytes
+    """From this key on, entries of kind 0 come after a job of another kind that this worker can do. Empty: none do."""
 
     @property
     def is_for_any(self) -> bool:
@@ -158,7 +160,7 @@ class JobChoice(EntryChoice):
         last_upkeep, paused, failures, *found = ranges_of(done)
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others = [*self._others] if done.succeeded and start else []
-        queued, start = await self._merge_groups(first, skipped, others)
+        queued, start, plain_end = await self._merge_groups(first, skipped, others)
 
         shared, singles = None, list(takewhile(is_single, queued))
         if len(singles) < len(queued):
@@ -177,14 +179,14 @@ class JobChoice(EntryChoice):
         job = self._next_queued() or await self._read_job()
         count = failures_in(failures.kvs[0]) if failures.kvs else 0
         last = last_upkeep.kvs[0] if last_upkeep.kvs else None
-        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others)
+        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others, plain_end)
 
     async def _merge_groups(
         self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]]
-    ) -> tuple[list[KeyValue], bytes]:
+    ) -> tuple[list[KeyValue], bytes, bytes]:
         """Read on from the first page until it is known which jobs are next for this worker.
 
-        Returns their entries by priority and submission, and the key at which the next read can start.
+        Returns their entries by priority and submission, the key at which the next read can start, and `plain_end`.
         """
         groups, limit = self._groups, QUEUED_READ
         queued: list[KeyValue] = []
@@ -213,15 +215,17 @@ class JobChoice(EntryChoice):
             passes_many = start != after(last) and found.kvs[len(found.kvs) // 2].key.startswith(group)
             limit = QUEUED_READ if passes_many else min(4 * limit, PAGE_KEYS)
             (found,) = await read(self._table.kv, page(self._prefix, limit=limit, start=start))
+        plain_end = b""
         if self._resources:
             queued.sort(key=lambda entry: groups.turn_of(entry.key))
+            plain_end = next((groups.turn_of(entry.key) for entry in queued if groups.has_kind(entry.key)), b"")
         if unread:
             known_until = min(unread)
             queued = [entry for entry in queued if groups.turn_of(entry.key) < known_until]
         if skipped.left_to:
-            return queued, b""  # it has passed jobs that are its own again later
+            return queued, b"", plain_end  # it has passed jobs that are its own again later
         # If all jobs are for others, none of them is read again until a further one is queued.
-        return queued, first_able or (self._prefix + b"\xff" if others else b"")
+        return queued, first_able or (self._prefix + b"\xff" if others else b""), plain_end
 
     def _to_try(self, able: Iterable[KeyValue], skipped: SkippedJobs) -> list[KeyValue]:
         entries = skipped.without(able)

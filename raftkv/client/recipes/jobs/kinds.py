@@ -46,8 +46,8 @@ class Groups:
         return prefix_range_end(self.group_of(entry))
 
     def turn_of(self, entry: bytes) -> bytes:
-        """Sorts entries of all kinds by priority, then by submission."""
-        return entry[: self._priority_ends] + entry[self._kind_ends :]
+        """The key that an entry would have in kind 0. It sorts all kinds by priority, then by submission."""
+        return entry[: self._priority_ends] + b"0" * KIND_DIGITS + entry[self._kind_ends :]
 
 
 async def count_before(kv: ClientOperations, prefix: bytes, job: Job) -> int:

@@ -150,3 +150,15 @@ async def test_a_worker_of_the_shell_that_stays_away_delays_others_only_for_a_wh
     with pytest.raises(NotAcquired):
         await other.claim(BACK_S / 2)
     assert (await other.claim(2 * BACK_S)).job.payload == "short"
+
+
+async def test_a_worker_with_several_slots_does_not_let_plain_jobs_overtake_other_kinds(worker):
+    jobs, started = worker(**GPU), []
+    await queue(jobs, [NewJob("x", resources=GPU if order == 41 else {}) for order in range(1, 81)])
+
+    async def handler(claim):
+        started.append(claim.id)
+
+    await jobs.work(handler, concurrency=4, timeout=0, signals=False)
+    assert len(started) == 80
+    assert started.index("j41") < 50
