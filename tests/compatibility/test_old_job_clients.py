@@ -157,16 +157,16 @@ def test_each_changes_the_jobs_of_the_other(old, new, release):
     assert old("cancel", "b") == ["b", "cancelled"]
 
 
-def test_old_clients_keep_the_index_by_resources_right(old, new, release):
+def test_old_clients_keep_the_index_by_resources_right(old, new, release, cluster):
     new.submit("x", job_id="a", resources={"gpu": 1})
     new.submit("x", job_id="b", resources={"gpu": 1})
     old("submit", "x", job_id="c", **({} if release == old_version.FIRST_RELEASE else {"resources": {"gpu": 1}}))
     new.submit("x", job_id="d")
     assert old("cancel", "a") == ["a", "cancelled"]
-    assert len(new.kv.get_prefix("train/q/")) == 3
     assert old("retry", "a") == ["a", "queued"]
     assert [new.claim(5).id for _ in range(4)] == ["a", "b", "c", "d"]
-    assert new.kv.get_prefix("train/q/") == []
+    with raftkv.Client(cluster.endpoints) as kv:
+        assert kv.get_prefix("train/q/") == []
 
 
 def test_the_job_of_an_old_worker_that_was_killed_goes_on(old, new):

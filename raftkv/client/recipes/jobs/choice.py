@@ -166,7 +166,7 @@ class JobChoice(EntryChoice):
         if len(singles) < len(queued):
             if random_below(self.spread) >= len(singles):  # the others are for other workers
                 shared, singles = queued[len(singles)], []
-        elif behind:
+        elif behind and not plain_end:  # those behind are of one kind, and would overtake the others
             singles = list(filter(is_single, self._to_try(await self._entries_of(behind[0], []), skipped))) or singles
         near = singles[: self.spread]
         self._start, self._others, self._first = start, others, queued[0].key if queued else b""
