@@ -60,6 +60,10 @@ class IdleWorker:
         self._entered: Revision = 0
         self._may_coordinate = False
         """Whether it has tried to become the coordinator, and has no answer."""
+        self._was_late = False
+        """Whether work was added between its last read of the queue and its try to become idle."""
+        self._has_entered = False
+        """Whether it became idle before its last read of the queue."""
         self.is_coordinator = False
 
     @property
@@ -83,7 +87,8 @@ class IdleWorker:
         that becomes the coordinator returns at once, to wake them. Raises LockLost when the lease is lost.
         """
         was_coordinator = self.is_coordinator
-        if not was_coordinator and not await self._enter(revision):
+        has_entered, self._has_entered = self._has_entered, False
+        if not was_coordinator and not has_entered and not await self._enter(revision):
             return
         if self.is_coordinator and not was_coordinator and has_work_for_others:
             return
@@ -99,6 +104,7 @@ class IdleWorker:
         wake_up_key, coordinator_key = self._prefix + WAKE_UP_KEY, self._prefix + COORDINATOR_KEY
         self._key = self._key or self._new_key(revision)
         quiet = ModRevision(wake_up_key) < revision + 1
+        was_late, self._was_late = self._was_late, False
         done = await (
             self._kv.txn()
             .if_(quiet)
@@ -108,10 +114,15 @@ class IdleWorker:
                 Get(coordinator_key),
                 page(self._prefix + b"idle/", limit=FEW + 1, keys_only=True),
             )
-            .else_(Put(self._key, "woken", lease=self.lease.id))
+            .else_(Put(self._key, "" if was_late else "woken", lease=self.lease.id), Get(coordinator_key))
             .commit()
         )
         if not done.succeeded:
+            # While work for others keeps coming, the key is never unchanged. So after the second try, a worker becomes
+            # idle first and then reads the queue once more. The coordinator wakes it for all that is added later.
+            has_coordinator = any(kv.value != self._key for kv in ranges_of(done)[0].kvs)
+            self._was_late, self._has_entered = not (was_late and has_coordinator), was_late and has_coordinator
+            self._entered, self._watched = done.revision, [self._key]
             return False
         wake_up, found, idle = ranges_of(done)
         if not wake_up.kvs:
@@ -157,6 +168,7 @@ class IdleWorker:
         """Stop waiting. A coordinator wakes another worker, which takes its place."""
         key, was_coordinator = self._key, self.is_coordinator or self._may_coordinate
         self._key, self.is_coordinator, self._may_coordinate = b"", False, False
+        self._was_late = self._has_entered = False
         if not key:
             return
 

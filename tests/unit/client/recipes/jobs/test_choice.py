@@ -162,3 +162,26 @@ async def test_a_worker_with_several_slots_does_not_let_plain_jobs_overtake_othe
     await jobs.work(handler, concurrency=4, timeout=0, signals=False)
     assert len(started) == 80
     assert started.index("j41") < 50
+
+
+async def test_a_worker_becomes_idle_while_jobs_for_others_keep_coming(worker, cluster, monkeypatch):
+    submitter, late, reads, original = worker(), worker("late", disk=1), [], JobChoice.read_queue
+
+    async def read_queue(self, *arguments, **options):
+        view = await original(self, *arguments, **options)
+        if self is late._choice and len(reads) < 10:
+            reads.append(await submitter.submit("x", resources=GPU))
+        return view
+
+    monkeypatch.setattr(JobChoice, "read_queue", read_queue)
+    waiting = []
+    for jobs in (worker("coordinator"), late):
+        waiting.append(asyncio.create_task(jobs.claim(100)))
+        for _ in range(300):
+            await asyncio.sleep(0)
+    assert len(reads) == 3
+    before = cluster.now_s
+    await submitter.submit("x", job_id="a", resources={"disk": 1})
+    assert ((await waiting[1]).id, cluster.now_s - before < 1) == ("a", True)
+    waiting[0].cancel()
+    await asyncio.gather(*waiting, return_exceptions=True)
