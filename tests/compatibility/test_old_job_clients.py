@@ -9,6 +9,7 @@ import threading
 import pytest
 
 import raftkv
+from raftkv.client.recipes.jobs import listing
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.upgrade import old_version
@@ -155,6 +156,23 @@ def test_each_changes_the_jobs_of_the_other(old, new, release):
     assert old("show", "merge") == ["merge", "succeeded"]
     new.submit("x", job_id="b")
     assert old("cancel", "b") == ["b", "cancelled"]
+
+
+def test_lists_by_state_have_what_an_old_client_has_just_changed(old, new, monkeypatch):
+    monkeypatch.setattr(listing, "SMALL_QUEUE_JOBS", 0)
+    monkeypatch.setattr(listing, "CHECKPOINT_REVISIONS", 0)
+
+    def listed():
+        return [[job.id for job in new.list(state=state)] for state in ("submitted", "cancelled")]
+
+    new.submit("x", job_id="a", hold=True)
+    assert listed() == [["a"], []]
+    old("submit", "x", job_id="b", hold=True)
+    assert listed() == [["a", "b"], []]
+    old("cancel", "a")
+    assert listed() == listed() == [["b"], ["a"]]
+    old("release", "b")
+    assert listed() == [[], ["a"]]
 
 
 def test_the_job_of_an_old_worker_that_was_killed_goes_on(old, new):

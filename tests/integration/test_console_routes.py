@@ -201,6 +201,17 @@ def test_a_paused_queue_and_a_machine_that_is_set_aside(kv, browser):
         assert (shown["paused"], shown["set_aside"]) == (True, ["gpu-1"])
 
 
+def test_the_pages_of_a_state_begin_with_the_newest_job(kv, browser):
+    with kv.jobs("console/held") as jobs:
+        held = [job.id for job in jobs.submit_all([raftkv.NewJob("x", hold=True)] * 7)]
+        jobs.cancel(held.pop(3))
+    path = f"queues/{browser.until_listed('queues', 'console/held')['id']}/jobs?state=submitted&limit=4"
+    first = browser.get(path)
+    second = browser.get(f"{path}&after={first['next']}")
+    assert [row["job"] for row in first["items"] + second["items"]] == held[::-1]
+    assert second["next"] is None
+
+
 def test_how_many_jobs_have_failed(kv, browser):
     with kv.jobs("console/failures", worker="gpu-1") as jobs:
         for payload in ("failed", "x", "y"):

@@ -286,10 +286,12 @@ def range_(
     counted: bool = True,
     min_create: Revision = 0,
     max_create: Revision = 0,
+    min_mod: Revision = 0,
 ) -> Command:
     """A range, given as a key, as [key, range_end) or as a prefix. Raises InvalidRequest for a combination of them.
 
-    `min_create` and `max_create` limit the create revisions of its keys, inclusively; 0 is no limit.
+    `min_create` and `max_create` limit the create revisions of its keys, inclusively, and `min_mod` their mod
+    revisions; 0 is no limit.
     """
     start, end = bounds(key, range_end, prefix)
     if limit < 0 or revision < 0:
@@ -301,16 +303,14 @@ def range_(
         order, target = SORT_DESCEND if descending else SORT_ASCEND, _SORT_TARGETS[sort_by or "key"]
     flags = (SERIALIZABLE if stale else 0) | (KEYS_ONLY if keys_only else 0) | (COUNT_ONLY if count_only else 0)
     flags |= 0 if counted else UNCOUNTED
-    return [RANGE, flags, start, end, limit, revision, order, target, 0, 0, min_create, max_create]
+    return [RANGE, flags, start, end, limit, revision, order, target, min_mod, 0, min_create, max_create]
 
 
 def first_written(prefix: Bytes, after: Revision) -> Command:
     """The first key with a prefix that was written after a revision. Raises InvalidRequest."""
     if as_integer(after, "after") < 0:
         raise InvalidRequest("after must not be negative")
-    command = range_(prefix=prefix, limit=1, counted=False)
-    command[8] = after and int(after) + 1  # min_mod
-    return command
+    return range_(prefix=prefix, limit=1, counted=False, min_mod=after and int(after) + 1)
 
 
 def bounds(key: Bytes | None, range_end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes]:

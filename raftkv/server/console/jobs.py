@@ -11,6 +11,7 @@ from typing import Final, Sequence
 from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.listing import Listing, Snapshot
 from raftkv.client.recipes.jobs.model import (
     FAILED,
     QUEUED,
@@ -23,6 +24,8 @@ from raftkv.client.recipes.jobs.model import (
     unpack_job,
 )
 from raftkv.client.recipes.jobs.reason import reason
+from raftkv.client.recipes.jobs.state_index import INDEXED_STATES
+from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound
@@ -33,8 +36,8 @@ from raftkv.server.console.locks import count_names, find_names
 from raftkv.wire.commands import prefix_range_end
 
 DOCUMENTS_READ: Final = 200
-FAILURES_COUNTED: Final = 1_000
 ORDER_TIMEOUT_S: Final = 0.3
+BY_ORDER: Final = b"order "  # begins a cursor that has the order number of a job, and not a revision
 PAYLOAD_LISTED: Final = 120
 ACTIONS: Final = ("cancel", "retry", "release")
 RUN_AGAIN: Final = '"Run again" queues it with all its attempts.'  # what the button of that name does
@@ -76,20 +79,16 @@ async def _count_jobs(call: RouteCall, prefix: bytes) -> dict[str, int]:
 
 
 async def _count_failures(call: RouteCall, prefix: bytes) -> dict[str, int]:
-    """Of the newest jobs: such jobs have no index."""
-    counts, left, before = {FAILED: 0, TIMED_OUT: 0}, FAILURES_COUNTED, 0
-    while left > 0:
-        wanted = newest(prefix + b"j/", min(left, DOCUMENTS_READ), before=before, keys_only=False)
-        (batch,) = ranges_of(await call.kv.txn().then(wanted).commit())
-        for document in batch.kvs:
-            if any(state.encode() in document.value for state in counts):  # most jobs need not be unpacked
-                job = _unpack(document)
-                if job is not None and job.state in counts:
-                    counts[job.state] += 1
-        if not batch.more or not batch.kvs:
-            break
-        left, before = left - len(batch.kvs), batch.kvs[-1].create_revision
-    return counts
+    listing, snapshot = await _snapshot(call, prefix)
+    return {state: await listing.count(snapshot, state) for state in (FAILED, TIMED_OUT)}
+
+
+async def _snapshot(call: RouteCall, prefix: bytes) -> tuple[Listing, Snapshot]:
+    """The index by state. It is saved in the background, which can take long after older clients."""
+    listing = Listing(JobTable(call.kv, prefix), may_write=call.console.api.view.knows_leader)
+    snapshot = await listing.snapshot()
+    await call.console.within(0, ("checkpoint", call.caller, prefix), partial(listing.save, snapshot))
+    return listing, snapshot
 
 
 async def _count_items(call: RouteCall, prefix: bytes) -> dict[str, int]:
@@ -147,7 +146,10 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
         following = await _indexed(call, prefix, found, state)
     else:
         try:
-            following = await _newest(call, prefix, found)
+            if state in INDEXED_STATES and not call.after.isdigit():
+                following = await _newest_in(call, prefix, found, state)
+            else:
+                following = await _newest(call, prefix, found)
         except TimeoutError:  # jobs that have an index of their own are known at once
             following, is_complete = None, False
             for known in (RUNNING, QUEUED) if state is None else ():
@@ -173,11 +175,13 @@ class _Page:
         return len(self.rows) >= self.limit or time.monotonic() > self._deadline > 0
 
     def add(self, document: KeyValue) -> None:
+        """Add the job of a document if it is wanted."""
+        may_be_wanted = self.state is None or self.state.encode() in document.value  # most need not be unpacked
+        self.add_job(_unpack(document) if may_be_wanted else None)
+
+    def add_job(self, job: Job | None) -> None:
         """Add the job if it is wanted."""
         self._deadline = self._deadline or time.monotonic() + PAGE_S
-        if self.state is not None and self.state.encode() not in document.value:
-            return  # most jobs need not be unpacked
-        job = _unpack(document)
         if job is None or (self.state is not None and job.state != self.state):
             return
         texts = (job.id, job.payload, job.error, job.progress, job.result, *job.owners, *job.labels.values())
@@ -211,14 +215,39 @@ async def _indexed(call: RouteCall, prefix: bytes, found: _Page, state: str) -> 
         start = index.kvs[-1].key + b"\0"
 
 
+def _cursor(number: bytes) -> int:
+    """The number at which the last page has ended; 0 for the first page. Raises InvalidRequest."""
+    if not (number.isdigit() or not number) or len(number) > 18:
+        raise InvalidRequest("after must be the next of a page of jobs")
+    return int(number or 0)
+
+
+async def _newest_in(call: RouteCall, prefix: bytes, found: _Page, state: str) -> bytes | None:
+    """As `_newest`, by the index by state. Raises TimeoutError."""
+    before = _cursor(call.after.removeprefix(BY_ORDER))
+    index = await call.console.within(
+        ORDER_TIMEOUT_S, ("states", call.caller, prefix), partial(_snapshot, call, prefix)
+    )
+    if index is None:  # it catches up with older clients
+        if call.after:
+            raise TimeoutError
+        return await _newest(call, prefix, found)
+    listing, snapshot = index
+    async for keys in listing.newest_entries(snapshot, state, before):
+        async for jobs in listing.jobs_of_entries(snapshot, state, keys):
+            for job in jobs:
+                found.add_job(job)
+                if found.is_full:
+                    return BY_ORDER + b"%d" % job.order
+    return None
+
+
 async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
     """Add jobs from the one that was submitted last on. Returns where to continue.
 
     Raises TimeoutError while their order is not known yet.
     """
-    if not (call.after.isdigit() or not call.after) or len(call.after) > 18:
-        raise InvalidRequest("after must be the next of a page of jobs")
-    before = int(call.after or 0)
+    before = _cursor(call.after)
 
     async def read() -> RangeResult:
         wanted = newest(prefix + b"j/", min(found.limit, DOCUMENTS_READ), before=before, keys_only=False)

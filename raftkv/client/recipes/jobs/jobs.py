@@ -12,7 +12,6 @@ import os
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from heapq import nsmallest
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -35,17 +34,16 @@ from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.names import nonce
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.base.paging import page, pages
 from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.choice import JobChoice
 from raftkv.client.recipes.jobs.claiming import Held, JobClaimer, StartedJob
-from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, State, unpack_job
+from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, SUCCEEDED, Job, State, unpack_job
 from raftkv.client.recipes.jobs.options import NewJob, Payload
 from raftkv.client.recipes.jobs.reason import reason
 from raftkv.client.recipes.jobs.reporting import Report, Reporter
-from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, Attempt, JobTable
+from raftkv.client.recipes.jobs.table import Attempt, JobTable
 from raftkv.client.recipes.jobs.upkeep import Upkeep
 from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, handling_for
 from raftkv.client.recipes.jobs.work_loop import HandlerResult, work_async
@@ -306,6 +304,7 @@ class AsyncJobs(AsyncWorkQueue):
         worker_name = job_model.shortened(as_text(worker), job_model.NAME_BYTES_MAX)
         self._table = JobTable(kv, self._prefix)
         self._upkeep = Upkeep(self._table)
+        self._listing = self._upkeep.listing
         self._workers = WorkerTable(self._table, resources)
         self._claimer = JobClaimer(self._table, self._workers, self._upkeep, worker_name)
         self._reporter = Reporter(self._table, self._workers, self._claimer, self._shared_lease, ttl)
@@ -459,41 +458,17 @@ class AsyncJobs(AsyncWorkQueue):
         """
         if limit < 0:
             raise InvalidRequest(f"limit must be 0 (no limit) or more, not {limit}")
-        first: list[Job] = []
-        async for job in self.scan(state=state, labels=labels):
-            first.append(job)
-            if limit and len(first) >= 3 * limit:
-                first = nsmallest(limit, first, key=lambda job: job.order)
-        return sorted(first, key=lambda job: job.order)[: limit or None]
+        _check_state(state)
+        return await self._listing.first(state, labels, limit)
 
     async def scan(self, *, state: State | None = None, labels: Mapping[str, str] | None = None) -> AsyncIterator[Job]:
         """Yield the jobs that `list` returns, page by page and in any order, for queues that do not fit into memory.
 
         Raises InvalidRequest.
         """
-        if state is not None and state not in job_model.STATES:
-            raise InvalidRequest(f"the state must be one of {', '.join(job_model.STATES)}, not {state!r}")
-        async for jobs in self._pages(state):
-            for job in jobs:
-                if job is not None and not job_model.is_filtered(job, state, labels):
-                    yield job
-
-    async def _pages(self, state: str | None) -> AsyncIterator[Iterable[Job | None]]:
-        """All jobs, or only those in `state` if that has an index."""
-        if state not in (QUEUED, RUNNING):
-            async for documents in pages(self.kv, self._prefix + b"j/"):
-                yield map(self._table.job_of, documents)
-            return
-        prefix = self._prefix + (b"q/" if state == QUEUED else b"r/")
-        revision = (await self.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision
-        async for entries in pages(self.kv, prefix, keys_only=True, revision=revision):
-            names = [kv.key[len(prefix) :] for kv in entries]
-            if state == QUEUED:
-                ids = [job_model.id_of_queue_name(name) for name in names if job_model.is_queue_name(name)]
-            else:
-                ids = [name.decode(errors="replace") for name in names]
-            for first in range(0, len(ids), DOCUMENTS_READ):  # each may be large
-                yield await self._table.find_all(ids[first : first + DOCUMENTS_READ], revision)
+        _check_state(state)
+        async for job in self._listing.scan(state, labels):
+            yield job
 
     async def remove(self, job_id: str) -> None:
         """Delete a job that has ended. Raises JobNotFound, or JobState when it has not ended.
@@ -504,8 +479,8 @@ class AsyncJobs(AsyncWorkQueue):
             job = await self.show(job_id)
             if not job.has_ended:
                 raise JobState(f"job {job_id!r} is {job.state}: cancel it first", details={"state": job.state})
-            delete = Delete(self._table.job_key(job_id))
-            if (await self.kv.txn().if_(self._table.unchanged(job)).then(delete).commit()).succeeded:
+            removal = self._table.removal(job)
+            if (await self.kv.txn().if_(self._table.unchanged(job)).then(*removal).commit()).succeeded:
                 return await self._table.tell_waiting(job_id, SUCCEEDED if job.state == SUCCEEDED else None)
 
     async def change_all(
@@ -691,6 +666,11 @@ class AsyncJobs(AsyncWorkQueue):
         """
         check_duration(delay, "delay")
         return await self._reporter.send(job_id, token, self._reporter.give_back(job_id, token, delay))
+
+
+def _check_state(state: str | None) -> None:
+    if state is not None and state not in job_model.STATES:
+        raise InvalidRequest(f"the state must be one of {', '.join(job_model.STATES)}, not {state!r}")
 
 
 def same_job(existing: Job, job: Job) -> Job:

@@ -11,6 +11,7 @@
 | `p/ID`, `h/ID` | `h/ID`: it has a progress limit. `p/ID`: that has not passed. Its lease is renewed by reports of progress |
 | `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` is on a lease that is never renewed, and TIME is only for the order |
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
+| `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 
@@ -32,6 +33,7 @@ from raftkv.client.recipes.base.paging import page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.state_index import entry_changes, marked
 from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
 from raftkv.client.sansio.txn import (
     Compare,
@@ -363,7 +365,7 @@ class JobTable:
         }
         expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
         operations = [
-            Put(self.job_key(new.id), new.pack(), lease=expiry),
+            Put(self.job_key(new.id), marked(new.pack()), lease=expiry),
             *self.index(old, new, timers),
             *ends_of_claims,
             *added[:WAITS_AT_ONCE],
@@ -479,6 +481,7 @@ class JobTable:
         `timers`: the new ones, by key.
         """
         operations: list[Operation] = [timer.put for timer in timers.values()]
+        operations += entry_changes(self.prefix, old, new)
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
         after = job_model.queue_name(new) if new.state == QUEUED else b""
@@ -505,6 +508,10 @@ class JobTable:
         if self.delay_key(new.id) in timers:
             operations.append(Put(self.prefix + b"s/" + job_model.delay_name(new), INDEXED))
         return operations
+
+    def removal(self, job: Job) -> Sequence[Operation]:
+        """What deletes a job that has ended: its document and its entries. Commit it only if the job is `unchanged`."""
+        return [Delete(self.job_key(job.id)), *entry_changes(self.prefix, job, None)]
 
     async def _end_claims(
         self, old: Job | None, new: Job, claims: Sequence[KeyValue] | None

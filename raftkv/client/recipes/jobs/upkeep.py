@@ -20,7 +20,9 @@ from raftkv.client.process.clock import monotonic, time
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, wake_workers
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.listing import Listing
 from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.table import JobTable, is_own_entry
 from raftkv.client.recipes.jobs.workers import WorkerTable
 from raftkv.client.results import KeyValue
@@ -58,6 +60,7 @@ class Upkeep:
 
     def __init__(self, table: JobTable) -> None:
         self._table = table
+        self.listing = Listing(table)
         self._last = float("-inf")
         self._seen: Revision = 0
         """The revision of the last upkeep that this client has seen. `_seen_at` is when it first saw that revision."""
@@ -110,6 +113,7 @@ class Upkeep:
             self._cursor = await self._tell_some(self._cursor)
             if noted:
                 await self._note(noted)
+        await self.listing.keep_up()
         return bool(ended or begun)
 
     async def _note(self, revision: Revision) -> Revision:
@@ -260,7 +264,7 @@ class Upkeep:
         order = await table.kv.increment(table.prefix + b"n")
         made = replace(job_model.run_of(replace(job, runs=runs), NO_WORKER), order=order)
         key = table.job_key(made.id)
-        also = [Put(key, made.pack()), *table.index(None, made, {})]
+        also = [Put(key, marked(made.pack())), *table.index(None, made, {})]
         return await table.write(job, replace(job, starts=next_start(job), runs=runs + 1), missing(key), also=also)
 
     async def _last_run(self, job: Job) -> int:

@@ -7,11 +7,12 @@ from itertools import islice
 from typing import Any, Final, Sequence
 
 from raftkv.common.units import Revision
+from raftkv.server.store.mvcc.changed_ranges import ChangedCursor
 from raftkv.server.store.mvcc.creation_order import OrderedRange
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import RangeCursor, ReplyBudget, range_bound
 from raftkv.server.store.mvcc.records import key_value, without_value
-from raftkv.wire.commands import COUNT_ONLY, KEYS_ONLY, OK, SORT_CREATE, SORT_DESCEND, SORT_NONE, Answer
+from raftkv.wire.commands import COUNT_ONLY, KEYS_ONLY, OK, SORT_CREATE, SORT_DESCEND, SORT_NONE, UNCOUNTED, Answer
 
 LIMIT_MAX: Final = 1_000
 SHORT_KEYS: Final = 64  # ranges with up to so many keys are read and sorted
@@ -25,6 +26,8 @@ def open_range(
     is_queue = target == SORT_CREATE and order != SORT_NONE and 0 < limit <= LIMIT_MAX and range_end
     if is_queue and revision <= 0 and not (flags & COUNT_ONLY or min_mod or max_mod):
         return CreationCursor(mvcc, command, reply_bytes_max, live, at)
+    if min_mod > 0 and range_end and not live and flags & UNCOUNTED and not flags & COUNT_ONLY:
+        return ChangedCursor(mvcc, command, reply_bytes_max, at)
     return RangeCursor(mvcc, command, reply_bytes_max, live=live, at=at)
 
 

@@ -1,0 +1,416 @@
+"""Lists of jobs that cost what they return.
+
+Each state but "succeeded" has an index (table.py, state_index.py). The first of all jobs, and of those that have
+succeeded, are read in the order in which their documents were created, which the members keep.
+
+Older clients change jobs without the index by state, so a listing corrects it in both directions:
+- An entry can be missing. `NAME/is/indexed` has a checkpoint: each job that was last written up to that revision has
+  its entry. A listing also takes the documents without the mark that were written since.
+- An entry can be stale. A listing checks each entry against the job's document.
+
+So a listing is right with only the right to read. If it may write, it stores its corrections and a new checkpoint.
+"""
+
+import re
+from bisect import bisect_left
+from contextlib import suppress
+from heapq import nsmallest
+from itertools import groupby
+from typing import AsyncIterator, Final, Iterable, Mapping, NamedTuple, Sequence
+
+from raftkv.client.process.clock import monotonic, time
+from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job
+from raftkv.client.recipes.jobs.state_index import (
+    ENTRY_VALUE,
+    INDEXED_STATES,
+    entries_prefix,
+    entry_key,
+    id_of_entry,
+    is_marked,
+)
+from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, JobTable
+from raftkv.client.results import KeyValue, RangeResult, range_result
+from raftkv.client.sansio.requests import range_
+from raftkv.client.sansio.txn import Delete, Get, ModRevision, Put, Range, Value
+from raftkv.common.units import Revision
+from raftkv.errors import PermissionDenied, RaftKVError
+from raftkv.wire.commands import Command, prefix_range_end
+
+CHECKPOINT_KEY: Final = b"is/indexed"
+SMALL_QUEUE_JOBS: Final = 200
+"""A queue with up to so many jobs needs no checkpoint, because all its documents are read quickly."""
+CHECKPOINT_REVISIONS: Final = 100
+CHECKPOINT_S: Final = 2.0
+"""A listing stores a checkpoint if the last one is older than this many revisions or seconds."""
+UPKEEP_INTERVAL_S: Final = 10.0
+UPKEEP_REST: Final = 50
+"""The next upkeep waits this many times as long as the last one took: etcd and older members read all jobs for it."""
+UPKEEP_PAGES_MAX: Final = 2
+"""A worker has jobs to claim. It leaves a larger backlog to the next listing."""
+SCAN_S_PER_JOB: Final = 50e-6
+"""Added to the timeout of a read for which the member may have to go through all jobs."""
+PAGE_JOBS: Final = 1_000
+OVERLAP_JOBS: Final = 64
+ENTRIES_PER_WRITE: Final = 100
+WINDOW_ENTRIES: Final = 128
+
+_CHECKPOINT: Final = re.compile(rb"raftkv job index up to (\d{1,19}) at (\d{1,12}) for (\d{1,12})")
+
+
+class Checkpoint(NamedTuple):
+    """The value of `NAME/is/indexed`. Its wall-clock times only decide when the next one is written."""
+
+    revision: Revision = 0
+    time_s: int = 0
+    rest_s: int = 0
+    """For so long the upkeep leaves it as it is."""
+    mod_revision: Revision | None = 0
+    """That of its key. None if another program has a key of this name."""
+
+    @property
+    def age_s(self) -> float:
+        return abs(time() - self.time_s)
+
+
+def unpack_checkpoint(found: RangeResult) -> Checkpoint:
+    if not found.kvs:
+        return Checkpoint()
+    entry = found.kvs[0]
+    numbers = _CHECKPOINT.fullmatch(entry.value)
+    if numbers is None:
+        return Checkpoint(mod_revision=None)
+    revision, time_s, rest_s = map(int, numbers.groups())
+    # A queue that was copied from another cluster has a checkpoint with a revision of that cluster.
+    return Checkpoint(revision if revision < entry.mod_revision else 0, time_s, rest_s, entry.mod_revision)
+
+
+class Snapshot(NamedTuple):
+    """The index by state at one revision."""
+
+    revision: Revision
+    jobs: int
+    checkpoint: Checkpoint
+    missing: Sequence[bytes] = ()
+    """The entries of the jobs that older clients have written since the checkpoint, sorted. Some may exist."""
+
+
+class Listing:
+    """The lists of one queue. Without `may_write` it stores no corrections."""
+
+    def __init__(self, table: JobTable, *, may_write: bool = True) -> None:
+        self._table = table
+        self._documents = table.prefix + b"j/"
+        self._may_write = may_write
+        self._next_upkeep = monotonic() + UPKEEP_INTERVAL_S
+
+    async def scan(self, state: str | None, labels: Mapping[str, str] | None) -> AsyncIterator[Job]:
+        """The jobs in `state` and with `labels`, at one revision. In the order of submission for INDEXED_STATES."""
+        async for jobs in self._pages(state):
+            for job in jobs:
+                if job is not None and not job_model.is_filtered(job, state, labels):
+                    yield job
+
+    async def first(self, state: str | None, labels: Mapping[str, str] | None, limit: int) -> list[Job]:
+        """The first `limit` of these jobs (0: all), in the order of submission."""
+        if limit and state == QUEUED:
+            return await self._first_queued(labels, limit)
+        is_unindexed = state != RUNNING and state not in INDEXED_STATES
+        if limit and is_unindexed and (created := await self._first_created(state, labels, limit)) is not None:
+            return created
+        found: list[Job] = []
+        async for jobs in self._pages(state):
+            found += _matching(jobs, state, labels)
+            if limit and len(found) >= limit and state in INDEXED_STATES:
+                break
+            if limit and len(found) >= 3 * limit:
+                found = _earliest(found, limit)
+        return _earliest(found, limit or len(found))
+
+    async def _pages(self, state: str | None) -> AsyncIterator[Iterable[Job | None]]:
+        """All jobs, or only those in `state` if that has an index."""
+        table = self._table
+        if state in INDEXED_STATES:
+            snapshot = await self.snapshot()
+            await self.save(snapshot)
+            async for keys in self._oldest_entries(snapshot, state):
+                async for jobs in self.jobs_of_entries(snapshot, state, keys):
+                    yield jobs
+        elif state in (QUEUED, RUNNING):
+            prefix = table.prefix + (b"q/" if state == QUEUED else b"r/")
+            revision = await self._revision()
+            async for entries in pages(table.kv, prefix, keys_only=True, revision=revision):
+                names = [kv.key[len(prefix) :] for kv in entries]
+                if state == QUEUED:
+                    ids = [job_model.id_of_queue_name(name) for name in names if job_model.is_queue_name(name)]
+                else:
+                    ids = [name.decode(errors="replace") for name in names]
+                for first in range(0, len(ids), DOCUMENTS_READ):  # each may be large
+                    yield await table.find_all(ids[first : first + DOCUMENTS_READ], revision)
+        else:
+            async for documents in pages(table.kv, self._documents):
+                yield map(table.job_of, documents)
+
+    async def _revision(self) -> Revision:
+        return (await self._table.kv.txn().then(Get(self._table.paused_key)).commit()).revision
+
+    # Queued jobs.
+
+    async def _first_queued(self, labels: Mapping[str, str] | None, limit: int) -> list[Job]:
+        """The index sorts by priority first, so the earliest jobs are among the first `limit` of each priority."""
+        table, revision = self._table, await self._revision()
+        prefix, start = table.prefix + b"q/", b""
+        found: list[Job] = []
+        taken: dict[bytes, int] = {}  # by priority
+        while True:
+            (entries,) = await read(
+                table.kv, page(prefix, start=start, limit=WINDOW_ENTRIES, keys_only=True, revision=revision)
+            )
+            names = [name for kv in entries.kvs if job_model.is_queue_name(name := kv.key[len(prefix) :])]
+            start = after(entries.kvs[-1]) if entries.more else b""
+            for priority, group in groupby(names, lambda name: name.partition(b"/")[0]):
+                ids = [job_model.id_of_queue_name(name) for name in group]
+                while ids and (wanted := limit - taken.get(priority, 0)) > 0:
+                    count = DOCUMENTS_READ if labels else min(wanted, DOCUMENTS_READ)
+                    jobs = _matching(await table.find_all(ids[:count], revision), QUEUED, labels)
+                    taken[priority] = taken.get(priority, 0) + len(jobs)
+                    found, ids = found + jobs, ids[count:]
+                if taken[priority] >= limit:
+                    start = max(start, prefix_range_end(prefix + priority + b"/"))
+            if not entries.more:
+                return _earliest(found, limit)
+            if len(found) >= 3 * limit:
+                found = _earliest(found, limit)
+
+    # All jobs, and those that have succeeded.
+
+    async def _first_created(self, state: str | None, labels: Mapping[str, str] | None, limit: int) -> list[Job] | None:
+        """The first jobs, found by the create revisions of their documents. None if it is better to read all jobs.
+
+        Submissions that overlap in time can be stored in another order than that of their numbers. So this goes on
+        until OVERLAP_JOBS further jobs all have later numbers.
+        """
+        table = self._table
+        (counted,) = await read(table.kv, Range(prefix=self._documents, count_only=True))
+        found: dict[str, Job] = {}
+        start: Revision = 0
+        page_jobs, documents_read = limit + 2 * OVERLAP_JOBS, 0
+        # etcd sorts all jobs for each page, so a filter that few jobs pass must not take many pages.
+        while max(documents_read, limit) <= max(PAGE_JOBS, counted.count // 8):
+            page_jobs = min(page_jobs, PAGE_JOBS)
+            wanted = range_(prefix=self._documents, limit=page_jobs, sort_by="create", counted=False, min_create=start)
+            documents = await self._read_slowly(wanted, counted.count)
+            jobs = [job for kv in documents.kvs if (job := table.job_of(kv)) is not None]
+            found.update((job.id, job) for job in _matching(jobs, state, labels))
+            if not documents.more:
+                return _earliest(found.values(), limit)
+            if len(found) >= limit and len(jobs) >= OVERLAP_JOBS:
+                first = _earliest(found.values(), limit)
+                if all(job.order > first[-1].order for job in jobs[-OVERLAP_JOBS:]):
+                    return first
+            # A batch of jobs has one revision, and the page may have ended inside of it.
+            last = documents.kvs[-1].create_revision
+            if last == start and (page_jobs == PAGE_JOBS or len(documents.kvs) < page_jobs):
+                break
+            start, documents_read, page_jobs = last, documents_read + len(documents.kvs), 2 * page_jobs
+        return None
+
+    async def _read_slowly(self, command: Command, jobs: int) -> RangeResult:
+        """One answer to a range for which the member may have to go through all jobs."""
+        kv = self._table.kv
+        return range_result(await kv._read(command, False, kv._timeout_s + jobs * SCAN_S_PER_JOB))
+
+    # The index by state.
+
+    async def snapshot(self) -> Snapshot:
+        """The index as it is now, with the entries that older clients have left out."""
+        snapshot = await self._read_checkpoint()
+        return snapshot._replace(missing=await self._missing_entries(snapshot) or ())
+
+    async def _read_checkpoint(self) -> Snapshot:
+        reads = Get(self._table.prefix + CHECKPOINT_KEY), Range(prefix=self._documents, count_only=True)
+        done = await self._table.kv.txn().then(*reads).commit()
+        checkpoint, documents = ranges_of(done)
+        return Snapshot(done.revision, documents.count, unpack_checkpoint(checkpoint))
+
+    async def _missing_entries(self, snapshot: Snapshot, pages_max: int | None = None) -> list[bytes] | None:
+        """`missing` of a snapshot. None if that takes more than `pages_max` pages of documents."""
+        table, revision, since = self._table, snapshot.revision, snapshot.checkpoint.revision + 1
+        end = prefix_range_end(self._documents)
+        # Documents with the mark sort first. If the last one has it, no older client has written any.
+        last = range_(
+            self._documents,
+            end,
+            limit=1,
+            revision=revision,
+            sort_by="value",
+            descending=True,
+            counted=False,
+            min_mod=since,
+        )
+        if all(is_marked(kv.value) for kv in (await self._read_slowly(last, snapshot.jobs)).kvs):
+            return []
+        missing: list[bytes] = []
+        start, pages_read = self._documents, 0
+        while pages_read != pages_max:
+            changed = range_(start, end, limit=PAGE_JOBS, revision=revision, counted=False, min_mod=since)
+            documents = await self._read_slowly(changed, snapshot.jobs)
+            jobs = (table.job_of(kv) for kv in documents.kvs if _may_lack_entry(kv))
+            missing += (entry_key(table.prefix, job) for job in jobs if job and job.state in INDEXED_STATES)
+            if not documents.more:
+                return sorted(missing)
+            start, pages_read = after(documents.kvs[-1]), pages_read + 1
+        return None
+
+    async def save(self, snapshot: Snapshot) -> None:
+        """Store the missing entries and the checkpoint, if that is possible and spares later listings some work."""
+        last = snapshot.checkpoint
+        is_due = snapshot.revision - last.revision > CHECKPOINT_REVISIONS or last.age_s > CHECKPOINT_S
+        if is_due and self._is_behind(snapshot):
+            await self._write_checkpoint(snapshot, last.rest_s)
+
+    async def keep_up(self) -> None:
+        """For the upkeep: advance the checkpoint now and then, because those who list may not be allowed to."""
+        started = monotonic()
+        if started < self._next_upkeep:
+            return
+        self._next_upkeep = started + UPKEEP_INTERVAL_S
+        with suppress(RaftKVError):  # listings are right without it
+            snapshot = await self._read_checkpoint()
+            if not self._is_behind(snapshot) or snapshot.checkpoint.age_s < snapshot.checkpoint.rest_s:
+                return
+            missing = await self._missing_entries(snapshot, UPKEEP_PAGES_MAX)
+            if missing is None:  # only the time changes, so that other workers do not try it at once
+                snapshot = snapshot._replace(revision=snapshot.checkpoint.revision)
+            rest_s = max(UPKEEP_INTERVAL_S, UPKEEP_REST * (monotonic() - started))
+            await self._write_checkpoint(snapshot._replace(missing=missing or ()), round(rest_s))
+
+    def _is_behind(self, snapshot: Snapshot) -> bool:
+        """Whether this client can and should write a checkpoint. The write of the last one is no reason for another."""
+        last = snapshot.checkpoint
+        if not self._may_write or last.mod_revision is None or snapshot.jobs <= SMALL_QUEUE_JOBS:
+            return False
+        return not last.revision + 1 == last.mod_revision == snapshot.revision
+
+    async def _write_checkpoint(self, snapshot: Snapshot, rest_s: int) -> None:
+        kv, key = self._table.kv, self._table.prefix + CHECKPOINT_KEY
+        value = b"raftkv job index up to %d at %d for %d" % (snapshot.revision, time(), rest_s)
+        try:
+            # A job may have changed since the snapshot. Its entry is stale then, which does no harm.
+            for first in range(0, len(snapshot.missing), ENTRIES_PER_WRITE):
+                entries = snapshot.missing[first : first + ENTRIES_PER_WRITE]
+                await kv.txn().then(*(Put(entry, ENTRY_VALUE) for entry in entries)).commit()
+            is_same = ModRevision(key) == (snapshot.checkpoint.mod_revision or 0)
+            await kv.txn().if_(is_same).then(Put(key, value)).commit()
+        except RaftKVError as error:
+            self._on_write_error(error)
+
+    def _on_write_error(self, error: RaftKVError) -> None:
+        """No listing fails because it cannot store a correction, as above the quota. A denied write is not repeated."""
+        self._may_write &= not isinstance(error, PermissionDenied)
+
+    async def _oldest_entries(self, snapshot: Snapshot, state: str) -> AsyncIterator[list[bytes]]:
+        """The keys of the entries of a state, with the missing ones, in the order of submission."""
+        prefix = entries_prefix(self._table.prefix, state)
+        start = prefix
+        while True:
+            wanted = page(prefix, start=start, limit=WINDOW_ENTRIES, keys_only=True, revision=snapshot.revision)
+            (entries,) = await read(self._table.kv, wanted)
+            end = after(entries.kvs[-1]) if entries.more else prefix_range_end(prefix)
+            yield _with_missing(snapshot, entries, start, end)
+            if not entries.more:
+                return
+            start = end
+
+    async def newest_entries(self, snapshot: Snapshot, state: str, before: int = 0) -> AsyncIterator[list[bytes]]:
+        """As `_oldest_entries`, in reverse, and only of jobs with an order number below `before` (0: all).
+
+        A member sorts a whole range to reverse it. So this reads windows of order numbers, each in ascending order.
+        """
+        table = self._table
+        prefix = entries_prefix(table.prefix, state)
+        end = prefix + b"%020d" % before if before else prefix_range_end(prefix)
+        counter = b"" if before else await table.kv.get(table.prefix + b"n") or b""
+        high = int(counter) if counter.isdigit() and len(counter) < 20 else before
+        width = WINDOW_ENTRIES // 2
+        while True:
+            low = max(0, high - width)
+            start = prefix + b"%020d" % low
+            # One order number has several entries only if the counter was reset.
+            limit = WINDOW_ENTRIES if width > 1 else 0
+            entries = await table.kv.range(
+                start, end, limit=limit, revision=snapshot.revision, keys_only=True, counted=False
+            )
+            if entries.more:
+                width = max(1, width // 4)
+                continue
+            yield _with_missing(snapshot, entries, start, end)[::-1]
+            if not low:
+                return
+            end, high = start, low
+            if len(entries.kvs) < WINDOW_ENTRIES // 4:
+                width *= 4 if entries.kvs else 32
+
+    async def jobs_of_entries(self, snapshot: Snapshot, state: str, keys: Sequence[bytes]) -> AsyncIterator[list[Job]]:
+        """The jobs that these entries stand for, a few at a time. Stale entries are left out, and deleted."""
+        table = self._table
+        name_start = len(entries_prefix(table.prefix, state))
+        named = [(key, job_id) for key in keys if (job_id := id_of_entry(key[name_start:]))]
+        for first in range(0, len(named), DOCUMENTS_READ):  # each may be large
+            part = named[first : first + DOCUMENTS_READ]
+            jobs = await table.find_all([job_id for _, job_id in part], snapshot.revision)
+            current, deletions = [], []
+            for (key, job_id), job in zip(part, jobs, strict=True):
+                if job is not None and entry_key(table.prefix, job) == key:
+                    current.append(job)
+                else:  # the entry may be needed again if the job has changed since
+                    is_same = ModRevision(table.job_key(job_id)) == (job.revision if job else 0)
+                    deletions.append(table.kv.txn().if_(is_same, Value(key) == ENTRY_VALUE).then(Delete(key)))
+            if deletions and self._may_write:
+                try:
+                    await table.kv.txn().then(*deletions).commit()
+                except RaftKVError as error:
+                    self._on_write_error(error)
+            yield current
+
+    async def count(self, snapshot: Snapshot, state: str) -> int:
+        """How many jobs are in one of INDEXED_STATES.
+
+        Only the first WINDOW_ENTRIES entries are checked, so later ones count although they may be stale.
+        """
+        kv, prefix = self._table.kv, entries_prefix(self._table.prefix, state)
+        entries = await kv.range(prefix=prefix, limit=WINDOW_ENTRIES, revision=snapshot.revision, keys_only=True)
+        end = after(entries.kvs[-1]) if entries.more else prefix_range_end(prefix)
+        stored = [entry.key for entry in entries.kvs]
+        missing = _between(snapshot.missing, prefix, end)
+        count = len(missing) + entries.count - len(stored)
+        async for jobs in self.jobs_of_entries(snapshot, state, sorted({*stored} - {*missing})):
+            count += len(jobs)
+        later = _between(snapshot.missing, end, prefix_range_end(prefix))
+        for first in range(0, len(later), ENTRIES_PER_WRITE):
+            reads = (Range(key, revision=snapshot.revision) for key in later[first : first + ENTRIES_PER_WRITE])
+            count += sum(not found.kvs for found in await read(kv, *reads))
+        return count
+
+
+def _may_lack_entry(document: KeyValue) -> bool:
+    """Most jobs have succeeded and need not be decoded. Only the number of workers follows the state in a document."""
+    return not is_marked(document.value) and b'"state": "succeeded", "workers": ' not in document.value[-60:]
+
+
+def _between(keys: Sequence[bytes], start: bytes, end: bytes) -> Sequence[bytes]:
+    return keys[bisect_left(keys, start) : bisect_left(keys, end)]
+
+
+def _with_missing(snapshot: Snapshot, entries: RangeResult, start: bytes, end: bytes) -> list[bytes]:
+    """The stored and the missing entries of [start, end), sorted."""
+    return sorted({*(entry.key for entry in entries.kvs), *_between(snapshot.missing, start, end)})
+
+
+def _matching(jobs: Iterable[Job | None], state: str | None, labels: Mapping[str, str] | None) -> list[Job]:
+    return [job for job in jobs if job is not None and not job_model.is_filtered(job, state, labels)]
+
+
+def _earliest(jobs: Iterable[Job], count: int) -> list[Job]:
+    return nsmallest(count, jobs, key=lambda job: job.order)

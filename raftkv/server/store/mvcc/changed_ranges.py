@@ -1,0 +1,69 @@
+"""RANGE for the keys of a long range that were written since a revision. Answered from the history if that is shorter.
+
+Only for reads outside of the log that do not ask for the count. Their keys are those that ranges.py gives.
+"""
+
+from typing import Any, Final, Sequence
+
+from raftkv.common.units import Revision
+from raftkv.server.store.mvcc.history import position_of, read_events
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.ranges import (
+    EVENT_BYTES_PER_STEP,
+    EVENTS_PER_STEP,
+    RECENT_ITEMS_PER_STEP,
+    RangeCursor,
+    check_revision,
+)
+from raftkv.server.store.mvcc.records import key_of, revision_of
+
+CHANGED_KEYS_MAX: Final = 50_000  # they are sorted in one step
+
+
+class ChangedCursor(RangeCursor):
+    """A range with `min_mod`.
+
+    It is not known whether the history since then or the range is shorter. So it reads both in turn, and the one that
+    ends first gives the answer.
+    """
+
+    def __init__(self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, at: Revision | None) -> None:
+        super().__init__(mvcc, command, reply_bytes_max, at=at)
+        self._since: Revision = command[8]
+        self._event: bytes | None = position_of(self._since)  # the next one to read; None: the history is not used
+        self._changed: set[bytes] = set()
+        self._left: list[bytes] | None = None  # the changed keys that were not read yet, the next one last
+        self._is_turn_of_history = False
+
+    def _walk(self) -> None:
+        if self._left is not None:
+            self._read_changed(self._left)
+            return
+        self._is_turn_of_history = not self._is_turn_of_history
+        if self._is_turn_of_history and self._event is not None and not self._mvcc.sub:
+            self._read_history(self._event)
+        else:
+            super()._walk()
+
+    def _read_history(self, position: bytes) -> None:
+        assert self._next is not None, "there are more keys"
+        if self._since < self._mvcc.compact_revision or len(self._changed) > CHANGED_KEYS_MAX:
+            self._event, self._changed = None, set()
+            return
+        events, self._event = read_events(self._mvcc, position, EVENTS_PER_STEP, EVENT_BYTES_PER_STEP)
+        start, end = self._next, self._end
+        self._changed.update(key for key in map(key_of, events) if start <= key and (end is None or key < end))
+        if self._event is None or (events and revision_of(events[-1]) > self._revision):
+            # The keys before `start` were read from the range meanwhile.
+            self._left = sorted((key for key in self._changed if key >= start), reverse=True)
+            self._read_changed(self._left)
+
+    def _read_changed(self, left: list[bytes]) -> None:
+        check_revision(self._mvcc, self._revision)
+        keys = [left.pop() for _ in range(min(len(left), RECENT_ITEMS_PER_STEP))]
+        found = (self._mvcc.get_at(key, self._revision) for key in keys)
+        records = [record for record in found if record is not None and self._within_bounds(record)]
+        self._count += len(records)
+        self._add_records(records)
+        if self._full or not left:
+            self._next = None

@@ -1,0 +1,179 @@
+"""Lists of jobs are right whoever has changed the jobs, and read about as much as they return."""
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from raftkv.client.recipes.jobs import listing
+from raftkv.client.recipes.jobs.model import STATES, Job, find_job, queue_name
+from raftkv.client.recipes.jobs.state_index import INDEXED_STATES
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.sansio.txn import Put
+from raftkv.errors import JobState, NoSpace, NotAcquired, PermissionDenied
+from raftkv.wire.commands import RANGE, TXN
+
+OLD_STATES = (*INDEXED_STATES, "succeeded")
+
+
+async def write_as_old_client(kv, jobs):
+    """Only documents and `q/`, and many at one revision."""
+    for first in range(0, len(jobs), 60):
+        part = jobs[first : first + 60]
+        puts = [Put(f"jobs/j/{job.id}", job.pack()) for job in part]
+        puts += [Put(b"jobs/q/" + queue_name(job), "") for job in part if job.state == "queued"]
+        await kv.txn().then(*puts).commit()
+
+
+def numbered(count, state, first=1):
+    """Their ids sort in another order than their numbers."""
+    return [Job(f"{order * 7919 % 10007}", "x", state, order=order) for order in range(first, first + count)]
+
+
+async def stored(kv):
+    return sorted(filter(None, map(find_job, await kv.get_prefix("jobs/j/"))), key=lambda job: job.order)
+
+
+async def newest_first(kv, state):
+    lists = listing.Listing(JobTable(kv, b"jobs/"))
+    snapshot, found = await lists.snapshot(), []
+    count = await lists.count(snapshot, state)
+    async for keys in lists.newest_entries(snapshot, state):
+        async for jobs in lists.jobs_of_entries(snapshot, state, keys):
+            found += jobs
+    return found, count
+
+
+@pytest.fixture
+def answered(cluster, monkeypatch):
+    """The size of each answer of the cluster."""
+    sizes, execute = [], cluster._execute
+
+    def measured(command):
+        answer = execute(command)
+        sizes.append(len(repr(answer)))
+        return answer
+
+    monkeypatch.setattr(cluster, "_execute", measured)
+    return sizes
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
+async def test_lists_are_right_beside_old_clients(kv, jobs, monkeypatch, seed):
+    small = {"SMALL_QUEUE_JOBS": 3, "CHECKPOINT_REVISIONS": 6, "WINDOW_ENTRIES": 4, "OVERLAP_JOBS": 2, "PAGE_JOBS": 9}
+    for name, value in small.items():
+        monkeypatch.setattr(listing, name, value)
+    chance = Random(seed)
+    for _ in range(120):
+        known = await stored(kv)
+        job = chance.choice(known) if known else None
+        step, labels = chance.randrange(6) if job else 0, {"team": chance.choice("ab")}
+        if step == 0:
+            await jobs.submit("x", hold=chance.random() < 0.5, priority=chance.randrange(3), labels=labels)
+        elif step == 1:
+            order = await kv.increment("jobs/n")
+            await write_as_old_client(
+                kv, [Job(f"o{order}", "x", chance.choice(OLD_STATES), order=order, labels=labels)]
+            )
+        elif step == 2 and job.state != "queued":
+            await write_as_old_client(kv, [replace(job, state=chance.choice(OLD_STATES))])
+        elif step == 3 and job.has_ended:
+            await kv.delete(f"jobs/j/{job.id}")
+        else:
+            with suppress(JobState):
+                await chance.choice([jobs.cancel, jobs.retry, jobs.release, jobs.remove])(job.id)
+        state, limit = chance.choice([None, *STATES]), chance.choice([0, 1, 3])
+        wanted = chance.choice([None, labels])
+        in_state = [job for job in await stored(kv) if state in (None, job.state)]
+        expected = [job for job in in_state if wanted in (None, job.labels)]
+        assert await jobs.list(state=state, labels=wanted, limit=limit) == expected[: limit or None]
+        assert sorted([job.id async for job in jobs.scan(state=state)]) == sorted(job.id for job in in_state)
+        if state in INDEXED_STATES:
+            assert await newest_first(kv, state) == (in_state[::-1], len(in_state))
+
+
+async def test_a_list_reads_no_more_in_a_larger_queue(kv, jobs, answered):
+    await write_as_old_client(kv, numbered(1, "failed"))
+    costs = []
+    for first, count in ((2, 150), (2_000, 600)):
+        for number, state in enumerate(("succeeded", "submitted", "queued")):
+            await write_as_old_client(kv, numbered(count, state, first + number * count))
+        await jobs.list(state="failed")  # it catches up
+        costs.append([])
+        for state in (None, *STATES):
+            answered.clear()
+            await jobs.list(state=state, limit=10)
+            costs[-1].append(sum(answered))
+    assert all(large < 1.2 * small for small, large in zip(*costs, strict=True)), costs
+
+
+async def test_jobs_of_this_version_need_no_catching_up(jobs, answered):
+    for _ in range(50):
+        await jobs.submit("x" * 10_000, hold=True)
+    answered.clear()
+    assert await jobs.list(state="failed") == []
+    assert sum(answered) < 15_000
+
+
+async def test_a_plain_job_has_no_entry_and_a_removed_one_leaves_none(kv, jobs):
+    job = await jobs.submit("x")
+    claim = await jobs.claim(0)
+    assert await kv.get_prefix("jobs/is/") == []
+    await claim.fail("typo", retry=False)
+    assert len(await kv.get_prefix("jobs/is/")) == 1
+    assert json.loads(await kv.get(f"jobs/j/{job.id}"))["state"] == "failed"
+    await jobs.remove(job.id)
+    assert await kv.get_prefix("jobs/is/") == []
+
+
+@pytest.mark.parametrize("refusal", [PermissionDenied, NoSpace])
+async def test_a_list_is_right_if_it_cannot_write(kv, jobs, monkeypatch, refusal):
+    gone = await jobs.submit("x", hold=True)
+    await kv.delete(f"jobs/j/{gone.id}")
+    await write_as_old_client(kv, numbered(250, "submitted", first=2))
+    commit, refused = kv._commit, []
+
+    async def only_reads(command, timeout):
+        if command[0] == TXN and any(operation[0] != RANGE for operation in command[3]):
+            refused.append(command)
+            raise refusal("no")
+        return await commit(command, timeout)
+
+    monkeypatch.setattr(kv, "_commit", only_reads)
+    assert await jobs.list(state="submitted") == await stored(kv)
+    assert len(refused) == (1 if refusal is PermissionDenied else 2)
+
+
+async def test_lists_of_an_idle_queue_write_nothing(kv, jobs, cluster):
+    await write_as_old_client(kv, numbered(250, "succeeded"))
+    await jobs.list(state="failed")
+    revision = cluster.store.revision
+    cluster.advance(60)
+    await jobs.list(state="failed")
+    assert cluster.store.revision == revision
+
+
+async def test_keys_of_other_programs_stay(kv, jobs):
+    await write_as_old_client(kv, numbered(250, "cancelled"))
+    others = ["jobs/is/indexed", "jobs/is/cancelled/x", f"jobs/is/cancelled/{1:020}/x", "jobs/j/x/y"]
+    for key in others:
+        await kv.put(key, "theirs")
+    assert await jobs.list(state="cancelled") == await stored(kv)
+    assert [await kv.get(key) for key in others] == [b"theirs"] * len(others)
+
+
+async def test_the_first_jobs_may_have_been_stored_late(kv, jobs):
+    await write_as_old_client(kv, [*numbered(100, "succeeded", 3), *numbered(2, "succeeded")])
+    await write_as_old_client(kv, numbered(200, "succeeded", 103))
+    assert [job.order for job in await jobs.list(limit=4)] == [1, 2, 3, 4]
+
+
+async def test_workers_advance_the_checkpoint(kv, jobs, cluster):
+    await write_as_old_client(kv, [*numbered(250, "succeeded"), *numbered(1, "failed", 251)])
+    await jobs.submit("x", after=1_000)
+    with pytest.raises(NotAcquired):
+        await jobs.claim(30)
+    assert await kv.get("jobs/is/indexed") is not None
+    assert len(await kv.get_prefix("jobs/is/failed/")) == 1
