@@ -94,6 +94,8 @@ class Snapshot(NamedTuple):
     checkpoint: Checkpoint
     missing: Sequence[bytes] = ()
     """The entries of the jobs that older clients have written since the checkpoint, sorted. Some may exist."""
+    has_unmarked: bool = False
+    """Whether older clients have written any job since the checkpoint."""
 
 
 class Listing:
@@ -225,8 +227,9 @@ class Listing:
 
     async def snapshot(self) -> Snapshot:
         """The index as it is now, with the entries that older clients have left out."""
-        snapshot = await self._read_checkpoint()
-        return snapshot._replace(missing=await self._missing_entries(snapshot) or ())
+        snapshot = await self._with_changes(await self._read_checkpoint())
+        assert snapshot is not None, "there is no limit of pages"
+        return snapshot
 
     async def _read_checkpoint(self) -> Snapshot:
         reads = Get(self._table.prefix + CHECKPOINT_KEY), Range(prefix=self._documents, count_only=True)
@@ -234,8 +237,8 @@ class Listing:
         checkpoint, documents = ranges_of(done)
         return Snapshot(done.revision, documents.count, unpack_checkpoint(checkpoint))
 
-    async def _missing_entries(self, snapshot: Snapshot, pages_max: int | None = None) -> list[bytes] | None:
-        """`missing` of a snapshot. None if that takes more than `pages_max` pages of documents."""
+    async def _with_changes(self, snapshot: Snapshot, pages_max: int | None = None) -> Snapshot | None:
+        """Add what older clients have written since the checkpoint. None if that takes more than `pages_max` pages."""
         table, revision, since = self._table, snapshot.revision, snapshot.checkpoint.revision + 1
         end = prefix_range_end(self._documents)
         # Documents with the mark sort first. If the last one has it, no older client has written any.
@@ -250,7 +253,7 @@ class Listing:
             min_mod=since,
         )
         if all(is_marked(kv.value) for kv in (await self._read_slowly(last, snapshot.jobs)).kvs):
-            return []
+            return snapshot
         missing: list[bytes] = []
         start, pages_read = self._documents, 0
         while pages_read != pages_max:
@@ -259,7 +262,7 @@ class Listing:
             jobs = (table.job_of(kv) for kv in documents.kvs if _may_lack_entry(kv))
             missing += (entry_key(table.prefix, job) for job in jobs if job and job.state in INDEXED_STATES)
             if not documents.more:
-                return sorted(missing)
+                return snapshot._replace(missing=sorted(missing), has_unmarked=True)
             start, pages_read = after(documents.kvs[-1]), pages_read + 1
         return None
 
@@ -267,7 +270,7 @@ class Listing:
         """Store the missing entries and the checkpoint, if that is possible and spares later listings some work."""
         last = snapshot.checkpoint
         is_due = snapshot.revision - last.revision > CHECKPOINT_REVISIONS or last.age_s > CHECKPOINT_S
-        if is_due and self._is_behind(snapshot):
+        if (is_due or snapshot.has_unmarked) and self._is_behind(snapshot):
             await self._write_checkpoint(snapshot, last.rest_s)
 
     async def keep_up(self) -> None:
@@ -280,11 +283,11 @@ class Listing:
             snapshot = await self._read_checkpoint()
             if not self._is_behind(snapshot) or snapshot.checkpoint.age_s < snapshot.checkpoint.rest_s:
                 return
-            missing = await self._missing_entries(snapshot, UPKEEP_PAGES_MAX)
-            if missing is None:  # only the time changes, so that other workers do not try it at once
-                snapshot = snapshot._replace(revision=snapshot.checkpoint.revision)
+            # After too many changes only the time is stored, so that other workers do not try it at once.
+            unchanged = snapshot._replace(revision=snapshot.checkpoint.revision)
+            snapshot = await self._with_changes(snapshot, UPKEEP_PAGES_MAX) or unchanged
             rest_s = max(UPKEEP_INTERVAL_S, UPKEEP_REST * (monotonic() - started))
-            await self._write_checkpoint(snapshot._replace(missing=missing or ()), round(rest_s))
+            await self._write_checkpoint(snapshot, round(rest_s))
 
     def _is_behind(self, snapshot: Snapshot) -> bool:
         """Whether this client can and should write a checkpoint. The write of the last one is no reason for another."""
