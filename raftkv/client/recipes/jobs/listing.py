@@ -15,7 +15,8 @@ import re
 from bisect import bisect_left
 from contextlib import suppress
 from heapq import nsmallest
-from itertools import groupby
+from itertools import groupby, islice
+from math import inf
 from typing import AsyncIterator, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import monotonic, time
@@ -45,6 +46,8 @@ CHECKPOINT_REVISIONS: Final = 100
 CHECKPOINT_S: Final = 2.0
 """A listing stores a checkpoint if the last one is older than this many revisions or seconds."""
 UPKEEP_INTERVAL_S: Final = 10.0
+IDLE_UPKEEP_INTERVAL_S: Final = 600.0
+"""In a queue without work, the checkpoint only has to stay within the history that the cluster keeps."""
 UPKEEP_REST: Final = 50
 """The next upkeep waits this many times as long as the last one took: etcd and older members read all jobs for it."""
 UPKEEP_PAGES_MAX: Final = 2
@@ -52,10 +55,12 @@ UPKEEP_PAGES_MAX: Final = 2
 SCAN_S_PER_JOB: Final = 50e-6
 """Added to the timeout of a read for which the member may have to go through all jobs."""
 PAGE_JOBS: Final = 1_000
+"""The most that a member answers from its order of creation. A batch of new jobs has to be smaller."""
 OVERLAP_JOBS: Final = 64
 ENTRIES_PER_WRITE: Final = 100
 WINDOW_ENTRIES: Final = 128
 
+_ORDER: Final = re.compile(rb', "order": (\d{1,20}), "owners": \[')
 _CHECKPOINT: Final = re.compile(rb"raftkv job index up to (\d{1,19}) at (\d{1,12}) for (\d{1,12})")
 
 
@@ -105,7 +110,7 @@ class Listing:
         self._table = table
         self._documents = table.prefix + b"j/"
         self._may_write = may_write
-        self._next_upkeep = monotonic() + UPKEEP_INTERVAL_S
+        self._last_upkeep = monotonic()
 
     async def scan(self, state: str | None, labels: Mapping[str, str] | None) -> AsyncIterator[Job]:
         """The jobs in `state` and with `labels`, at one revision. In the order of submission for INDEXED_STATES."""
@@ -190,33 +195,45 @@ class Listing:
     async def _first_created(self, state: str | None, labels: Mapping[str, str] | None, limit: int) -> list[Job] | None:
         """The first jobs, found by the create revisions of their documents. None if it is better to read all jobs.
 
-        Submissions that overlap in time can be stored in another order than that of their numbers. So this goes on
-        until OVERLAP_JOBS further jobs all have later numbers.
+        The jobs of a batch have one create revision, so only complete revisions count. Submissions that overlap in time
+        can be stored in another order than that of their numbers. So this goes on until OVERLAP_JOBS further jobs all
+        have later numbers.
         """
         table = self._table
         (counted,) = await read(table.kv, Range(prefix=self._documents, count_only=True))
-        found: dict[str, Job] = {}
+        found: list[Job] = []
         start: Revision = 0
-        page_jobs, documents_read = limit + 2 * OVERLAP_JOBS, 0
+        page_jobs, documents_read = min(limit + 2 * OVERLAP_JOBS, PAGE_JOBS), 0
         # etcd sorts all jobs for each page, so a filter that few jobs pass must not take many pages.
-        while max(documents_read, limit) <= max(PAGE_JOBS, counted.count // 8):
-            page_jobs = min(page_jobs, PAGE_JOBS)
+        while max(documents_read, limit) <= max(2 * PAGE_JOBS, counted.count // 8):
             wanted = range_(prefix=self._documents, limit=page_jobs, sort_by="create", counted=False, min_create=start)
             documents = await self._read_slowly(wanted, counted.count)
-            jobs = [job for kv in documents.kvs if (job := table.job_of(kv)) is not None]
-            found.update((job.id, job) for job in _matching(jobs, state, labels))
-            if not documents.more:
-                return _earliest(found.values(), limit)
-            if len(found) >= limit and len(jobs) >= OVERLAP_JOBS:
-                first = _earliest(found.values(), limit)
-                if all(job.order > first[-1].order for job in jobs[-OVERLAP_JOBS:]):
-                    return first
-            # A batch of jobs has one revision, and the page may have ended inside of it.
-            last = documents.kvs[-1].create_revision
-            if last == start and (page_jobs == PAGE_JOBS or len(documents.kvs) < page_jobs):
-                break
-            start, documents_read, page_jobs = last, documents_read + len(documents.kvs), 2 * page_jobs
+            last = documents.kvs[-1].create_revision if documents.more else None
+            complete = [kv for kv in documents.kvs if kv.create_revision != last]
+            found = self._with_earliest(found, complete, state, labels, limit)
+            if last is None:
+                return found
+            further = documents.kvs[-OVERLAP_JOBS:]
+            if len(found) == limit and all(_order_of(kv) > found[-1].order for kv in further):
+                return found
+            if not complete and (page_jobs == PAGE_JOBS or len(documents.kvs) < page_jobs):
+                break  # no answer can hold this revision
+            start, documents_read, page_jobs = last, documents_read + len(complete), PAGE_JOBS
         return None
+
+    def _with_earliest(
+        self,
+        found: list[Job],
+        documents: list[KeyValue],
+        state: str | None,
+        labels: Mapping[str, str] | None,
+        limit: int,
+    ) -> list[Job]:
+        """The first `limit` of `found` and of the wanted jobs in `documents`. Decodes no more of them than it needs."""
+        candidates = sorted((kv for kv in documents if state is None or state.encode() in kv.value), key=_order_of)
+        jobs = (job for kv in candidates for job in _matching([self._table.job_of(kv)], state, labels))
+        # A job that was removed and submitted again between two pages is there twice.
+        return _earliest({job.id: job for job in (*found, *islice(jobs, limit))}.values(), limit)
 
     async def _read_slowly(self, command: Command, jobs: int) -> RangeResult:
         """One answer to a range for which the member may have to go through all jobs."""
@@ -273,21 +290,21 @@ class Listing:
         if (is_due or snapshot.has_unmarked) and self._is_behind(snapshot):
             await self._write_checkpoint(snapshot, last.rest_s)
 
-    async def keep_up(self) -> None:
+    async def keep_up(self, *, is_idle: bool) -> None:
         """For the upkeep: advance the checkpoint now and then, because those who list may not be allowed to."""
         started = monotonic()
-        if started < self._next_upkeep:
+        interval_s = IDLE_UPKEEP_INTERVAL_S if is_idle else UPKEEP_INTERVAL_S
+        if started - self._last_upkeep < interval_s:
             return
-        self._next_upkeep = started + UPKEEP_INTERVAL_S
+        self._last_upkeep = started
         with suppress(RaftKVError):  # listings are right without it
             snapshot = await self._read_checkpoint()
-            if not self._is_behind(snapshot) or snapshot.checkpoint.age_s < snapshot.checkpoint.rest_s:
+            if not self._is_behind(snapshot) or snapshot.checkpoint.age_s < max(interval_s, snapshot.checkpoint.rest_s):
                 return
             # After too many changes only the time is stored, so that other workers do not try it at once.
             unchanged = snapshot._replace(revision=snapshot.checkpoint.revision)
             snapshot = await self._with_changes(snapshot, UPKEEP_PAGES_MAX) or unchanged
-            rest_s = max(UPKEEP_INTERVAL_S, UPKEEP_REST * (monotonic() - started))
-            await self._write_checkpoint(snapshot, round(rest_s))
+            await self._write_checkpoint(snapshot, round(UPKEEP_REST * (monotonic() - started)))
 
     def _is_behind(self, snapshot: Snapshot) -> bool:
         """Whether this client can and should write a checkpoint. The write of the last one is no reason for another."""
@@ -400,6 +417,14 @@ class Listing:
 def _may_lack_entry(document: KeyValue) -> bool:
     """Most jobs have succeeded and need not be decoded. Only the number of workers follows the state in a document."""
     return not is_marked(document.value) and b'"state": "succeeded", "workers": ' not in document.value[-60:]
+
+
+def _order_of(document: KeyValue) -> float:
+    """The order number of a job, without decoding it. Another key sorts last."""
+    if found := _ORDER.search(document.value):
+        return int(found[1])
+    job = job_model.find_job(document)
+    return inf if job is None else job.order
 
 
 def _between(keys: Sequence[bytes], start: bytes, end: bytes) -> Sequence[bytes]:

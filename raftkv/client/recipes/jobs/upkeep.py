@@ -97,6 +97,7 @@ class Upkeep:
         firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/")]
         running, delayed, waiting = (bool(found.kvs) for found in await read(table.kv, *firsts))
         self.is_needed = running or delayed or waiting
+        await self.listing.keep_up(is_idle=not self.is_needed)
         if not self.is_needed:
             return False
         last = LastUpkeep(0.0, "") if last_upkeep is None else unpack_last_upkeep(last_upkeep)
@@ -113,7 +114,6 @@ class Upkeep:
             self._cursor = await self._tell_some(self._cursor)
             if noted:
                 await self._note(noted)
-        await self.listing.keep_up()
         return bool(ended or begun)
 
     async def _note(self, revision: Revision) -> Revision:

@@ -170,10 +170,21 @@ async def test_the_first_jobs_may_have_been_stored_late(kv, jobs):
     assert [job.order for job in await jobs.list(limit=4)] == [1, 2, 3, 4]
 
 
-async def test_workers_advance_the_checkpoint(kv, jobs, cluster):
+async def test_the_first_jobs_of_a_large_batch(kv, jobs):
+    batch = numbered(600, "succeeded")[::-1]
+    puts = [Put(f"jobs/j/{job.id}", job.pack()) for job in batch]
+    await kv.txn().then(*(kv.txn().then(*puts[first : first + 100]) for first in range(0, 600, 100))).commit()
+    await write_as_old_client(kv, numbered(100, "succeeded", 601))
+    for limit in (1, 2, 10):
+        assert [job.order for job in await jobs.list(limit=limit)] == [*range(1, limit + 1)]
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+async def test_workers_advance_the_checkpoint(kv, jobs, is_idle):
     await write_as_old_client(kv, [*numbered(250, "succeeded"), *numbered(1, "failed", 251)])
-    await jobs.submit("x", after=1_000)
+    if not is_idle:
+        await jobs.submit("x", after=1_000)
     with pytest.raises(NotAcquired):
-        await jobs.claim(30)
+        await jobs.claim(900 if is_idle else 30)
     assert await kv.get("jobs/is/indexed") is not None
     assert len(await kv.get_prefix("jobs/is/failed/")) == 1
