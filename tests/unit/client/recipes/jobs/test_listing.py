@@ -180,11 +180,12 @@ async def test_the_first_jobs_of_a_large_batch(kv, jobs):
 
 
 @pytest.mark.parametrize("is_idle", [False, True])
-async def test_workers_advance_the_checkpoint(kv, jobs, is_idle):
+async def test_workers_advance_the_checkpoint(kv, jobs, monkeypatch, is_idle):
+    monkeypatch.setattr(listing, "IDLE_UPKEEP_INTERVAL_S", 40.0)
     await write_as_old_client(kv, [*numbered(250, "succeeded"), *numbered(1, "failed", 251)])
     if not is_idle:
         await jobs.submit("x", after=1_000)
     with pytest.raises(NotAcquired):
-        await jobs.claim(900 if is_idle else 30)
+        await jobs.claim(90 if is_idle else 30)
     assert await kv.get("jobs/is/indexed") is not None
     assert len(await kv.get_prefix("jobs/is/failed/")) == 1
