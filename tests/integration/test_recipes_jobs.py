@@ -8,6 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.client.blocking.jobs import JobClaim
+from raftkv.client.recipes.jobs.model import Job
 from raftkv.errors import (
     FencingTokenStale,
     InvalidRequest,
@@ -26,6 +27,21 @@ pytestmark = pytest.mark.integration
 def idle(kv: raftkv.Client, name: str) -> int:
     """How many workers wait for a job."""
     return kv.count(f"{name}/idle/") + kv.count(f"{name}/lookout")
+
+
+def test_lists_of_a_queue_that_an_older_client_has_written(kv):
+    def write(order, state):
+        return raftkv.Put(f"older/j/{1000 - order}", Job(str(1000 - order), "x", state, order=order).pack())
+
+    for first in (1, 101, 201):
+        kv.txn().then(*(write(order, "succeeded") for order in range(first, first + 100))).commit()
+    jobs = kv.jobs("older")
+    assert [job.order for job in jobs.list(limit=2)] == [1, 2]
+    assert jobs.list(state="failed") == []
+    assert kv.get("older/is/indexed") is not None
+    for state, expected in (("failed", [301]), ("cancelled", [])):
+        kv.txn().then(write(301, state)).commit()
+        assert [job.order for job in jobs.list(state="failed")] == expected
 
 
 def test_a_job_from_submit_to_success(kv):
