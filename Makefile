@@ -132,6 +132,10 @@ test-kubernetes: $(STAMP) ## Kubernetes' API server, with raftkv as its etcd; ne
 bench: $(STAMP) ## raftkv against etcd on this machine; prints a table after some minutes
 	$(BIN)/python bench/compare.py
 
+bench-jobs: $(STAMP) $(VENV)/peers/.installed ## jobs beside pgqueuer and procrastinate (FLAGS=--short); ten minutes
+	@tools/install_packages.sh postgresql
+	$(BIN)/python bench/jobs.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
+
 ##@ Generate
 
 blocking-client: $(STAMP) ## the blocking client, from the asyncio client
@@ -247,6 +251,11 @@ $(STAMP): pyproject.toml constraints.txt
 
 $(TORCH)/.installed: $(STAMP)
 	$(BIN)/pip install $(PIP_OPTIONS) --target $(TORCH) torch==2.13.0 numpy accelerate ipykernel
+	@touch $@
+
+$(VENV)/peers/.installed: $(STAMP)
+	$(BIN)/python -m venv $(VENV)/peers
+	$(VENV)/peers/bin/pip install $(PIP_OPTIONS) pgqueuer==1.6.0 asyncpg procrastinate==3.10.0 'psycopg[binary,pool]' uvloop
 	@touch $@
 
 # With an older opentelemetry: torchft cannot be imported with 1.46. Nightly versions may be removed from PyPI.

@@ -1,171 +1,133 @@
-"""What a claim costs with many waiting jobs and many workers.
+"""Jobs that do nothing, on raftkv and on two queues for PostgreSQL, with the same durability.
 
-    python bench/jobs.py --waiting 1000,10000,100000 --workers 10,1000 [--seconds 10] [--job-seconds 0]
-        [--output bench/results/jobs.json]
+    python bench/jobs.py --peers-python PATH [--short] [--without procrastinate] [--output FILE]
 
-Three members with raftkv's own defaults; the workers are tasks of one asyncio client. Without --job-seconds they claim
-and complete jobs without a pause, so a claim also waits for the other tasks. They stop after --seconds, or when half of
-the jobs are claimed. Beside them another client writes a key every 20 ms. `wake`: all workers wait, and one job after
-the other is submitted.
+raftkv has three members, and PostgreSQL two standbys of which one confirms each commit. The products take turns in each
+round, so that a change of the machine's load meets all of them. A figure is the median of the rounds, and a ratio the
+median of the rounds' ratios. `make bench-jobs` installs the peers and runs this.
 """
 
 import argparse
-import asyncio
 import json
 import os
+import subprocess
 import sys
-import time
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Iterator
+from statistics import median
+from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from generator import percentile
+from job_queues import AT_A_TIME, WARM_UP
 from machine import machine
-from processes import Cluster, cpu_seconds_of
+from postgresql_cluster import postgresql
+from processes import BenchError, Cluster, die_with_parent
 from raftkv_cluster import RaftkvKind
 
-import raftkv
-
-SUBMITTERS = 100
-PUT_INTERVAL_S = 0.02
-WAKES = 50
-SETTLE_S = 2.0
-
-
-async def submit(kv: raftkv.AsyncClient, count: int) -> None:
-    """Submit jobs until so many are waiting."""
-    jobs = kv.jobs("jobs")
-    left = iter(range(count - await kv.count("jobs/q/")))
-
-    async def submit_some() -> None:
-        for _ in left:
-            await jobs.submit("train --config a.yaml")
-
-    await asyncio.gather(*(submit_some() for _ in range(SUBMITTERS)))
+PEERS = ("pgqueuer", "procrastinate")
+WORKERS = 2
+STEP_SECONDS_MAX = 300
+FULL = {"rounds": 7, "singles": 1_000, "jobs": 2_500, "starts": 100}
+SHORT = {"rounds": 3, "singles": 300, "jobs": 2_500, "starts": 30}
 
 
-async def work(
-    kv: raftkv.AsyncClient, ends: float, left: Iterator[int], claim_s: list[float], job_s: float, starts_after_s: float
-) -> None:
-    await asyncio.sleep(starts_after_s)
-    async with kv.jobs("jobs") as jobs:
-        while time.monotonic() < ends and next(left, None) is not None:
-            began = time.monotonic()
-            claim = await jobs.claim()
-            claim_s.append(time.monotonic() - began)
-            await asyncio.sleep(job_s)
-            await claim.complete()
+class Product(NamedTuple):
+    name: str
+    python: str
+    address: str
+
+    def run(self, step: str, count: int = 0, *, processes: int = 1) -> list[Any]:
+        """What each process of job_queues.py has measured. Several begin at the same time."""
+        words = [self.python, str(Path(__file__).with_name("job_queues.py")), self.name, self.address, step, str(count)]
+        with ExitStack() as stack:
+            started: list[Any] = []
+            for _ in range(processes):
+                pipe = subprocess.PIPE
+                process = subprocess.Popen(words, stdin=pipe, stdout=pipe, text=True, preexec_fn=die_with_parent)
+                started.append(stack.enter_context(process))
+                stack.callback(process.kill)
+            if step == "work" and all(process.stdout.readline() for process in started):
+                for process in started:
+                    print(file=process.stdin, flush=True)
+            outputs = [process.communicate(timeout=STEP_SECONDS_MAX)[0] for process in started]
+            if any(process.returncode for process in started):
+                raise BenchError(f"the step {step} of {self.name} has failed: see its error above")
+        return [json.loads(output) for output in outputs]
 
 
-def write(endpoints: str, ends: float) -> list[float]:
-    """What another client, in a process of its own, waits for its puts."""
-    put_s = []
-    with raftkv.Client(endpoints, timeout=60) as kv:
-        while time.monotonic() < ends:
-            began = time.monotonic()
-            kv.put("other", "x")
-            put_s.append(time.monotonic() - began)
-            time.sleep(PUT_INTERVAL_S)
-    return put_s
+def one_round(product: Product, given: argparse.Namespace) -> dict[str, float]:
+    (one_by_one,) = product.run("one_by_one", given.singles)
+    (in_one_call,) = product.run("in_one_call", given.jobs)
+    workers, submitted = product.run("work", processes=WORKERS), given.jobs + WARM_UP
+    if (done := sum(worker["jobs"] for worker in workers)) != submitted:
+        raise BenchError(f"{product.name} has run {done} jobs of {submitted}")
+    # Each worker has seen that all jobs have ended, so the first one to see it counts.
+    seconds = min(worker["ended"] for worker in workers) - min(worker["began"] for worker in workers)
+    (to_start,) = product.run("to_start", given.starts)
+    return {"one_by_one": one_by_one, "in_one_call": in_one_call, "done": done / seconds, "to_start_ms": to_start}
 
 
-def milliseconds(seconds: list[float], percent: int) -> float:
-    return round(1e3 * percentile(sorted(seconds), percent / 100), 1)
-
-
-async def measure(
-    endpoints: str, pids: list[int], waiting: int, workers: int, seconds: float, job_s: float
-) -> dict[str, Any]:
-    writers = ProcessPoolExecutor(1, get_context("spawn"))
-    writers.submit(int).result()  # its process starts before the measurement
-    async with raftkv.connect(endpoints, timeout=60) as kv:
-        await submit(kv, waiting)
-        claim_s: list[float] = []
-        cpu, own_cpu, began = sum(map(cpu_seconds_of, pids)), time.process_time(), time.monotonic()
-        ends = began + seconds
-        left = iter(range(waiting // 2))
-        working = (work(kv, ends, left, claim_s, job_s, job_s * number / workers) for number in range(workers))
-        writing = asyncio.get_running_loop().run_in_executor(writers, write, endpoints, ends)
-        await asyncio.gather(*working)
-        took = time.monotonic() - began
-        cpu, own_cpu = sum(map(cpu_seconds_of, pids)) - cpu, time.process_time() - own_cpu
-        put_s = await writing
-    writers.shutdown()
-    return {
-        "waiting": waiting,
-        "workers": workers,
-        "claims_per_second": round(len(claim_s) / took),
-        "claim_ms_median": milliseconds(claim_s, 50),
-        "claim_ms_99": milliseconds(claim_s, 99),
-        "members_cpu_ms_per_claim": round(1e3 * cpu / len(claim_s), 2),
-        "client_cpu_ms_per_claim": round(1e3 * own_cpu / len(claim_s), 2),
-        "other_put_ms_99": milliseconds(put_s, 99),
+def table(rounds: dict[str, list[dict[str, float]]], jobs: int) -> str:
+    rows = {
+        "one_by_one": "submit one after the other",
+        "in_one_call": f"submit {jobs:,} in one call",
+        "done": f"jobs done, {WORKERS} processes with {AT_A_TIME} at a time",
+        "to_start_ms": "time from submit to start",
     }
+    peers = [name for name in rounds if name != "raftkv"]
+    lines = [["jobs that do nothing", *rounds, *(f"ratio to {peer}" for peer in peers)]]
+    lines.append(["---"] * len(lines[0]))
+    for key, title in rows.items():
+        form = "{:.1f} ms" if key.endswith("_ms") else "{:,.0f}/s"
+        line = [title, *(form.format(median(each[key] for each in figures)) for figures in rounds.values())]
+        for peer in peers:
+            ratios = [ours[key] / theirs[key] for ours, theirs in zip(rounds["raftkv"], rounds[peer], strict=True)]
+            line.append(f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+        lines.append(line)
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-async def wake(endpoints: str, pids: list[int], workers: int) -> dict[str, Any]:
-    """From `submit` to the claim, while all workers wait."""
-    async with raftkv.connect(endpoints, timeout=60) as kv:
-        claimed: asyncio.Queue[float] = asyncio.Queue()
-
-        async def wait() -> None:
-            async with kv.jobs("wake") as jobs:
-                while True:
-                    claim = await jobs.claim()
-                    claimed.put_nowait(time.monotonic())
-                    await claim.complete()
-
-        tasks = [asyncio.create_task(wait()) for _ in range(workers)]
-        while await kv.count("wake/idle/") + 1 < workers:
-            await asyncio.sleep(0.1)
-        await asyncio.sleep(SETTLE_S)
-        cpu, took = sum(map(cpu_seconds_of, pids)), []
-        for _ in range(WAKES):
-            began = time.monotonic()
-            await kv.jobs("wake").submit("x")
-            took.append(await claimed.get() - began)
-        cpu = sum(map(cpu_seconds_of, pids)) - cpu
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    return {
-        "workers": workers,
-        "submit_to_claim_ms_median": milliseconds(took, 50),
-        "members_cpu_ms_per_job": round(1e3 * cpu / WAKES, 2),
-    }
-
-
-def numbers(text: str) -> list[int]:
-    return [int(part) for part in text.split(",")]
+def arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--peers-python", default=sys.executable, help="a Python that has the peers and uvloop")
+    parser.add_argument("--without", action="append", choices=PEERS, default=[], help="leave this peer out")
+    parser.add_argument("--short", action="store_true", help="fewer rounds and smaller steps: less than three minutes")
+    for name, text in {
+        "rounds": "how often each product is measured",
+        "singles": "jobs that are submitted one after the other",
+        "jobs": "jobs that are submitted in one call, and then done",
+        "starts": "jobs whose time from submit to start is measured",
+    }.items():
+        parser.add_argument(f"--{name}", type=int, help=f"{text} (default {FULL[name]}; short: {SHORT[name]})")
+    parser.add_argument("--output", type=Path, help="a file for the figures of all rounds, as JSON")
+    parser.set_defaults(**(SHORT if parser.parse_args().short else FULL))
+    return parser.parse_args()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--waiting", type=numbers, default=[1_000, 10_000, 100_000])
-    parser.add_argument("--workers", type=numbers, default=[10, 1_000])
-    parser.add_argument("--seconds", type=float, default=10.0)
-    parser.add_argument("--job-seconds", type=float, default=0.0, help="how long a worker needs for a job")
-    parser.add_argument("--output", type=Path)
-    given = parser.parse_args()
-    rows = []
-    with Cluster(RaftkvKind()) as cluster:
+    given = arguments()
+    with ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(RaftkvKind()))
         cluster.leader()
-        members = cluster.running()
-        endpoints, pids = ",".join(member.endpoint for member in members), [member.pid for member in members]
-        for workers in given.workers:
-            rows.append(asyncio.run(wake(endpoints, pids, workers)))
-            print(json.dumps(rows[-1]), flush=True)
-        for waiting in given.waiting:
-            for workers in given.workers:
-                rows.append(asyncio.run(measure(endpoints, pids, waiting, workers, given.seconds, given.job_seconds)))
-                print(json.dumps(rows[-1]), flush=True)
+        products = [Product("raftkv", sys.executable, ",".join(member.endpoint for member in cluster.running()))]
+        if peers := [peer for peer in PEERS if peer not in given.without]:
+            address = stack.enter_context(postgresql())
+            products += [Product(peer, given.peers_python, address) for peer in peers]
+        rounds: dict[str, list[dict[str, float]]] = {product.name: [] for product in products}
+        for number in range(1, given.rounds + 1):
+            for product in products:
+                rounds[product.name].append(figures := one_round(product, given))
+                shown = ", ".join(f"{key} {value:,.1f}" for key, value in figures.items())
+                print(f"round {number}, {product.name}: {shown}", file=sys.stderr)
+    print(table(rounds, given.jobs))
     print(f"load average {os.getloadavg()[0]:.1f}")
     if given.output:
-        given.output.write_text(json.dumps({"machine": machine(), "rows": rows}, indent=1) + "\n")
+        given.output.write_text(json.dumps({"machine": machine(), "rounds": rounds}, indent=1) + "\n")
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except BenchError as error:
+        sys.exit(str(error))

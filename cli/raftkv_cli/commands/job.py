@@ -12,11 +12,11 @@ from dataclasses import asdict
 from time import time
 from typing import Any
 
-from raftkv import Client
+from raftkv import Client, NewJob
 from raftkv.client.blocking.jobs import JobClaim, Jobs
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.jobs.model import Job
-from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
+from raftkv.errors import FencingTokenStale, JobNotFound, JobState, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -150,16 +150,23 @@ def submit(call: Call) -> None:
         "after": max(call.seconds("--at") - time(), 0.0) or call.seconds("--after"),
         **{name.strip("-").replace("-", "_"): call.seconds(name) for name in DURATIONS},
     }
-    jobs, found = jobs_of(call), []
-    for number, payload in enumerate(payloads, 1):
-        own_id = f"{job_id}.{number}" if job_id and call.flag("--lines") else job_id
-        job = jobs.submit(payload, job_id=own_id, **options)
+    new = [
+        NewJob(payload, job_id=f"{job_id}.{number}" if job_id and call.flag("--lines") else job_id, **options)
+        for number, payload in enumerate(payloads, 1)
+    ]
+    try:
+        found = jobs_of(call).submit_all(new)
+    except RaftKVError as error:
+        if call.output != "json":  # a script has to know which lines need not be submitted again
+            for submitted in error.details.get("submitted", ()):
+                write_line(submitted)
+        raise
+    for job in found:
         if job.has_ended:
             again = "" if job.state == "succeeded" else f"; {run_again(call, job.id)}"
             write_message("job", f"job {job.id} has already ended ({job.state}): nothing was submitted{again}")
         if call.output != "json":
             write_line(job.id)
-        found.append(job)
     if call.output == "json":
         write_json([asdict(job) for job in found] if call.flag("--lines") else asdict(found[0]))
 
@@ -383,26 +390,14 @@ def watch(call: Call) -> None:
 
 def wait(call: Call) -> None:
     """Waits for the end of a job. Raises Failed unless it has succeeded, and JobNotFound if it was removed before."""
-    job = at_end(call, jobs_of(call), call.arguments["ID"])
+    call.opened.enter_context(warnings_on_stderr(call.verb))
+    try:
+        job = jobs_of(call).wait(call.arguments["ID"])
+    except JobState as error:
+        raise Failed(f"{error.message}: {run_again(call, error.details['needed'])}") from None
     call.show(asdict(job), bytes_of(f"{job.result}\n") if job.result else b"")
     if job.state != "succeeded":
         raise Failed(f"job {job.id} is {job.state}" + (f": {job.error}" if job.error else ""))
-
-
-def at_end(call: Call, jobs: Jobs, job_id: str) -> Job:
-    """The job when it has ended. Raises Failed if it cannot start, because a job that it needs has not succeeded."""
-    for job in jobs.watch(job_id):
-        if job.has_ended:
-            return job
-        for needed in job.waits_for:
-            try:
-                state = at_end(call, jobs, needed).state
-            except JobNotFound:
-                jobs.reap()  # the job has failed, if nobody has told it yet
-                break
-            if state != "succeeded" and needed in job.needs:
-                raise Failed(f"job {job_id} waits for {needed}, which is {state}: {run_again(call, needed)}")
-    raise JobNotFound(f"job {job_id!r} was removed")
 
 
 ACTIONS = {

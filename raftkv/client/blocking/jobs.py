@@ -6,7 +6,8 @@ from typing import Callable, Iterable, Iterator, Mapping, Sequence, cast
 
 from raftkv.client.blocking.claims import Hold, WorkQueue
 from raftkv.client.recipes.base.adapter import iterate, run
-from raftkv.client.recipes.jobs.jobs import Action, AsyncJobClaim, AsyncJobs
+from raftkv.client.recipes.jobs.bulk import Action
+from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.jobs.model import Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
 from raftkv.client.recipes.jobs.work_call import StopEvent
@@ -138,8 +139,8 @@ class Jobs(WorkQueue):
 
         `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.json()`.
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
-        options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an
-        id in `needs` or `follows`.
+        options. Raises InvalidRequest, also when another job has that id or `needs` names a recurring job, or
+        JobNotFound when there is no job with an id in `needs` or `follows`.
         """
         return run(
             self._async.submit(
@@ -169,7 +170,9 @@ class Jobs(WorkQueue):
 
         A payload stands for a job without options.
 
-        Returns them. Raises what `submit` raises. When an option is wrong, nothing is submitted.
+        Returns them. Raises what `submit` raises. When an option, an id or a dependency is wrong, nothing is submitted.
+        The jobs are written in batches. If a later one fails, `details["submitted"]` of the error has the ids of the
+        jobs that are known to exist.
         """
         return run(self._async.submit_all(jobs))
 
@@ -232,6 +235,7 @@ class Jobs(WorkQueue):
     ) -> Sequence[str]:
         """Cancel, release, retry or remove all jobs in `state` and with all of `labels` for which that is possible.
 
+        Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
         Returns their ids, in the order of submission. Raises InvalidRequest, also without `state` and `labels`.
         """
         return run(self._async.change_all(action, state=state, labels=labels))
@@ -268,9 +272,18 @@ class Jobs(WorkQueue):
     def watch(self, job_id: str = "") -> Iterator[Job]:
         """Yield each job that changes from now on.
 
-        With `job_id`, yield that job now and after each change until it ends. Raises JobNotFound.
+        With `job_id`, yield that job now and after each change until it ends. Raises JobNotFound. It goes on through
+        any outage. If the history was compacted meanwhile, it yields only the last of the missed changes of a job.
         """
         return iterate(self._async.watch(job_id))
+
+    def wait(self, job_id: str) -> Job:
+        """Wait through any outage until a job has ended, with or without success, and return it.
+
+        Raises JobNotFound, or JobState as soon as it cannot start: a job that it needs, also through others, has ended
+        without success. `details["needed"]` is the id of that job.
+        """
+        return run(self._async.wait(job_id))
 
     def claim(self, timeout: float | None = None) -> JobClaim:
         """Claim the next job and wait until it starts, for `timeout` seconds at most (None: no limit; 0: do not wait).

@@ -2,15 +2,14 @@
 
 This file has the interface. table.py has the keys and the transaction behind each change, model.py the rules,
 claiming.py how a worker gets its next job, reporting.py what it reports, and upkeep.py what happens to the jobs of
-failed workers.
+failed workers. submitting.py writes new jobs, bulk.py changes many at once, and watching.py follows their changes.
 
 `blocking/jobs.py` forwards to this file.
 """
 
 import builtins
 import os
-from contextlib import suppress
-from dataclasses import replace
+from contextlib import aclosing, suppress
 from functools import partial
 from heapq import nsmallest
 from typing import (
@@ -19,10 +18,7 @@ from typing import (
     AsyncIterator,
     Awaitable,
     Callable,
-    Container,
-    Final,
     Iterable,
-    Literal,
     Mapping,
     Sequence,
 )
@@ -33,20 +29,23 @@ from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.holding import TTL_S
 from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
-from raftkv.client.recipes.base.names import nonce
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.paging import page, pages
 from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.bulk import IS_POSSIBLE, Action, BulkChange
 from raftkv.client.recipes.jobs.choice import JobChoice
 from raftkv.client.recipes.jobs.claiming import Held, JobClaimer, StartedJob
-from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, State, unpack_job
+from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, retried
+from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, SUCCEEDED, Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
 from raftkv.client.recipes.jobs.reason import reason
 from raftkv.client.recipes.jobs.reporting import Report, Reporter
+from raftkv.client.recipes.jobs.submitting import Submitter
 from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, Attempt, JobTable
 from raftkv.client.recipes.jobs.upkeep import Upkeep
+from raftkv.client.recipes.jobs.watching import changes_of, changes_of_all, wait_for_end
 from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, handling_for
 from raftkv.client.recipes.jobs.work_loop import HandlerResult, work_async
 from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
@@ -65,18 +64,6 @@ from raftkv.errors import (
 
 if TYPE_CHECKING:
     import asyncio
-
-Action = Literal["cancel", "release", "retry", "remove"]
-IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
-    "cancel": lambda job: not job.has_ended,
-    "release": lambda job: job.state == SUBMITTED and not job.every,
-    "retry": lambda job: job.state in job_model.RETRIED and not job.every,
-    "remove": lambda job: job.has_ended,
-}
-"""Which jobs an action on all changes.
-
-A recurring one was cancelled on purpose, so only `retry` of its id starts it again.
-"""
 
 
 class AsyncJobClaim(AsyncHold):
@@ -305,6 +292,7 @@ class AsyncJobs(AsyncWorkQueue):
         super().__init__(kv, name, ttl, lease)
         worker_name = job_model.shortened(as_text(worker), job_model.NAME_BYTES_MAX)
         self._table = JobTable(kv, self._prefix)
+        self._submitter = Submitter(self._table)
         self._upkeep = Upkeep(self._table)
         self._workers = WorkerTable(self._table, resources)
         self._claimer = JobClaimer(self._table, self._workers, self._upkeep, worker_name)
@@ -344,8 +332,8 @@ class AsyncJobs(AsyncWorkQueue):
 
         `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.json()`.
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
-        options. Raises InvalidRequest, also when another job has that id, or JobNotFound when there is no job with an
-        id in `needs` or `follows`.
+        options. Raises InvalidRequest, also when another job has that id or `needs` names a recurring job, or
+        JobNotFound when there is no job with an id in `needs` or `follows`.
         """
         job = NewJob(
             payload,
@@ -374,44 +362,11 @@ class AsyncJobs(AsyncWorkQueue):
 
         A payload stands for a job without options.
 
-        Returns them. Raises what `submit` raises. When an option is wrong, nothing is submitted.
+        Returns them. Raises what `submit` raises. When an option, an id or a dependency is wrong, nothing is submitted.
+        The jobs are written in batches. If a later one fails, `details["submitted"]` of the error has the ids of the
+        jobs that are known to exist.
         """
-        new = [job if isinstance(job, NewJob) else NewJob(job) for job in jobs]
-        made = [job.made(job.job_id or nonce() + nonce()) for job in new]
-        return [await self._submit(job, options) for job, options in zip(made, new, strict=True)]
-
-    async def _submit(self, job: Job, options: NewJob) -> Job:
-        if options.job_id and (existing := await self._table.find(job.id)) is not None:
-            return same_job(existing, job)  # write nothing, not even the job counter
-        waits_for = await self._unfinished(job)
-        order = await self.kv.increment(self._prefix + b"n")
-        job = replace(job, waits_for=waits_for, order=order).submitted(self._worker)
-        if job.is_on_hold and not options.hold:
-            job = job.moved(QUEUED, self._worker)
-        while (written := await self._table.write(None, job)) is None:
-            if (existing := await self._table.find(job.id)) is not None:
-                return same_job(existing, job)
-        return await self._recheck_dependencies(written)
-
-    async def _unfinished(self, job: Job, done: Container[str] = ()) -> builtins.list[str]:
-        """The jobs for which this one has to wait. Raises JobNotFound when one does not exist and is not in `done`."""
-        states = await self._table.states(sorted({*job.needs, *job.follows}))
-        for needed, state in states.items():
-            if state is None and needed not in done:
-                raise JobNotFound(f"there is no job {needed!r}, for which this job waits")
-        return [
-            needed
-            for needed, state in states.items()
-            if state is not None and (state != SUCCEEDED if needed in job.needs else state not in job_model.ENDED)
-        ]
-
-    async def _recheck_dependencies(self, job: Job) -> Job:
-        """A dependency may have ended before this job was registered as its waiter. Returns the job as it is now."""
-        states = await self._table.states(job.waits_for)
-        ended = {needed: state for needed, state in states.items() if state is None or state in job_model.ENDED}
-        for needed, state in ended.items():
-            await self._table.tell(job.id, needed, state)
-        return await self._table.get(job.id) if ended else job
+        return await self._submitter.submit(jobs, self._worker)
 
     async def release(self, job_id: str) -> Job:
         """Queue a job that is on hold, or that waits for a time or for other jobs.
@@ -428,11 +383,10 @@ class AsyncJobs(AsyncWorkQueue):
         """
         while True:
             job = await self._table.get(job_id)
-            job.retried(self._worker)  # raises JobState before JobNotFound
-            waits_for = await self._unfinished(job, done={*job.needs, *job.follows} - {*job.unmet})
-            written = await self._table.write(job, job.retried(self._worker, waits_for))
+            known = await read_dependencies(self._table, [job])
+            written = await self._table.write(job, retried(job, known, self._worker))
             if written is not None:
-                return await self._recheck_dependencies(written)
+                return (await recheck_dependencies(self._table, [written]))[0]
 
     async def cancel(self, job_id: str) -> Job:
         """Cancel a job.
@@ -513,19 +467,14 @@ class AsyncJobs(AsyncWorkQueue):
     ) -> Sequence[str]:
         """Cancel, release, retry or remove all jobs in `state` and with all of `labels` for which that is possible.
 
+        Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
         Returns their ids, in the order of submission. Raises InvalidRequest, also without `state` and `labels`.
         """
         if action not in IS_POSSIBLE:
             raise InvalidRequest(f"the action must be one of {', '.join(IS_POSSIBLE)}, not {action!r}")
         if state is None and not labels:
             raise InvalidRequest(f"{action} needs a state or labels, so that it does not change all jobs by mistake")
-        found = [(job.order, job.id) async for job in self.scan(state=state, labels=labels) if IS_POSSIBLE[action](job)]
-        changed = []
-        for _, job_id in sorted(found):
-            with suppress(JobNotFound, JobState):  # it has changed meanwhile
-                await getattr(self, action)(job_id)
-                changed.append(job_id)
-        return changed
+        return await BulkChange(self._table, action, self._worker).apply(self.scan(state=state, labels=labels))
 
     async def prioritize(self, job_id: str, priority: int) -> Job:
         """Give a job another priority. For a running one it holds from its next attempt on.
@@ -560,26 +509,21 @@ class AsyncJobs(AsyncWorkQueue):
     async def watch(self, job_id: str = "") -> AsyncIterator[Job]:
         """Yield each job that changes from now on.
 
-        With `job_id`, yield that job now and after each change until it ends. Raises JobNotFound.
+        With `job_id`, yield that job now and after each change until it ends. Raises JobNotFound. It goes on through
+        any outage. If the history was compacted meanwhile, it yields only the last of the missed changes of a job.
         """
-        if not job_id:
-            async with self.kv.watch(prefix=self._prefix + b"j/", only="put") as watch:
-                async for event in watch:
-                    if (job := self._table.job_of(event.kv)) is not None:
-                        yield job
-            return
-        job = await self.show(job_id)
-        yield job
-        if job.has_ended:
-            return
-        async with self.kv.watch(self._table.job_key(job_id), start_revision=job.revision + 1) as watch:
-            async for event in watch:
-                if event.type == "delete":
-                    return
-                job = unpack_job(event.kv)
+        changes: Any = changes_of(self._table, job_id) if job_id else changes_of_all(self._table)
+        async with aclosing(changes):
+            async for job in changes:
                 yield job
-                if job.has_ended:
-                    return
+
+    async def wait(self, job_id: str) -> Job:
+        """Wait through any outage until a job has ended, with or without success, and return it.
+
+        Raises JobNotFound, or JobState as soon as it cannot start: a job that it needs, also through others, has ended
+        without success. `details["needed"]` is the id of that job.
+        """
+        return await wait_for_end(self._table, job_id, self.reap)
 
     # Working.
 
@@ -691,10 +635,3 @@ class AsyncJobs(AsyncWorkQueue):
         """
         check_duration(delay, "delay")
         return await self._reporter.send(job_id, token, self._reporter.give_back(job_id, token, delay))
-
-
-def same_job(existing: Job, job: Job) -> Job:
-    """The existing job, if it was submitted with the same arguments as `job`. Raises InvalidRequest."""
-    if not existing.is_same(job):
-        raise InvalidRequest(f"job {job.id!r} already exists with other arguments: submit this one with another id")
-    return existing

@@ -110,8 +110,8 @@ class NewJob:
         )
         if self.hold and not job.is_on_hold:
             raise InvalidRequest("hold cannot be combined with after, every, needs or follows")
-        size, limit = len(job.pack()), job_model.DOCUMENT_BYTES_MAX - job_model.RESERVED_BYTES
-        if size > limit:
+        limit = job_model.DOCUMENT_BYTES_MAX - job_model.RESERVED_BYTES
+        if job_model.size_bytes_max(job) > limit and (size := len(job.pack())) > limit:
             raise InvalidRequest(
                 f"the job has {size} bytes, and the limit is {limit}: store its data under a key of its own, "
                 "and submit the name of the key"

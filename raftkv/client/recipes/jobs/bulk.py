@@ -1,0 +1,118 @@
+"""Cancelling, releasing, retrying and removing many jobs, in batches and in an order that starts none by mistake."""
+
+from contextlib import suppress
+from typing import AsyncIterator, Callable, Final, Literal, Mapping, Sequence
+
+from raftkv.client.recipes.base.paging import page, ranges_of
+from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, retried
+from raftkv.client.recipes.jobs.model import QUEUED, RETRIED, RUNNING, SUBMITTED, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.table import BATCH_JOBS_MAX, Change, JobTable, batches
+from raftkv.client.results import TxnResult
+from raftkv.client.sansio.txn import Delete
+from raftkv.errors import JobNotFound, RequestTooLarge, TooManyOperations
+
+Action = Literal["cancel", "release", "retry", "remove"]
+IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
+    "cancel": lambda job: not job.has_ended,
+    "release": lambda job: job.state == SUBMITTED and not job.every,
+    "retry": lambda job: job.state in RETRIED and not job.every,
+    "remove": lambda job: job.has_ended,
+}
+"""Which jobs an action on all changes.
+
+A recurring one was cancelled on purpose, so only `retry` of its id starts it again.
+"""
+
+
+class BulkChange:
+    """One call of `change_all`. `who` is the caller's name in the history."""
+
+    def __init__(self, table: JobTable, action: Action, who: str) -> None:
+        self._table = table
+        self._action = action
+        self._who = who
+        self._batch_jobs = BATCH_JOBS_MAX
+        self._changed: dict[str, int] = {}
+        """The order of submission, by id."""
+
+    async def apply(self, jobs: AsyncIterator[Job]) -> list[str]:
+        """Change those of the jobs for which it is possible. Returns their ids, in the order of submission."""
+        # Only the ids are kept, because the documents of a large queue do not fit into memory.
+        found = sorted([(self._place(job), job.id) async for job in jobs if IS_POSSIBLE[self._action](job)])
+        running = await self._change([job_id for _, job_id in found], spares_running=self._action == "cancel")
+        await self._change(running, spares_running=False)
+        return sorted(self._changed, key=self._changed.__getitem__)
+
+    def _place(self, job: Job) -> tuple[int, int]:
+        """Its place in the order of the changes."""
+        if self._action != "cancel":
+            return 0, job.order  # a retried job has to find the jobs that it follows retried already
+        # The end of a job queues those that follow it. They were submitted later, so the newest go first. The end of a
+        # job also frees its workers for the queued ones, and a queued job for several workers can have some.
+        return {SUBMITTED: 0, QUEUED: 1 if job.workers == 1 else 2}.get(job.state, 3), -job.order
+
+    async def _change(self, ids: Sequence[str], *, spares_running: bool) -> list[str]:
+        """Change the jobs in this order. Returns those that were spared, which may have started since the scan."""
+        spared = []
+        for first in range(0, len(ids), BATCH_JOBS_MAX):
+            left = ids[first : first + BATCH_JOBS_MAX]
+            # Jobs that others change meanwhile are read again, before any later job is changed.
+            while left:
+                jobs = [job for job in await self._table.find_all(left) if job and IS_POSSIBLE[self._action](job)]
+                if spares_running:
+                    spared += [job.id for job in jobs if job.state == RUNNING]
+                    jobs = [job for job in jobs if job.state != RUNNING]
+                try:
+                    tried = await (self._remove(jobs) if self._action == "remove" else self._write(jobs))
+                except (RequestTooLarge, TooManyOperations):  # this cluster has lower limits than the default ones
+                    if self._batch_jobs == 1:
+                        raise
+                    self._batch_jobs, tried = self._batch_jobs // 2, jobs
+                left = [job.id for job in tried if job.id not in self._changed]
+        return spared
+
+    async def _write(self, jobs: Sequence[Job]) -> Sequence[Job]:
+        """Write batches until one is not written in full. Returns the jobs for which the action is possible."""
+        changes = await self._changes(jobs)
+        size = self._batch_jobs
+        for batch in (full[first : first + size] for full in batches(changes) for first in range(0, len(full), size)):
+            # If a dependent job cannot be cancelled now, the jobs that it follows must not end either.
+            dependent = [change.old for change in batch[:-1] if change.old and change.old.waits_for]
+            guards = map(self._table.unchanged, dependent if self._action == "cancel" else ())
+            written = [job for job in (await self._table.write_batch(batch, *guards)).jobs if job is not None]
+            self._changed.update((job.id, job.order) for job in written)
+            await recheck_dependencies(self._table, written)
+            if len(written) < len(batch):
+                break
+        return [change.new for change in changes]
+
+    async def _changes(self, jobs: Sequence[Job]) -> list[Change]:
+        if self._action == "cancel":
+            return [Change(job, job.cancelled(self._who)) for job in jobs]
+        if self._action == "release":
+            return [Change(job, job.released(self._who)) for job in jobs]
+        known, changes = await read_dependencies(self._table, jobs), []
+        for job in jobs:
+            with suppress(JobNotFound):  # a job that it needs was removed
+                known[job.id] = retried(job, known, self._who)
+                changes.append(Change(job, known[job.id]))
+        return changes
+
+    async def _remove(self, jobs: Sequence[Job]) -> Sequence[Job]:
+        """As `_write`."""
+        table, batch = self._table, jobs[: self._batch_jobs]
+        if not batch:
+            return jobs
+        parts = [
+            table.kv.txn()
+            .if_(table.unchanged(job))
+            .then(Delete(table.job_key(job.id)), page(table.need_prefix(job.id), limit=1, keys_only=True))
+            for job in batch
+        ]
+        for job, result in zip(batch, (await table.kv.txn().then(*parts).commit()).responses, strict=True):
+            assert isinstance(result, TxnResult), "each part is a transaction"
+            if result.succeeded:
+                self._changed[job.id] = job.order
+                if ranges_of(result)[-1].kvs:
+                    await table.tell_waiting(job.id, SUCCEEDED if job.state == SUCCEEDED else None)
+        return jobs

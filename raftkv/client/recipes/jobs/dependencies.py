@@ -1,0 +1,43 @@
+"""For which other jobs a job has to wait when it is submitted or retried. table.py tells it when they end."""
+
+from typing import Container, Iterable, Mapping, Sequence
+
+from raftkv.client.recipes.jobs.model import ENDED, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.errors import JobNotFound
+
+
+async def read_dependencies(table: JobTable, jobs: Iterable[Job], *, but: Container[str] = ()) -> dict[str, Job]:
+    """The existing jobs that these need or follow, by id. Each is read once."""
+    ids = sorted({other for job in jobs for other in (*job.needs, *job.follows) if other not in but})
+    return {job.id: job for job in await table.find_all(ids) if job is not None}
+
+
+def unfinished(job: Job, known: Mapping[str, Job], done: Container[str] = ()) -> list[str]:
+    """The jobs for which this one has to wait. Raises JobNotFound when one is neither in `known` nor in `done`."""
+    needs, waits_for = set(job.needs), []
+    for other in sorted({*needs, *job.follows}):
+        if other not in known:
+            if other not in done:
+                raise JobNotFound(f"there is no job {other!r}, for which this job waits")
+        elif known[other].state != SUCCEEDED if other in needs else not known[other].has_ended:
+            waits_for.append(other)
+    return waits_for
+
+
+def retried(job: Job, known: Mapping[str, Job], who: str) -> Job:
+    """The job after `retry`. Raises JobState, or JobNotFound when a job that it still waited for was removed."""
+    job.retried(who)  # raises JobState before JobNotFound
+    return job.retried(who, unfinished(job, known, done={*job.needs, *job.follows} - {*job.unmet}))
+
+
+async def recheck_dependencies(table: JobTable, jobs: Sequence[Job]) -> list[Job]:
+    """A dependency may have ended before a job was registered as its waiter. Returns the jobs as they are now."""
+    states = await table.states(sorted({other for job in jobs for other in job.waits_for}))
+    checked = []
+    for job in jobs:
+        ended = [other for other in job.waits_for if states[other] is None or states[other] in ENDED]
+        for other in ended:
+            await table.tell(job.id, other, states[other])
+        checked.append((await table.find(job.id) or job) if ended else job)
+    return checked

@@ -1,0 +1,199 @@
+"""How jobs are submitted: one write for a job, and few for many.
+
+Each job gets the next number of the counter `n`, which is its place in the order of submission. A submitter that is
+alone knows the counter, and advances it by compare-and-put in the transaction that writes the job. Others reserve their
+numbers by `increment` first. That is one more write, but it cannot fail, so many submitters do not starve each other.
+"""
+
+import os
+from dataclasses import replace
+from typing import Final, Iterable, Iterator, NamedTuple, Sequence
+
+from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
+from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, Job
+from raftkv.client.recipes.jobs.options import NewJob, Payload
+from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
+from raftkv.client.sansio.txn import Operation, Put, Value, missing
+from raftkv.common.limits import DEFAULT_LIMITS
+from raftkv.errors import InvalidRequest, RaftKVError, RequestTooLarge, TooManyOperations
+
+ID_BYTES: Final = 8
+OPERATIONS_MAX: Final = DEFAULT_LIMITS.txn_operations_max - 1
+"""Of the jobs in one transaction. The last operation wakes the workers."""
+ENTRY_BYTES_MAX: Final = 200
+"""What an index entry has beside the queue's name and the job's id."""
+
+
+class _Batch(NamedTuple):
+    """New jobs that are queued at once, and the operations that write them."""
+
+    jobs: list[Job]
+    operations: list[Operation]
+
+
+class Submitter:
+    """Submits to one queue. Tasks and threads can share it: the cluster checks what it remembers."""
+
+    def __init__(self, table: JobTable) -> None:
+        self._table = table
+        self._counter_key = table.prefix + b"n"
+        self._counter: int | None = None
+        """As it was after the last submit."""
+        self._is_alone = False
+        """Whether the next submit can expect to find the counter unchanged."""
+
+    async def submit(self, given: Iterable[NewJob | Payload], who: str) -> list[Job]:
+        """See `submit_all` of the queue. `who` is the submitter's name in the history."""
+        options = [each if isinstance(each, NewJob) else NewJob(each) for each in given]
+        made = [each.made(each.job_id or os.urandom(ID_BYTES).hex()) for each in options]
+        # All that can be refused is refused before the first write. For a job that exists nothing is written, not even
+        # the counter, so a program that submits its jobs again can also start while the cluster is full.
+        named = list({each.job_id: None for each in options if each.job_id})
+        stored = {job.id: job for job in await self._table.find_all(named) if job is not None}
+        new: dict[str, Job] = {}
+        held: set[str] = set()
+        for each, job in zip(options, made, strict=True):
+            if (earlier := stored.get(job.id) or new.get(job.id)) is not None:
+                _check_same(earlier, job)
+            else:
+                new[job.id] = job
+                if each.hold:
+                    held.add(job.id)
+        jobs = await self._with_waits(list(new.values()))
+        self._begin_histories(jobs, held, who)
+        try:
+            await self._write(jobs, stored)
+        except RaftKVError as error:
+            if submitted := [job.id for job in made if job.id in stored]:
+                error.details = {**error.details, "submitted": submitted}
+            raise
+        return [stored[job.id] for job in made]
+
+    async def _with_waits(self, jobs: list[Job]) -> list[Job]:
+        """The jobs, each waiting for those of its dependencies that have not ended. Raises JobNotFound and
+        InvalidRequest.
+        """
+        if not any(job.waits_for for job in jobs):
+            return jobs
+        known = await read_dependencies(self._table, jobs, but={job.id for job in jobs})
+        for job in jobs:
+            waits_for = unfinished(job, known)
+            for needed in job.needs:
+                if known[needed].every:
+                    raise InvalidRequest(
+                        f"job {needed!r} is recurring and never succeeds, so no job can need it: "
+                        f"name one of the jobs that it has made, such as {needed + '.1'!r}"
+                    )
+            # A job can depend only on earlier ones of the call, so there is no cycle.
+            known[job.id] = replace(job, waits_for=waits_for)
+        return [known[job.id] for job in jobs]
+
+    def _begin_histories(self, jobs: Sequence[Job], held: set[str], who: str) -> None:
+        """Queue the jobs that wait for nothing. The history is the same for all in one state, so it is made once."""
+        waiting = Job("", "").submitted(who).signed(self._table.kv._user_name, None)
+        queued = waiting.moved(QUEUED, who).signed(self._table.kv._user_name, waiting)
+        for job in jobs:
+            model = queued if job.is_on_hold and job.id not in held else waiting
+            _set(job, "state", model.state)
+            job.history.extend(map(dict, model.history))
+
+    async def _write(self, jobs: list[Job], stored: dict[str, Job]) -> None:
+        """Give the jobs their numbers and write them. Adds each to `stored` as soon as it is known to exist."""
+        if not jobs or (len(jobs) == 1 and await self._write_with_counter(jobs[0], stored)):
+            return
+        for order, job in enumerate(jobs, await self._reserve(len(jobs))):
+            _set(job, "order", order)
+        # One batch follows the other, so a worker never sees a job before those that were submitted ahead of it.
+        if any(job.state == SUBMITTED for job in jobs):
+            for changes in batches(Change(None, job) for job in jobs):
+                await self._write_changes(changes, stored)
+        else:
+            for batch in self._queued_batches(jobs):
+                await self._write_queued(batch, stored)
+
+    async def _write_with_counter(self, job: Job, stored: dict[str, Job]) -> bool:
+        """Write the job and the counter in one transaction, if this submitter is alone. Returns whether it has."""
+        counter = self._counter
+        if counter is None or not self._is_alone:
+            return False
+        self._is_alone = False  # for submits of other tasks meanwhile, and after an error
+        _set(job, "order", counter + 1)
+        is_unchanged = Value(self._counter_key) == b"%d" % counter
+        written = await self._table.write(None, job, is_unchanged, also=[Put(self._counter_key, b"%d" % job.order)])
+        if written is None:
+            return False
+        self._counter, self._is_alone = job.order, True
+        await self._note([written], stored)
+        return True
+
+    async def _reserve(self, count: int) -> int:
+        """The first of so many numbers that no other job gets."""
+        last = await self._table.kv.increment(self._counter_key, count)
+        # While others take numbers between two submits, compare-and-put would only add a write that fails.
+        self._counter, self._is_alone = last, self._counter in (None, last - count)
+        return last - count + 1
+
+    def _queued_batches(self, jobs: Iterable[Job]) -> Iterator[_Batch]:
+        table = self._table
+        batch, size_bytes = _Batch([], []), 0
+        for job in jobs:
+            key, document = table.job_key(job.id), job.pack()
+            operations = [Put(key, document), *table.index(None, job, {})]
+            job_bytes = len(document) + (len(operations) + 1) * (len(key) + ENTRY_BYTES_MAX)
+            is_full = len(batch.operations) + len(operations) > OPERATIONS_MAX
+            if batch.jobs and (is_full or size_bytes + job_bytes > BATCH_BYTES_MAX):
+                yield batch
+                batch, size_bytes = _Batch([], []), 0
+            batch.jobs.append(job)
+            batch.operations.extend(operations)
+            size_bytes += job_bytes
+        yield batch
+
+    async def _write_queued(self, batch: _Batch, stored: dict[str, Job]) -> None:
+        """Jobs that are queued at once have no timers and no waits, and seldom exist already. So they share one flat
+        transaction, which costs the members less than a nested one for each.
+        """
+        table = self._table
+        txn = table.kv.txn().if_(*(missing(table.job_key(job.id)) for job in batch.jobs))
+        try:
+            done = await txn.then(*batch.operations, wake_workers(table.prefix)).commit()
+        except (RequestTooLarge, TooManyOperations):  # this cluster has lower limits than the default ones
+            done = None
+        if done is None or not done.succeeded:
+            await self._write_each(batch.jobs, stored)
+            return
+        for job in batch.jobs:
+            _set(job, "revision", done.revision)
+            stored[job.id] = job
+
+    async def _write_changes(self, changes: Sequence[Change], stored: dict[str, Job]) -> None:
+        try:
+            written = (await self._table.write_batch(changes)).jobs
+        except (RequestTooLarge, TooManyOperations):
+            written = [None] * len(changes)
+        await self._note([job for job in written if job is not None], stored)
+        await self._write_each([change.new for change in changes if change.new.id not in stored], stored)
+
+    async def _write_each(self, jobs: Sequence[Job], stored: dict[str, Job]) -> None:
+        """Write the jobs one by one, but for those that another submitter has written meanwhile."""
+        for job in jobs:
+            while (written := await self._table.write(None, job)) is None:
+                if (written := await self._table.find(job.id)) is not None:
+                    _check_same(written, job)
+                    break
+            await self._note([written], stored)
+
+    async def _note(self, written: Sequence[Job], stored: dict[str, Job]) -> None:
+        stored.update((job.id, job) for job in written)  # first, because the next line can fail
+        stored.update((job.id, job) for job in await recheck_dependencies(self._table, written))
+
+
+_set: Final = object.__setattr__
+"""Changes a new job that nobody else has seen yet. A copy for each step would double the time that a job takes here."""
+
+
+def _check_same(existing: Job, job: Job) -> None:
+    """Raises InvalidRequest unless both were submitted with the same arguments."""
+    if not existing.is_same(job):
+        raise InvalidRequest(f"job {job.id!r} already exists with other arguments: submit this one with another id")

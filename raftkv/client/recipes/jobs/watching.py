@@ -1,0 +1,155 @@
+"""Following jobs: the changes of one or of all, and the wait for the end of one.
+
+Each reads the jobs, and then watches from the revision of that read. The last change of a job is no place to start,
+because it may be older than the history. If the history is compacted during an outage, they read again.
+"""
+
+from typing import AsyncIterator, Awaitable, Callable, Mapping
+
+from raftkv.client.recipes.base.outages import wait_out
+from raftkv.client.recipes.base.paging import page, pages, ranges_of
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs.model import SUCCEEDED, Job
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.sansio.txn import Get
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted, JobNotFound, JobState, RaftKVError
+
+
+async def changes_of_all(table: JobTable) -> AsyncIterator[Job]:
+    """Each job that changes from now on. Of changes that were compacted meanwhile, the last one of each job."""
+    prefix, deadline = table.prefix + b"j/", Deadline(None)
+    seen: Revision = 0
+    has_gap = False
+    while True:
+        try:
+            if has_gap or not seen:
+                now = (await table.kv.txn().then(page(prefix, limit=1, keys_only=True)).commit()).revision
+                if has_gap:
+                    async for documents in pages(table.kv, prefix, revision=now):
+                        for document in documents:
+                            if document.mod_revision > seen and (job := table.job_of(document)) is not None:
+                                yield job
+                seen, has_gap = now, False
+            async with table.kv.watch(prefix=prefix, start_revision=seen + 1, only="put") as watch:
+                async for event in watch:
+                    seen = event.revision  # a watch delivers a revision in full or not at all
+                    if (job := table.job_of(event.kv)) is not None:
+                        yield job
+            return  # the client was closed
+        except Compacted:
+            has_gap = True
+        except RaftKVError as error:
+            await wait_out(table.kv, deadline, "changes of jobs", error)
+
+
+async def changes_of(table: JobTable, job_id: str) -> AsyncIterator[Job]:
+    """The job now and after each change, until it ends or is removed. Raises JobNotFound if it does not exist."""
+    deadline = Deadline(None)
+    seen: Revision = 0
+    while True:
+        try:
+            job, revision = await _read(table, job_id)
+            if job.revision > seen:
+                seen = job.revision
+                yield job
+            if job.has_ended:
+                return
+            async with table.kv.watch(table.job_key(job_id), start_revision=revision + 1) as watch:
+                async for event in watch:
+                    if (changed := table.job_of(event.kv)) is None:
+                        return
+                    seen = changed.revision
+                    yield changed
+                    if changed.has_ended:
+                        return
+            return  # the client was closed
+        except JobNotFound:
+            if not seen:
+                raise
+            return
+        except Compacted:
+            continue
+        except RaftKVError as error:
+            await wait_out(table.kv, deadline, f"job {job_id}", error)
+
+
+async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitable[object]]) -> Job:
+    """See `wait` of the queue. `reap` does the upkeep of the queue."""
+    deadline = Deadline(None)
+    while True:
+        try:
+            job, revision = await _read(table, job_id)
+            if job.has_ended:
+                return job
+            known = await _with_dependencies(table, job, revision)
+            _check_can_start(job, known)
+            if any(other not in known for each in known.values() for other in each.waits_for):
+                await reap()  # a dependency was removed, and nobody has told the job that waits for it
+            if (ended := await _follow(table, job_id, known, revision)) is not None:
+                return ended
+        except Compacted:
+            continue
+        except RaftKVError as error:
+            await wait_out(table.kv, deadline, f"job {job_id}", error)
+
+
+async def _read(table: JobTable, job_id: str) -> tuple[Job, Revision]:
+    """The job and the revision of the read. Raises JobNotFound, or InvalidRequest when its key holds something else."""
+    while True:
+        done = await table.kv.txn().then(Get(table.job_key(job_id))).commit()
+        if (job := table.job_in(ranges_of(done)[0])) is not None:
+            return job, done.revision
+        await table.get(job_id)  # raises the error, unless the job was submitted just now
+
+
+async def _with_dependencies(table: JobTable, job: Job, revision: Revision) -> dict[str, Job]:
+    """The job and all that it waits for, also through others, by id. Each is read once."""
+    known, level = {job.id: job}, [job]
+    while ids := sorted({other for each in level for other in each.waits_for if other not in known}):
+        level = [found for found in await table.find_all(ids, revision) if found is not None]
+        known.update((found.id, found) for found in level)
+    return known
+
+
+async def _follow(table: JobTable, job_id: str, known: dict[str, Job], revision: Revision) -> Job | None:
+    """Keep `known` up to date until the job has ended, and return it. None: the jobs have to be read again."""
+    ids = {table.job_key(each): each for each in known}
+    # One watch serves any number of dependencies. The changes of the other jobs in its range are not decoded.
+    async with table.kv.watch(min(ids), max(ids) + b"\0", start_revision=revision + 1) as watch:
+        async for batch in watch.batches():
+            has_failure = False
+            for event in batch.events:
+                if event.key not in ids:
+                    continue
+                before, job = known[ids[event.key]], table.job_of(event.kv)
+                if job is None and before.has_ended:
+                    continue  # it is not kept any longer, and how it has ended is known
+                if job is None or not {*job.waits_for} <= {*before.waits_for}:
+                    return None  # it was deleted, or waits for more after a retry
+                known[job.id] = job
+                has_failure |= job.has_ended and job.state != SUCCEEDED
+            job = known[job_id]
+            if job.has_ended:
+                return job
+            if has_failure:
+                _check_can_start(job, known)
+            if len(ids) > 1 and not job.waits_for:
+                return None  # from now on its own key is enough
+    return None
+
+
+def _check_can_start(job: Job, known: Mapping[str, Job]) -> None:
+    """Raises JobState if the job, or one that it waits for, needs a job that has ended without success."""
+    waiting, visited = [job], {job.id}
+    for each in waiting:
+        needs = set(each.needs)
+        for other in (known[other] for other in each.waits_for if other in known):
+            if other.id in needs and other.has_ended and other.state != SUCCEEDED:
+                raise JobState(
+                    f"job {each.id} waits for {other.id}, which is {other.state}",
+                    details={"state": job.state, "needed": other.id},
+                )
+            if other.id not in visited:
+                visited.add(other.id)
+                waiting.append(other)
