@@ -11,6 +11,7 @@ fields in it that it does not know, so each later release needs a label of its o
 import json
 import re
 from dataclasses import MISSING, dataclass, field, fields, replace
+from operator import attrgetter
 from typing import Any, Final, Literal, Mapping, Sequence, TypeAlias
 
 from raftkv.client.process.clock import time
@@ -169,14 +170,16 @@ class Job:
         )._encode()
 
     def _encode(self) -> bytes:
-        document = {name: getattr(self, name) for name in _STORED}
+        document = dict(zip(_FIRST_FIELDS, _first_values(self), strict=True))
         labels = dict(self.labels)
-        for label, names in LATER_FIELDS.items():
-            if later := {name: value for name in names if (value := document.pop(name)) != _DEFAULTS[name]}:
+        for label, (values, defaults) in _LATER_VALUES.items():
+            if values(self) != defaults:
+                names = LATER_FIELDS[label]
+                later = {name: value for name in names if (value := getattr(self, name)) != _DEFAULTS[name]}
                 labels[label] = json.dumps(later, sort_keys=True)
         document.update(labels=labels, workers=self.index_workers)
         # Bytes that are not UTF-8 are lone surrogates in Python's text; this makes them the \uXXXX of JSON.
-        return json.dumps(document, ensure_ascii=False, sort_keys=True).encode("utf-8", "backslashreplace")
+        return _as_json(document).encode("utf-8", "backslashreplace")
 
     def is_same(self, other: "Job") -> bool:
         """Whether both were submitted with the same arguments."""
@@ -357,10 +360,16 @@ class Job:
         return done
 
 
-_STORED: Final = tuple(each.name for each in fields(Job) if each.name != "revision")
 _DEFAULTS: Final[Mapping[str, Any]] = {
     each.name: each.default if each.default_factory is MISSING else each.default_factory() for each in fields(Job)
 }
+# Each change of a job encodes it, so all that is the same for every job is prepared here.
+_FIRST_FIELDS: Final = sorted(_DEFAULTS.keys() - {"revision"}.union(*LATER_FIELDS.values()))
+_first_values: Final = attrgetter(*_FIRST_FIELDS)
+_LATER_VALUES: Final = {
+    label: (attrgetter(*names), attrgetter(*names)(Job("", ""))) for label, names in LATER_FIELDS.items()
+}
+_as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True).encode
 
 
 def size_bytes_max(job: Job) -> int:

@@ -110,13 +110,7 @@ class NewJob:
         )
         if self.hold and not job.is_on_hold:
             raise InvalidRequest("hold cannot be combined with after, every, needs or follows")
-        limit = job_model.DOCUMENT_BYTES_MAX - job_model.RESERVED_BYTES
-        if job_model.size_bytes_max(job) > limit and (size := len(job.pack())) > limit:
-            raise InvalidRequest(
-                f"the job has {size} bytes, and the limit is {limit}: store its data under a key of its own, "
-                "and submit the name of the key"
-            )
-        return job
+        return _checked_size(job)
 
     def _check(self) -> None:
         attempts, workers = as_integer(self.attempts, "attempts"), as_integer(self.workers, "workers")
@@ -135,6 +129,21 @@ class NewJob:
             raise InvalidRequest("retry_timed_out needs a run_limit")
         if reserved := job_model.LATER_FIELDS.keys() & (self.labels or {}).keys():
             raise InvalidRequest(f"the label {min(reserved)!r} is reserved")
+
+
+def plain_job(job_id: str, payload: Payload) -> Job:
+    """As `NewJob(payload).made(job_id)` with a valid id, without the time for checking the default options."""
+    return _checked_size(Job(job_id, _payload_text(payload)))
+
+
+def _checked_size(job: Job) -> Job:
+    limit = job_model.DOCUMENT_BYTES_MAX - job_model.RESERVED_BYTES
+    if job_model.size_bytes_max(job) > limit and (size := len(job.pack())) > limit:
+        raise InvalidRequest(
+            f"the job has {size} bytes, and the limit is {limit}: store its data under a key of its own, "
+            "and submit the name of the key"
+        )
+    return job
 
 
 def _payload_text(payload: object) -> str:

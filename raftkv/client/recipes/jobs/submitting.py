@@ -6,27 +6,31 @@ numbers by `increment` first. That is one more write, but it cannot fail, so man
 """
 
 import os
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Iterable, Iterator, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, Job
-from raftkv.client.recipes.jobs.options import NewJob, Payload
+from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job
 from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
+from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Operation, Put, Value, missing
 from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import InvalidRequest, RaftKVError, RequestTooLarge, TooManyOperations
 
 ID_BYTES: Final = 8
-OPERATIONS_MAX: Final = DEFAULT_LIMITS.txn_operations_max - 1
-"""Of the jobs in one transaction. The last operation wakes the workers."""
+GROUPS_MAX: Final = 4
+"""In one transaction. Larger ones cost the members less for each job, but keep their event loops busy for longer."""
+OPERATIONS_MAX: Final = DEFAULT_LIMITS.txn_operations_max - GROUPS_MAX - 1
+"""Of a group. A nested transaction may have only as many as the outer one leaves, which also wakes the workers."""
 ENTRY_BYTES_MAX: Final = 200
 """What an index entry has beside the queue's name and the job's id."""
 
 
-class _Batch(NamedTuple):
-    """New jobs that are queued at once, and the operations that write them."""
+class _Group(NamedTuple):
+    """New jobs that are queued at once, and the operations that write them, as one nested transaction."""
 
     jobs: list[Job]
     operations: list[Operation]
@@ -45,21 +49,16 @@ class Submitter:
 
     async def submit(self, given: Iterable[NewJob | Payload], who: str) -> list[Job]:
         """See `submit_all` of the queue. `who` is the submitter's name in the history."""
-        options = [each if isinstance(each, NewJob) else NewJob(each) for each in given]
-        made = [each.made(each.job_id or os.urandom(ID_BYTES).hex()) for each in options]
+        made, named, held = _made(given)
         # All that can be refused is refused before the first write. For a job that exists nothing is written, not even
         # the counter, so a program that submits its jobs again can also start while the cluster is full.
-        named = list({each.job_id: None for each in options if each.job_id})
         stored = {job.id: job for job in await self._table.find_all(named) if job is not None}
         new: dict[str, Job] = {}
-        held: set[str] = set()
-        for each, job in zip(options, made, strict=True):
+        for job in made:
             if (earlier := stored.get(job.id) or new.get(job.id)) is not None:
                 _check_same(earlier, job)
             else:
                 new[job.id] = job
-                if each.hold:
-                    held.add(job.id)
         jobs = await self._with_waits(list(new.values()))
         self._begin_histories(jobs, held, who)
         try:
@@ -105,12 +104,12 @@ class Submitter:
         for order, job in enumerate(jobs, await self._reserve(len(jobs))):
             _set(job, "order", order)
         # One batch follows the other, so a worker never sees a job before those that were submitted ahead of it.
-        if any(job.state == SUBMITTED for job in jobs):
+        if len(jobs) == 1 or any(job.state == SUBMITTED for job in jobs):
             for changes in batches(Change(None, job) for job in jobs):
                 await self._write_changes(changes, stored)
         else:
-            for batch in self._queued_batches(jobs):
-                await self._write_queued(batch, stored)
+            for groups in self._queued_batches(jobs):
+                await self._write_queued(groups, stored)
 
     async def _write_with_counter(self, job: Job, stored: dict[str, Job]) -> bool:
         """Write the job and the counter in one transaction, if this submitter is alone. Returns whether it has."""
@@ -134,38 +133,43 @@ class Submitter:
         self._counter, self._is_alone = last, self._counter in (None, last - count)
         return last - count + 1
 
-    def _queued_batches(self, jobs: Iterable[Job]) -> Iterator[_Batch]:
+    def _queued_batches(self, jobs: Iterable[Job]) -> Iterator[list[_Group]]:
+        """The jobs in their order, in lists of groups that fit into one transaction each."""
         table = self._table
-        batch, size_bytes = _Batch([], []), 0
+        groups: list[_Group] = []
+        size_bytes = 0
         for job in jobs:
             key, document = table.job_key(job.id), job.pack()
             operations = [Put(key, document), *table.index(None, job, {})]
             job_bytes = len(document) + (len(operations) + 1) * (len(key) + ENTRY_BYTES_MAX)
-            is_full = len(batch.operations) + len(operations) > OPERATIONS_MAX
-            if batch.jobs and (is_full or size_bytes + job_bytes > BATCH_BYTES_MAX):
-                yield batch
-                batch, size_bytes = _Batch([], []), 0
-            batch.jobs.append(job)
-            batch.operations.extend(operations)
+            is_full = bool(groups) and len(groups[-1].operations) + len(operations) > OPERATIONS_MAX
+            if groups and ((is_full and len(groups) == GROUPS_MAX) or size_bytes + job_bytes > BATCH_BYTES_MAX):
+                yield groups
+                groups, size_bytes = [], 0
+            if is_full or not groups:
+                groups.append(_Group([], []))
+            groups[-1].jobs.append(job)
+            groups[-1].operations.extend(operations)
             size_bytes += job_bytes
-        yield batch
+        yield groups
 
-    async def _write_queued(self, batch: _Batch, stored: dict[str, Job]) -> None:
-        """Jobs that are queued at once have no timers and no waits, and seldom exist already. So they share one flat
-        transaction, which costs the members less than a nested one for each.
+    async def _write_queued(self, groups: Sequence[_Group], stored: dict[str, Job]) -> None:
+        """Jobs that are queued at once have no timers and no waits, and seldom exist already. So many of them share
+        their conditions, which costs the members less than a nested transaction for each.
         """
         table = self._table
-        txn = table.kv.txn().if_(*(missing(table.job_key(job.id)) for job in batch.jobs))
-        try:
-            done = await txn.then(*batch.operations, wake_workers(table.prefix)).commit()
-        except (RequestTooLarge, TooManyOperations):  # this cluster has lower limits than the default ones
-            done = None
-        if done is None or not done.succeeded:
-            await self._write_each(batch.jobs, stored)
-            return
-        for job in batch.jobs:
-            _set(job, "revision", done.revision)
-            stored[job.id] = job
+        parts = [
+            table.kv.txn().if_(*[missing(table.job_key(job.id)) for job in group.jobs]).then(*group.operations)
+            for group in groups
+        ]
+        with suppress(RequestTooLarge, TooManyOperations):  # this cluster has lower limits than the default ones
+            done = await table.kv.txn().then(*parts, wake_workers(table.prefix)).commit()
+            for group, result in zip(groups, done.responses, strict=False):
+                if isinstance(result, TxnResult) and result.succeeded:
+                    for job in group.jobs:
+                        _set(job, "revision", done.revision)
+                        stored[job.id] = job
+        await self._write_each([job for group in groups for job in group.jobs if job.id not in stored], stored)
 
     async def _write_changes(self, changes: Sequence[Change], stored: dict[str, Job]) -> None:
         try:
@@ -191,6 +195,22 @@ class Submitter:
 
 _set: Final = object.__setattr__
 """Changes a new job that nobody else has seen yet. A copy for each step would double the time that a job takes here."""
+
+
+def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[str]]:
+    """The jobs, the ids that the caller has chosen, and the ids of the jobs on hold. Raises InvalidRequest."""
+    made, held = [], set()
+    named: dict[str, None] = {}
+    for each in given:
+        if not isinstance(each, NewJob):
+            made.append(plain_job(os.urandom(ID_BYTES).hex(), each))
+            continue
+        made.append(each.made(each.job_id or os.urandom(ID_BYTES).hex()))
+        if each.hold and each.job_id not in named:  # of two with one id, the first one is submitted
+            held.add(made[-1].id)
+        if each.job_id:
+            named[each.job_id] = None
+    return made, list(named), held
 
 
 def _check_same(existing: Job, job: Job) -> None:
