@@ -7,7 +7,8 @@ import pytest
 
 from raftkv.client.recipes.jobs.options import NewJob
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NoSpace, NotAcquired
-from raftkv.wire.commands import INCREMENT, READ_TXN, TXN
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM, INCREMENT, READ_TXN, TXN
 from tests.unit.client.recipes.conftest import new_cluster, until
 
 
@@ -220,6 +221,13 @@ async def test_retried_jobs_wait_for_each_other_again(jobs, requests):
         assert await jobs.change_all(action, labels={"run": "7"}) == names
     assert requests.take().count(TXN) <= 5 * 2
     assert await jobs.list() == []
+
+
+async def test_above_the_quota_many_jobs_are_cancelled_and_removed(cluster, jobs):
+    ids = [job.id for job in await jobs.submit_all(["x"] * 70)]
+    cluster.answer([ALARM, 0, 1, NOSPACE, True])
+    assert await jobs.change_all("cancel", state="queued") == ids
+    assert await jobs.change_all("remove", state="cancelled") == ids
 
 
 async def test_removing_needed_jobs_fails_those_that_wait(jobs):
