@@ -555,6 +555,8 @@ class StandIn:
             return lambda *arguments, **options: None
         if name not in self._members:
             raise AttributeError(name)
+        if name == "submit_all":  # it returns as many jobs as it is given
+            return lambda jobs: [self.submit(job) for job in jobs]
         arrow, returns = self._members[name].rpartition(" -> ")[1:]
         return (lambda *arguments, **options: self._answer(returns)) if arrow else self._answers.value(returns)
 
