@@ -8,7 +8,6 @@ from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_d
 from raftkv.client.recipes.jobs.model import QUEUED, RETRIED, RUNNING, SUBMITTED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.table import BATCH_JOBS_MAX, Change, JobTable, batches
 from raftkv.client.results import TxnResult
-from raftkv.client.sansio.txn import Delete
 from raftkv.errors import JobNotFound, RequestTooLarge, TooManyOperations
 
 Action = Literal["cancel", "release", "retry", "remove"]
@@ -106,7 +105,7 @@ class BulkChange:
         parts = [
             table.kv.txn()
             .if_(table.unchanged(job))
-            .then(Delete(table.job_key(job.id)), page(table.need_prefix(job.id), limit=1, keys_only=True))
+            .then(*table.removal(job), page(table.need_prefix(job.id), limit=1, keys_only=True))
             for job in batch
         ]
         for job, result in zip(batch, (await table.kv.txn().then(*parts).commit()).responses, strict=True):

@@ -14,6 +14,7 @@ from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, Job
 from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job
+from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Operation, Put, Value, missing
@@ -139,7 +140,7 @@ class Submitter:
         groups: list[_Group] = []
         size_bytes = 0
         for job in jobs:
-            key, document = table.job_key(job.id), job.pack()
+            key, document = table.job_key(job.id), marked(job.pack())
             operations = [Put(key, document), *table.index(None, job, {})]
             job_bytes = len(document) + (len(operations) + 1) * (len(key) + ENTRY_BYTES_MAX)
             is_full = bool(groups) and len(groups[-1].operations) + len(operations) > OPERATIONS_MAX
