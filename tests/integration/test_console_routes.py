@@ -193,12 +193,23 @@ def test_why_a_job_waits_and_what_can_be_done(kv, browser):
 def test_a_paused_queue_and_a_machine_that_is_set_aside(kv, browser):
     with kv.jobs("console/broken", worker="gpu-1") as broken, kv.jobs("console/broken", worker="gpu-2") as other:
         broken.submit_all(["x"] * 5)
-        other.claim(20)
         for _ in range(3):
             broken.claim(20).fail("no GPU")
+            other.claim(20).complete()
         broken.pause()
         shown = browser.get(f"queues/{browser.until_listed('queues', 'console/broken')['id']}")
         assert (shown["paused"], shown["set_aside"]) == (True, ["gpu-1"])
+
+
+def test_the_pages_of_a_state_begin_with_the_newest_job(kv, browser):
+    with kv.jobs("console/held") as jobs:
+        held = [job.id for job in jobs.submit_all([raftkv.NewJob("x", hold=True)] * 7)]
+        jobs.cancel(held.pop(3))
+    path = f"queues/{browser.until_listed('queues', 'console/held')['id']}/jobs?state=submitted&limit=4"
+    first = browser.get(path)
+    second = browser.get(f"{path}&after={first['next']}")
+    assert [row["job"] for row in first["items"] + second["items"]] == held[::-1]
+    assert second["next"] is None
 
 
 def test_how_many_jobs_have_failed(kv, browser):

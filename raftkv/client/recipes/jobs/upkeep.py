@@ -20,9 +20,10 @@ from raftkv.client.process.clock import monotonic, time
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, wake_workers
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
-from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.listing import Listing
+from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, Job
+from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.table import JobTable, is_own_entry
-from raftkv.client.recipes.jobs.workers import WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, ModRevision, Put, Range, exists, missing
 from raftkv.common.units import Revision
@@ -58,6 +59,7 @@ class Upkeep:
 
     def __init__(self, table: JobTable) -> None:
         self._table = table
+        self.listing = Listing(table)
         self._last = float("-inf")
         self._seen: Revision = 0
         """The revision of the last upkeep that this client has seen. `_seen_at` is when it first saw that revision."""
@@ -94,6 +96,7 @@ class Upkeep:
         firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/")]
         running, delayed, waiting = (bool(found.kvs) for found in await read(table.kv, *firsts))
         self.is_needed = running or delayed or waiting
+        await self.listing.keep_up(is_idle=not self.is_needed)
         if not self.is_needed:
             return False
         last = LastUpkeep(0.0, "") if last_upkeep is None else unpack_last_upkeep(last_upkeep)
@@ -175,8 +178,6 @@ class Upkeep:
             else:
                 return None
             if changed is not None:
-                if changed.failed_on and job.state == RUNNING and changed.state != TIMED_OUT and job.workers == 1:
-                    await WorkerTable(table, None).on_failure(changed.failed_on[-1])
                 return changed
 
     async def end_lost(self) -> Sequence[str]:
@@ -260,7 +261,7 @@ class Upkeep:
         order = await table.kv.increment(table.prefix + b"n")
         made = replace(job_model.run_of(replace(job, runs=runs), NO_WORKER), order=order)
         key = table.job_key(made.id)
-        also = [Put(key, made.pack()), *table.index(None, made, {})]
+        also = [Put(key, marked(made.pack())), *table.index(None, made, {})]
         return await table.write(job, replace(job, starts=next_start(job), runs=runs + 1), missing(key), also=also)
 
     async def _last_run(self, job: Job) -> int:
