@@ -105,5 +105,5 @@ class MemberEngine:
         lease = self._api.view.leases.get(command[2])
         if lease is None:
             return [OK, self._api.view.revision, -1, 0, []]
-        keys = sorted(lease.keys) if command[1] & WITH_KEYS else []
+        keys = list(lease.keys) if command[1] & WITH_KEYS else []
         return [OK, self._api.view.revision, lease.remaining_ms, lease.ttl_ms, keys]

@@ -334,7 +334,7 @@ class Cluster:
         if lease is None:
             return [OK, self.store.revision, -1, 0, []]
         remaining_ms = round(1000 * (self._deadlines[lease_id] - self.now_s))
-        return [OK, self.store.revision, remaining_ms, lease.ttl_ms, sorted(lease.keys) if flags & WITH_KEYS else []]
+        return [OK, self.store.revision, remaining_ms, lease.ttl_ms, list(lease.keys) if flags & WITH_KEYS else []]
 
 
 class _VirtualClock(clock.Clock):

@@ -39,7 +39,7 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | LEASES | op, flags (SERIALIZABLE) |
 | READ_TXN | op, flags (SERIALIZABLE), compares, success, failure: a TXN that contains only RANGE, in nested branches too |
 | AUTH_ENABLE to ROLE_REVOKE_PERMISSION, ROLE_SET_QUOTA, ISSUE_TOKEN, AUTH_STATUS to AUTH_LIST | users, roles and logins: see wire/users.py |
-| RANGE | op, flags (SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED: do not count behind what is answered), key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create |
+| RANGE | op, flags (SERIALIZABLE, KEYS_ONLY, COUNT_ONLY, UNCOUNTED: do not count behind what is answered, ENTRIES_ONLY), key, range_end, limit, revision, sort_order, sort_target, min_mod, max_mod, min_create, max_create |
 
 A compare is [result, target, key, operand, range_end]. A key-value is [key, create_revision, mod_revision, version,
 lease, value]. Keys and values are bytes; an absent range_end is b"". Ranges are etcd's: [key, range_end), b"\\0" means
@@ -166,6 +166,9 @@ KEYS_ONLY: Final = 2
 COUNT_ONLY: Final = 4
 WITH_KEYS: Final = 8
 UNCOUNTED: Final = 16
+# Of a RANGE by creation over `entry_range` (queue_entries.py): the member may leave out keys that are not entries.
+# Members answer it differently, so a write cannot contain it. Members before 0.3.2 refuse it.
+ENTRIES_ONLY: Final = 32
 
 # Compare results and targets, sort orders and targets: etcd's numbers.
 EQUAL, GREATER, LESS, NOT_EQUAL = 0, 1, 2, 3

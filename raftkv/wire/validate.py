@@ -30,6 +30,7 @@ from raftkv.wire.commands import (
     COMPARE_VALUE,
     COUNT_ONLY,
     DELETE_RANGE,
+    ENTRIES_ONLY,
     GET,
     GUARDED,
     IGNORE_LEASE,
@@ -69,6 +70,7 @@ _INT64_MAX: Final = 2**63 - 1
 
 _PUT_FLAGS: Final = PREV_KV | IGNORE_VALUE | IGNORE_LEASE
 _READ_FLAGS: Final = SERIALIZABLE | KEYS_ONLY | COUNT_ONLY
+_RANGE_FLAGS: Final = _READ_FLAGS | UNCOUNTED
 _TXN_DEPTH_MAX: Final = 128
 
 LEASE_TTL_MS_MAX: Final = 9_000_000_000 * 1000  # etcd's bound
@@ -304,9 +306,9 @@ def _check_get(command: Sequence[Any], bounds: Limits | Settings) -> int:
     return _key_bytes(key, bounds.readable_key_bytes_max)
 
 
-def _check_range(command: Sequence[Any], bounds: Limits | Settings) -> int:
+def _check_range(command: Sequence[Any], bounds: Limits | Settings, known_flags: int = _RANGE_FLAGS) -> int:
     _, flags, key, range_end, *numbers = _fields(command, 12, "RANGE")
-    if flags & ~(_READ_FLAGS | UNCOUNTED):
+    if flags & ~known_flags:
         raise InvalidRequest("RANGE has unknown flags")
     if set(map(type, numbers)) != {int} or min(numbers) < _INT64_MIN or max(numbers) > _INT64_MAX:
         raise InvalidRequest("limit, revision, sorting and bounds of RANGE must be 64-bit integers")
@@ -318,7 +320,7 @@ def _check_range(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_read_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    total = _txn_shape(command, bounds, bounds.txn_operations_max)
+    total = _txn_shape(command, bounds, bounds.txn_operations_max, _RANGE_FLAGS | ENTRIES_ONLY)
     if command[1] & ~SERIALIZABLE:
         raise InvalidRequest("READ_TXN has unknown flags")
     if not only_reads(command):
@@ -327,7 +329,7 @@ def _check_read_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    total = _txn_shape(command, bounds, bounds.txn_operations_max)
+    total = _txn_shape(command, bounds, bounds.txn_operations_max, _RANGE_FLAGS)
     for branch in (command[3], command[4]):
         if len(branch) > 1 or (branch and branch[0][0] == TXN):
             check_intervals(branch)
@@ -359,7 +361,9 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
 }
 
 
-def _txn_shape(command: Sequence[Any], bounds: Limits | Settings, operations_max: int, depth: int = 0) -> int:
+def _txn_shape(
+    command: Sequence[Any], bounds: Limits | Settings, operations_max: int, range_flags: int, depth: int = 0
+) -> int:
     """A nested transaction may use only what its parent left: it ends the recursion after operations_max levels."""
     _, _, compares, success, failure = _fields(command, 5, "TXN")
     if not type(compares) is type(success) is type(failure) is list:
@@ -378,11 +382,13 @@ def _txn_shape(command: Sequence[Any], bounds: Limits | Settings, operations_max
         total += _compare_bytes(compare, bounds)
     for branch in (success, failure):
         for operation in branch:
-            total += _operation_bytes(operation, bounds, operations_max - widest, depth)
+            total += _operation_bytes(operation, bounds, operations_max - widest, range_flags, depth)
     return total
 
 
-def _operation_bytes(operation: Any, bounds: Limits | Settings, operations_max: int, depth: int) -> int:
+def _operation_bytes(
+    operation: Any, bounds: Limits | Settings, operations_max: int, range_flags: int, depth: int
+) -> int:
     if type(operation) is not list:
         raise InvalidRequest("an operation of TXN must be a list")
     if not operation:
@@ -397,7 +403,9 @@ def _operation_bytes(operation: Any, bounds: Limits | Settings, operations_max: 
     ):
         raise InvalidRequest("an operation of TXN must not have a sequence of its own")
     if kind == TXN:
-        return _txn_shape(operation, bounds, operations_max, depth + 1)
+        return _txn_shape(operation, bounds, operations_max, range_flags, depth + 1)
+    if kind == RANGE:
+        return _check_range(operation, bounds, range_flags)
     return _CHECKS[kind](operation, bounds)
 
 

@@ -21,12 +21,14 @@ from raftkv.client.recipes.base.key_queue import (
     CANDIDATE,
     READER,
     WRITER,
+    all_entries,
+    any_other_key,
     delete_overwritten,
     entries_before,
     is_entry,
     is_overwritten,
     mark_of,
-    newest,
+    newest_entries,
     oldest_entry,
 )
 from raftkv.client.recipes.base.names import printable, process_name
@@ -82,11 +84,11 @@ class LockQueue:
         self._kv = kv
         self._prefix = prefix
         self._mark = mark
-        self._last_two = newest(prefix, 2, keys_only=False)
+        self._last_two = newest_entries(prefix, 2, keys_only=False)
 
     async def join(self, value: bytes | None, place: Place, deadline: Deadline) -> None:
         """Join the queue with a value (None: HOST:PID), and wait for the lock. Raises NotAcquired and LockLost."""
-        lease, older, is_all_read = place.lease, None, False
+        lease, older, is_all_read, has_other_keys = place.lease, None, False, False
         key = place.key = place.key or self._prefix + lease.new_name().encode() + self._mark
         if not place.token:
             put = Put(key, process_name() if value is None else value, lease=lease.id)
@@ -96,11 +98,12 @@ class LockQueue:
                 assert isinstance(found, RangeResult), "a put and a range"
                 older = next((entry for entry in found.kvs if entry.key != key and self._is_ahead(entry)), None)
                 is_all_read = not found.more
+                has_other_keys = found.more and any_other_key(found, self._prefix)
             elif own := await self._kv.get_kv(key):  # an attempt whose answer was lost has written it
                 place.token = own.create_revision
             else:
                 raise LockLost(f"{lease.what}: its lease has ended")
-        ahead = older if older is not None or is_all_read else await self._entry_ahead(key, place.token)
+        ahead = older if older is not None or is_all_read else await self._entry_ahead(key, place.token, has_other_keys)
         if not await self._wait_turn(key, place.token, ahead, lease, deadline):
             holder = f": {printable(older.value)} holds it" if older is not None and is_all_read else ""
             raise NotAcquired(
@@ -127,9 +130,9 @@ class LockQueue:
         lease.check()  # it may have expired before the answer arrived
         return True
 
-    async def _entry_ahead(self, key: bytes, created: Revision) -> KeyValue | None:
+    async def _entry_ahead(self, key: bytes, created: Revision, has_other_keys: bool = False) -> KeyValue | None:
         """The entry that the entry `key` has to wait for. None: it holds the lock. Raises LockLost."""
-        async for entry in entries_before(self._kv, self._prefix, key, created):
+        async for entry in entries_before(self._kv, self._prefix, key, created, has_other_keys=has_other_keys):
             if self._is_ahead(entry):
                 return entry
         return None
@@ -186,7 +189,7 @@ class AsyncLock(AsyncAcquirable):
 
         If nobody uses the lock, but an election of the same name, its leader and candidates.
         """
-        entries = queue_entries((await self._kv.range(prefix=self._prefix)).kvs, self._prefix)
+        entries = await all_entries(self._kv, self._prefix)
         if any(mark_of(entry.key) in (WRITER, READER) for entry in entries):
             entries = [entry for entry in entries if mark_of(entry.key) != CANDIDATE]
         return queue_order(entries)

@@ -10,12 +10,14 @@ import logging
 import re
 from bisect import bisect_left, bisect_right, insort
 from contextlib import suppress
+from itertools import islice
 from typing import Callable, Final, Iterator, NamedTuple, TypeAlias
 
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, RaftKVError
 from raftkv.server.api.event_waiter import EventWaiter, WatchInterrupted
 from raftkv.server.api.local import LocalApi
+from raftkv.wire.commands import prefix_range_end
 from raftkv.wire.identity import MEMBER
 from raftkv.wire.pools import KEY_PREFIX as POOLS_PREFIX
 
@@ -38,6 +40,8 @@ _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
 _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
 # How two keys of each queue end. The first one tells the keys of its workers from locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
+# The tables of a queue that can have a key for each job or item (client/recipes/jobs/table.py).
+_LARGE_TABLE: Final = re.compile(rb"(?=(/[ijqsw]/))")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
 
@@ -155,30 +159,54 @@ class Catalog:
 
     async def _find_locks(self) -> None:
         """Add the names of all keys that have a lease."""
-        leases = self._api.view.leases
-        held = (lease.keys for lease_id in leases if (lease := leases.get(lease_id)) is not None)
-        keys = [key for each in held for key in each if not key.startswith(_NO_NAMES)]
-        of_queues = (key.rpartition(b"/")[0] for key in keys if b"/c/" in key or b"/idle/" in key)
-        workers = map(_WORKER.fullmatch, of_queues)
-        for queue in {worker[1] for worker in workers if worker is not None}:
-            for last in _QUEUE_KEYS:
-                if await self._api.view.has_key(queue + last):
-                    self._add(queue + last)
+        for keys in self._keys_named_after_leases():
+            # The keys of a queue come first, because they tell those of its workers from locks.
+            workers = (_WORKER.fullmatch(key.rpartition(b"/")[0]) for key in keys)
+            for queue in {worker[1] for worker in workers if worker is not None} - self._bells:
+                for last in _QUEUE_KEYS:
+                    if await self._api.view.has_key(queue + last):
+                        self._add(queue + last)
+            for key in keys:
+                self._add(key)
             await asyncio.sleep(0)
-        for number, key in enumerate(keys, 1):
-            self._add(key)
-            if not number % KEYS_PER_STEP:
-                await asyncio.sleep(0)
+
+    def _keys_named_after_leases(self) -> Iterator[list[bytes]]:
+        """The keys that contain the id of their lease, in pieces that take a step each. Leases change in between."""
+        found: list[bytes] = []
+        seen = 0
+        for lease_id in list(self._api.view.leases):
+            name, start = b"%x" % lease_id, b"\0"
+            while start and (lease := self._api.view.leases.get(lease_id)) is not None:
+                keys = list(islice(lease.keys.starting_at(start), KEYS_PER_STEP))
+                start = keys[-1] + b"\0" if len(keys) == KEYS_PER_STEP else b""
+                found += [key for key in keys if name in key and not key.startswith(_NO_NAMES)]
+                seen += 1 + len(keys)
+                if seen >= KEYS_PER_STEP:
+                    yield found
+                    found, seen = [], 0
+        yield found
 
     async def _find_queues(self) -> None:
         """Add the names of queues, which may have no worker, and so no lease."""
         start: bytes | None = b"\0"
         while start is not None:
-            keys, start = await self._api.view.list_keys(start)
+            keys, following = await self._api.view.list_keys(start)
             for key in keys:
                 if key.endswith(_QUEUE_KEYS):
                     self._add(key)
+            start = following and await self._behind_large_table(start, following)
             await asyncio.sleep(0)
+
+    async def _behind_large_table(self, start: bytes, following: bytes) -> bytes:
+        """Where to continue after a page: behind the table of a queue if it has filled the page, else at `following`.
+
+        So the search does not take longer with each job.
+        """
+        for found in _LARGE_TABLE.finditer(following):
+            queue, table = following[: found.start()], following[: found.end(1)]
+            if start.startswith(table) and all([await self._api.view.has_key(queue + last) for last in _QUEUE_KEYS]):
+                return prefix_range_end(table)
+        return following
 
     async def _follow(self) -> None:
         """Apply the changes, until nobody looks any more. Raises RaftKVError."""
@@ -192,7 +220,7 @@ class Catalog:
                     continue
                 except WatchInterrupted as interrupted:
                     raise interrupted.error from None
-                for is_delete, key_value, _ in events:
+                for number, (is_delete, key_value, _) in enumerate(events, 1):
                     key = key_value[0]
                     if is_delete:
                         self._remove(key)
@@ -201,6 +229,8 @@ class Catalog:
                     if self._listeners:
                         self._report(key)
                     self._revision = key_value[2]
+                    if not number % KEYS_PER_STEP:
+                        await asyncio.sleep(0)
 
     def _add(self, key: bytes) -> None:
         if key in self._owners or key.startswith(_NO_NAMES):

@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from typing import Final, Iterator, Sequence
 
-from raftkv.client.recipes.base.key_queue import CANDIDATE, mark_of
+from raftkv.client.recipes.base.key_queue import CANDIDATE, mark_of, oldest_entries, read_entries
 from raftkv.client.recipes.lock import queue_entries, queue_order
 from raftkv.client.recipes.semaphore import Entry, semaphore_status
 from raftkv.client.results import KeyValue, LeaseInfo, RangeResult
@@ -129,9 +129,9 @@ _Parts = tuple[list[Json], list[Json], int, Json]
 
 
 async def _read_lock(call: RouteCall, name: Name, entries_max: int) -> _Parts:
-    found = await call.kv.range(prefix=name.prefix, limit=entries_max, sort_by="create")
+    (found,) = await read_entries(call.kv, oldest_entries(name.prefix, entries_max))
     if found.more and entries_max < QUEUE_LISTED and all(map(_is_reader, found.kvs)):
-        found = await call.kv.range(prefix=name.prefix, limit=QUEUE_LISTED, sort_by="create")
+        (found,) = await read_entries(call.kv, oldest_entries(name.prefix, QUEUE_LISTED))
     entries = queue_entries(found.kvs, name.prefix)
     order = queue_order(entries)
     rows = [

@@ -209,7 +209,7 @@ class Lessor:
         lease = self._state_machine.store.leases.get(lease_id)
         if lease is None:
             return [OK, revision, -1, 0, []]
-        keys = sorted(lease.keys) if flags & WITH_KEYS else []
+        keys = list(lease.keys) if flags & WITH_KEYS else []
         return [OK, revision, self.remaining_ms(lease_id, self._now_ms), lease.ttl_ms, keys]
 
     def remaining_ms(self, lease_id: int, now_ms: Milliseconds) -> Milliseconds:

@@ -29,7 +29,7 @@ from raftkv.client.process.fork import inherited_error
 from raftkv.client.process.pickling import Remade
 from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle, is_blocking
 from raftkv.client.recipes.base.claim_watch import ClaimWatch
-from raftkv.client.recipes.base.key_queue import is_entry, newest
+from raftkv.client.recipes.base.key_queue import is_entry, newest_entries
 from raftkv.client.recipes.base.names import prefix_of, printable
 from raftkv.client.recipes.base.outages import Expiring, is_temporary, release, through_outages, wait_out, while_valid
 from raftkv.client.recipes.base.paging import read
@@ -544,7 +544,7 @@ class AsyncHeld(AsyncParticipant):
         if token < 1:
             return False
         entries = self._prefix + self._holders_table
-        (found,) = await read(self._kv, newest(entries, 1, before=token + 1))
+        (found,) = await read(self._kv, newest_entries(entries, 1, before=token + 1))
         for entry in found.kvs:
             if entry.create_revision == token and is_entry(entry, entries):
                 # By the second comparison, members tell a break from a release (wire/lock_break.py).

@@ -6,25 +6,28 @@ itself. Its name begins with the lease id in hex, as with etcd's own clients, so
 
 A plain put takes an entry off its lease, but keeps its create revision. So the guard of its owner would still hold, and
 nothing would ever delete it. A waiter deletes such an entry before it goes past it.
+
+Other keys can lie below `NAME/`, such as the jobs of a queue of that name. A reader that has met one asks the members
+to leave them out, so a lock costs what its own entries cost.
 """
 
-import re
 from typing import AsyncIterator, Container, Final
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import printable
 from raftkv.client.recipes.base.paging import read
-from raftkv.client.results import KeyValue
+from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import range_
 from raftkv.client.sansio.txn import Delete, Get, ModRevision, Operation
 from raftkv.common.units import Revision
-from raftkv.errors import LockLost
+from raftkv.errors import InvalidRequest, LockLost
+from raftkv.wire.commands import ENTRIES_ONLY
+from raftkv.wire.queue_entries import OWN_NAME, entry_range
 
 WRITER: Final = b"-w"
 READER: Final = b"-r"
 CANDIDATE: Final = b"-e"
 _ENTRIES_MAX: Final = 1_000  # read at a time
-_OWN_NAME: Final = re.compile(rb"([0-9a-f]{1,16})-[0-9a-f]{8}(?:-[wre])?")
 
 
 def newest(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool = True) -> Operation:
@@ -46,22 +49,55 @@ def newest(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool =
     )
 
 
+def newest_entries(prefix: bytes, limit: int, *, before: Revision = 0, keys_only: bool = True) -> Operation:
+    """As `newest`, but only among the keys whose names can be those of entries."""
+    operation = newest(prefix, limit, before=before, keys_only=keys_only)
+    operation.command[2:4] = entry_range(prefix)
+    return operation
+
+
+def oldest_entries(prefix: bytes, limit: int, *, since: Revision = 0, revision: Revision = 0) -> Operation:
+    """Reads the first `limit` keys that can be entries, oldest first: those created `since` a revision."""
+    start, end = entry_range(prefix)
+    return Operation(
+        range_(start, end, limit=limit, revision=revision, sort_by="create", counted=False, min_create=since)
+    )
+
+
+async def read_entries(kv: ClientOperations, entries: Operation, *others: Operation) -> list[RangeResult]:
+    """As `read`, and the answer to `entries` leaves out other keys where the cluster can do that."""
+    kind, flags, *fields = entries.command
+    try:
+        return await read(kv, Operation([kind, flags | ENTRIES_ONLY, *fields]), *others)
+    except InvalidRequest:  # members before 0.3.2 do not know the flag
+        return await read(kv, entries, *others)
+
+
 async def entries_before(
-    kv: ClientOperations, prefix: bytes, key: bytes, created: Revision, *, keys_only: bool = True
+    kv: ClientOperations,
+    prefix: bytes,
+    key: bytes,
+    created: Revision,
+    *,
+    keys_only: bool = True,
+    has_other_keys: bool = False,
 ) -> AsyncIterator[KeyValue]:
     """The keys of a queue that were created before `key`, newest first. Most callers need only the first one.
 
+    `has_other_keys`: the caller has met a key there that is not an entry.
     Raises LockLost when `key`, created at revision `created`, does not exist any more.
     """
     before, limit = created, 1
     while True:
-        own, older = await read(kv, Get(key), newest(prefix, limit, before=before, keys_only=keys_only))
+        wanted = newest_entries(prefix, limit, before=before, keys_only=keys_only)
+        older, own = await (read_entries if has_other_keys else read)(kv, wanted, Get(key))
         if not own.kvs or own.kvs[0].create_revision != created or not is_entry(own.kvs[0], prefix):
             raise LockLost(f"the entry {printable(key)!r} in the queue is gone: its lease has ended")
         for entry in older.kvs:
             yield entry
         if not older.more:
             return
+        has_other_keys = has_other_keys or any_other_key(older, prefix)
         before, limit = older.kvs[-1].create_revision, min(10 * limit, _ENTRIES_MAX)
 
 
@@ -72,17 +108,29 @@ async def oldest_entry(
 
     Leaves out entries whose `mark_of` is in `unless`. Raises Compacted.
     """
-    after, limit = 0, 1
+    after, limit, has_other_keys = 0, 1, False
     while True:
-        command = range_(
-            prefix=prefix, limit=limit, revision=revision, sort_by="create", counted=False, min_create=after
-        )
-        (found,) = await read(kv, Operation(command))
+        wanted = oldest_entries(prefix, limit, since=after, revision=revision)
+        (found,) = await (read_entries if has_other_keys else read)(kv, wanted)
         own = (entry for entry in found.kvs if is_entry(entry, prefix) and mark_of(entry.key) not in unless)
         entry = next(own, None)
         if entry is not None or not found.more:
             return entry, revision or found.revision
+        has_other_keys = has_other_keys or any_other_key(found, prefix)
         after, limit = found.kvs[-1].create_revision + 1, min(10 * limit, _ENTRIES_MAX)
+
+
+async def all_entries(kv: ClientOperations, prefix: bytes) -> list[KeyValue]:
+    """The entries of a queue, at one revision."""
+    (found,) = await read_entries(kv, oldest_entries(prefix, _ENTRIES_MAX))
+    if found.more:
+        found = await kv.range(*entry_range(prefix))
+    return [entry for entry in found.kvs if is_entry(entry, prefix)]
+
+
+def any_other_key(found: RangeResult, prefix: bytes) -> bool:
+    """Whether the answer has a key that is not an entry of the queue."""
+    return not all(is_entry(entry, prefix) for entry in found.kvs)
 
 
 def is_entry(kv: KeyValue, prefix: bytes) -> bool:
@@ -92,7 +140,7 @@ def is_entry(kv: KeyValue, prefix: bytes) -> bool:
 
 def is_overwritten(kv: KeyValue, prefix: bytes) -> bool:
     """Whether a key was an entry of the queue until a later write took it off the lease that its name begins with."""
-    name = kv.version > 1 and kv.key.startswith(prefix) and _OWN_NAME.fullmatch(kv.key, len(prefix))
+    name = kv.version > 1 and kv.key.startswith(prefix) and OWN_NAME.fullmatch(kv.key, len(prefix))
     return bool(name and int(name[1], 16) != kv.lease)
 
 

@@ -11,14 +11,14 @@ The user of a write group is checked once, before its session is used, so that a
 session unchanged. Commands that members propose have no user. They are not checked, because no client can send them.
 """
 
-from functools import partial
-from typing import TYPE_CHECKING, Any, Callable, Final, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Final, Iterable, Iterator, Sequence
 
 from raftkv.errors import InvalidRequest, PermissionDenied, RaftKVError
 from raftkv.server.store.auth.permissions import Coverage, Grants
 from raftkv.server.store.auth.pool_rights import PoolGrants, PoolRights
 from raftkv.server.store.auth.users import Auth
 from raftkv.server.store.leases.leases import Leases
+from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.wire.commands import (
     ALARM,
     APPEND,
@@ -247,14 +247,15 @@ def _take(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
 
 
 def _lease_revoke(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
-    keys = _keys_to_check(leases, command[2], grants.write)
-    _require(grants.write.covers_all(keys) or (isinstance(grants, PoolGrants) and all(map(grants.may_end_key, keys))))
+    if not grants.write.covers_all(_keys_to_check(leases, command[2], grants.write)):
+        keys = _keys_to_check(leases, command[2], grants.write)
+        _require(isinstance(grants, PoolGrants) and all(map(grants.may_end_key, keys)))
 
 
 def _keep_alive(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
     for lease_id in command[1]:
-        keys = _keys_to_check(leases, lease_id, grants.write)
-        _require(grants.write.covers_all(map(permission_key, keys)) or grants.write.covers_all(keys))
+        if not grants.write.covers_all(map(permission_key, _keys_to_check(leases, lease_id, grants.write))):
+            _require(grants.write.covers_all(_keys_to_check(leases, lease_id, grants.write)))
 
 
 def _lease_ttl(leases: Leases, grants: Grants, command: Sequence[Any]) -> None:
@@ -326,14 +327,19 @@ def _keys_to_check(leases: Leases, lease_id: int, coverage: Coverage) -> Iterabl
     lease = leases.get(lease_id)
     if lease is None:
         return ()
-    if len(lease.keys) <= _FEW_KEYS:
-        return lease.keys
-    return lease.keys_where(tuple(coverage.ranges()), partial(_is_in_doubt, coverage))
+    return lease.keys if len(lease.keys) <= _FEW_KEYS else _keys_in_doubt(lease.keys, coverage)
 
 
-def _is_in_doubt(coverage: Coverage, key: bytes) -> bool:
-    """The rights for the keys of pools depend on the owners of requests, and not only on the ranges."""
-    return key.startswith(KEY_PREFIX) or not coverage.covers_key(key)
+def _keys_in_doubt(keys: SortedKeys, coverage: Coverage) -> Iterator[bytes]:
+    """The keys outside the ranges, and those of pools, whose rights also depend on the owners of requests."""
+    start: bytes | None = b""
+    while start is not None and (key := next(keys.starting_at(start), None)) is not None:
+        start = coverage.covered_until(key)
+        if start == key or key.startswith(KEY_PREFIX):
+            yield key
+            start = key + b"\0"
+        elif key < KEY_PREFIX and (start is None or start > KEY_PREFIX):
+            start = KEY_PREFIX
 
 
 _POOL_RULES: Final = (_pool_change, _pool_request, _pool_release, _pool_read, _lease_revoke, _get)

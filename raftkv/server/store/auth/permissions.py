@@ -43,6 +43,12 @@ class Coverage:
         end = self._ends[position]
         return end is None or key < end
 
+    def covered_until(self, key: bytes) -> bytes | None:
+        """The first key from this one on that is in none of the ranges. None if there is no such key."""
+        position = bisect_right(self._starts, key) - 1
+        end = self._ends[position] if position >= 0 else key
+        return None if end is None else max(end, key)
+
     def covers(self, key: bytes, range_end: bytes) -> bool:
         """Whether it contains every key of [key, range_end). An empty range_end means the key alone, as in requests."""
         if not range_end:

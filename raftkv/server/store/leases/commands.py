@@ -7,6 +7,7 @@ knows them.
 
 import struct
 from hashlib import blake2b
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftkv.errors import InvalidRequest, LeaseExists, LeaseNotFound, TooManyLeases
@@ -121,16 +122,17 @@ def _end(state: "State", lease_id: int) -> Steps[int]:
     mvcc = state.mvcc
     lease = mvcc.leases.get(lease_id)
     assert lease is not None, "the caller has checked that the lease exists"
-    keys = sorted(lease.keys)
-    for start in range(0, len(keys), mvcc.keys_per_step):
+    count = len(lease.keys)
+    for start in range(0, count, mvcc.keys_per_step):
         if start:
             yield
-        records = [mvcc.get(key) for key in keys[start : start + mvcc.keys_per_step]]
+        keys = list(islice(lease.keys, mvcc.keys_per_step))  # deleting them takes them off the lease
+        records = [mvcc.get(key) for key in keys]
         assert None not in records, "an attached key exists"
         mvcc.delete(cast(list[bytes], records))
+        mvcc.leases.lost_keys.extend((key, lease.user) for key in keys)
     mvcc.leases.end(lease_id)
-    mvcc.leases.lost_keys.extend((key, lease.user) for key in keys)
     mvcc.stats.leases_revoked += 1
-    state.effects.append(_EFFECT.pack(b"e", lease_id, len(keys)))
+    state.effects.append(_EFFECT.pack(b"e", lease_id, count))
     mvcc.finish()
-    return len(keys)
+    return count

@@ -10,7 +10,7 @@ expires a lease itself. Leases and attachments are kept in memory. Each commit w
 
 import struct
 from collections import deque
-from typing import Any, Callable, Final, Hashable, Iterator, NamedTuple, Sequence
+from typing import Any, Final, Iterator, NamedTuple, Sequence
 
 import msgpack
 
@@ -18,6 +18,7 @@ from raftkv.common.units import Milliseconds
 from raftkv.errors import LeaseNotFound, TooManyKeys
 from raftkv.errors.base import how_to_raise
 from raftkv.server.store.keyspace.keyspace import LEASES, Item, Keyspace
+from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.server.store.tally import Tally
 
 _ID: Final = struct.Struct(">q")
@@ -25,7 +26,6 @@ _SCAN_ITEMS: Final = 4096
 _SCAN_BYTES: Final = 16 * 1024 * 1024
 
 GRANTED_OR_ENDED_MAX: Final = 1_000_000  # then they are dropped: a store that only replays a log has no lessor
-FILTERS_MAX: Final = 64  # of one lease
 LOST_KEYS_MAX: Final = 100_000  # the last ones are kept
 
 
@@ -36,7 +36,7 @@ class Lease:
     `user`: who was granted it, or "". Unless it `stores_user`, a member forgets that when it restarts.
     """
 
-    __slots__ = ("filters", "keys", "remaining_ms", "stores_user", "ttl_ms", "user")
+    __slots__ = ("keys", "remaining_ms", "stores_user", "ttl_ms", "user")
 
     def __init__(
         self, ttl_ms: Milliseconds, remaining_ms: Milliseconds, user: str = "", stores_user: bool = True
@@ -45,21 +45,7 @@ class Lease:
         self.stores_user = stores_user
         self.ttl_ms = ttl_ms
         self.remaining_ms = remaining_ms
-        self.keys: set[bytes] = set()
-        self.filters: dict[Hashable, tuple[Callable[[bytes], bool], set[bytes]]] | None = None
-
-    def keys_where(self, name: Hashable, condition: Callable[[bytes], bool]) -> set[bytes]:
-        """The keys that meet a condition. The set is kept up to date, so that the next call costs nothing.
-
-        Conditions of the same `name` must be equal, and depend on nothing but the key.
-        """
-        if self.filters is None:
-            self.filters = {}
-        if name not in self.filters:
-            if len(self.filters) >= FILTERS_MAX:
-                del self.filters[next(iter(self.filters))]
-            self.filters[name] = condition, set(filter(condition, self.keys))
-        return self.filters[name][1]
+        self.keys = SortedKeys()
 
     def record(self) -> tuple[Any, ...]:
         """What is stored of it."""
@@ -161,10 +147,10 @@ class Leases:
         self.granted_or_ended = other.granted_or_ended
         self.lost_keys = other.lost_keys
 
-    def release(self, leases_max: int) -> bool:
-        """Free some leases of a closed store. Returns True when none are left."""
-        for _ in range(min(leases_max, len(self._leases))):
-            self._leases.popitem()
+    def release(self, items_max: int) -> bool:
+        """Free some leases and keys of a closed store. Returns True when none are left."""
+        while self._leases and items_max > 0:
+            items_max -= 1 + len(self._leases.popitem()[1].keys)
         return not self._leases
 
     # Apply.
@@ -194,21 +180,12 @@ class Leases:
 
     def attach(self, lease_id: int, key: bytes) -> None:
         """Attach the newest version of a key to a lease."""
-        lease = self._leases[lease_id]
-        lease.keys.add(key)
-        if lease.filters is not None:
-            for condition, keys in lease.filters.values():
-                if condition(key):
-                    keys.add(key)
+        self._leases[lease_id].keys.add(key)
         self._attachments_changed[_ID.pack(lease_id) + key] = True
 
     def detach(self, lease_id: int, key: bytes) -> None:
         """Detach a key from a lease."""
-        lease = self._leases[lease_id]
-        lease.keys.remove(key)
-        if lease.filters is not None:
-            for _, keys in lease.filters.values():
-                keys.discard(key)
+        self._leases[lease_id].keys.discard(key)
         self._attachments_changed[_ID.pack(lease_id) + key] = False
 
     def _note_granted_or_ended(self, lease_id: int, granted: bool) -> None:

@@ -7,92 +7,76 @@ it. This is a cache in the memory of one member: nothing replicated depends on i
 """
 
 from bisect import bisect_left, bisect_right, insort
+from itertools import takewhile
 from typing import Final, Iterator
 
 from raftkv.common.units import Revision
+from raftkv.server.store.sorted_keys import SortedKeys
+from raftkv.wire.queue_entries import may_be_entry
 
 RANGES_MAX: Final = 1_024
 KEYS_MAX: Final = 1_000_000  # of all ranges; over a limit, the range that was added first is forgotten
 
-Entry = tuple[Revision, bytes]
+_BLOCKS_FREED_PER_STEP: Final = 8
+_REVISION_BYTES: Final = 8
+_AFTER_ALL: Final = b"\xff"
+
+
+def _position(revision: Revision, key: bytes = b"") -> bytes:
+    """Sorts by revision, and then by key. The bound of a request can be negative, which is before all."""
+    return max(revision, 0).to_bytes(_REVISION_BYTES) + key
 
 
 class OrderedRange:
-    """One range. `resume`: the first key that was not added yet; None when it is complete.
+    """One range. `resume`: the first key that was not added yet; None when it is complete."""
 
-    While keys are added, they are in several sorted parts, each more than twice as long as the next.
-    """
-
-    __slots__ = ("_parts", "end", "resume", "start")
+    __slots__ = ("end", "positions", "resume", "start")
 
     def __init__(self, start: bytes, end: bytes | None) -> None:
         self.start = start
         self.end = end
         self.resume: bytes | None = start
-        self._parts: list[list[Entry]] = [[]]
+        self.positions = SortedKeys()
 
     def __len__(self) -> int:
-        return sum(map(len, self._parts))
-
-    @property
-    def entries(self) -> list[Entry]:
-        """All keys, oldest first, once the range is complete."""
-        assert self.resume is None, "the range is complete"
-        return self._parts[0]
-
-    def extend(self, entries: list[Entry], resume: bytes | None) -> None:
-        """Add the next keys of the range."""
-        added = sorted(entries)
-        while self._parts and (resume is None or len(self._parts[-1]) <= 2 * len(added)):
-            added = self._parts.pop() + added
-            added.sort()  # merges two sorted parts
-        self._parts.append(added)
-        self.resume = resume
-
-    def add(self, entry: Entry) -> None:
-        """Add a key that was created."""
-        insort(self._parts[-1], entry)
-
-    def remove(self, entry: Entry) -> None:
-        """Remove a key that was deleted."""
-        for part in self._parts:
-            position = bisect_left(part, entry)
-            if position < len(part) and part[position] == entry:
-                del part[position]
-                return
-        raise AssertionError("the order has every key of its range")
+        return len(self.positions)
 
     def ascending(self, oldest: Revision, newest: Revision) -> Iterator[bytes]:
         """The keys created in these revisions (0: no bound), oldest first."""
-        for position in range(*self._slice(oldest, newest)):
-            yield self.entries[position][1]
+        return self._between(_position(oldest), _position(newest + 1) if newest else _AFTER_ALL)
 
     def descending(self, oldest: Revision, newest: Revision) -> Iterator[bytes]:
         """As `ascending`, newest first. Keys that were created at the same revision stay in key order."""
-        low, high = self._slice(oldest, newest)
-        while high > low:
-            first = bisect_left(self.entries, (self.entries[high - 1][0], b""))
-            for position in range(first, high):
-                yield self.entries[position][1]
-            high = first
+        low, high = _position(oldest), _position(newest + 1) if newest else _AFTER_ALL
+        while (last := self.positions.last_before(high)) is not None and last >= low:
+            yield from self._between(last[:_REVISION_BYTES], high)
+            high = last[:_REVISION_BYTES]
 
-    def _slice(self, oldest: Revision, newest: Revision) -> tuple[int, int]:
-        low = bisect_left(self.entries, (oldest, b"")) if oldest else 0
-        return low, bisect_left(self.entries, (newest + 1, b"")) if newest else len(self.entries)
+    def _between(self, low: bytes, high: bytes) -> Iterator[bytes]:
+        assert self.resume is None, "the range is complete"
+        for position in takewhile(high.__gt__, self.positions.starting_at(low)):
+            yield position[_REVISION_BYTES:]
 
 
 class CreationOrder:
-    """The ranges of one store. They do not overlap: a new one replaces those that it touches."""
+    """The ranges of one store. They do not overlap: a new one replaces those that it touches.
 
-    __slots__ = ("_keys", "_ranges", "_starts")
+    `entries_only`: a range is that of a lock, and keeps only the keys that may be entries of its queue. An entry stays
+    until its key is deleted.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("_entries_only", "_forgotten", "_keys", "_ranges", "_starts")
+
+    def __init__(self, *, entries_only: bool = False) -> None:
+        self._entries_only = entries_only
         self._starts: list[bytes] = []
         self._ranges: dict[bytes, OrderedRange] = {}  # by start, in the order in which they were added
         self._keys = 0
+        self._forgotten: list[list[bytes]] = []  # freeing a million keys at once would block the event loop
 
     def get_or_add(self, start: bytes, end: bytes | None) -> OrderedRange:
         """The range [start, end). It may be incomplete."""
+        del self._forgotten[-_BLOCKS_FREED_PER_STEP:]
         found = self._ranges.get(start)
         if found is not None and found.end == end:
             return found
@@ -107,24 +91,24 @@ class CreationOrder:
         added = self._ranges[start] = OrderedRange(start, end)
         return added
 
-    def extend(self, ordered: OrderedRange, entries: list[Entry], resume: bytes | None) -> None:
-        """Add the next keys of a range that is incomplete."""
-        ordered.extend(entries, resume)
-        self._keys += len(entries)
+    def add(self, ordered: OrderedRange, key: bytes, revision: Revision, lease: int) -> None:
+        """Add a key of a range that was created at this revision, unless the range has it."""
+        if not self._entries_only or may_be_entry(key[ordered.start.rfind(b"/") + 1 :], lease):
+            self._keys -= len(ordered)
+            ordered.positions.add(_position(revision, key))
+            self._keys += len(ordered)
 
-    def created(self, key: bytes, revision: Revision) -> None:
-        """A key was created at this revision."""
-        ordered = self._range_of(key)
-        if ordered is not None:
-            ordered.add((revision, key))
-            self._keys += 1
+    def created(self, key: bytes, revision: Revision, lease: int = 0) -> None:
+        """A key was created at this revision. With `entries_only`, call it again when the key gets a lease."""
+        if self._starts and (ordered := self._range_of(key)) is not None:
+            self.add(ordered, key, revision, lease)
 
     def deleted(self, key: bytes, revision: Revision) -> None:
         """A key that was created at this revision was deleted."""
-        ordered = self._range_of(key)
-        if ordered is not None:
-            ordered.remove((revision, key))
-            self._keys -= 1
+        if self._starts and (ordered := self._range_of(key)) is not None:
+            self._keys -= len(ordered)
+            ordered.positions.discard(_position(revision, key))
+            self._keys += len(ordered)
 
     def _range_of(self, key: bytes) -> OrderedRange | None:
         """The range that has to know this key."""
@@ -140,3 +124,4 @@ class CreationOrder:
         del self._ranges[ordered.start]
         del self._starts[bisect_left(self._starts, ordered.start)]
         self._keys -= len(ordered)
+        self._forgotten += ordered.positions.take_blocks()

@@ -1,6 +1,7 @@
 """RANGE for the first keys of a long queue: sorted by creation, with a limit. Answered from creation_order.py.
 
 The answer is the one that ranges.py gives, because members of several versions answer the ranges in their log alike.
+Only ENTRIES_ONLY changes it, which is never in the log.
 """
 
 from itertools import islice
@@ -11,7 +12,7 @@ from raftkv.server.store.mvcc.creation_order import OrderedRange
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import RangeCursor, ReplyBudget, range_bound
 from raftkv.server.store.mvcc.records import key_value, without_value
-from raftkv.wire.commands import COUNT_ONLY, KEYS_ONLY, OK, SORT_CREATE, SORT_DESCEND, SORT_NONE, Answer
+from raftkv.wire.commands import COUNT_ONLY, ENTRIES_ONLY, KEYS_ONLY, OK, SORT_CREATE, SORT_DESCEND, SORT_NONE, Answer
 
 LIMIT_MAX: Final = 1_000
 SHORT_KEYS: Final = 64  # ranges with up to so many keys are read and sorted
@@ -42,7 +43,7 @@ class CreationCursor:
         self._ordered: OrderedRange | None = None
         self._plain: RangeCursor | None = None
         _, resume = mvcc.scan_keys(command[2], range_bound(command[2], command[3]), SHORT_KEYS)
-        if resume is None:
+        if resume is None and not command[1] & ENTRIES_ONLY:
             self._read_plainly()
         self._answer: Answer = []
 
@@ -57,13 +58,14 @@ class CreationCursor:
         if self._plain is not None:
             return self._plain.step()
         _, flags, key, range_end, limit, _, order, _, _, _, oldest, newest = self._command
-        ordered = self._mvcc.in_creation_order(key, range_bound(key, range_end))
+        ordered = self._mvcc.in_creation_order(key, range_bound(key, range_end), bool(flags & ENTRIES_ONLY))
         is_replaced = self._ordered not in (None, ordered)  # by a range that overlaps: they would do so for ever
+        self._ordered = ordered
+        # The order is completed even if it comes too late for this request: the next one then reads nothing.
+        if ordered.resume is not None and not is_replaced:
+            return False
         if is_replaced or (self._at is not None and self._at != self._mvcc.revision):  # the order is that of now
             self._read_plainly()
-            return False
-        self._ordered = ordered
-        if ordered.resume is not None:
             return False
         keys = (ordered.descending if order == SORT_DESCEND else ordered.ascending)(oldest, newest)
         found = map(self._mvcc.get, islice(keys, limit + 1))

@@ -31,6 +31,7 @@ from raftkv.server.store.mvcc.records import (
     PUT_EVENT,
     create_revision_of,
     key_of,
+    lease_of,
     revision_of,
     unpack_header,
 )
@@ -52,23 +53,28 @@ _unpack_generation = GENERATION.unpack_from
 class Indexes:
     """What is kept about the current keys to answer some ranges without reading them."""
 
-    __slots__ = ("counts", "gaps", "order")
+    __slots__ = ("counts", "entries", "gaps", "order")
 
     def __init__(self) -> None:
         self.counts = KeyCounts()
         self.gaps = Gaps()
         self.order = CreationOrder()
+        self.entries: CreationOrder | None = None  # from the first lock on that has other keys below its name
 
     def created(self, key: bytes, revision: Revision) -> None:
         """A key was created at this revision."""
         self.counts.change(key, 1)
         self.gaps.created(key)
         self.order.created(key, revision)
+        if self.entries is not None:
+            self.entries.created(key, revision)
 
     def deleted(self, key: bytes, revision: Revision) -> None:
         """A key that was created at this revision was deleted."""
         self.counts.change(key, -1)
         self.order.deleted(key, revision)
+        if self.entries is not None:
+            self.entries.deleted(key, revision)
 
 
 class Mvcc:
@@ -221,6 +227,8 @@ class Mvcc:
                 self.leases.detach(held_by, key)
             if lease:
                 self.leases.attach(lease, key)
+                if self.indexes is not None and self.indexes.entries is not None:
+                    self.indexes.entries.created(key, create_revision_of(record), lease)
 
     def delete(self, records: Sequence[bytes]) -> None:
         """Delete keys that exist, given by their newest records. This is inlined, because there may be millions."""
@@ -346,13 +354,17 @@ class Mvcc:
         """The number of keys at head, including changes in progress. None: call it again, this was one step."""
         return self._indexes().counts.count(start, end, lambda first, stop: self.scan_keys(first, stop, KEYS_PER_BLOCK))
 
-    def in_creation_order(self, start: bytes, end: bytes | None) -> OrderedRange:
+    def in_creation_order(self, start: bytes, end: bytes | None, entries_only: bool) -> OrderedRange:
         """The keys of a range by creation, including changes in progress. Each call adds some until it is complete."""
-        order = self._indexes().order
+        indexes = self._indexes()
+        order = indexes.order
+        if entries_only:
+            order = indexes.entries = indexes.entries or CreationOrder(entries_only=True)
         ordered = order.get_or_add(start, end)
         if ordered.resume is not None:
-            records, resume = self.scan(ordered.resume, end, None, self.keys_per_step)
-            order.extend(ordered, [(create_revision_of(record), key_of(record)) for record in records], resume)
+            records, ordered.resume = self.scan(ordered.resume, end, None, self.keys_per_step)
+            for record in records:
+                order.add(ordered, key_of(record), create_revision_of(record), lease_of(record))
         return ordered
 
     def _indexes(self) -> Indexes:
