@@ -19,14 +19,14 @@ from setuptools import setup
 from setuptools.command.build_ext import build_ext
 
 MODULES = {
-    "wire": "commands protocol validate",
+    "wire": "commands intervals protocol validate",
     "wire/http2": "connection flood_guard frames grpc headers streams",
     "server/support": "histograms",
     "server/raft": "*",
     "server/wal": "disk frame wal",
     "server/transport": "frames listener peers socket_write",
     "server/store": "apply commit sessions state store",
-    "server/store/mvcc": "event_pages mvcc operations overlay records version_index",
+    "server/store/mvcc": "event_pages mvcc operations overlay records transactions version_index",
     "server/store/pools": "requests",
     "server/store/watch": "delivery",
     "server/replica": "digests forwarding groups lessor reads replica service watch_service write_queue",

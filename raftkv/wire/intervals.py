@@ -5,18 +5,19 @@ Nested transactions count with both of their branches, which exclude each other.
 """
 
 from bisect import bisect_right
-from typing import Any, Sequence
+from typing import Any, Iterable, Sequence
 
 from raftkv.errors import DuplicateKey
-from raftkv.wire.commands import DELETE_RANGE, PUT, TXN
+from raftkv.wire.commands import DELETE_RANGE, PUT, RANGE, TXN
 
 
 class Intervals:
     """The union of half-open key intervals, disjoint and sorted: a thousand deletes cost a bisection per put."""
 
-    __slots__ = ("ends", "starts")
+    __slots__ = ("ends", "keys", "starts")
 
     def __init__(self) -> None:
+        self.keys: set[bytes] = set()  # intervals of one key, which most are
         self.starts: list[bytes] = []
         self.ends: list[bytes] = []
 
@@ -35,10 +36,15 @@ class Intervals:
         self.ends[low:high] = [end]
 
     def update(self, other: "Intervals") -> None:
-        for start, end in zip(other.starts, other.ends, strict=True):
-            self.add(start, end)
+        self.keys |= other.keys
+        for number, start in enumerate(other.starts):
+            self.add(start, other.ends[number])
 
     def __contains__(self, key: bytes) -> bool:
+        if key in self.keys:
+            return True
+        if not self.starts:
+            return False
         position = bisect_right(self.starts, key) - 1
         return position >= 0 and key < self.ends[position]
 
@@ -46,26 +52,41 @@ class Intervals:
 def check_intervals(operations: Sequence[Any]) -> tuple[set[bytes], Intervals]:
     """The keys put and deleted by one branch, nested ones included. Raises DuplicateKey; order-dependent as etcd's."""
     deletes = Intervals()
+    own_puts: list[bytes] = []
+    nested: list[Any] = []
+    for operation in operations:
+        kind = operation[0]
+        if kind == PUT:
+            own_puts.append(operation[2])
+        elif kind == TXN:
+            nested.append(operation)
+        elif kind == DELETE_RANGE and operation[3]:
+            deletes.add(operation[2], operation[3])
+        elif kind == DELETE_RANGE:
+            deletes.keys.add(operation[2])
     puts: set[bytes] = set()
-    for operation in operations:
-        if operation[0] == DELETE_RANGE:
-            key, range_end = operation[2], operation[3]
-            deletes.add(key, range_end or key + b"\0")
-    for operation in operations:
-        if operation[0] == TXN:
-            puts_then, deletes_then = check_intervals(operation[3])
+    for operation in nested:
+        puts_then, deletes_then = check_intervals(operation[3])
+        # Then and else exclude each other, so they may share keys; neither may with what came before.
+        if not _only_ranges(operation[4]):
             puts_else, deletes_else = check_intervals(operation[4])
-            # Then and else exclude each other, so they may share keys; neither may with what came before.
-            for key in puts_then | puts_else:
-                if key in puts or key in deletes:
-                    raise DuplicateKey()
-            puts |= puts_then | puts_else
-            deletes.update(deletes_then)
-            deletes.update(deletes_else)
-    for operation in operations:
-        if operation[0] == PUT:
-            key = operation[2]
-            if key in puts or key in deletes:
-                raise DuplicateKey()
-            puts.add(key)
+            puts_then |= puts_else
+            deletes_then.update(deletes_else)
+        _add_puts(puts, puts_then, deletes)
+        deletes.update(deletes_then)
+    _add_puts(puts, own_puts, deletes)
     return puts, deletes
+
+
+def _only_ranges(operations: Sequence[Any]) -> bool:
+    for operation in operations:  # noqa: SIM110 (a generator takes several times as long)
+        if operation[0] != RANGE:
+            return False
+    return True
+
+
+def _add_puts(puts: set[bytes], added: Iterable[bytes], deletes: Intervals) -> None:
+    for key in added:
+        if key in puts or key in deletes:
+            raise DuplicateKey()
+        puts.add(key)

@@ -307,13 +307,14 @@ def _check_get(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_range(command: Sequence[Any], bounds: Limits | Settings, known_flags: int = _RANGE_FLAGS) -> int:
-    _, flags, key, range_end, *numbers = _fields(command, 12, "RANGE")
-    if flags & ~known_flags:
+    _fields(command, 12, "RANGE")
+    if command[1] & ~known_flags:
         raise InvalidRequest("RANGE has unknown flags")
-    if set(map(type, numbers)) != {int} or min(numbers) < _INT64_MIN or max(numbers) > _INT64_MAX:
-        raise InvalidRequest("limit, revision, sorting and bounds of RANGE must be 64-bit integers")
-    key_bytes = _range_bytes(key, range_end, bounds)
-    sort_order, sort_target = numbers[2], numbers[3]
+    for number in command[4:]:
+        if type(number) is not int or (number and not _is_int64(number)):  # nearly all are 0
+            raise InvalidRequest("limit, revision, sorting and bounds of RANGE must be 64-bit integers")
+    key_bytes = _range_bytes(command[2], command[3], bounds)
+    sort_order, sort_target = command[6], command[7]
     if not 0 <= sort_order <= SORT_DESCEND or not 0 <= sort_target <= SORT_VALUE:
         raise InvalidRequest("invalid sort option")
     return key_bytes

@@ -157,6 +157,7 @@ BUGS: dict[str, tuple[Any, str, Any]] = {
 }
 
 
+@pytest.mark.plain_build
 @pytest.mark.parametrize("name", list(BUGS))
 def test_bugs_are_seen(etcd: Etcd, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(*BUGS[name])

@@ -40,8 +40,9 @@ _KINDS: Final = {b"/h": SEMAPHORE, b"/q": SEMAPHORE, b"/m": BARRIER}
 _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
 # How two keys of each queue end. The first one tells the keys of its workers from locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
-# The tables of a queue that can have a key for each job or item (client/recipes/jobs/table.py).
-_LARGE_TABLE: Final = re.compile(rb"(?=(/[ijqsw]/))")
+# The tables of a queue that can have a key for each job or item, by the shape of these keys (client/recipes/queue.py
+# and jobs/table.py).
+_LARGE_TABLE: Final = re.compile(rb"/j/(?=[^/]+\Z)|/[iqs]/(?=\d+/)")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
 
@@ -203,7 +204,7 @@ class Catalog:
         So the search does not take longer with each job.
         """
         for found in _LARGE_TABLE.finditer(following):
-            queue, table = following[: found.start()], following[: found.end(1)]
+            queue, table = following[: found.start()], following[: found.end()]
             if start.startswith(table) and all([await self._api.view.has_key(queue + last) for last in _QUEUE_KEYS]):
                 return prefix_range_end(table)
         return following

@@ -1,0 +1,74 @@
+"""The console's search for names works in short steps, and does not list the jobs of a large queue."""
+
+import asyncio
+from itertools import pairwise
+from types import SimpleNamespace
+
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.server.console import catalog
+from raftkv.server.console.catalog import LOCK, Catalog, Name
+from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
+from raftkv.wire.commands import GET, LEASE_GRANT, LEASE_REVOKE, PUT
+from tests.unit.server.store.stores import Driver
+
+
+class View:
+    """What the catalog sees of a member. A page has ten keys."""
+
+    def __init__(self, store):
+        self.store, self.leases, self.pages = store, store.leases, 0
+
+    async def list_keys(self, start):
+        self.pages += 1
+        return self.store.list_keys(start, 10)
+
+    async def has_key(self, key):
+        return self.store.read([GET, 0, key])[2] is not None
+
+
+def catalog_of(keys):
+    """`keys`: the lease of each key."""
+    driver = Driver(MemoryKeyspace())
+    driver.apply(*([LEASE_GRANT, 0, lease, 5_000] for lease in set(keys.values()) - {0}))
+    driver.apply(*([PUT, 0, key, b"", lease, 0] for key, lease in keys.items()))
+    view = View(driver.store)
+    return Catalog(SimpleNamespace(view=view)), view, driver
+
+
+def queue_keys(name, jobs):
+    keys = [b"bell", b"n"]
+    for number in range(jobs):
+        job = NewJob("train").made(f"{number:08x}")
+        keys += [b"j/" + job.id.encode(), b"q/" + job_model.queue_name(job)]
+    return {name + b"/" + key: 0 for key in keys}
+
+
+async def test_the_search_for_queues_skips_their_jobs():
+    found, view, _ = catalog_of(queue_keys(b"a", 500) | queue_keys(b"a/k", 500) | queue_keys(b"b", 1))
+    await found._find_queues()
+    assert [queue.name for queue in found.queues(None)] == [b"a", b"a/k", b"b"]
+    assert view.pages < 12
+
+
+async def test_only_the_tables_of_a_queue_are_skipped():
+    foreign = {b"b/j/%03d" % number: 0 for number in range(100)}
+    keys = queue_keys(b"a", 0) | queue_keys(b"a/j", 100) | queue_keys(b"a/q/x", 100) | queue_keys(b"b/j/z", 1)
+    found, _, _ = catalog_of(keys | foreign)
+    await found._find_queues()
+    assert [queue.name for queue in found.queues(None)] == [b"a", b"a/j", b"a/q/x", b"b/j/z"]
+
+
+async def test_locks_are_found_in_steps_while_leases_end(monkeypatch):
+    monkeypatch.setattr(catalog, "KEYS_PER_STEP", 10)
+    keys = {b"lock-%03d/%x" % (number, lease): lease for lease in (0xA1, 0xB2) for number in range(100)}
+    found, _, driver = catalog_of(keys | queue_keys(b"jobs", 0) | {b"jobs/c/1/b2-0a1b2c3d": 0xB2})
+    search, counts = asyncio.create_task(found._find_locks()), [0]
+    while not search.done():
+        await asyncio.sleep(0)
+        counts.append(len(found._owners))
+        if len(counts) == 3:
+            driver.apply([LEASE_REVOKE, 0, 0xA1])
+    await search
+    assert list(found.locks(None)) == [Name(b"lock-%03d" % number, LOCK) for number in range(100)]
+    assert max(after - before for before, after in pairwise(counts)) < 20
