@@ -36,7 +36,7 @@ from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.overlay import Overlay
 from raftkv.server.store.mvcc.ranges import RangeCursor
 from raftkv.server.store.mvcc.records import key_value
-from raftkv.server.store.mvcc.transactions import TxnCursor
+from raftkv.server.store.mvcc.txn_cursor import TxnCursor
 from raftkv.server.store.pools.pools import load_pools
 from raftkv.server.store.pools.reads import QueueCursor, read_pools
 from raftkv.server.store.sessions import load_sessions

@@ -70,42 +70,13 @@ def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int) -> Steps[Answe
     return [OK, mvcc.finish(), plan.succeeded, responses]
 
 
-class TxnCursor:
-    """One validated READ_TXN in progress. Call `step` until it returns True, then `answer()`.
-
-    It reads at the revision at which it started. `step` raises FutureRevision, or Compacted.
-    """
-
-    def __init__(self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int) -> None:
-        self._command = command
-        self._reply_bytes_max = reply_bytes_max
-        self._answer: Answer | None = None
-        self.switch_store(mvcc)
-
-    def switch_store(self, mvcc: Mvcc) -> None:
-        """Start again in another store with the same state."""
-        self._steps = self._read(mvcc, mvcc.revision)
-
-    def step(self) -> bool:
-        """Continue for a few milliseconds. Returns True when the answer is complete."""
-        try:
-            next(self._steps)
-        except StopIteration as end:
-            self._answer = end.value
-            return True
-        return False
-
-    def answer(self) -> Answer:
-        """The answer, once `step` has returned True."""
-        assert self._answer is not None, "the transaction is complete"
-        return self._answer
-
-    def _read(self, mvcc: Mvcc, revision: Revision) -> Steps[Answer]:
-        plan = yield from _plan(mvcc, self._command, revision)
-        _check_ranges(mvcc, plan)
-        mvcc.stats.txns += 1
-        responses = yield from _execute(mvcc, plan, self._reply_bytes_max, revision)
-        return [OK, revision, plan.succeeded, responses]
+def read_txn(mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, revision: Revision) -> Steps[Answer]:
+    """Answer a validated READ_TXN at a revision. Raises FutureRevision or Compacted."""
+    plan = yield from _plan(mvcc, command, revision)
+    _check_ranges(mvcc, plan)
+    mvcc.stats.txns += 1
+    responses = yield from _execute(mvcc, plan, reply_bytes_max, revision)
+    return [OK, revision, plan.succeeded, responses]
 
 
 def _plan(mvcc: Mvcc, command: Sequence[Any], revision: Revision | None = None) -> Steps[Plan]:

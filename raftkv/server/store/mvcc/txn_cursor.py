@@ -1,0 +1,41 @@
+"""A READ_TXN as a cursor.
+
+It is not in transactions.py, because the store refers to cursors weakly, which compiled classes do not allow.
+"""
+
+from typing import Any, Sequence
+
+from raftkv.server.store.mvcc.mvcc import Mvcc
+from raftkv.server.store.mvcc.transactions import read_txn
+from raftkv.wire.commands import Answer
+
+
+class TxnCursor:
+    """One validated READ_TXN in progress. Call `step` until it returns True, then `answer()`.
+
+    It reads at the revision at which it started. `step` raises FutureRevision, or Compacted.
+    """
+
+    def __init__(self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int) -> None:
+        self._command = command
+        self._reply_bytes_max = reply_bytes_max
+        self._answer: Answer | None = None
+        self.switch_store(mvcc)
+
+    def switch_store(self, mvcc: Mvcc) -> None:
+        """Start again in another store with the same state."""
+        self._steps = read_txn(mvcc, self._command, self._reply_bytes_max, mvcc.revision)
+
+    def step(self) -> bool:
+        """Continue for a few milliseconds. Returns True when the answer is complete."""
+        try:
+            next(self._steps)
+        except StopIteration as end:
+            self._answer = end.value
+            return True
+        return False
+
+    def answer(self) -> Answer:
+        """The answer, once `step` has returned True."""
+        assert self._answer is not None, "the transaction is complete"
+        return self._answer
