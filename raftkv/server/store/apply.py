@@ -303,7 +303,7 @@ def _delete_range(state: State, command: Command) -> Steps[Answer]:
 
 def _txn(state: State, command: Command) -> Steps[Answer]:
     settings = state.cluster.settings
-    if not state.auth_enabled:  # else `check_access` has validated it, which takes a third of its time
+    if not state.auth_enabled:  # otherwise `check_access` has validated it already
         validate(command, settings)
     return apply_txn(state.mvcc, command, settings.range_reply_bytes_max)
 
