@@ -311,7 +311,7 @@ class Jobs(WorkQueue):
 
         Raises TypeError for the wrong kind of handler, and the errors of `claim`.
         """
-        work(self, handler, concurrency, timeout, grace, stop, signals)
+        work(self, JobClaim, handler, concurrency, timeout, grace, stop, signals)
 
     def close(self) -> None:
         """Stop `work` and wait for its end, then revoke the lease of the claims. Unfinished jobs can be claimed again.

@@ -47,7 +47,7 @@ class SharedLease:
         self._ttl = ttl
         self._user_lease = user_lease
         self._current: dict[int, LeaseHandle] = {}  # by process id; setdefault is atomic between threads
-        self.tokens: set[Revision] = set()
+        self.tokens: set[tuple[str, Revision]] = set()  # with the id of the job: claims of one batch share a token
 
     def __del__(self) -> None:
         lease = self._current.get(os.getpid())

@@ -1,5 +1,8 @@
 """How a worker claims its next job. choice.py chooses the job, and idle_workers.py decides who wakes up for it.
 
+This file claims one job at a time. When a call of `work` with several slots finds plain jobs at the head of the queue,
+it leaves them to batching.py, which claims for all free slots at once.
+
 A job for several workers starts when the last of them has claimed it. Workers wait for it only if there are enough of
 them, and leave it if the idle ones are too few for the jobs before it in the queue. So two half-filled jobs do not wait
 for each other, a job that can never start delays nobody, and one that can is not overtaken for ever.
@@ -9,7 +12,7 @@ and either confirms the end of its work or loses its lease.
 """
 
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple, Sequence
+from typing import Final, Sequence
 
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import LeaseHandle
@@ -19,11 +22,13 @@ from raftkv.client.recipes.base.names import process_name
 from raftkv.client.recipes.base.paging import page, ranges_of
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.batching import Batcher, StartedJob
 from raftkv.client.recipes.jobs.choice import JobChoice, QueueView, SkippedJobs
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job, unpack_job
-from raftkv.client.recipes.jobs.table import Attempt, JobTable, is_claim
+from raftkv.client.recipes.jobs.read_ahead import starts_in_batch
+from raftkv.client.recipes.jobs.table import Attempt, Change, JobTable, is_claim
 from raftkv.client.recipes.jobs.upkeep import Upkeep
-from raftkv.client.recipes.jobs.work_call import claiming_for, is_claiming_stopped
+from raftkv.client.recipes.jobs.work_call import WorkCall, claiming_for, is_claiming_stopped
 from raftkv.client.recipes.jobs.workers import FAILURES_MAX, Wanted, WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Compare, Delete, Get, Put, missing
@@ -42,21 +47,16 @@ PATIENCE_S: Final = 5.0
 """How long a worker waits for others although there seem to be too few: those between two jobs are not counted."""
 
 
-class StartedJob(NamedTuple):
-    """A job that has started with a claim of this worker."""
-
-    attempt: Attempt
-    rank: int
-    """The number of this worker among the job's workers, from 0."""
-    lease: LeaseHandle
-
-
 @dataclass
 class Held:
     """A claim of this worker that it has not reported on yet."""
 
     lease: LeaseHandle
     is_in_block: bool = False
+    batcher: Batcher | None = None
+    """That of the call of `work` which has claimed it."""
+    has_returned: bool = False
+    """Whether its handler has returned, so that its slot is free for the next job."""
 
 
 def _check_not_stopped() -> None:
@@ -78,16 +78,16 @@ class JobClaimer:
         self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker))
         self.has_failures = False
         """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
-        self.held: dict[Revision, Held] = {}
-        """By token."""
+        self.held: dict[tuple[str, Revision], Held] = {}
+        """By the id of the job and the token. The claims of one batch share their token."""
 
     @property
     def worker(self) -> str:
         """The name of this process in the history of jobs. Each forked child has its own default name."""
         return self._worker_name or process_name()
 
-    async def claim(self, idle: IdleWorker) -> StartedJob:
-        """Claim the next job and wait until it starts.
+    async def claim(self, idle: IdleWorker) -> StartedJob | None:
+        """Claim the next job and wait until it starts. None, only for `work`: a batch has started jobs in its slots.
 
         Raises NotAcquired at the deadline of `idle`, and LockLost or LeaseNotFound when the worker's lease has ended.
         """
@@ -99,6 +99,10 @@ class JobClaimer:
             _check_not_stopped()
             lease.check()
             await self._workers.register(lease, self.worker)
+
+            # A coordinator reads the queue first, because it has to wake the other workers.
+            if call is not None and call.batcher is not None and not idle.is_coordinator and await call.batcher.claim():
+                return None
 
             # The end of the previous job has often read the next one, which saves a read of the queue.
             if (started := await self._claim_read_ahead(lease)) is not None:
@@ -132,6 +136,8 @@ class JobClaimer:
 
             # The coordinator hands jobs to idle workers, and claims one itself only if they are too few.
             is_delegated = idle.is_coordinator and await self._delegate(idle, view, queued)
+            if call is not None and queued and await self._claim_in_batch(call, view, lease, is_delegated):
+                return None
             if queued and not is_delegated:
                 if (started := await self._try_claim(view, idle, skipped)) is not None:
                     return started
@@ -154,6 +160,34 @@ class JobClaimer:
             await idle.wait(view.revision, needs_upkeep=bool(queued or skipped) or self._upkeep.is_needed)
             skipped.clear()  # the workers that a skipped job lacked may have come meanwhile
 
+    async def _claim_in_batch(self, call: WorkCall, view: QueueView, lease: LeaseHandle, is_delegated: bool) -> bool:
+        """Claim for all free slots of a call of `work`, if the queued jobs allow it. False if none has started."""
+        if call.batcher is None or call.slots is None:
+            return False
+        is_plain = view.job is not None and starts_in_batch(view.job)
+        is_shared = any(job_model.workers_of(entry) > 1 for entry in view.queued)
+        if view.job is not None or is_shared:
+            call.slots.on_next_job(starts_in_batch=is_plain, is_shared=is_shared)
+        # A machine with failures may be set aside at any time, which only a read of the queue shows.
+        if is_delegated or not is_plain or view.shared is not None or len(view.queued) == 1 or view.failures:
+            return False
+        call.batcher.read_ahead(lease, view.queued, view.revision)
+        if not await call.batcher.claim():
+            _check_not_stopped()
+            return False
+        self.choice.forget()  # the batch has claimed what was read
+        return True
+
+    def claim_of(self, job: Job, lease: LeaseHandle) -> tuple[Change, bytes]:
+        """The change by which this worker alone starts a job, and the key of its claim."""
+        key, worker = self._new_claim_key(job, lease), self.worker
+        conditions = [self._table.is_nobody_at_work(job.id)]
+        return Change(job, job.begun([worker], worker), conditions, self._claim_puts(job, key, lease)), key
+
+    def started_alone(self, job: Job, key: bytes, lease: LeaseHandle) -> StartedJob:
+        """The attempt after the change of `claim_of`."""
+        return self._started(job, key, job.revision, 0, lease, job.revision)
+
     async def _claim_read_ahead(self, lease: LeaseHandle) -> StartedJob | None:
         """Claim one of the jobs that were read earlier. None means that the queue has to be read."""
         while (job := self.choice.take_job()) is not None:
@@ -173,7 +207,7 @@ class JobClaimer:
         for entry in await self._table.at_work(job.id):
             if entry.create_revision in tokens or entry.create_revision > job.revision:
                 continue
-            held = self.held.get(entry.create_revision)
+            held = self.held.get((job.id, entry.create_revision))
             if held is not None and not held.is_in_block:
                 # A program without a block need not report on a lost claim. It shows the end by asking for more work.
                 await self._table.end_work(entry.key)
@@ -205,6 +239,10 @@ class JobClaimer:
         if not queued or not view.is_for_any:
             return False
         wanted = sum(map(job_model.workers_of, queued))
+        # A worker that has nothing to do starts a single job sooner itself. With a further slot it stays coordinator.
+        call = claiming_for.get()
+        if wanted == 1 and call is not None and call.slots is not None and call.slots.is_idle and call.slots.free > 0:
+            return False
         return await idle.wake_others(wanted) >= wanted
 
     async def _try_claim(self, view: QueueView, idle: IdleWorker, skipped: SkippedJobs) -> StartedJob | None:

@@ -39,8 +39,9 @@ from raftkv.client.recipes.base.paging import page, pages
 from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.batching import Batcher, Slots, StartedJob
 from raftkv.client.recipes.jobs.choice import JobChoice
-from raftkv.client.recipes.jobs.claiming import Held, JobClaimer, StartedJob
+from raftkv.client.recipes.jobs.claiming import Held, JobClaimer
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, SUBMITTED, SUCCEEDED, Job, State, unpack_job
 from raftkv.client.recipes.jobs.options import NewJob, Payload
 from raftkv.client.recipes.jobs.reason import reason
@@ -89,7 +90,7 @@ class AsyncJobClaim(AsyncHold):
     of the job starts only when this block or this worker's lease has ended.
     """
 
-    def __init__(self, jobs: "AsyncJobs", started: StartedJob) -> None:
+    def __init__(self, jobs: "AsyncJobs", started: StartedJob, batcher: Batcher | None = None) -> None:
         attempt = started.attempt
         super().__init__(started.lease, {kv.key: kv.create_revision for kv in (attempt.claim, *attempt.timers)})
         self._jobs = jobs
@@ -105,8 +106,8 @@ class AsyncJobClaim(AsyncHold):
         """The job as it was when it started."""
         self.rank: int = started.rank
         """The number of this worker among the job's workers, from 0."""
-        self._held = jobs._claimer.held[self.token] = Held(started.lease)
-        jobs._shared_lease.tokens.add(self.token)
+        self._held = jobs._claimer.held[self.id, self.token] = Held(started.lease, batcher=batcher)
+        jobs._shared_lease.tokens.add((self.id, self.token))
 
     @property
     def id(self) -> str:
@@ -193,7 +194,7 @@ class AsyncJobClaim(AsyncHold):
 
     def _close(self) -> None:
         self._unfinished_report = None
-        self._reporter.forget(self.token)
+        self._reporter.forget(self.id, self.token)
         super()._close()
 
     async def __aenter__(self) -> "AsyncJobClaim":
@@ -276,6 +277,7 @@ class AsyncJobClaim(AsyncHold):
     def _on_returned(self, result: object) -> None:
         """The work is done. From now on, neither a stop nor a cancellation gives the job back."""
         if self._is_unreported and not self._was_stopped:
+            self._held.has_returned = True
             self._unfinished_report = self._reporter.success(self.id, self.token, result, self._known)
 
 
@@ -600,10 +602,37 @@ class AsyncJobs(AsyncWorkQueue):
         try:
             return AsyncJobClaim(self, started)
         except BaseException:  # out of a signal handler: the job must not stay claimed without an object for it
-            job_id, key = started.attempt.job.id, started.attempt.claim.key
-            withdraw = partial(self._claimer.withdraw, job_id, key)
-            await free_eventually(self.kv, started.lease, f"give back job {job_id}", withdraw)
+            await self._give_back(started)
             raise
+
+    async def _give_back(self, started: StartedJob) -> None:
+        job_id, key = started.attempt.job.id, started.attempt.claim.key
+        withdraw = partial(self._claimer.withdraw, job_id, key)
+        await free_eventually(self.kv, started.lease, f"give back job {job_id}", withdraw)
+
+    def _claim_of(self, started: StartedJob, batcher: Batcher | None) -> AsyncJobClaim:
+        return AsyncJobClaim(self, started, batcher)
+
+    async def _fill(self, slots: Slots, timeout: float | None) -> None:
+        """As `claim`, for `work`: start at least one job in `slots`, of which the caller has reserved one."""
+
+        async def run_next(idle: IdleWorker) -> None:
+            while True:
+                try:
+                    started = await self._claimer.claim(idle)
+                except Compacted:
+                    continue
+                # The handler starts before the worker has written that it is not idle any more.
+                if started is not None and not slots.run(started):
+                    return await self._give_back(started)
+                # A coordinator with a slot to spare stays one, which saves the writes to leave and to enter again.
+                if not idle.is_coordinator or slots.free < 0 or idle.deadline.has_passed:
+                    return None
+
+        async def keep(_: None) -> None:
+            """The handlers have the claims."""
+
+        await self._claim(timeout, run_next, keep)
 
     async def claims(self, timeout: float | None = None) -> AsyncIterator[AsyncJobClaim]:
         """Claim one job after the other: `async for claim in jobs.claims(): async with claim: ...`.
@@ -641,7 +670,7 @@ class AsyncJobs(AsyncWorkQueue):
 
         Raises TypeError for the wrong kind of handler, and the errors of `claim`.
         """
-        await work_async(self, handler, concurrency, timeout, grace, stop, signals)
+        await work_async(self, AsyncJobClaim, handler, concurrency, timeout, grace, stop, signals)
 
     async def close(self) -> None:
         """Stop `work` and wait for its end, then revoke the lease of the claims. Unfinished jobs can be claimed again.

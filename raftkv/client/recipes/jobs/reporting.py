@@ -2,6 +2,9 @@
 
 Each report is repeated for as long as the worker's lease is valid (base/outages.py). A write without an answer may have
 happened, and then the next try finds no claim. The history of the job tells that case from a claim that was lost.
+
+In a call of `work` with several slots, the first try to report the success of a plain job is part of a batch
+(batching.py). Every other try is a request of its own.
 """
 
 from contextlib import suppress
@@ -15,7 +18,8 @@ from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.claiming import JobClaimer
 from raftkv.client.recipes.jobs.model import RUNNING, SUCCEEDED, Job
-from raftkv.client.recipes.jobs.table import Attempt, JobTable, is_claim
+from raftkv.client.recipes.jobs.read_ahead import is_plain
+from raftkv.client.recipes.jobs.table import Attempt, Change, JobTable, is_claim
 from raftkv.client.recipes.jobs.workers import WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Operation, Put, exists
@@ -56,16 +60,16 @@ class Reporter:
 
     async def send(self, job_id: str, token: Revision, report: Report) -> Job:
         """Repeat a report while its claim is valid. Raises the last error."""
-        kv, held = self._table.kv, self._claimer.held.get(token)
+        kv, held = self._table.kv, self._claimer.held.get((job_id, token))
         if held is not None:
             return await while_valid(kv, held.lease, f"report on job {job_id}", report)
         # Another object or process has the lease, so its remaining time is not known here.
         return await through_outages(kv, Deadline(self._ttl), f"the report on job {job_id}", report)
 
-    def forget(self, token: Revision) -> None:
+    def forget(self, job_id: str, token: Revision) -> None:
         """The claim has ended."""
-        self._shared_lease.tokens.discard(token)
-        self._claimer.held.pop(token, None)
+        self._shared_lease.tokens.discard((job_id, token))
+        self._claimer.held.pop((job_id, token), None)
 
     def progress(self, job_id: str, token: Revision, progress: object, link: object) -> Report:
         return lambda: self._write_progress(job_id, token, as_text(progress), as_text(link))
@@ -151,7 +155,7 @@ class Reporter:
             written = None
             while written is None:
                 attempt, known = known, None
-                reads_on = attempt is not None and len(attempt.job.payload) <= READ_AHEAD_BYTES_MAX
+                is_first = attempt is not None
                 try:
                     attempt = attempt or await self._table.read_attempt(job_id, token)
                 except (FencingTokenStale, JobNotFound):
@@ -160,24 +164,24 @@ class Reporter:
                         break
                     # The report is refused, but it still says that the work has ended.
                     await self._table.confirm_end(job_id, token)
-                    self.forget(token)
+                    self.forget(job_id, token)
                     raise
                 changed = change(attempt.job, attempt.claim.value.decode(errors="replace"), attempt.unfinished)
                 unanswered.append(changed)
                 try:
-                    written = await self._write_end(attempt, changed, reads_on=reads_on)
+                    written = await self._write_end(attempt, changed, is_first=is_first)
                 except RaftKVError as error:
                     if not error.may_have_happened:
                         unanswered.pop()
                     raise
                 unanswered.pop()
-            self.forget(token)
+            self.forget(job_id, token)
             return written
 
         return report
 
-    async def _write_end(self, attempt: Attempt, changed: Job, *, reads_on: bool) -> Job | None:
-        """None if the job has changed. With `reads_on`, the same request reads the jobs that this worker tries next."""
+    async def _write_end(self, attempt: Attempt, changed: Job, *, is_first: bool) -> Job | None:
+        """None if it has to be tried again. The first try also reads the jobs that this worker claims next."""
         table, choice = self._table, self._claimer.choice
         job, claim, unfinished, timers = attempt
         conditions = [is_claim(claim), *(exists(timer.key) for timer in timers)]
@@ -185,6 +189,14 @@ class Reporter:
         if changed.state == RUNNING:
             left = Put(table.running_key(job.id), job_model.pack_needs(unfinished - 1, job.run_limit))
             also += [Delete(claim.key), left]
+        held = self._claimer.held.get((job.id, claim.create_revision))
+        if held is not None and held.batcher is not None:
+            if changed.state != SUCCEEDED:
+                held.batcher.forget()  # the job may be the next one again, or this machine may be set aside
+            elif is_first and is_plain(changed):
+                end = Change(job, changed, conditions, also, [claim], ends_claim=True, unless_needed=True)
+                return await held.batcher.report(end, frees_slot=held.has_returned)
+        reads_on = is_first and len(job.payload) <= READ_AHEAD_BYTES_MAX
         documents: dict[str, KeyValue | None] = dict.fromkeys(choice.take_ids() if reads_on else [])
         claims = [claim] if job.workers == 1 else None
         try:

@@ -92,6 +92,8 @@ class Change(NamedTuple):
     """The claims of `old`, if the caller knows all of them."""
     ends_claim: bool = False
     """Whether `also` deletes a claim."""
+    unless_needed: bool = False
+    """Whether the end of the job is made only if no job waits for it. That saves a read, and the time to tell them."""
 
 
 class Written(NamedTuple):
@@ -340,6 +342,8 @@ class JobTable:
                     await self.expiry_leases.retire(kept_s)
                 if await revoke_all(self.kv, granted) == len(granted) and not kept_times:
                     raise  # otherwise the time was over before the transaction arrived
+                if is_nested and any(plan.new.state == RUNNING for plan in plans):
+                    raise  # the lease of the claims may be the missing one, and then no repetition could succeed
         results = done.responses[: len(plans)] if is_nested and done.succeeded else [done] * len(plans)
         jobs = [await self._finish(plan, result, done.revision) for plan, result in zip(plans, results, strict=True)]
         answers = done.responses[len(done.responses) - len(also) :] if done.succeeded else done.responses
@@ -370,7 +374,9 @@ class JobTable:
             *dropped[:WAITS_AT_ONCE],
             *change.also,
         ]
-        if new.has_ended:
+        if change.unless_needed:
+            claims_unchanged = [*claims_unchanged, CreateRevision(self.need_prefix(new.id), prefix=True) == 0]
+        elif new.has_ended:
             operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
         wakes = new.state == QUEUED or self.delay_key(new.id) in timers or (new.workers > 1 and new.state == RUNNING)
         return _Plan(

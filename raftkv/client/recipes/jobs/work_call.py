@@ -7,6 +7,7 @@ from typing import Any, Protocol, cast
 
 from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, new_event, run
 from raftkv.client.recipes.base.idle_workers import IdleWorker
+from raftkv.client.recipes.jobs.batching import Batcher, Slots
 
 
 class StopEvent(Protocol):
@@ -35,6 +36,9 @@ class WorkCall:
         """Whether it closes the client at its end, for a caller of `close` that could not wait for it."""
         self.idle: IdleWorker | None = None
         """Its latest wait for a job."""
+        self.slots: Slots | None = None
+        self.batcher: Batcher | None = None
+        """None with one slot: there is nothing to combine, and its jobs start strictly in order."""
 
     @property
     def is_stopped(self) -> bool:

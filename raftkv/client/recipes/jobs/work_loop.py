@@ -1,5 +1,8 @@
 """Workers that do job after job: `kv.jobs("merges").work(handler)`, in threads or in tasks of asyncio.
 
+A call has `concurrency` slots. While one is free, a claimer waits for a job (claiming.py). Each job runs in a thread or
+task of its own. While the queue has plain jobs, the report of one also claims its successor (batching.py).
+
 The caller only supervises, so that it can always react to a stop. A stop has four steps:
 1. No more jobs are claimed, and `stopping` of each claim is set.
 2. Handlers that still run after `grace` seconds are told by `lost`, and those of asyncio are cancelled.
@@ -20,6 +23,7 @@ from typing import (
     Awaitable,
     Callable,
     Collection,
+    Coroutine,
     Final,
     Generic,
     Iterator,
@@ -39,7 +43,9 @@ from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.reports import as_text, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.jobs.batching import Batcher, Claims, Slots, StartedJob
 from raftkv.client.recipes.jobs.handler_forks import ending_children
+from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, claiming_for, handling_for
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest, NotAcquired, RaftKVError
@@ -75,6 +81,8 @@ class _AsyncClaim(Holding, Protocol):
 
     def _take_back(self) -> None: ...
 
+    def _close(self) -> None: ...
+
     def _on_returned(self, result: object) -> None: ...
 
 
@@ -99,20 +107,27 @@ class _AsyncQueue(Protocol[Claimed_co]):
 
     kv: ClientOperations
     _prefix: bytes
+    _table: JobTable
     _work_calls: set[WorkCall]
 
-    def claim(self, timeout: float | None) -> Awaitable[Claimed_co]: ...
+    @property
+    def _claimer(self) -> Claims: ...
+
+    def _claim_of(self, started: StartedJob, batcher: Batcher | None) -> Claimed_co: ...
+
+    async def _fill(self, slots: Slots, timeout: float | None) -> None: ...
 
     async def close(self) -> None: ...
 
 
-class _Queue(Protocol[Claimed_co]):
+class _Queue(Protocol):
     """What a worker needs of Jobs."""
 
     @property
     def _async(self) -> _AsyncQueue[Any]: ...
 
-    def claim(self, timeout: float | None) -> Claimed_co: ...
+    @property
+    def _kv(self) -> object: ...
 
 
 class _WrongHandler(TypeError):
@@ -209,8 +224,15 @@ async def _close_if_last(jobs: _AsyncQueue[Any], call: WorkCall) -> None:
         await jobs.close()
 
 
+def _attach(slots: Slots, jobs: _AsyncQueue[Any], call: WorkCall) -> None:
+    call.slots = slots
+    if slots.concurrency > 1:
+        call.batcher = Batcher(jobs._table, jobs._claimer, slots, lambda: call.is_stopped)
+
+
 def work(
-    jobs: _Queue[C],
+    jobs: _Queue,
+    claim_class: Callable[[Any, object], C],
     handler: Callable[[C], object],
     concurrency: int,
     timeout: float | None,
@@ -228,26 +250,34 @@ def work(
     call = WorkCall(jobs._async.kv, stop)
     try:
         with _running(jobs._async, call, signals):
-            _Threads(jobs, handler, concurrency, timeout, call).supervise(grace)
+            _Threads(jobs, claim_class, handler, concurrency, timeout, call).supervise(grace)
     finally:
         if call.closes_client:
             call.client.close()
 
 
 class _Threads(Generic[C]):
-    """One thread claims the jobs, and starts a thread for each."""
+    """The slots of the blocking client. One thread is the claimer, and each job has a thread."""
 
     def __init__(
-        self, jobs: _Queue[C], handler: Callable[[C], object], concurrency: int, timeout: float | None, call: WorkCall
+        self,
+        jobs: _Queue,
+        claim_class: Callable[[Any, object], C],
+        handler: Callable[[C], object],
+        concurrency: int,
+        timeout: float | None,
+        call: WorkCall,
     ) -> None:
         self._jobs = jobs
+        self._claim_class = claim_class
         self._handler = handler
-        self._concurrency = concurrency
+        self.concurrency = concurrency
         self._timeout = timeout
         self._call = call
         self._context = copy_context()
         self._changed = threading.Condition()
         self._running: set[_AsyncClaim] = set()
+        self._reserved = 0
         self._ended = 0
         """How many jobs have ended."""
         self._is_claiming = True
@@ -256,6 +286,49 @@ class _Threads(Generic[C]):
         self._unchecked: set[_AsyncClaim] = set()
         """The claims whose handlers have failed, until the caller has checked for signals."""
         self._error: BaseException | None = None
+        _attach(self, jobs._async, call)
+
+    # As `Slots` describes them.
+
+    @property
+    def free(self) -> int:
+        with self._changed:
+            return self.concurrency - len(self._running) - self._reserved
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._running
+
+    def reserve(self, wanted: int, lent: int) -> int:
+        with self._changed:
+            count = max(min(wanted, self.free + lent), 0)
+            self._reserved += count
+            return count
+
+    def release(self, count: int) -> None:
+        with self._changed:
+            self._reserved -= count
+            self._changed.notify_all()
+
+    def run(self, started: StartedJob) -> bool:
+        with self._changed:
+            if self._call.is_stopped:
+                return False
+            claim = self._claim_class(self._jobs._async._claim_of(started, self._call.batcher), self._jobs._kv)
+            try:
+                self._start(f"raftkv-job-{claim._async.id}", self._do, claim)
+            except RuntimeError as error:  # there are too many threads
+                self._error = error
+                self._call.stop()
+                claim._async._close()
+                return False
+            self._running.add(claim._async)
+            return True
+
+    def on_next_job(self, *, starts_in_batch: bool, is_shared: bool) -> None:
+        """There is one claimer for every kind of job."""
+
+    # The caller.
 
     def supervise(self, grace: float) -> None:
         try:
@@ -316,6 +389,8 @@ class _Threads(Generic[C]):
                 await jobs.kv.txn().then(wake_workers(jobs._prefix)).commit()
             await self._call.idle.leave()
 
+    # The claimer, and the thread of a job.
+
     def _claim_all(self) -> None:
         claiming_for.set(self._call)
         try:
@@ -332,12 +407,14 @@ class _Threads(Generic[C]):
         """False when no more jobs are to be claimed."""
         call, changed = self._call, self._changed
         with changed:
-            changed.wait_for(lambda: len(self._running) < self._concurrency or call.is_stopped)
+            changed.wait_for(lambda: self.free > 0 or call.is_stopped)
+            if call.is_stopped:
+                return False
+            self._reserved += 1
             ended = self._ended
-        if call.is_stopped:
-            return False
         try:
-            claim = self._jobs.claim(self._timeout)
+            run(self._jobs._async._fill(self, self._timeout))
+            return True
         except RaftKVError as error:
             with changed:
                 # The end of a job can queue others: its next attempt, or those that need it.
@@ -347,17 +424,8 @@ class _Threads(Generic[C]):
                 if is_busy:
                     changed.wait_for(lambda: self._ended != ended or call.is_stopped, RETRY_S)
                 return is_busy
-        try:
-            with changed:
-                if not call.is_stopped:
-                    self._start(f"raftkv-job-{claim._async.id}", self._do, claim)
-                    self._running.add(claim._async)
-                    return True
-        except RuntimeError as error:  # there are too many threads
-            self._error = error
-        with claim:
-            claim._async._is_cut_short = True
-        return False
+        finally:
+            self.release(1)
 
     def _do(self, claim: C) -> None:
         handling_for.set(self._call)
@@ -385,6 +453,7 @@ class _Threads(Generic[C]):
 
 async def work_async(
     jobs: _AsyncQueue[A],
+    claim_class: type[A],
     handler: Callable[[A], Awaitable[object]],
     concurrency: int,
     timeout: float | None,
@@ -392,7 +461,7 @@ async def work_async(
     stop: StopEvent | None,
     signals: bool,
 ) -> None:
-    """As AsyncJobs.work."""
+    """As AsyncJobs.work. Only `work` needs `claim_class`, but its call is generated from the call of this function."""
     _check(handler, concurrency, grace, stop)
     call = WorkCall(jobs.kv, stop)
     try:
@@ -407,7 +476,7 @@ async def work_async(
 
 
 class _Tasks(Generic[A]):
-    """Each of `concurrency` tasks claims one job after the other, and runs the handler in a task of its own."""
+    """The slots of asyncio. Each claimer is a task. So is each job, which runs its handler in a further task."""
 
     def __init__(
         self,
@@ -425,90 +494,151 @@ class _Tasks(Generic[A]):
         self._call = call
         self._running: dict[A, asyncio.Task[BaseException | None] | None] = {}
         """The claims in their blocks, with the task of the handler once it exists."""
-        self._idle: set[asyncio.Task[Any] | None] = set()
-        self._without_job = 0
-        """How many tasks have found no job since the last one ended."""
+        self.concurrency = concurrency
+        self._reserved = 0
+        self._context = copy_context()
+        self._claimers: set[asyncio.Task[None]] = set()
+        self._job_tasks: set[asyncio.Task[None]] = set()
+        self._is_batched = True
+        """Whether one claimer is enough, because it claims for all free slots."""
+        self._has_shared_jobs = False
+        """Whether the queue has had a job for several workers. Each slot counts as a worker for such jobs."""
         self._next_end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._error: TypeError | None = None
-        self._tasks = [asyncio.create_task(self._claim_all()) for _ in range(concurrency)]
+        self._stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._error: BaseException | None = None
+        _attach(self, jobs, call)
+
+    # As `Slots` describes them.
+
+    @property
+    def free(self) -> int:
+        return self.concurrency - len(self._running) - self._reserved
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._running
+
+    def reserve(self, wanted: int, lent: int) -> int:
+        count = max(min(wanted, self.free + lent), 0)
+        self._reserved += count
+        return count
+
+    def release(self, count: int) -> None:
+        self._reserved -= count
+        self._add_claimers()
+
+    def run(self, started: StartedJob) -> bool:
+        if self._call.is_stopped:
+            return False
+        claim = self._jobs._claim_of(started, self._call.batcher)
+        self._running[claim] = None
+        self._spawn(self._run_job(claim), self._job_tasks)
+        return True
+
+    def on_next_job(self, *, starts_in_batch: bool, is_shared: bool) -> None:
+        self._has_shared_jobs |= is_shared
+        self._is_batched = starts_in_batch and not self._has_shared_jobs
+        self._add_claimers()
+
+    # The caller.
 
     async def supervise(self, grace: float) -> None:
         import asyncio
 
-        tasks = self._tasks
         try:
-            while not self._call.is_stopped and not any(task.done() for task in tasks):
-                await asyncio.wait(tasks, timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
-            self._call.stop()
-            for task in self._idle.intersection(tasks):
-                assert task is not None, "it is one of the tasks"
+            self._add_claimers()
+            while not self._call.is_stopped:
+                await asyncio.wait([self._stopped], timeout=POLL_S)
+            for task in self._claimers:
                 task.cancel()
             for claim in self._running:
                 claim._stopping.set()
-            await asyncio.wait(tasks, timeout=grace)
+            if self._job_tasks:
+                await asyncio.wait(self._job_tasks, timeout=grace)
             _take_back(self._running, grace)
             for claim in self._running:
                 self._cancel_handler(claim)
-            await asyncio.wait(tasks)
+            if tasks := self._claimers | self._job_tasks:
+                await asyncio.wait(tasks)
         except asyncio.CancelledError:
             self._call.stop()
             for claim in self._running:
                 claim._stopping.set()
-            for task in tasks:
-                task.cancel()
-            await wait_to_end(tasks)
+            # A task that is cancelled before its first step would not give its job back. This runs after that step.
+            for task in self._claimers | self._job_tasks:
+                task.get_loop().call_soon(task.cancel)
+            await wait_to_end([*self._claimers, *self._job_tasks])
             raise
         finally:
-            errors = [task.exception() for task in tasks if task.done() and not task.cancelled()]
-        for error in filter(None, [self._error, *errors]):
-            raise error
+            # Jobs that are being claimed just now have to be given back before the lease ends.
+            if self._call.batcher is not None and self._call.batcher.task is not None:
+                await wait_to_end([self._call.batcher.task])
+        if self._error is not None:
+            raise self._error
 
-    async def _claim_all(self) -> None:
+    def _stop(self, error: BaseException | None = None) -> None:
+        self._error = self._error or error
+        self._call.stop()
+        if not self._stopped.done():
+            self._stopped.set_result(None)
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None], tasks: "set[asyncio.Task[None]]") -> None:
+        def on_done(task: "asyncio.Task[None]") -> None:
+            tasks.discard(task)
+            if task.cancelled() or task.exception() is not None:
+                self._stop(None if task.cancelled() else task.exception())
+
+        task = self._stopped.get_loop().create_task(coroutine, context=self._context.copy())
+        tasks.add(task)
+        task.add_done_callback(on_done)
+
+    # The claimers, and the task of a job.
+
+    def _add_claimers(self) -> None:
+        while self.free > 0 and not (self._claimers and self._is_batched) and not self._call.is_stopped:
+            self._reserved += 1
+            self._spawn(self._claim_next(), self._claimers)
+
+    async def _claim_next(self) -> None:
+        """Fill the slot that was reserved for this claimer. Stops the call when no job runs and none was found."""
         import asyncio
 
-        task = asyncio.current_task()
         claiming_for.set(self._call)
-        while not self._call.is_stopped:
-            self._idle.add(task)
-            claim = await self._claim_next()
-            self._idle.discard(task)
-            if claim is None:
-                continue
-            self._running[claim] = None
-            try:
-                async with claim:
-                    await self._do(claim)
-            except _WrongHandler as error:
-                self._refuse(*error.args)
-            except (KeyboardInterrupt, SystemExit, asyncio.CancelledError, GeneratorExit):
+        next_end, is_busy = self._next_end, True
+        try:
+            await self._jobs._fill(self, self._timeout)
+        except RaftKVError as error:
+            # The end of a job can queue others: its next attempt, or those that need it.
+            is_busy = bool(self._running) or next_end.done()
+            if not _may_try_again(error, is_busy):
                 raise
-            except BaseException as error:
-                _log(claim, error)
-            finally:
-                del self._running[claim]
-            self._next_end.set_result(None)
-            self._next_end, self._without_job = asyncio.get_running_loop().create_future(), 0
+            if is_busy:
+                await asyncio.wait([next_end], timeout=RETRY_S)
+        self._claimers.discard(cast("asyncio.Task[None]", asyncio.current_task()))
+        self._reserved -= 1
+        if is_busy:
+            self._add_claimers()
+        elif not self._claimers:  # otherwise another one may be about to get a job
+            self._stop()
 
-    async def _claim_next(self) -> A | None:
-        """None after a wait if there is no job. Stops the call when none of its tasks has one."""
+    async def _run_job(self, claim: A) -> None:
         import asyncio
 
-        next_end = self._next_end
         try:
-            return await self._jobs.claim(self._timeout)
-        except RaftKVError as error:
-            if not _may_try_again(error, bool(self._running) or next_end.done()):
-                raise
-        # The end of a job can queue others: its next attempt, or those that need it.
-        if self._running or next_end.done():
-            await asyncio.wait([next_end], timeout=RETRY_S)
-            return None
-        self._without_job += 1
-        if self._without_job < len(self._tasks):  # another one may be about to get a job
-            await asyncio.wait([next_end])
-        else:
+            async with claim:
+                await self._do(claim)
+        except _WrongHandler as error:
+            self._refuse(*error.args)
+        except (KeyboardInterrupt, SystemExit, asyncio.CancelledError, GeneratorExit):
             self._call.stop()
-        return None
+            raise
+        except BaseException as error:
+            _log(claim, error)
+        finally:
+            del self._running[claim]
+        self._next_end.set_result(None)
+        self._next_end = asyncio.get_running_loop().create_future()
+        self._add_claimers()
 
     async def _do(self, claim: A) -> None:
         """Run the handler to its end, whatever happens. Raises what it has raised."""
@@ -574,5 +704,4 @@ class _Tasks(Generic[A]):
             task.cancel()
 
     def _refuse(self, message: str) -> None:
-        self._error = TypeError(message)
-        self._call.stop()
+        self._stop(TypeError(message))

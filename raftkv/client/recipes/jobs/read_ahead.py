@@ -1,0 +1,150 @@
+"""Which jobs a worker with several slots claims in its next batch (batching.py).
+
+Each request of the worker is one step of a pipeline: it claims the jobs whose documents the request before has read,
+it reads the documents of the next entries, and it reads the entries behind those. Only plain jobs of one priority pass
+through it. It ends at any other job, and after a few seconds. Then claiming.py reads the queue and decides again.
+
+Workers that compete divide the jobs by their order numbers into partitions. A worker that loses most of a batch draws
+another partition, so they soon have different ones. It takes jobs of other partitions when its own has too few.
+"""
+
+from itertools import takewhile
+from typing import Final, Sequence
+
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.entry_choice import PRIORITY_BYTES, random_below
+from raftkv.client.recipes.base.idle_workers import UPKEEP_S
+from raftkv.client.recipes.base.paging import PAGE_KEYS, page
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.model import QUEUED, Job
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.txn import Compare, Get, Operation, missing
+from raftkv.common.units import Revision
+from raftkv.wire.commands import COMPARE_CREATE, LESS
+
+TEXT_LENGTH_MAX: Final = 4096
+"""Of the payload and the result of a plain job. A batch of larger ones could exceed the limit of a request."""
+PARTITIONS_MAX: Final = 64
+BATCHES_BEFORE_MERGE: Final = 128
+"""After so many batches without a loss, the other workers may have gone."""
+BATCHES_IN_VIEW: Final = 3
+"""How far a worker looks into each partition. This bounds how many later jobs can overtake a job."""
+
+
+def is_plain(job: Job) -> bool:
+    """Whether one transaction with a few small keys starts or ends an attempt of this job."""
+    is_small = len(job.payload) + len(job.result) <= TEXT_LENGTH_MAX
+    return is_small and job.workers == 1 and not (job.run_limit or job.progress_limit)
+
+
+def starts_in_batch(job: Job) -> bool:
+    """Whether any worker may start this queued job without a further check."""
+    return is_plain(job) and job.index_workers == 1 and not (job.failed_on or job.has_run)
+
+
+class Partition:
+    """The jobs that a worker prefers: those whose order number, divided by `count`, leaves its own remainder."""
+
+    def __init__(self) -> None:
+        self.count = 1
+        self._remainder = 0
+        self._draws = 0
+        """How often it was drawn since the last batch that was not lost."""
+        self._batches_won = 0
+
+    def has(self, entry: bytes) -> bool:
+        return self.count == 1 or int(entry.rsplit(b"/", 2)[1]) % self.count == self._remainder
+
+    def on_batch(self, tried: int, claimed: int) -> None:
+        if 2 * claimed >= tried:
+            self._batches_won += 1
+            if self._batches_won > BATCHES_IN_VIEW:
+                self._draws = 0
+            if self._batches_won % BATCHES_BEFORE_MERGE == 0:
+                self.count = max(self.count // 2, 1)
+                self._remainder %= self.count
+            return
+        self._batches_won = 0
+        self._draws += 1
+        if self._draws % 2 == 0 and self.count > 1:
+            return  # this batch was chosen before the last draw
+        if self.count == 1 or self._draws > 2 * BATCHES_IN_VIEW:  # no free partition was found
+            self.count, self._draws = min(2 * self.count, PARTITIONS_MAX), 1
+        self._remainder = random_below(self.count)
+
+
+class ReadAhead:
+    """The pipeline, from one read of the queue on."""
+
+    def __init__(
+        self, table: JobTable, lease: LeaseHandle, partition: Partition, queued: Sequence[KeyValue], revision: Revision
+    ) -> None:
+        """`queued`: the first entries that this worker may claim at `revision`. `lease`: that for the claims."""
+        self._table = table
+        self.lease = lease
+        self._partition = partition
+        self._queue = table.prefix + b"q/"
+        self._start = queued[0].key
+        self._priority = self._start[: len(table.prefix) + PRIORITY_BYTES]
+        self._revision = revision
+        self._deadline = Deadline(UPKEEP_S)
+        self._jobs: list[Job] = []
+        self._taken: set[bytes] = set()
+        """The entries whose documents were read. One that could not be claimed is not tried again."""
+        self._entries = self._plain_entries(queued)
+        self._is_blocked = False
+        """Whether the job behind `_jobs` is not plain. No later job may overtake it."""
+
+    @property
+    def has_ended(self) -> bool:
+        return not (self._jobs or self._entries) or self._deadline.has_passed or self.lease.valid_for <= 0
+
+    @property
+    def conditions(self) -> list[Compare]:
+        """The queue is not paused, and no job of a higher priority was queued since it was read."""
+        is_first = Compare([LESS, COMPARE_CREATE, self._queue, self._revision + 1, self._priority])
+        return [missing(self._table.paused_key), is_first]
+
+    @property
+    def ready(self) -> int:
+        """How many jobs can be claimed now."""
+        return len(self._jobs)
+
+    def take(self, count: int) -> list[Job]:
+        taken, self._jobs = self._jobs[:count], self._jobs[count:]
+        return taken
+
+    def reads(self, batch_size: int) -> list[Operation]:
+        """The reads after which a whole batch is ready again. Pass their answers to `on_answers`."""
+        wanted = batch_size - len(self._jobs)
+        if self._is_blocked or wanted <= 0:
+            return []
+        chosen = sorted(self._entries, key=lambda entry: not self._partition.has(entry))[:wanted]
+        self._taken.update(chosen)
+        ids = [job_model.id_of_queue_name(entry[len(self._queue) :]) for entry in sorted(chosen)]
+        limit = min(BATCHES_IN_VIEW * batch_size * self._partition.count, PAGE_KEYS)
+        return [*(Get(self._table.job_key(each)) for each in ids), page(self._priority, limit=limit, start=self._start)]
+
+    def on_answers(self, answers: Sequence[RangeResult]) -> None:
+        if not answers:
+            return
+        *documents, entries = answers
+        for found in documents:
+            job = self._table.job_in(found)
+            if job is None or job.state != QUEUED:
+                continue  # another worker was faster
+            if not starts_in_batch(job) or not job_model.queue_name(job).startswith(self._priority[len(self._queue) :]):
+                self._is_blocked, self._entries = True, []
+                return
+            self._jobs.append(job)
+        self._entries = self._plain_entries(entries.kvs)
+        if entries.kvs:  # a read from the beginning would pass all entries that were deleted in the last second
+            self._start = entries.kvs[0].key
+
+    def _plain_entries(self, found: Sequence[KeyValue]) -> list[bytes]:
+        """An entry with a value stands for a job for several workers, or for one with resources."""
+        entries = (kv for kv in found if job_model.is_queue_name(kv.key[len(self._queue) :]))
+        plain = takewhile(lambda kv: not kv.value and kv.key.startswith(self._priority), entries)
+        return [kv.key for kv in plain if kv.key not in self._taken]
