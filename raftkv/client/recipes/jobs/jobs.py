@@ -614,7 +614,7 @@ class AsyncJobs(AsyncWorkQueue):
         return AsyncJobClaim(self, started, batcher)
 
     async def _fill(self, slots: Slots, timeout: float | None) -> None:
-        """As `claim`, for `work`: start at least one job in `slots`, of which the caller has reserved one."""
+        """As `claim`, for `work`: start jobs in `slots`, of which the caller has reserved one."""
 
         async def run_next(idle: IdleWorker) -> None:
             while True:
