@@ -1,0 +1,228 @@
+"""`work` with several slots: what a job costs, and that a batch keeps the promises of a single claim."""
+
+import asyncio
+import threading
+from collections import Counter
+from random import Random
+
+import pytest
+
+import raftkv
+from raftkv.wire.commands import TXN
+from tests.unit.client.recipes.conftest import new_cluster
+from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
+from tests.unit.client.recipes.jobs.test_reporting import intercept
+
+OPTIONS = {"timeout": 0, "signals": False}
+
+
+def operations(command):
+    """Those of the first branch, without the transactions around them."""
+    return sum(map(operations, command[3])) if command[0] == TXN else 1
+
+
+def record(kv):
+    """The requests of this client. Each takes some turns of the loop, as on a network."""
+    commands = []
+
+    async def answer(command, send):
+        commands.append(command)
+        for _ in range(3):
+            await asyncio.sleep(0)
+        return await send()
+
+    intercept(kv, answer)
+    return commands
+
+
+async def submit(jobs, count, **options):
+    await jobs.submit_all([raftkv.NewJob("x", job_id=str(number), **options) for number in range(count)])
+
+
+async def nothing(claim):
+    pass
+
+
+async def outcomes(jobs):
+    return Counter((job.state, job.attempt) for job in await jobs.list())
+
+
+async def test_one_request_reports_and_claims_for_all_slots(kv, jobs):
+    await submit(jobs, 160)
+    commands, order = record(kv), []
+
+    async def handler(claim):
+        order.append(int(claim.id))
+
+    await jobs.work(handler, concurrency=16, **OPTIONS)
+    requests, done = len(commands), sum(map(operations, commands))
+    assert order == list(range(160))
+    assert await outcomes(jobs) == {("succeeded", 1): 160}
+    assert requests <= 160 // 16 + 15, "the rest begins and ends the call"
+    assert done <= 160 * OPERATIONS_PER_JOB + 60
+
+
+OPERATIONS_PER_JOB = 10
+"""The read of its document, five writes for the claim, and four for the report."""
+
+
+async def test_two_workers_rarely_collide(cluster, jobs):
+    await submit(jobs, 640)
+    clients = [cluster.connect(), cluster.connect()]
+    commands = [record(kv) for kv in clients]
+    await asyncio.gather(*(kv.jobs("jobs").work(nothing, concurrency=8, **OPTIONS) for kv in clients))
+    assert await outcomes(jobs) == {("succeeded", 1): 640}
+    assert sum(map(len, commands)) <= 1.6 * 640 / 8
+
+
+async def test_no_job_is_claimed_in_advance_and_no_report_waits(cluster, kv, jobs):
+    await submit(jobs, 20)
+    observer, running = cluster.connect().jobs("jobs"), []
+
+    async def handler(claim):
+        running.append(len(await observer.list(state="running")))
+        while claim.id == "0" and len(await observer.list(state="succeeded")) < 19:
+            await asyncio.sleep(0)
+
+    await jobs.work(handler, concurrency=4, **OPTIONS)
+    assert (len(running), max(running)) == (20, 4)
+
+
+def test_threads_claim_together(raftkv_cluster):
+    with raftkv.Client() as kv:
+        jobs, together, tokens = kv.jobs("x", ttl=1e6), threading.Barrier(4, timeout=60), []
+        jobs.submit_all(["x"] * 24)
+
+        def handler(claim):
+            tokens.append(claim.token)
+            together.wait()
+            assert kv.count("x/r/") <= 4
+
+        jobs.work(handler, concurrency=4, **OPTIONS)
+        assert [(job.state, job.attempt) for job in jobs.list()] == [("succeeded", 1)] * 24
+        assert len(set(tokens[:4])) == 1
+
+
+async def test_each_job_of_a_batch_has_its_own_end(kv, jobs):
+    await submit(jobs, 6, attempts=1)
+    await jobs.submit("x", job_id="waits", needs=["5"])
+    tokens = set()
+
+    async def handler(claim):
+        tokens.add(claim.token)
+        match claim.id:
+            case "0":
+                await jobs.cancel("0")
+            case "1":
+                raise ValueError("boom")
+            case "2":
+                await claim.heartbeat("half")
+            case "3":
+                await jobs.complete("3", claim.token, "by token")
+            case "4":
+                await claim.guard().put("guarded", "")
+
+    await jobs.work(handler, concurrency=6, **OPTIONS)
+    assert [job.state for job in await jobs.list()] == ["cancelled", "failed", *["succeeded"] * 5]
+    assert len(tokens) == 2, "that of the batch, and that of the job which has waited"
+    assert await kv.count("jobs/u/") == 0
+
+
+@pytest.mark.parametrize("limits", [{"value_bytes_max": 2048}, {"txn_operations_max": 16}])
+async def test_a_refused_batch_fails_no_other_job(monkeypatch, limits):
+    jobs = new_cluster(monkeypatch, Random(1), **limits).connect().jobs("x")
+    for number in range(24):
+        await jobs.submit("x", job_id=str(number))
+
+    async def handler(claim):
+        return "x" * 3000 if claim.id == "2" else "small"
+
+    await jobs.work(handler, concurrency=8, **OPTIONS)
+    failed = [job.id for job in await jobs.list() if (job.state, job.attempt) != ("succeeded", 1)]
+    assert failed == (["2"] if "value_bytes_max" in limits else [])
+
+
+@pytest.mark.parametrize("event", ["pause", "urgent", "stop"])
+async def test_the_next_batch_heeds(jobs, event):
+    await submit(jobs, 20)
+    started, stop = [], asyncio.Event()
+    together = asyncio.Barrier(4)
+
+    async def handler(claim):
+        started.append(claim.id)
+        if claim.id == "0":
+            if event == "stop":
+                stop.set()
+            else:
+                await (jobs.pause() if event == "pause" else jobs.submit("x", job_id="urgent", priority=1))
+        if claim.id in ("0", "1", "2", "3"):
+            await together.wait()
+
+    await jobs.work(handler, concurrency=4, stop=stop, **OPTIONS)
+    assert started[4:5] == (["urgent"] if event == "urgent" else [])
+    assert event == "urgent" or not (await jobs.show("4")).has_run
+
+
+async def test_special_jobs_keep_their_place(jobs):
+    options = {3: {"run_limit": 600}, 9: {"workers": 2}, 14: {"resources": {"gpu": 1}}}
+    await jobs.submit_all([raftkv.NewJob("x", job_id=str(number), **options.get(number, {})) for number in range(30)])
+    started, stop = [], asyncio.Event()
+
+    async def handler(claim):
+        started.append(int(claim.id))
+        if len(started) == 30:
+            stop.set()
+
+    async with asyncio.timeout(60):
+        await jobs.work(handler, concurrency=4, stop=stop, signals=False)
+    assert sorted(started) == sorted([*range(14), 9, *range(15, 30)])
+    assert started.index(3) < 8
+
+
+async def test_an_idle_worker_starts_a_job_with_one_write(cluster, kv, jobs):
+    commands, started, stop = record(kv), asyncio.Queue(), asyncio.Event()
+
+    async def handler(claim):
+        started.put_nowait(len(commands))
+
+    worker = asyncio.create_task(jobs.work(handler, concurrency=4, stop=stop, signals=False))
+    for _ in range(3):
+        for _ in range(300):
+            await asyncio.sleep(0)
+        before = len(commands)
+        await cluster.connect().jobs("jobs").submit("x")
+        assert await started.get() - before <= 4, "the queue, the document, the claim, and the next look at the queue"
+    stop.set()
+    await worker
+
+
+def fault_in_batch(fault):
+    is_default = str(fault) in ("answer lost for 2.5 s", "cancel")
+    return pytest.param(fault, marks=[] if is_default else [pytest.mark.long], id=str(fault))
+
+
+@pytest.mark.parametrize("fault", [*map(fault_in_batch, FAULTS)])
+def test_a_fault_at_each_request(monkeypatch, fault):
+    async def scenario(world):
+        observer, finished = world.connect().jobs("x", ttl=TTL_S), []
+        await submit(observer, 9, keep=3600)
+
+        async def handler(claim):
+            await asyncio.sleep(0.1)
+            finished.append(claim.id)
+
+        jobs = world.victim.jobs("x", ttl=TTL_S)
+        world.target = asyncio.create_task(jobs.work(handler, concurrency=3, signals=False))
+        while not world.target.done() and len(await observer.list(state="succeeded")) < 9:
+            await asyncio.sleep(0.5)
+        await world.settle()
+        assert not world.target.done() or (fault.cancels and world.target.cancelled())
+        if not fault.ends_leases:
+            assert [await observer.kv.count(f"x/{table}/") for table in "cur"] == [0, 0, 0], "nothing stays claimed"
+            await observer.work(handler, **OPTIONS)
+            assert await outcomes(observer) == {("succeeded", 1): 9}
+            assert len(finished) == 9
+        world.target.cancel()
+        await asyncio.wait([world.target])
+
+    assert at_each_request(monkeypatch, fault, scenario) >= 8
