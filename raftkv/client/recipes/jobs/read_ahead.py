@@ -94,6 +94,8 @@ class ReadAhead:
         self._taken: set[bytes] = set()
         """The entries whose documents were read. One that could not be claimed is not tried again."""
         self._entries = self._plain_entries(queued)
+        self._reads_entries = len(self._entries) == len(queued)
+        """False if a job of another kind or priority is in sight. Then the pipeline ends before that job."""
         self._is_blocked = False
         """Whether the job behind `_jobs` is not plain. No later job may overtake it."""
 
@@ -124,13 +126,16 @@ class ReadAhead:
         chosen = sorted(self._entries, key=lambda entry: not self._partition.has(entry))[:wanted]
         self._taken.update(chosen)
         ids = [job_model.id_of_queue_name(entry[len(self._queue) :]) for entry in sorted(chosen)]
-        limit = min(BATCHES_IN_VIEW * batch_size * self._partition.count, PAGE_KEYS)
-        return [*(Get(self._table.job_key(each)) for each in ids), page(self._priority, limit=limit, start=self._start)]
+        reads: list[Operation] = [Get(self._table.job_key(each)) for each in ids]
+        if self._reads_entries:
+            limit = min(BATCHES_IN_VIEW * batch_size * self._partition.count, PAGE_KEYS)
+            reads.append(page(self._priority, limit=limit, start=self._start))
+        return reads
 
     def on_answers(self, answers: Sequence[RangeResult]) -> None:
         if not answers:
             return
-        *documents, entries = answers
+        documents = answers[:-1] if self._reads_entries else answers
         for found in documents:
             job = self._table.job_in(found)
             if job is None or job.state != QUEUED:
@@ -139,9 +144,13 @@ class ReadAhead:
                 self._is_blocked, self._entries = True, []
                 return
             self._jobs.append(job)
-        self._entries = self._plain_entries(entries.kvs)
-        if entries.kvs:  # a read from the beginning would pass all entries that were deleted in the last second
-            self._start = entries.kvs[0].key
+        if not self._reads_entries:
+            self._entries = [entry for entry in self._entries if entry not in self._taken]
+            return
+        entries = answers[-1].kvs
+        self._entries = self._plain_entries(entries)
+        if entries:  # a read from the beginning would pass all entries that were deleted in the last second
+            self._start = entries[0].key
 
     def _plain_entries(self, found: Sequence[KeyValue]) -> list[bytes]:
         """An entry with a value stands for a job for several workers, or for one with resources."""

@@ -14,6 +14,8 @@ from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 from tests.unit.client.recipes.jobs.test_reporting import intercept
 
 OPTIONS = {"timeout": 0, "signals": False}
+OPERATIONS_PER_JOB = 10
+"""The read of its document, five writes for the claim, and four for the report."""
 
 
 def operations(command):
@@ -60,10 +62,6 @@ async def test_one_request_reports_and_claims_for_all_slots(kv, jobs):
     assert await outcomes(jobs) == {("succeeded", 1): 160}
     assert requests <= 160 // 16 + 15, "the rest begins and ends the call"
     assert done <= 160 * OPERATIONS_PER_JOB + 60
-
-
-OPERATIONS_PER_JOB = 10
-"""The read of its document, five writes for the claim, and four for the report."""
 
 
 async def test_two_workers_rarely_collide(cluster, jobs):
@@ -177,6 +175,25 @@ async def test_special_jobs_keep_their_place(jobs):
         await jobs.work(handler, concurrency=4, stop=stop, signals=False)
     assert sorted(started) == sorted([*range(14), 9, *range(15, 30)])
     assert started.index(3) < 8
+
+
+async def test_each_slot_counts_as_a_worker_of_a_shared_job(cluster, jobs):
+    ranks, stop = [], asyncio.Event()
+
+    async def handler(claim):
+        ranks.append(claim.rank)
+
+    calls = [cluster.connect().jobs("jobs").work(handler, concurrency=2, stop=stop, signals=False) for _ in range(2)]
+    workers = asyncio.gather(*calls)
+    for _ in range(300):  # both are idle
+        await asyncio.sleep(0)
+    await jobs.submit("x", job_id="a", workers=4)
+    async with asyncio.timeout(60):
+        while (await jobs.show("a")).state != "succeeded":
+            await asyncio.sleep(0)
+    stop.set()
+    await workers
+    assert sorted(ranks) == [0, 1, 2, 3]
 
 
 async def test_an_idle_worker_starts_a_job_with_one_write(cluster, kv, jobs):
