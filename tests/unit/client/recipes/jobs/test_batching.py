@@ -230,8 +230,9 @@ def test_a_fault_at_each_request(monkeypatch, fault):
 
         jobs = world.victim.jobs("x", ttl=TTL_S)
         world.target = asyncio.create_task(jobs.work(handler, concurrency=3, signals=False))
-        while not world.target.done() and len(await observer.list(state="succeeded")) < 9:
+        while not world.target.done() and len(set(finished)) < 9:
             await asyncio.sleep(0.5)
+        await asyncio.sleep(0.2)  # the last report
         await world.settle()
         assert not world.target.done() or (fault.cancels and world.target.cancelled())
         if not fault.ends_leases:
