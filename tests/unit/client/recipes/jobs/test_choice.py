@@ -185,3 +185,8 @@ async def test_a_worker_becomes_idle_while_jobs_for_others_keep_coming(worker, c
     assert ((await waiting[1]).id, cluster.now_s - before < 1) == ("a", True)
     waiting[0].cancel()
     await asyncio.gather(*waiting, return_exceptions=True)
+
+
+def test_the_kind_is_no_field_of_the_document():
+    """Released clients refuse a document with a field that they do not know."""
+    assert b'"kind"' not in NewJob("x", resources=GPU).made("a").pack()
