@@ -1,8 +1,9 @@
 """The leader's upkeep of jobs and queues, because all workers may be busy: lost workers, time limits and delays.
 
-Each claim of a job, each time limit and each delay is a key on a lease (client/recipes/jobs/table.py). So the leader's
-clock decides, and the end of a lease tells which job to look at. Nothing is read periodically, and without jobs there
-is nothing to do. What has to be done is decided by the code that workers use, too (client/recipes/jobs/upkeep.py).
+Each claim of a job, each time limit and each delay or bucket of delays is a key on a lease
+(client/recipes/jobs/table.py). So the leader's clock decides, and the end of a lease tells what to look at. Nothing is
+read periodically, and without jobs there is nothing to do. What has to be done is decided by the code that workers use,
+too (client/recipes/jobs/upkeep.py). Work for a whole queue is done in steps, which take turns with all other work.
 
 Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a
 prefix that is not known to be a queue (client/recipes/queue_mark.py), and there only what it has decoded.
@@ -13,11 +14,13 @@ at each queue that has such keys now. That finds what an older version has left 
 
 import asyncio
 import logging
+import math
 import re
 from collections import OrderedDict
 from contextlib import contextmanager
 from importlib import import_module
-from typing import TYPE_CHECKING, Callable, Final, Iterator, NamedTuple
+from itertools import islice
+from typing import TYPE_CHECKING, Callable, Final, Iterable, Iterator, NamedTuple
 
 from raftkv.errors import InvalidRequest, NotANumber, RaftKVError, RequestTooLarge
 from raftkv.wire.identity import MEMBER
@@ -33,13 +36,19 @@ REMEMBERED_S: Final = 60.0
 KEYS_MAX: Final = 100_000
 RETRY_S: Final = 1.0  # after an error, as when the leader is overloaded
 TOGETHER: Final = 32
-LEASES_PER_STEP: Final = 1_000
+KEYS_PER_STEP: Final = 2_000
+REMOVED_MAX: Final = 64
+"""If more jobs of a queue are removed together, the upkeep goes through its waiting jobs instead of through these."""
+DAMAGED_RETRY_S: Final = 60.0
 # Between the steps of a new leader's first look, which is less urgent than the requests of clients.
 PAUSE_S: Final = 0.01
 
-# The claim of a job or an item, or a job's time limit, progress limit or delay, or itself. Other keys may look the
-# same.
-_KEY: Final = re.compile(rb".+/(?:c/[^/]+|[tpdj])/[^/]+", re.DOTALL)
+# The claim of a job or an item, or a job's time limit, progress limit or delay, or itself, or a bucket of delays.
+# Other keys may look the same.
+_KEY: Final = re.compile(rb".+/(?:(?:c/[^/]+|[tpdj])/|e/raftkv[-.])[^/]+", re.DOTALL)
+# Behind the prefix of a queue, these stand for a step through its index of delays, and through its waiting jobs.
+_DELAYS: Final = b"e/"
+_WAITING: Final = b"w/"
 _LASTING: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 
 
@@ -49,6 +58,8 @@ class Lost(NamedTuple):
     key: bytes
     owner: str | bytes
     since_s: float
+    cursor: str = ""
+    """Where the next step through the waiting jobs begins."""
 
 
 class LostKeys:
@@ -70,17 +81,24 @@ class LostKeys:
             is_only_key = len(keys) == 1  # there are very many owners
             self._take_from(next(iter(self._by_owner)) if is_only_key else lost.owner)
 
+    def __contains__(self, lost: Lost) -> bool:
+        return lost.key in self._by_owner.get(lost.owner, ())
+
     def take(self) -> Lost:
         """The oldest key of the owner whose turn it is."""
         owner = next(iter(self._by_owner))
         self._by_owner.move_to_end(owner)
         return self._take_from(owner)
 
-    def forget(self, before_s: float) -> None:
-        """Forget the keys that were lost before this time."""
-        for owner, keys in list(self._by_owner.items()):
-            while keys and next(iter(keys.values())).since_s < before_s:
+    def forget(self, before_s: float) -> bool:
+        """Forget keys that were lost before this time, KEYS_PER_STEP at most. False if more of them may be left."""
+        left = KEYS_PER_STEP
+        for owner, keys in list(islice(self._by_owner.items(), KEYS_PER_STEP)):
+            self._by_owner.move_to_end(owner)  # the next call begins with other owners
+            while left and keys and next(iter(keys.values())).since_s < before_s:
                 self._take_from(owner)
+                left -= 1
+        return left > 0
 
     def _take_from(self, owner: str | bytes) -> Lost:
         keys = self._by_owner[owner]
@@ -98,7 +116,9 @@ class JobUpkeep:
         self._api = api
         self._is_leading = is_leading
         self._lost = LostKeys()
+        self._due: dict[bytes, float] = {}  # when the next job in the index of delays is due, by the queue's prefix
         self._forget_at = 0.0
+        self._next_tick: asyncio.Handle | None = None
         self._has_looked = False  # at all queues, since this member leads
         self._retry_at = 0.0
         self._task: asyncio.Task[None] | None = None
@@ -109,35 +129,69 @@ class JobUpkeep:
         loop = asyncio.get_running_loop()
         now, is_leading = loop.time(), self._is_leading()
         lost_keys = self._api.view.leases.lost_keys
-        while lost_keys:
-            key, user = lost_keys.popleft()
-            if _KEY.fullmatch(key):
-                self._lost.add(Lost(key, user or next(jobs_of(key))[0], now))
+        self._note([lost_keys.popleft() for _ in range(min(len(lost_keys), KEYS_PER_STEP))], now)
         if not is_leading:
-            if now >= self._forget_at:
-                self._lost.forget(now - REMEMBERED_S)
+            if now >= self._forget_at and self._lost.forget(now - REMEMBERED_S):
                 self._forget_at = now + REMEMBERED_S / 10
             self.stop()
         elif self._task is None and now >= self._retry_at and (self._lost or not self._has_looked):
             self._task = loop.create_task(self._run())
+        if lost_keys and self._next_tick is None:
+            self._next_tick = loop.call_soon(self._tick_again)
+
+    def _tick_again(self) -> None:
+        self._next_tick = None
+        self.tick()
+
+    def _note(self, lost_keys: Iterable[tuple[bytes, str]], now: float) -> None:
+        """Note what has to be looked at: these keys, each with the user of its lease, and the delays that are due."""
+        removed: dict[bytes, list[Lost]] = {}
+        for key, user in lost_keys:
+            if not _KEY.fullmatch(key):
+                continue
+            *others, (prefix, _) = jobs_of(key)  # a key that can be a claim has two readings
+            table = key[len(prefix) : len(prefix) + 2]
+            lost = Lost(key, user or (others[0][0] if others else prefix), now)
+            if table == _DELAYS:
+                self._lost.add(Lost(prefix + _DELAYS, prefix, now))
+            if table == b"j/" and not others:
+                removed.setdefault(prefix, []).append(lost)
+            elif table != _DELAYS or others:
+                self._lost.add(lost)
+        for prefix, jobs in removed.items():
+            for lost in jobs if len(jobs) <= REMOVED_MAX else [Lost(prefix + _WAITING, prefix, now)]:
+                self._lost.add(lost)
+        for prefix in [prefix for prefix, due_s in self._due.items() if due_s <= now]:
+            del self._due[prefix]
+            self._lost.add(Lost(prefix + _DELAYS, prefix, now))
+
+    def _now(self) -> float:
+        return asyncio.get_running_loop().time()
 
     def stop(self) -> None:
         """This member does not lead any more, or ends."""
         self._has_looked = False
         if self._task is not None:
             self._task.cancel()
+        if self._next_tick is not None:
+            self._next_tick.cancel()
+            self._next_tick = None
 
     async def _run(self) -> None:
+        # The first look can take long, and lost workers must not wait for it.
+        first_look = None if self._has_looked else asyncio.create_task(self._look_at_queues())
         try:
-            while self._lost:
+            while self._lost or (first_look is not None and not first_look.done()):
+                if not self._lost:
+                    await asyncio.sleep(PAUSE_S)
                 # A key that fails again and again must not pause the others.
-                if not any(
+                elif not any(
                     await asyncio.gather(*(self._look_at_next() for _ in range(min(TOGETHER, len(self._lost)))))
                 ):
                     self._retry_at = asyncio.get_running_loop().time() + RETRY_S
                     return
-            if not self._has_looked:
-                await self._look_at_queues()
+            if first_look is not None:
+                first_look.result()
                 self._has_looked = True
         except Exception as error:
             level = logging.DEBUG if isinstance(error, RaftKVError) else logging.ERROR
@@ -145,12 +199,18 @@ class JobUpkeep:
             self._retry_at = asyncio.get_running_loop().time() + RETRY_S
         finally:
             self._task = None
+            if first_look is not None and not first_look.cancel() and not first_look.cancelled():
+                first_look.exception()  # it is tried again, so asyncio need not report it
 
     async def _look_at_next(self) -> bool:
         """Do what has to be done because the next key was lost. False: it is tried again later."""
         lost = self._lost.take()  # it can be lost again meanwhile
         key = lost.key
         try:
+            if key.endswith(b"/"):
+                with _logging_lasting_errors(key):
+                    await self._take_step(lost)
+                return True
             for prefix, name in jobs_of(key):
                 with _logging_lasting_errors(key):
                     await self._look_in(prefix, name, key)
@@ -161,6 +221,24 @@ class JobUpkeep:
             self._lost.add(lost)
             return False
         return True
+
+    async def _take_step(self, lost: Lost) -> None:
+        """One step through the delays or the waiting jobs of a queue. The next step waits for its turn."""
+        prefix, table = lost.key[:-2], lost.key[-2:]
+        if (upkeep := await self._upkeep_of(prefix, b"")) is None:
+            return
+        if table == _WAITING:
+            cursor = await upkeep.tell_some(lost.cursor)
+            if cursor and lost not in self._lost:  # otherwise more jobs were removed, and it begins again
+                self._lost.add(lost._replace(cursor=cursor))
+            return
+        self._due[prefix] = self._now() + DAMAGED_RETRY_S  # in case of a lasting error
+        wait_s = (await upkeep.queue_indexed()).wait_s
+        self._due.pop(prefix, None)
+        if not wait_s:
+            self._lost.add(lost._replace(since_s=self._now()))
+        elif wait_s < math.inf:
+            self._due[prefix] = self._now() + wait_s
 
     async def _look_in(self, prefix: bytes, name: bytes, key: bytes) -> None:
         """As `_look_at_next`, for one queue and one job that the key may belong to."""
@@ -183,15 +261,24 @@ class JobUpkeep:
         found: dict[bytes, bytes] = {}  # the id of one job by the prefix
         leases = self._api.view.leases
         ids = list(leases)
-        for first in range(0, len(ids), LEASES_PER_STEP):
-            held = [lease for lease_id in ids[first : first + LEASES_PER_STEP] if (lease := leases.get(lease_id))]
-            keys = [key for lease in held for key in lease.keys if _KEY.fullmatch(key)]
-            found.update(pair for key in keys for pair in jobs_of(key))
-            await asyncio.sleep(PAUSE_S)
+        keys_seen = 0
+        for lease_id in ids:
+            lease = leases.get(lease_id)
+            keys_seen += 1
+            for key in islice(() if lease is None else lease.keys, KEYS_PER_STEP):
+                keys_seen += 1
+                jobs = list(jobs_of(key)) if _KEY.fullmatch(key) else []
+                found.update(jobs)
+                if len(jobs) == 1 and key.startswith(jobs[0][0] + b"j/"):
+                    break  # the kept jobs on one lease are all of the same queue
+            if keys_seen >= KEYS_PER_STEP:
+                keys_seen = 0
+                await asyncio.sleep(PAUSE_S)
         for prefix, name in found.items():
             with _logging_lasting_errors(prefix):
                 if (upkeep := await self._upkeep_of(prefix, name)) is not None:
-                    await upkeep.look_at_all()
+                    self._lost.add(Lost(prefix + _DELAYS, prefix, self._now()))
+                    await upkeep.look_at_leased()
                     await asyncio.sleep(PAUSE_S)
 
     async def _upkeep_of(self, prefix: bytes, name: bytes) -> "Upkeep | None":
@@ -231,5 +318,5 @@ def jobs_of(key: bytes) -> Iterator[tuple[bytes, bytes]]:
     parts = key.rsplit(b"/", 3)
     if len(parts) == 4 and parts[1] == b"c":
         yield parts[0] + b"/", parts[2]
-    if parts[-2] in (b"t", b"p", b"d", b"j"):
+    if parts[-2] in (b"t", b"p", b"d", b"j", b"e"):
         yield b"/".join(parts[:-2]) + b"/", parts[-1]

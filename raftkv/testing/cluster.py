@@ -29,7 +29,6 @@ from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.store.watch.watcher import Batch
-from raftkv.server.upkeep import RETRY_S
 from raftkv.testing import earlier_clients, refusals
 from raftkv.testing.pace import Pace
 from raftkv.testing.upkeep import MemoryUpkeep
@@ -314,10 +313,9 @@ class Cluster:
         if pool_deadline_ms is not None and pool_deadline_ms <= 1000 * (self.started_at + self.now_s) + 1:
             self._apply([POOL_TICK, 0])
         if self._upkeep is not None:
-            lost_keys = [key for key, _ in self.store.leases.lost_keys]
+            lost_keys = list(self.store.leases.lost_keys)
             self.store.leases.lost_keys.clear()
-            if not self._upkeep.look_at(lost_keys):
-                self.expect(self.now_s + RETRY_S)
+            self.expect(self._upkeep.look_at(lost_keys, self.now_s))
 
     def _renew(self, lease_id: int) -> int:
         """Returns the TTL in ms; 0 if there is no such lease."""

@@ -1,12 +1,13 @@
 """The leader's upkeep of jobs and queues in memory: the code of a member, run to its end at once."""
 
+import math
 from types import SimpleNamespace
 from typing import Any, Callable
 
 from raftkv.client.options import Options
 from raftkv.client.threads.dispatcher import run
 from raftkv.client.verbs import AsyncVerbs
-from raftkv.server.upkeep import _KEY, JobUpkeep, Lost
+from raftkv.server.upkeep import RETRY_S, JobUpkeep
 from raftkv.wire.commands import OK, Answer, Command, error_of
 
 
@@ -29,11 +30,17 @@ class MemoryUpkeep(JobUpkeep):
         kv._use_engine(engine)
         super().__init__(api, is_leading=lambda: True)
         self._client = kv
+        self._now_s = 0.0
 
-    def look_at(self, lost_keys: list[bytes]) -> bool:
-        """Do what is due because these keys have ended with their leases. False: some of it has to be tried again."""
-        for key in filter(_KEY.fullmatch, lost_keys):
-            self._lost.add(Lost(key, "", 0.0))
-        for _ in range(len(self._lost)):
-            run(self._look_at_next())
-        return not self._lost
+    def _now(self) -> float:
+        return self._now_s
+
+    def look_at(self, lost_keys: list[tuple[bytes, str]], now_s: float) -> float:
+        """Do what is due, also because these keys have ended with their leases. Returns when to call it again."""
+        self._now_s = now_s
+        self._note(lost_keys, now_s)
+        while self._lost:
+            done = [run(self._look_at_next()) for _ in range(len(self._lost))]
+            if not any(done):
+                return now_s + RETRY_S
+        return min(self._due.values(), default=math.inf)

@@ -9,6 +9,7 @@ import threading
 import pytest
 
 import raftkv
+from raftkv.client.recipes.jobs import delays
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
 from raftkv_jepsen.machines.waiting import wait_until
 from tests.upgrade import old_version
@@ -155,6 +156,16 @@ def test_each_changes_the_jobs_of_the_other(old, new, release):
     assert old("show", "merge") == ["merge", "succeeded"]
     new.submit("x", job_id="b")
     assert old("cancel", "b") == ["b", "cancelled"]
+
+
+@pytest.mark.long
+def test_an_old_client_neither_shortens_nor_holds_up_the_delays_in_the_index(old, new, monkeypatch):
+    monkeypatch.setattr(delays, "OWN_LEASES_MAX", 0)
+    starts = [new.submit("x", job_id=name, after=8.5).starts for name in ("a", "b")]
+    assert old("cancel", "a") == ["a", "cancelled"]
+    assert old("claim", 20) == ["b", "running"]
+    assert new.show("b").history[1]["when"] >= starts[1]
+    assert new.show("a").state == "cancelled"
 
 
 def test_the_job_of_an_old_worker_that_was_killed_goes_on(old, new):

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.client.recipes.base.idle_workers import MARK
+from raftkv.client.recipes.jobs import delays
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.leases import grant_for
 from raftkv.client.recipes.jobs.table import INDEXED
@@ -369,3 +370,55 @@ def test_an_owner_with_too_many_lost_keys_loses_only_its_own(monkeypatch):
     assert [lost.take().owner for _ in range(4)] == ["ann", "eve", "bob", "eve"]
     lost.forget(100)
     assert (lost.take().key, len(lost)) == (b"100", 0)
+
+
+def test_a_follower_forgets_in_steps(monkeypatch):
+    monkeypatch.setattr(upkeep, "KEYS_PER_STEP", 10)
+    lost = upkeep.LostKeys()
+    for number in range(25):
+        lost.add(upkeep.Lost(b"%d" % number, "ann", 0))
+    assert [(lost.forget(1), len(lost)) for _ in range(3)] == [(False, 15), (False, 5), (True, 0)]
+
+
+async def test_many_removed_jobs_are_noted_in_steps_and_only_their_waiters_cost_requests(cluster):
+    jobs = AsyncJobs(cluster.connect(), "jobs")
+    await jobs.submit("x", job_id="needed", hold=True, keep=10)
+    await jobs.submit("x", job_id="waits", needs=["needed"])
+    await jobs.cancel("needed")
+    member = leader(cluster)
+    await quiet(member)
+    lost_keys, before = cluster.store.leases.lost_keys, member._api.requests
+    cluster.advance(20)
+    lost_keys.extend((b"jobs/j/%d" % number, "") for number in range(5 * upkeep.KEYS_PER_STEP - len(lost_keys)))
+    member.tick()
+    assert len(lost_keys) == 4 * upkeep.KEYS_PER_STEP
+    await until(is_in(jobs, "waits", "failed"), member)
+    await quiet(member)
+    assert not lost_keys
+    assert member._api.requests - before < 50
+
+
+async def test_a_new_leader_queues_the_jobs_in_the_index_while_it_ends_the_attempts_of_others(cluster, monkeypatch):
+    monkeypatch.setattr(delays, "OWN_LEASES_MAX", 0)
+    flooded, jobs = AsyncJobs(cluster.connect(), "flooded"), AsyncJobs(cluster.connect(), "other")
+    ids = [(await flooded.submit("x", after=600)).id for _ in range(100)]
+    await jobs.submit("x", job_id="a")
+    await jobs.claim(0)
+    cluster.advance(600.1)
+    cluster.store.leases.lost_keys.clear()
+    member = leader(cluster)
+    execute = member._api.execute
+
+    async def lose_the_worker_at_the_first_write(command, caller, timeout_ms):
+        answer = await execute(command, caller, timeout_ms)
+        if (await flooded.show(ids[0])).state == "queued":
+            await jobs.close()
+            member.tick()
+        return answer
+
+    member._api.execute = lose_the_worker_at_the_first_write
+    await quiet(member)
+    assert [job.id for job in await flooded.list(state="queued")] == ids
+    lost = await jobs.show("a")
+    assert lost.state == "queued"
+    assert lost.revision < (await flooded.show(ids[-1])).revision

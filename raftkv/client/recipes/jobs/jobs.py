@@ -504,8 +504,8 @@ class AsyncJobs(AsyncWorkQueue):
             job = await self.show(job_id)
             if not job.has_ended:
                 raise JobState(f"job {job_id!r} is {job.state}: cancel it first", details={"state": job.state})
-            delete = Delete(self._table.job_key(job_id))
-            if (await self.kv.txn().if_(self._table.unchanged(job)).then(delete).commit()).succeeded:
+            removal = self._table.removal(job)
+            if (await self.kv.txn().if_(self._table.unchanged(job)).then(*removal).commit()).succeeded:
                 return await self._table.tell_waiting(job_id, SUCCEEDED if job.state == SUCCEEDED else None)
 
     async def change_all(

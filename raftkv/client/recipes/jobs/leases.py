@@ -20,16 +20,19 @@ key.
 from contextlib import suppress
 from typing import Final, Iterable, NamedTuple
 
+from raftkv.client.process.clock import monotonic, time
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import nonce
 from raftkv.client.recipes.base.paging import read
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, ModRevision, Put, missing
-from raftkv.errors import LeaseExists, RaftKVError
+from raftkv.errors import LeaseExists, LeaseNotFound, RaftKVError
 
 KEEP_WINDOWS: Final = 10
 """Jobs that end within a tenth of their `keep` share a lease, because a cluster has a limited number of leases."""
+REUSED_S: Final = 1.0
+"""A client uses such a lease for so long without reading its keys again."""
 
 
 class OwnLease(NamedTuple):
@@ -74,12 +77,30 @@ async def revoke_all(kv: ClientOperations, leases: Iterable[int]) -> int:
     return revoked
 
 
+async def remaining_s(kv: ClientOperations, lease: int) -> float | None:
+    """The time until a lease ends, rounded down. None if it has ended."""
+    try:
+        return (await kv.lease_ttl(lease)).remaining
+    except LeaseNotFound:
+        return None
+
+
+class _Reused(NamedTuple):
+    """A lease that was long enough for a `keep` at these times of the two clocks, and stays so for `spare_s`."""
+
+    lease: int
+    monotonic_s: float
+    time_s: float
+    spare_s: float
+
+
 class ExpiryLeases:
     """The leases that the clients of one queue share for keys that are removed after a time."""
 
     def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
         self._kv = kv
         self._prefix = prefix
+        self._reused: dict[float, _Reused] = {}
 
     def _keys(self, keep_s: float) -> tuple[bytes, bytes]:
         start = self._prefix + b"k/%g/" % keep_s
@@ -87,6 +108,23 @@ class ExpiryLeases:
 
     async def get(self, keep_s: float, *, ends_work: bool = False) -> int:
         """The id of a lease that ends after `keep_s` seconds, or a little later. `ends_work`: see reserve.py."""
+        monotonic_s, time_s = monotonic(), time()
+        # The monotonic clock stands still while a machine is suspended, and the other one can be set back.
+        self._reused = {
+            kept_s: reused
+            for kept_s, reused in list(self._reused.items())
+            if max(monotonic_s - reused.monotonic_s, time_s - reused.time_s) < REUSED_S
+        }
+        reused = self._reused.get(keep_s)
+        if reused is not None and max(monotonic_s - reused.monotonic_s, time_s - reused.time_s) < reused.spare_s:
+            return reused.lease
+        lease = await self._current(keep_s, ends_work)
+        # The remaining time costs a request, so only a client that needs the lease often asks for it.
+        spare_s = 0.0 if reused is None else (await remaining_s(self._kv, lease) or 0.0) - keep_s
+        self._reused[keep_s] = _Reused(lease, monotonic_s, time_s, spare_s)
+        return lease
+
+    async def _current(self, keep_s: float, ends_work: bool) -> int:
         kv, (lease_key, window_key) = self._kv, self._keys(keep_s)
         while True:
             shared, windows = await read(kv, Get(lease_key), Get(window_key))
@@ -102,4 +140,5 @@ class ExpiryLeases:
 
     async def retire(self, keep_s: float) -> None:
         """The current lease is full or has ended: the next `get` grants another one."""
+        self._reused.pop(keep_s, None)
         await self._kv.delete(self._keys(keep_s)[1])

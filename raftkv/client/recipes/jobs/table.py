@@ -9,7 +9,8 @@
 | `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |
 | `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
 | `p/ID`, `h/ID` | `h/ID`: it has a progress limit. `p/ID`: that has not passed. Its lease is renewed by reports of progress |
-| `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` is on a lease that is never renewed, and TIME is only for the order |
+| `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` exists until then, and TIME is only for the order |
+| `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
@@ -30,6 +31,7 @@ from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.names import printable
 from raftkv.client.recipes.base.paging import page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
@@ -273,6 +275,10 @@ class JobTable:
     def unchanged(self, job: Job) -> Compare:
         return ModRevision(self.job_key(job.id)) == job.revision
 
+    def removal(self, job: Job) -> Sequence[Operation]:
+        """The operations that delete a job that has ended. Its end has deleted its entries in the index of delays."""
+        return [Delete(self.job_key(job.id))]
+
     async def change(self, job_id: str, change: Callable[[Job], Job]) -> Job:
         """Apply a function to a job, again if it was changed meanwhile. Raises JobNotFound and what `change` raises."""
         while True:
@@ -322,14 +328,16 @@ class JobTable:
         # A single change needs no nested transaction, unless the caller has to know which condition has failed.
         is_nested = len(changes) != 1 or bool(conditions)
         while True:
-            plans = [await self._plan(change) for change in changes]
+            placement = Placement(self.kv, self.prefix)
+            plans = [await self._plan(change, placement) for change in changes]
             wake_up = [wake_workers(self.prefix)] if any(plan.wakes_workers for plan in plans) else []
+            guards = [self.kv.txn().then(*placement.guards())] if placement.guards() else []
             txn = self.kv.txn()
             if is_nested:
                 parts = [self.kv.txn().if_(*plan.conditions).then(*plan.operations) for plan in plans]
-                txn = txn.if_(*conditions).then(*parts, *wake_up, *also).else_(*otherwise)
+                txn = txn.if_(*conditions).then(*parts, *guards, *wake_up, *also).else_(*otherwise)
             else:
-                txn = txn.if_(*plans[0].conditions).then(*plans[0].operations, *wake_up, *also)
+                txn = txn.if_(*plans[0].conditions).then(*plans[0].operations, *guards, *wake_up, *also)
             try:
                 done = await reserve.commit(self.kv, txn, ends_work=all(plan.ends_work for plan in plans))
                 break
@@ -338,18 +346,19 @@ class JobTable:
                 kept_times = {plan.new.kept_s for plan in plans if plan.has_expiry}
                 for kept_s in sorted(kept_times):
                     await self.expiry_leases.retire(kept_s)
-                if await revoke_all(self.kv, granted) == len(granted) and not kept_times:
+                has_timer_ended = await revoke_all(self.kv, granted) < len(granted)
+                if not (has_timer_ended or kept_times or await placement.has_closed()):
                     raise  # otherwise the time was over before the transaction arrived
         results = done.responses[: len(plans)] if is_nested and done.succeeded else [done] * len(plans)
         jobs = [await self._finish(plan, result, done.revision) for plan, result in zip(plans, results, strict=True)]
         answers = done.responses[len(done.responses) - len(also) :] if done.succeeded else done.responses
         return Written(done.succeeded or not is_nested, jobs, answers, done.revision)
 
-    async def _plan(self, change: Change) -> _Plan:
+    async def _plan(self, change: Change, placement: Placement) -> _Plan:
         old = change.old
         new = change.new.signed(self.kv._user_name, old)
         before = missing(self.job_key(new.id)) if old is None else self.unchanged(old)
-        superfluous = await self._timers_of(old, new)
+        ended_timers = await self._timers_of(old, new)
         claims_unchanged, ends_of_claims = await self._end_claims(old, new, change.claims)
         added, dropped = self._waits(old, new)
         # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is
@@ -357,14 +366,20 @@ class JobTable:
         await self._commit_all(added[WAITS_AT_ONCE:])
         # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
         ends_work = old is not None and (change.ends_claim or new.has_ended or RUNNING == old.state != new.state)
+        times = self._new_timers(old, new)
+        is_delayed = self.delay_key(new.id) in times
+        entry = await placement.place(new, ends_work=ends_work) if is_delayed else b""
+        if entry:
+            del times[self.delay_key(new.id)]
         timers = {
             key: await grant_for(self.kv, key, time_s, ends_work=ends_work, holds=new.state == RUNNING)
-            for key, time_s in self._new_timers(old, new).items()
+            for key, time_s in times.items()
         }
         expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
         operations = [
             Put(self.job_key(new.id), new.pack(), lease=expiry),
             *self.index(old, new, timers),
+            *self._delay_entries(new.id, ended_timers, entry),
             *ends_of_claims,
             *added[:WAITS_AT_ONCE],
             *dropped[:WAITS_AT_ONCE],
@@ -372,7 +387,7 @@ class JobTable:
         ]
         if new.has_ended:
             operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
-        wakes = new.state == QUEUED or self.delay_key(new.id) in timers or (new.workers > 1 and new.state == RUNNING)
+        wakes = new.state == QUEUED or is_delayed or (new.workers > 1 and new.state == RUNNING)
         return _Plan(
             new,
             [before, *change.conditions, *claims_unchanged],
@@ -381,7 +396,7 @@ class JobTable:
             wakes,
             has_expiry=bool(expiry),
             granted=[timer.id for timer in timers.values()],
-            superfluous=superfluous,
+            superfluous=[timer.lease for timer in ended_timers if has_own_lease(timer)],
             afterwards=dropped[WAITS_AT_ONCE:],
         )
 
@@ -502,8 +517,17 @@ class JobTable:
             operations.append(Delete(self.prefix + b"s/" + job_model.delay_name(old)))
             if not new.starts:
                 operations.append(Delete(self.delay_key(new.id)))
-        if self.delay_key(new.id) in timers:
+        if new.starts and (old is None or old.starts != new.starts):
             operations.append(Put(self.prefix + b"s/" + job_model.delay_name(new), INDEXED))
+        return operations
+
+    def _delay_entries(self, job_id: str, ended_timers: Sequence[KeyValue], entry: bytes) -> Sequence[Operation]:
+        """What a change does to the index of delays. `entry`: the name of the job's new entry, if it gets one."""
+        key = self.delay_key(job_id)
+        before = [entry_name(timer, job_id) for timer in ended_timers if timer.key == key]
+        operations: list[Operation] = [Delete(self.prefix + name) for name in before if name not in (b"", entry)]
+        if entry:
+            operations += [Put(key, entry), Put(self.prefix + entry, INDEXED)]
         return operations
 
     async def _end_claims(
@@ -539,10 +563,10 @@ class JobTable:
             timers[self.delay_key(new.id)] = max(new.starts - time(), 0.001)
         return timers
 
-    async def _timers_of(self, old: Job | None, new: Job) -> list[int]:
-        """The leases of the timers that a change makes superfluous.
+    async def _timers_of(self, old: Job | None, new: Job) -> list[KeyValue]:
+        """The timers that a change makes superfluous.
 
-        Those of clients up to version 0.3.0 cannot be told from the leases of others, and are left to expire.
+        The leases of clients up to version 0.3.0 cannot be told from those of others, and are left to expire.
         """
         keys = []
         if old is not None and old.state == RUNNING and new.state != RUNNING:
@@ -551,7 +575,7 @@ class JobTable:
         if old is not None and old.starts and old.starts != new.starts:
             keys.append(self.delay_key(old.id))
         found = [await self.kv.get_kv(key) for key in keys]
-        return [kv.lease for kv in found if kv is not None and has_own_lease(kv)]
+        return [kv for kv in found if kv is not None]
 
 
 def is_own_entry(entry: KeyValue, *, is_named_by_job: bool) -> bool:

@@ -1,16 +1,17 @@
 """What has to be done in a job queue although no client asks for it: the attempts of lost workers end, and jobs whose
 time has come are queued.
 
-The leader does it (server/upkeep.py): the end of a lease tells it which job to `settle`. Workers do it beside their
-work, too, one of them every few seconds, because the cluster may be one of etcd, or have a leader of version 0.1.
-`NAME/tended` has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only causes an
-additional upkeep. What has to be done is decided by keys alone.
+The leader does it (server/upkeep.py): the end of a lease tells it which job to `settle`, or when to `queue_indexed`.
+Workers do it beside their work, too, one of them every few seconds, because the cluster may be one of etcd, or have an
+older leader. `NAME/tended` has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only
+causes an additional upkeep. What has to be done is decided by keys and leases alone.
 
 Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys
 that belong to them (table.py).
 """
 
 import json
+import math
 import os
 from collections import Counter
 from dataclasses import replace
@@ -19,12 +20,14 @@ from typing import Final, NamedTuple, Sequence
 from raftkv.client.process.clock import monotonic, time
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, wake_workers
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
+from raftkv.client.recipes.jobs import delays
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.leases import remaining_s
 from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, TIMED_OUT, Job
-from raftkv.client.recipes.jobs.table import JobTable, is_own_entry
+from raftkv.client.recipes.jobs.table import INDEXED, Change, JobTable, batches, is_own_entry
 from raftkv.client.recipes.jobs.workers import WorkerTable
 from raftkv.client.results import KeyValue
-from raftkv.client.sansio.txn import Get, ModRevision, Put, Range, exists, missing
+from raftkv.client.sansio.txn import Delete, Get, ModRevision, Put, Range, exists, missing
 from raftkv.common.units import Revision
 
 LAST_UPKEEP_KEY: Final = b"tended"
@@ -32,6 +35,18 @@ DUE_MAX: Final = 64
 NEEDED_MAX: Final = 8
 """Each upkeep checks so many dependencies, in turn. Usually the worker that completes a job tells its waiters."""
 WAITS_READ: Final = 16
+QUEUED_AT_ONCE: Final = 16
+"""So many jobs of the index are queued in one transaction, which a member plans and applies without a pause."""
+WORKER_STEPS_MAX: Final = 64
+"""A worker takes so many steps through the index in one upkeep, because its own claim waits meanwhile."""
+
+
+class Step(NamedTuple):
+    """The result of one step through the index of delays."""
+
+    queued: int
+    wait_s: float
+    """The time until the next step is due: 0 if more jobs are due now, and infinite if no closed bucket has a job."""
 
 
 class LastUpkeep(NamedTuple):
@@ -105,9 +120,9 @@ class Upkeep:
             if not noted:
                 return False
         ended = await self.end_lost() if running else []
-        begun = await self.queue_due() if delayed else 0
+        begun = await self._queue_indexed_for(WORKER_STEPS_MAX) + await self.queue_due() if delayed else 0
         if waiting:
-            self._cursor = await self._tell_some(self._cursor)
+            self._cursor = await self.tell_some(self._cursor)
             if noted:
                 await self._note(noted)
         return bool(ended or begun)
@@ -124,11 +139,16 @@ class Upkeep:
 
         Returns the ids of the jobs whose attempts ended.
         """
+        await self._queue_indexed_for(math.inf)
+        return await self.look_at_leased()
+
+    async def look_at_leased(self) -> Sequence[str]:
+        """As `look_at_all`, but for the index of delays."""
         await self.queue_due()
         ended = await self.end_lost()
-        cursor = await self._tell_some("")
+        cursor = await self.tell_some("")
         while cursor:
-            cursor = await self._tell_some(cursor)
+            cursor = await self.tell_some(cursor)
         return ended
 
     async def announce(self, item: bytes) -> None:
@@ -151,7 +171,7 @@ class Upkeep:
         claims_of_job = page(table.claims_prefix(job_id), limit=0)
         while True:
             done = await table.kv.txn().then(*map(Get, keys), claims_of_job).commit()
-            documents, running, timers, progress, delays, claims = ranges_of(done)
+            documents, running, timers, progress, delay, claims = ranges_of(done)
             if not documents.kvs:
                 await table.tell_waiting(job_id, None)
                 return None
@@ -170,7 +190,7 @@ class Upkeep:
                     changed = await table.write(job, job.given_up(NO_WORKER, error), claims=alive)
                 else:
                     return None
-            elif job.state == SUBMITTED and job.starts and not delays.kvs:
+            elif job.state == SUBMITTED and job.starts and not delay.kvs:
                 changed = await self._start(job)
             else:
                 return None
@@ -205,8 +225,84 @@ class Upkeep:
                 ended.append(changed.id)
         return ended
 
+    async def _queue_indexed_for(self, steps_max: float) -> int:
+        """Take steps through the index of delays until no job is due. Returns how many were queued."""
+        queued = 0
+        while steps_max > 0:
+            step = await self.queue_indexed()
+            queued += step.queued
+            steps_max = 0 if step.wait_s else steps_max - 1
+        return queued
+
+    async def queue_indexed(self) -> Step:
+        """Queue the first due jobs of each closed bucket in the index of delays (delays.py)."""
+        table, start = self._table, b""
+        queued, wait_s = 0, math.inf
+        while True:
+            (found,) = await read(table.kv, page(table.prefix + delays.BUCKETS, start=start, limit=1))
+            if not found.kvs:
+                return Step(queued, wait_s)
+            first = found.kvs[0]
+            entry = self._entry_of(first)
+            if entry is None:
+                start = after(first)
+                continue
+            # The key that says that a bucket is open sorts before its entries.
+            if entry.job_id:
+                step = await self._queue_bucket(entry.clock, first.key)
+                queued, wait_s = queued + step.queued, min(wait_s, step.wait_s)
+            start = table.prefix + delays.bucket_name(entry.clock) + b"0"  # behind all keys of this bucket
+
+    def _entry_of(self, key: KeyValue) -> delays.Entry | None:
+        entry = delays.decode(key.key[len(self._table.prefix) :])
+        is_foreign = entry is not None and entry.job_id and (key.lease or key.value != INDEXED)
+        return None if is_foreign else entry
+
+    async def _queue_bucket(self, clock: int, start: bytes) -> Step:
+        """As `queue_indexed`, for one bucket whose first entry is `start`."""
+        table = self._table
+        bucket = table.prefix + delays.bucket_name(clock) + b"/"
+        (found,) = await read(table.kv, page(bucket, start=start, limit=QUEUED_AT_ONCE))
+        left_s = await remaining_s(table.kv, clock)
+        due: list[tuple[KeyValue, str]] = []
+        wait_s = 0.0
+        for key in found.kvs:
+            if (entry := self._entry_of(key)) is None:
+                continue
+            # The time was rounded down: by etcd to seconds, and otherwise to milliseconds.
+            if left_s is not None and left_s + (0.001 if left_s % 1 else 1.0) > entry.left_s:
+                wait_s = max(left_s - entry.left_s, 0.0) + 0.002
+                break
+            due.append((key, entry.job_id))
+        return Step(await self._queue_entries(due), wait_s)
+
+    async def _queue_entries(self, due: Sequence[tuple[KeyValue, str]]) -> int:
+        """Queue the jobs of these entries, and delete the entries that are outdated. Returns how many were queued."""
+        if not due:
+            return 0
+        table = self._table
+        # The documents are read first: if a job gets another delay afterwards, its change fails.
+        jobs = await table.find_all([job_id for _, job_id in due])
+        timers = await read(table.kv, *(Get(table.delay_key(job_id)) for _, job_id in due))
+        current, outdated = [], []
+        for (key, job_id), job, timer in zip(due, jobs, timers, strict=True):
+            named = [kv for kv in timer.kvs if table.prefix + delays.entry_name(kv, job_id) == key.key]
+            if named and job is not None and job.starts:
+                current.append(job)
+                continue
+            # An older client has cancelled, released or removed the job, or has given it another delay.
+            is_same = [ModRevision(kv.key) == kv.mod_revision for kv in (key, *named)]
+            outdated.append(table.kv.txn().if_(*is_same).then(*(Delete(kv.key) for kv in (key, *named))))
+        if outdated:
+            await table.kv.txn().then(*outdated).commit()
+        changed: list[Job | None] = []
+        for batch in batches(Change(job, _started(job)) for job in current if not job.every):
+            changed += (await table.write_batch(batch)).jobs
+        changed += [await self._repeat(job) for job in current if job.every]
+        return sum(job is not None for job in changed)
+
     async def queue_due(self) -> int:
-        """Queue the jobs whose time has come. Returns how many there were."""
+        """Queue the jobs whose key `d/ID` has ended with its lease. Returns how many there were."""
         table, begun = self._table, 0
         prefix = table.prefix + b"s/"
         counts = [Range(prefix=table.prefix + part, count_only=True) for part in (b"s/", b"d/")]
@@ -243,7 +339,7 @@ class Upkeep:
         """Queue a job whose time has come. None if it has changed meanwhile."""
         if job.every:
             return await self._repeat(job)
-        return await self._table.write(job, job.without_wait(NO_WORKER, "start time reached", starts=0.0))
+        return await self._table.write(job, _started(job))
 
     async def _repeat(self, job: Job) -> Job | None:
         """Make the next job of one with `every`, unless the last one has not ended yet.
@@ -271,7 +367,7 @@ class Upkeep:
             numbers += [int(kv.key[len(prefix) :]) for kv in found if kv.key[len(prefix) :].isdigit()]
         return max(numbers)
 
-    async def _tell_some(self, cursor: str) -> str:
+    async def tell_some(self, cursor: str) -> str:
         """Check some dependencies: a job can end or be removed without its waiters being told.
 
         Begins behind `cursor`, and returns the next one, or "" at the end.
@@ -296,6 +392,10 @@ class Upkeep:
             if not found.more:
                 return ""
             start = after(found.kvs[-1])
+
+
+def _started(job: Job) -> Job:
+    return job.without_wait(NO_WORKER, "start time reached", starts=0.0)
 
 
 def lost_workers(count: int, job: Job) -> str:

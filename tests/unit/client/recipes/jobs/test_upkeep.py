@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 
+from raftkv.client.recipes.jobs import delays
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs import table as job_table
 from raftkv.client.recipes.jobs import upkeep as job_upkeep
@@ -17,7 +18,7 @@ def set_wall_clock(cluster, monkeypatch):
     """From now on, the clock of this machine differs by so many seconds."""
 
     def set_clock(ahead_s):
-        for module in (job_model, job_table, job_upkeep):
+        for module in (delays, job_model, job_table, job_upkeep):
             monkeypatch.setattr(module, "time", lambda: cluster.started_at + cluster.now_s + ahead_s)
 
     return set_clock
