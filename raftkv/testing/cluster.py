@@ -39,6 +39,7 @@ from raftkv.wire.commands import (
     LEASE_TTL,
     OK,
     READS,
+    RESERVED,
     WITH_KEYS,
     Answer,
     Command,
@@ -283,7 +284,7 @@ class Cluster:
         at_ms = round(1000 * (self.started_at + self.now_s))
         data = encode_batch(at_ms, [[session, register, ack_below, None, 0, [command]]])
         ((answer,),) = self.store.apply(Entry(self.store.applied_index + 1, 1, ENTRY_COMMANDS, data))
-        if command[0] == LEASE_GRANT and answer[0] == OK:
+        if (command[2] if command[0] == RESERVED else command)[0] == LEASE_GRANT and answer[0] == OK:
             self._renew(answer[2])
         if (pool_deadline_ms := self.store.pool_deadline_ms) is not None:
             self.expect(pool_deadline_ms / 1000 - self.started_at)

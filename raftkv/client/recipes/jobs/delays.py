@@ -27,6 +27,7 @@ from raftkv.client.recipes.jobs.leases import grant_for, has_own_lease, remainin
 from raftkv.client.recipes.jobs.model import Job, as_id
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Operation, Put, Range, missing
+from raftkv.errors import LeaseNotFound
 
 BUCKETS: Final = b"e/raftkv."
 OWN_LEASES_MAX: Final = 64
@@ -136,7 +137,11 @@ class Placement:
             lease = await grant_for(kv, key, closes_in_s + lasts_s, ends_work=ends_work)
             window = await grant_for(kv, self._prefix + bucket_name(lease.id), closes_in_s, ends_work=ends_work)
             txn = kv.txn().if_(missing(key)).then(lease.put, window.put)
-            if not (await reserve.commit(kv, txn, ends_work=ends_work)).succeeded:
+            try:
+                is_made = (await reserve.commit(kv, txn, ends_work=ends_work)).succeeded
+            except LeaseNotFound:  # its time was over before the transaction arrived
+                is_made = False
+            if not is_made:
                 await revoke_all(kv, [lease.id, window.id])
             clock = await kv.get_kv(key)
         if clock is None or not has_own_lease(clock):
