@@ -18,6 +18,7 @@ from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.replica.groups import Group
 from raftkv.wire.commands import LEASE_TTL, OK, READS, SERIALIZABLE, WITH_KEYS, Answer, Command
 from raftkv.wire.identity import Caller
+from raftkv.wire.protocol import MEMBERS
 
 TIMEOUT_S: Final = 5.0
 
@@ -74,6 +75,8 @@ class MemberEngine:
         """It holds nothing."""
 
     async def _execute(self, command: Command, kind: int, timeout_s: float | None) -> Answer:
+        if command[0] == MEMBERS:
+            return [OK, self._api.view.members()]
         if self._reads_here and command[0] in READS:
             command[1] |= SERIALIZABLE
             await asyncio.sleep(0)  # such a read is answered at once, and a page may need hundreds of them

@@ -8,6 +8,7 @@ from functools import partial
 from time import monotonic, sleep, time
 from typing import Any, Callable, Final, Iterator, Sequence
 
+import raftkv
 from raftkv.client import engine_choice
 from raftkv.client.aio.engine import AsyncBaseEngine
 from raftkv.client.aio.home_loop import running_loop
@@ -265,7 +266,7 @@ class Cluster:
         if operation == PING:
             return [OK]
         if operation == MEMBERS:
-            return [OK, [MEMBER]]
+            return [OK, [{**MEMBER, "version": raftkv.__version__}]]
         if operation == STATUS:
             return [OK, {**MEMBER, "role": "leader", "term": 1, "leader": "n1", "revision": self.store.revision}]
         if operation not in READS and operation not in CLIENT_WRITES:

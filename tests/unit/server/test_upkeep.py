@@ -19,6 +19,7 @@ from raftkv.server import upkeep
 from raftkv.server.upkeep import JobUpkeep, jobs_of
 from raftkv.wire.commands import GET, error_of
 from raftkv.wire.identity import MEMBER_USER
+from raftkv.wire.protocol import MEMBERS
 from tests.unit.client.recipes.conftest import new_cluster
 
 
@@ -28,6 +29,7 @@ class FakeApi:
     def __init__(self, cluster):
         store = cluster.store
         self.view = SimpleNamespace(leases=store.leases, has_key=self.has_key, knows_leader=True)
+        self.view.members = lambda: cluster.answer([MEMBERS])[1]
         self.requests = self.refusals = 0
         self._cluster = cluster
 
@@ -396,6 +398,16 @@ async def test_many_removed_jobs_are_noted_in_steps_and_only_their_waiters_cost_
     await quiet(member)
     assert not lost_keys
     assert member._api.requests - before < 50
+
+
+async def test_the_leader_puts_the_next_time_of_a_recurring_job_into_the_index(cluster, monkeypatch):
+    monkeypatch.setattr(delays, "OWN_LEASES_MAX", 0)
+    jobs = AsyncJobs(cluster.connect(), "jobs")
+    await jobs.submit("x", job_id="hourly", every=3600)
+    cluster.advance(3600.1)
+    await quiet(leader(cluster))
+    assert await is_in(jobs, "hourly.1", "queued")()
+    assert (await jobs.kv.get_kv("jobs/d/hourly")).lease == 0
 
 
 async def test_a_new_leader_queues_the_jobs_in_the_index_while_it_ends_the_attempts_of_others(cluster, monkeypatch):

@@ -13,6 +13,7 @@ end closes the bucket for new entries, and wakes the leader's upkeep, which then
 
 Such a `d/ID` is on no lease, because clients up to version 0.3.0 revoke its lease when they cancel the job. Short
 delays and the first few of a queue are not in the index: their `d/ID` has a lease of its own, as in earlier versions.
+So have all delays on etcd and beside an older member, where there may be nobody who reads the index.
 """
 
 import math
@@ -28,12 +29,15 @@ from raftkv.client.recipes.jobs.model import Job, as_id
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Operation, Put, Range, missing
 from raftkv.errors import LeaseNotFound
+from raftkv.wire.protocol import MEMBERS
+from raftkv.wire.versions import read_version
 
 BUCKETS: Final = b"e/raftkv."
 OWN_LEASES_MAX: Final = 64
 """A queue uses the index once it has so many delayed jobs."""
 INDEXED_DELAY_S_MIN: Final = 8.0
 """A shorter delay holds its lease only briefly, and the leases of its bucket would be below the minimum TTL."""
+INDEXED_SINCE: Final = (0, 3, 2)
 TRIES: Final = 4
 """Clients whose clocks disagree need different buckets for the same time."""
 BUCKETS_PER_WRITE_MAX: Final = 16
@@ -88,13 +92,14 @@ class Placement:
         self._kv = kv
         self._prefix = prefix
         self._delayed: int | None = None
+        self._has_reader: bool | None = None
         self._buckets: dict[bytes, _Bucket | None] = {}
         self._used: dict[int, KeyValue] = {}
 
     async def place(self, job: Job, *, ends_work: bool) -> bytes:
         """The name of a delayed job's entry. Empty if it needs a lease of its own. `ends_work`: see reserve.py."""
         delay_s = job.starts - time()
-        if delay_s < INDEXED_DELAY_S_MIN or await self._is_one_of_few():
+        if delay_s < INDEXED_DELAY_S_MIN or await self._is_one_of_few() or not await self._is_index_read():
             return b""
         # The width is a quarter to a half of the delay, so a queue has about five buckets for each power of two.
         width_s = 2 ** int(math.log2(delay_s / 2))
@@ -127,6 +132,14 @@ class Placement:
             self._delayed = found.count
         self._delayed += 1
         return self._delayed <= OWN_LEASES_MAX
+
+    async def _is_index_read(self) -> bool:
+        """Whether each member that can become the leader reads the index. Those of etcd have no version."""
+        if self._has_reader is None:
+            members = (await self._kv._read([MEMBERS], True, None))[1]
+            versions = [version for member in members if (version := read_version(member.get("version", "")))]
+            self._has_reader = bool(versions) and min(versions) >= INDEXED_SINCE
+        return self._has_reader
 
     async def _bucket(self, key: bytes, closes: float, lasts_s: float, ends_work: bool) -> _Bucket | None:
         """The bucket with this key, which is made if there is none. None if it takes no entries."""

@@ -9,6 +9,7 @@ from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs import table as job_table
 from raftkv.testing import Cluster
 from raftkv.wire.commands import LEASE_TTL, OK
+from raftkv.wire.protocol import MEMBERS
 from tests.unit.client.recipes.jobs.test_reporting import intercept, set_full
 
 
@@ -58,6 +59,16 @@ async def test_only_the_first_delayed_jobs_have_leases_of_their_own(kv, jobs, mo
     timers = await kv.get_prefix("jobs/d/")
     assert len(timers) == await kv.count("jobs/s/") == 100, "older versions queue a job that has no such key"
     assert sum(bool(timer.lease) for timer in timers) == 5, "older clients revoke the lease when they cancel a job"
+
+
+@pytest.mark.parametrize("members", [[{}], [{"version": "0.3.2"}, {"version": "0.3.1"}]], ids=["etcd", "older"])
+async def test_a_delay_has_its_own_lease_where_the_leader_may_not_read_the_index(kv, jobs, members):
+    async def answer(command, send):
+        return [OK, members] if command[0] == MEMBERS else await send()
+
+    intercept(kv, answer)
+    await jobs.submit("x", job_id="a", after=100)
+    assert await kv.leases() == [(await kv.get_kv("jobs/d/a")).lease]
 
 
 async def test_a_worker_is_never_early_where_leases_count_whole_seconds(cluster, kv, jobs):
