@@ -190,3 +190,12 @@ def test_one_user_floods_and_another_team_sees_no_error(make_cluster):
     limits_met = {"keys: no_space", "leases: too_many_leases", "requests: too_many_pool_requests"}
     assert limits_met <= seen.keys()
     assert any(name.startswith("watches: ") for name in seen)
+
+
+def test_a_team_delays_more_jobs_than_the_cluster_has_leases(make_cluster):
+    cluster = make_cluster(size=1, environment=settings(leases_max=100)).start()
+    with add_teams(cluster, "web") as root, raftkv.Client(cluster.endpoints, user="web", password="web") as kv:
+        jobs = kv.jobs("web/jobs")
+        submitted = jobs.submit_all([raftkv.NewJob("x", after=3600) for _ in range(120)])
+        assert len(root.leases()) <= 64 + 4
+        assert jobs.release(submitted[-1].id).state == "queued"
