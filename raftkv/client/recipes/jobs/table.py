@@ -12,6 +12,7 @@
 | `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` exists until then, and TIME is only for the order |
 | `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
+| `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 
@@ -34,6 +35,7 @@ from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.state_index import entry_changes, marked
 from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
 from raftkv.client.sansio.txn import (
     Compare,
@@ -275,10 +277,6 @@ class JobTable:
     def unchanged(self, job: Job) -> Compare:
         return ModRevision(self.job_key(job.id)) == job.revision
 
-    def removal(self, job: Job) -> Sequence[Operation]:
-        """The operations that delete a job that has ended. Its end has deleted its entries in the index of delays."""
-        return [Delete(self.job_key(job.id))]
-
     async def change(self, job_id: str, change: Callable[[Job], Job]) -> Job:
         """Apply a function to a job, again if it was changed meanwhile. Raises JobNotFound and what `change` raises."""
         while True:
@@ -377,8 +375,8 @@ class JobTable:
         }
         expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
         operations = [
-            Put(self.job_key(new.id), new.pack(), lease=expiry),
-            *self.index(old, new, timers),
+            Put(self.job_key(new.id), marked(new.pack()), lease=expiry),
+            *self.index(old, new, timers, expiry),
             *self._delay_entries(new.id, ended_timers, entry),
             *ends_of_claims,
             *added[:WAITS_AT_ONCE],
@@ -488,12 +486,15 @@ class JobTable:
         for first in range(0, len(operations), WAITS_AT_ONCE):
             await self.kv.txn().then(*operations[first : first + WAITS_AT_ONCE]).commit()
 
-    def index(self, old: Job | None, new: Job, timers: Mapping[bytes, OwnLease]) -> Sequence[Operation]:
+    def index(
+        self, old: Job | None, new: Job, timers: Mapping[bytes, OwnLease], expiry: int = 0
+    ) -> Sequence[Operation]:
         """What a change does to the other keys of the job, but for `_waits` and `_end_claims`.
 
-        `timers`: the new ones, by key.
+        `timers`: the new ones, by key. `expiry`: the lease of its document, if it is kept for a time.
         """
         operations: list[Operation] = [timer.put for timer in timers.values()]
+        operations += entry_changes(self.prefix, old, new, expiry)
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
         after = job_model.queue_name(new) if new.state == QUEUED else b""
@@ -529,6 +530,10 @@ class JobTable:
         if entry:
             operations += [Put(key, entry), Put(self.prefix + entry, INDEXED)]
         return operations
+
+    def removal(self, job: Job) -> Sequence[Operation]:
+        """What deletes a job that has ended: its document and its entries. Commit it only if the job is `unchanged`."""
+        return [Delete(self.job_key(job.id)), *entry_changes(self.prefix, job, None)]
 
     async def _end_claims(
         self, old: Job | None, new: Job, claims: Sequence[KeyValue] | None

@@ -173,3 +173,11 @@ async def test_kept_jobs_end_without_a_read_each_and_none_is_removed_early(clust
         assert (await kv.lease_ttl((await kv.get_kv(f"jobs/j/j{number}")).lease)).remaining > 19.9
         cluster.advance(0.05)
     assert sum(reads) < 30
+
+
+async def test_the_entry_of_a_kept_job_in_the_index_by_state_ends_with_it(cluster, kv, jobs):
+    await jobs.submit("x", job_id="a", keep=20)
+    await jobs.cancel("a")
+    assert await kv.count("jobs/is/cancelled/") == 1
+    cluster.advance(30)
+    assert await kv.count("jobs/is/cancelled/") == await kv.count("jobs/j/") == 0
