@@ -168,6 +168,18 @@ def test_an_old_client_neither_shortens_nor_holds_up_the_delays_in_the_index(old
     assert new.show("a").state == "cancelled"
 
 
+def test_old_clients_keep_the_index_by_resources_right(old, new, release, cluster):
+    new.submit("x", job_id="a", resources={"gpu": 1})
+    new.submit("x", job_id="b", resources={"gpu": 1})
+    old("submit", "x", job_id="c", **({} if release == old_version.FIRST_RELEASE else {"resources": {"gpu": 1}}))
+    new.submit("x", job_id="d")
+    assert old("cancel", "a") == ["a", "cancelled"]
+    new.retry("a")
+    assert [new.claim(5).id for _ in range(4)] == ["a", "b", "c", "d"]
+    with raftkv.Client(cluster.endpoints) as kv:
+        assert kv.get_prefix("train/q/") == []
+
+
 def test_lists_by_state_have_what_an_old_client_has_just_changed(old, new, monkeypatch):
     monkeypatch.setattr(listing, "SMALL_QUEUE_JOBS", 0)
     monkeypatch.setattr(listing, "CHECKPOINT_REVISIONS", 0)

@@ -12,11 +12,12 @@ from dataclasses import asdict
 from time import time
 from typing import Any
 
-from raftkv import Client
+from raftkv import Client, NewJob
 from raftkv.client.blocking.jobs import JobClaim, Jobs
+from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.jobs.model import Job
-from raftkv.errors import FencingTokenStale, JobNotFound, RaftKVError
+from raftkv.errors import FencingTokenStale, JobNotFound, JobState, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
@@ -150,16 +151,23 @@ def submit(call: Call) -> None:
         "after": max(call.seconds("--at") - time(), 0.0) or call.seconds("--after"),
         **{name.strip("-").replace("-", "_"): call.seconds(name) for name in DURATIONS},
     }
-    jobs, found = jobs_of(call), []
-    for number, payload in enumerate(payloads, 1):
-        own_id = f"{job_id}.{number}" if job_id and call.flag("--lines") else job_id
-        job = jobs.submit(payload, job_id=own_id, **options)
+    new = [
+        NewJob(payload, job_id=f"{job_id}.{number}" if job_id and call.flag("--lines") else job_id, **options)
+        for number, payload in enumerate(payloads, 1)
+    ]
+    try:
+        found = jobs_of(call).submit_all(new)
+    except RaftKVError as error:
+        if call.output != "json":  # a script has to know which lines need not be submitted again
+            for submitted in error.details.get("submitted", ()):
+                write_line(submitted)
+        raise
+    for job in found:
         if job.has_ended:
             again = "" if job.state == "succeeded" else f"; {run_again(call, job.id)}"
             write_message("job", f"job {job.id} has already ended ({job.state}): nothing was submitted{again}")
         if call.output != "json":
             write_line(job.id)
-        found.append(job)
     if call.output == "json":
         write_json([asdict(job) for job in found] if call.flag("--lines") else asdict(found[0]))
 
@@ -243,6 +251,8 @@ def work(call: Call) -> int:
         wait_to_acquire(call, name, jobs.claim, lambda: waiting) as held,
     ):
         outcome, report = run_job(call, held, signals)
+        if not outcome.stopped_by:
+            expect_back(jobs, held.id, held.token)
         try:
             # The code does not say who wanted the end: a stopped training may exit with 0, and `kill 0` gives 143.
             if outcome.stopped_by:
@@ -263,6 +273,18 @@ def work(call: Call) -> int:
                 raise
             raise lost_in_outage(f"job {held.id}", outcome, error) from None
         return outcome.code
+
+
+def expect_back(jobs: Jobs, job_id: str, token: int) -> None:
+    """The worker is usually a loop of the shell, which has no process in the queue between two jobs."""
+    run(jobs._async._workers.expect_back(job_id, token))
+
+
+def reporting_jobs(call: Call) -> Jobs:
+    """The queue, for the report that ends a claim."""
+    jobs = jobs_of(call)
+    expect_back(jobs, *id_and_token(call))
+    return jobs
 
 
 def run_job(call: Call, held: JobClaim, signals: StopSignals) -> tuple[Outcome, str]:
@@ -307,12 +329,12 @@ def heartbeat(call: Call) -> None:
 
 
 def complete(call: Call) -> None:
-    show_state(call, jobs_of(call).complete(*id_and_token(call), call.arguments.get("RESULT", "")))
+    show_state(call, reporting_jobs(call).complete(*id_and_token(call), call.arguments.get("RESULT", "")))
 
 
 def fail(call: Call) -> None:
     error = call.arguments.get("ERROR", "failed")
-    show_state(call, jobs_of(call).fail(*id_and_token(call), error, retry=not call.flag("--no-retry")))
+    show_state(call, reporting_jobs(call).fail(*id_and_token(call), error, retry=not call.flag("--no-retry")))
 
 
 def nack(call: Call) -> None:
@@ -383,26 +405,14 @@ def watch(call: Call) -> None:
 
 def wait(call: Call) -> None:
     """Waits for the end of a job. Raises Failed unless it has succeeded, and JobNotFound if it was removed before."""
-    job = at_end(call, jobs_of(call), call.arguments["ID"])
+    call.opened.enter_context(warnings_on_stderr(call.verb))
+    try:
+        job = jobs_of(call).wait(call.arguments["ID"])
+    except JobState as error:
+        raise Failed(f"{error.message}: {run_again(call, error.details['needed'])}") from None
     call.show(asdict(job), bytes_of(f"{job.result}\n") if job.result else b"")
     if job.state != "succeeded":
         raise Failed(f"job {job.id} is {job.state}" + (f": {job.error}" if job.error else ""))
-
-
-def at_end(call: Call, jobs: Jobs, job_id: str) -> Job:
-    """The job when it has ended. Raises Failed if it cannot start, because a job that it needs has not succeeded."""
-    for job in jobs.watch(job_id):
-        if job.has_ended:
-            return job
-        for needed in job.waits_for:
-            try:
-                state = at_end(call, jobs, needed).state
-            except JobNotFound:
-                jobs.reap()  # the job has failed, if nobody has told it yet
-                break
-            if state != "succeeded" and needed in job.needs:
-                raise Failed(f"job {job_id} waits for {needed}, which is {state}: {run_again(call, needed)}")
-    raise JobNotFound(f"job {job_id!r} was removed")
 
 
 ACTIONS = {
@@ -452,7 +462,8 @@ VERB = Verb(
         "Then run heartbeat ID TOKEN at least once per --ttl, and finally complete ID TOKEN or fail ID TOKEN. "
         "An outdated token is refused. wait ID waits for the end of a job, and prints its result; exit code 1: "
         "it has not succeeded. pause starts no more jobs of the queue until resume. workers lists the workers, and "
-        "which machines are set aside because job after job has failed there; reinstate WORKER gives one jobs again."
+        "which machines are set aside because jobs have failed there and then succeeded elsewhere; "
+        "reinstate WORKER gives one jobs again."
     ),
     actions=ACTIONS,
     arguments=(

@@ -24,10 +24,9 @@ from raftkv.client.recipes.jobs import delays
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.leases import remaining_s
 from raftkv.client.recipes.jobs.listing import Listing
-from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, Job
 from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.table import INDEXED, Change, JobTable, batches, is_own_entry
-from raftkv.client.recipes.jobs.workers import WorkerTable
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Get, ModRevision, Put, Range, exists, missing
 from raftkv.common.units import Revision
@@ -199,8 +198,6 @@ class Upkeep:
             else:
                 return None
             if changed is not None:
-                if changed.failed_on and job.state == RUNNING and changed.state != TIMED_OUT and job.workers == 1:
-                    await WorkerTable(table, None).on_failure(changed.failed_on[-1])
                 return changed
 
     async def end_lost(self) -> Sequence[str]:
