@@ -8,6 +8,7 @@ from functools import partial
 from time import monotonic, sleep, time
 from typing import Any, Callable, Final, Iterator, Sequence
 
+import raftkv
 from raftkv.client import engine_choice
 from raftkv.client.aio.engine import AsyncBaseEngine
 from raftkv.client.aio.home_loop import running_loop
@@ -29,7 +30,6 @@ from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
 from raftkv.server.store.watch.delivery import WatchHub
 from raftkv.server.store.watch.watcher import Batch
-from raftkv.server.upkeep import RETRY_S
 from raftkv.testing import earlier_clients, refusals
 from raftkv.testing.pace import Pace
 from raftkv.testing.upkeep import MemoryUpkeep
@@ -40,6 +40,7 @@ from raftkv.wire.commands import (
     LEASE_TTL,
     OK,
     READS,
+    RESERVED,
     WITH_KEYS,
     Answer,
     Command,
@@ -265,7 +266,7 @@ class Cluster:
         if operation == PING:
             return [OK]
         if operation == MEMBERS:
-            return [OK, [MEMBER]]
+            return [OK, [{**MEMBER, "version": raftkv.__version__}]]
         if operation == STATUS:
             return [OK, {**MEMBER, "role": "leader", "term": 1, "leader": "n1", "revision": self.store.revision}]
         if operation not in READS and operation not in CLIENT_WRITES:
@@ -284,7 +285,7 @@ class Cluster:
         at_ms = round(1000 * (self.started_at + self.now_s))
         data = encode_batch(at_ms, [[session, register, ack_below, None, 0, [command]]])
         ((answer,),) = self.store.apply(Entry(self.store.applied_index + 1, 1, ENTRY_COMMANDS, data))
-        if command[0] == LEASE_GRANT and answer[0] == OK:
+        if (command[2] if command[0] == RESERVED else command)[0] == LEASE_GRANT and answer[0] == OK:
             self._renew(answer[2])
         if (pool_deadline_ms := self.store.pool_deadline_ms) is not None:
             self.expect(pool_deadline_ms / 1000 - self.started_at)
@@ -314,10 +315,9 @@ class Cluster:
         if pool_deadline_ms is not None and pool_deadline_ms <= 1000 * (self.started_at + self.now_s) + 1:
             self._apply([POOL_TICK, 0])
         if self._upkeep is not None:
-            lost_keys = [key for key, _ in self.store.leases.lost_keys]
+            lost_keys = list(self.store.leases.lost_keys)
             self.store.leases.lost_keys.clear()
-            if not self._upkeep.look_at(lost_keys):
-                self.expect(self.now_s + RETRY_S)
+            self.expect(self._upkeep.look_at(lost_keys, self.now_s))
 
     def _renew(self, lease_id: int) -> int:
         """Returns the TTL in ms; 0 if there is no such lease."""

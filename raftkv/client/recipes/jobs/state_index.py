@@ -46,10 +46,13 @@ def id_of_entry(name: bytes) -> str:
     return "" if found is None else as_id(found[1])
 
 
-def entry_changes(prefix: bytes, old: Job | None, new: Job | None) -> Sequence[Operation]:
-    """What a change of a job does to this index. `old` is None for a new job, and `new` for one that is removed."""
+def entry_changes(prefix: bytes, old: Job | None, new: Job | None, expiry: int = 0) -> Sequence[Operation]:
+    """What a change of a job does to this index. `old` is None for a new job, and `new` for one that is removed.
+
+    `expiry`: the lease of the document, whose end has to remove the entry, too.
+    """
     before, after = (entry_key(prefix, job) if job and job.state in INDEXED_STATES else b"" for job in (old, new))
     operations: list[Operation] = [Delete(before)] if before and before != after else []
     if after:  # also if the state stays: an older client may have written the job without an entry
-        operations.append(Put(after, ENTRY_VALUE))
+        operations.append(Put(after, ENTRY_VALUE, lease=expiry))
     return operations

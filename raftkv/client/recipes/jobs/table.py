@@ -9,7 +9,8 @@
 | `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |
 | `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
 | `p/ID`, `h/ID` | `h/ID`: it has a progress limit. `p/ID`: that has not passed. Its lease is renewed by reports of progress |
-| `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` is on a lease that is never renewed, and TIME is only for the order |
+| `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` exists until then, and TIME is only for the order |
+| `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
 | `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
 | `n`, `paused` | the last order number; no job starts |
@@ -32,6 +33,7 @@ from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.names import printable
 from raftkv.client.recipes.base.paging import page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.state_index import entry_changes, marked
@@ -327,14 +329,16 @@ class JobTable:
         # A single change needs no nested transaction, unless the caller has to know which condition has failed.
         is_nested = len(changes) != 1 or bool(conditions)
         while True:
-            plans = [await self._plan(change) for change in changes]
+            placement = Placement(self.kv, self.prefix)
+            plans = [await self._plan(change, placement) for change in changes]
             wake_up = [wake_workers(self.prefix)] if any(plan.wakes_workers for plan in plans) else []
+            guards = [self.kv.txn().then(*placement.guards())] if placement.guards() else []
             txn = self.kv.txn()
             if is_nested:
                 parts = [self.kv.txn().if_(*plan.conditions).then(*plan.operations) for plan in plans]
-                txn = txn.if_(*conditions).then(*parts, *wake_up, *also).else_(*otherwise)
+                txn = txn.if_(*conditions).then(*parts, *guards, *wake_up, *also).else_(*otherwise)
             else:
-                txn = txn.if_(*plans[0].conditions).then(*plans[0].operations, *wake_up, *also)
+                txn = txn.if_(*plans[0].conditions).then(*plans[0].operations, *guards, *wake_up, *also)
             try:
                 done = await reserve.commit(self.kv, txn, ends_work=all(plan.ends_work for plan in plans))
                 break
@@ -343,7 +347,8 @@ class JobTable:
                 kept_times = {plan.new.kept_s for plan in plans if plan.has_expiry}
                 for kept_s in sorted(kept_times):
                     await self.expiry_leases.retire(kept_s)
-                if await revoke_all(self.kv, granted) == len(granted) and not kept_times:
+                has_timer_ended = await revoke_all(self.kv, granted) < len(granted)
+                if not (has_timer_ended or kept_times or await placement.has_closed()):
                     raise  # otherwise the time was over before the transaction arrived
                 if is_nested and any(plan.new.state == RUNNING for plan in plans):
                     raise  # the lease of the claims may be the missing one, and then no repetition could succeed
@@ -352,11 +357,11 @@ class JobTable:
         answers = done.responses[len(done.responses) - len(also) :] if done.succeeded else done.responses
         return Written(done.succeeded or not is_nested, jobs, answers, done.revision)
 
-    async def _plan(self, change: Change) -> _Plan:
+    async def _plan(self, change: Change, placement: Placement) -> _Plan:
         old = change.old
         new = change.new.signed(self.kv._user_name, old)
         before = missing(self.job_key(new.id)) if old is None else self.unchanged(old)
-        superfluous = await self._timers_of(old, new)
+        ended_timers = await self._timers_of(old, new)
         claims_unchanged, ends_of_claims = await self._end_claims(old, new, change.claims)
         added, dropped = self._waits(old, new)
         # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is
@@ -364,14 +369,20 @@ class JobTable:
         await self._commit_all(added[WAITS_AT_ONCE:])
         # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
         ends_work = old is not None and (change.ends_claim or new.has_ended or RUNNING == old.state != new.state)
+        times = self._new_timers(old, new)
+        is_delayed = self.delay_key(new.id) in times
+        entry = await placement.place(new, ends_work=ends_work) if is_delayed else b""
+        if entry:
+            del times[self.delay_key(new.id)]
         timers = {
             key: await grant_for(self.kv, key, time_s, ends_work=ends_work, holds=new.state == RUNNING)
-            for key, time_s in self._new_timers(old, new).items()
+            for key, time_s in times.items()
         }
         expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
         operations = [
             Put(self.job_key(new.id), marked(new.pack()), lease=expiry),
-            *self.index(old, new, timers),
+            *self.index(old, new, timers, expiry),
+            *self._delay_entries(new.id, ended_timers, entry),
             *ends_of_claims,
             *added[:WAITS_AT_ONCE],
             *dropped[:WAITS_AT_ONCE],
@@ -381,7 +392,7 @@ class JobTable:
             claims_unchanged = [*claims_unchanged, CreateRevision(self.need_prefix(new.id), prefix=True) == 0]
         elif new.has_ended:
             operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
-        wakes = new.state == QUEUED or self.delay_key(new.id) in timers or (new.workers > 1 and new.state == RUNNING)
+        wakes = new.state == QUEUED or is_delayed or (new.workers > 1 and new.state == RUNNING)
         return _Plan(
             new,
             [before, *change.conditions, *claims_unchanged],
@@ -390,7 +401,7 @@ class JobTable:
             wakes,
             has_expiry=bool(expiry),
             granted=[timer.id for timer in timers.values()],
-            superfluous=superfluous,
+            superfluous=[timer.lease for timer in ended_timers if has_own_lease(timer)],
             afterwards=dropped[WAITS_AT_ONCE:],
         )
 
@@ -482,13 +493,15 @@ class JobTable:
         for first in range(0, len(operations), WAITS_AT_ONCE):
             await self.kv.txn().then(*operations[first : first + WAITS_AT_ONCE]).commit()
 
-    def index(self, old: Job | None, new: Job, timers: Mapping[bytes, OwnLease]) -> Sequence[Operation]:
+    def index(
+        self, old: Job | None, new: Job, timers: Mapping[bytes, OwnLease], expiry: int = 0
+    ) -> Sequence[Operation]:
         """What a change does to the other keys of the job, but for `_waits` and `_end_claims`.
 
-        `timers`: the new ones, by key.
+        `timers`: the new ones, by key. `expiry`: the lease of its document, if it is kept for a time.
         """
         operations: list[Operation] = [timer.put for timer in timers.values()]
-        operations += entry_changes(self.prefix, old, new)
+        operations += entry_changes(self.prefix, old, new, expiry)
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
         after = job_model.queue_name(new) if new.state == QUEUED else b""
@@ -512,8 +525,17 @@ class JobTable:
             operations.append(Delete(self.prefix + b"s/" + job_model.delay_name(old)))
             if not new.starts:
                 operations.append(Delete(self.delay_key(new.id)))
-        if self.delay_key(new.id) in timers:
+        if new.starts and (old is None or old.starts != new.starts):
             operations.append(Put(self.prefix + b"s/" + job_model.delay_name(new), INDEXED))
+        return operations
+
+    def _delay_entries(self, job_id: str, ended_timers: Sequence[KeyValue], entry: bytes) -> Sequence[Operation]:
+        """What a change does to the index of delays. `entry`: the name of the job's new entry, if it gets one."""
+        key = self.delay_key(job_id)
+        before = [entry_name(timer, job_id) for timer in ended_timers if timer.key == key]
+        operations: list[Operation] = [Delete(self.prefix + name) for name in before if name not in (b"", entry)]
+        if entry:
+            operations += [Put(key, entry), Put(self.prefix + entry, INDEXED)]
         return operations
 
     def removal(self, job: Job) -> Sequence[Operation]:
@@ -553,10 +575,10 @@ class JobTable:
             timers[self.delay_key(new.id)] = max(new.starts - time(), 0.001)
         return timers
 
-    async def _timers_of(self, old: Job | None, new: Job) -> list[int]:
-        """The leases of the timers that a change makes superfluous.
+    async def _timers_of(self, old: Job | None, new: Job) -> list[KeyValue]:
+        """The timers that a change makes superfluous.
 
-        Those of clients up to version 0.3.0 cannot be told from the leases of others, and are left to expire.
+        The leases of clients up to version 0.3.0 cannot be told from those of others, and are left to expire.
         """
         keys = []
         if old is not None and old.state == RUNNING and new.state != RUNNING:
@@ -565,7 +587,7 @@ class JobTable:
         if old is not None and old.starts and old.starts != new.starts:
             keys.append(self.delay_key(old.id))
         found = [await self.kv.get_kv(key) for key in keys]
-        return [kv.lease for kv in found if kv is not None and has_own_lease(kv)]
+        return [kv for kv in found if kv is not None]
 
 
 def is_own_entry(entry: KeyValue, *, is_named_by_job: bool) -> bool:
