@@ -39,6 +39,9 @@ CORRECTED = {
     r"served / keys / .+/k/\d+ is gone": (
         "its value named a lease that could be another user's; older clients still write their own"
     ),
+    r"served / keys / [^/]+/[af]/[^/]+ is gone": (
+        "a failed attempt counted against its machine although the job had not succeeded elsewhere"
+    ),
     r'requests / pool\("p"\)\.(create|set)\(': (
         "the older commands replace all quotas when one is set; the client still sends them to older members"
     ),

@@ -14,7 +14,6 @@ from typing import Any
 
 from raftkv import Client, NewJob
 from raftkv.client.blocking.jobs import JobClaim, Jobs
-from raftkv.client.recipes.base.adapter import run
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, RaftKVError
@@ -252,7 +251,7 @@ def work(call: Call) -> int:
     ):
         outcome, report = run_job(call, held, signals)
         if not outcome.stopped_by:
-            expect_back(jobs, held.id, held.token)
+            jobs._expect_back(held.id, held.token)
         try:
             # The code does not say who wanted the end: a stopped training may exit with 0, and `kill 0` gives 143.
             if outcome.stopped_by:
@@ -275,15 +274,10 @@ def work(call: Call) -> int:
         return outcome.code
 
 
-def expect_back(jobs: Jobs, job_id: str, token: int) -> None:
-    """The worker is usually a loop of the shell, which has no process in the queue between two jobs."""
-    run(jobs._async._workers.expect_back(job_id, token))
-
-
 def reporting_jobs(call: Call) -> Jobs:
     """The queue, for the report that ends a claim."""
     jobs = jobs_of(call)
-    expect_back(jobs, *id_and_token(call))
+    jobs._expect_back(*id_and_token(call))
     return jobs
 
 

@@ -261,6 +261,10 @@ class Jobs(WorkQueue):
         """
         return run(self._async.workers())
 
+    def _expect_back(self, job_id: str, token: Revision) -> None:
+        """For the command line: its worker is usually a loop of the shell, which has no process between two jobs."""
+        run(self._async._expect_back(job_id, token))
+
     def reinstate(self, worker: str) -> None:
         """Let the machine of a worker that was set aside claim jobs again, as after its repair."""
         run(self._async.reinstate(worker))

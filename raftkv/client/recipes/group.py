@@ -26,7 +26,7 @@ from raftkv.client.sansio.txn import CreateRevision, Get, Put, missing
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, InvalidRequest, LeaseNotFound, RaftKVError
 
-_QUEUE_TABLES: Final = frozenset({b"a", b"c", b"d", b"f", b"idle", b"j", b"k", b"lookout", b"p", b"t", b"u", b"v"})
+_QUEUE_TABLES: Final = frozenset(b"a back c counted d e f idle is j k lookout p t u v".split())
 """Below which names jobs and queues have keys with a lease (jobs/table.py, jobs/workers.py, queue.py, idle_workers.py).
 """
 

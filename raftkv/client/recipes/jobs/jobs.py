@@ -476,6 +476,10 @@ class AsyncJobs(AsyncWorkQueue):
         """
         return await self._workers.list()
 
+    async def _expect_back(self, job_id: str, token: Revision) -> None:
+        """For the command line: its worker is usually a loop of the shell, which has no process between two jobs."""
+        await self._workers.expect_back(job_id, token)
+
     async def reinstate(self, worker: str) -> None:
         """Let the machine of a worker that was set aside claim jobs again, as after its repair."""
         await self._workers.reinstate(as_text(worker))

@@ -56,10 +56,10 @@ class Submitter:
         stored = {job.id: job for job in await self._table.find_all(named) if job is not None}
         new: dict[str, Job] = {}
         for job in made:
-            if (earlier := stored.get(job.id) or new.get(job.id)) is not None:
-                _check_same(earlier, job)
-            else:
-                new[job.id] = job
+            if job.id in stored:
+                _check_same(stored[job.id], job)
+            elif (first := new.setdefault(job.id, job)) is not job and not first.is_same(job):
+                raise InvalidRequest(f"two different jobs of this call have the id {job.id!r}: nothing was submitted")
         jobs = await self._with_waits(list(new.values()))
         self._begin_histories(jobs, held, who)
         try:
@@ -200,6 +200,8 @@ _set: Final = object.__setattr__
 
 def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[str]]:
     """The jobs, the ids that the caller has chosen, and the ids of the jobs on hold. Raises InvalidRequest."""
+    if isinstance(given, str | bytes):
+        raise InvalidRequest("submit_all needs a list of jobs, not one text: use submit")
     made, held = [], set()
     named: dict[str, None] = {}
     for each in given:

@@ -303,3 +303,14 @@ async def test_a_wait_notices_at_once_that_its_job_cannot_succeed(jobs, other, c
     else:
         with pytest.raises(JobState, match=f"waits for {cancelled}, which is cancelled"):
             waiting.result()
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [("abc", "not one text"), ([NewJob("a", job_id="x"), NewJob("b", job_id="x")], "two different jobs")],
+)
+async def test_a_slip_in_the_list_of_jobs_submits_nothing(kv, given, message):
+    jobs = kv.jobs("slips")
+    with pytest.raises(InvalidRequest, match=message):
+        await jobs.submit_all(given)
+    assert await jobs.list() == []
