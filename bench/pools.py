@@ -18,9 +18,7 @@ from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.pools import commands
 from raftkv.server.store.store import Store
 from raftkv.wire import pools as wire
-from raftkv.wire.builders import upgrade_format
-from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, OK, PUT, encode_batch
-from raftkv.wire.versions import TEAMS_FORMAT
+from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE, LIMITS_SET, OK, PUT, encode_batch
 
 # Each scenario has backfill, weights of age and staleness, and one small machine, and no two requests are alike.
 SCENARIOS: dict[str, dict[str, Any]] = {
@@ -45,7 +43,7 @@ class Fleet:
         self.scenario, self.random = scenario, Random(1)
         self.index = self.now_ms = self.count = 0
         if has_teams:
-            self.apply(upgrade_format(TEAMS_FORMAT))
+            self.apply([LIMITS_SET, 0, {"pools_max": 1_000}])  # it upgrades the format
         settings = {"backfill": True, "age_weight": 100, "staleness_weight": 3, "classes": {"low": 0, "high": 50}}
         if "quota" in scenario:
             settings["quotas"] = {"*": {"gpu": scenario["quota"]}}

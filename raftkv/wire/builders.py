@@ -31,7 +31,6 @@ from raftkv.wire.commands import (
     SORT_NONE,
     TXN,
     UNCOUNTED,
-    UPGRADE_FORMAT,
     Command,
 )
 from raftkv.wire.pools import POOL_TICK
@@ -166,10 +165,6 @@ def backup_read(backup_id: int, offset: int, size_bytes: int) -> Command:
 def alarm(member_id: int, kind: int, *, is_on: bool) -> Command:
     """Raise or clear an operator's alarm. The kinds are in alarms.py."""
     return [ALARM, 0, member_id, kind, is_on]
-
-
-def upgrade_format(store_format: int) -> Command:
-    return [UPGRADE_FORMAT, 0, store_format]
 
 
 def downgrade(version: str) -> Command:

@@ -28,7 +28,6 @@ Writes carry at position 1 their session sequence (0: no session). Reads carry a
 | SET_ALARM | op, 0, node_id, on: that member's store is over its quota, or no more (proposed by members only) |
 | RECORD_MEMBER | op, 0, node_id, name, peer_address, wants_vote: known to all before a configuration names it (proposed by the leader) |
 | FORGET_MEMBER | op, 0, node_id: a recorded member that no configuration names (proposed by the leader) |
-| UPGRADE_FORMAT | op, 0, format (wire/versions.py): the store has at least this format from now on (proposed by the leader) |
 | LIMITS_SET | op, seq, {name: value}: change limits of the cluster (wire/limit_changes.py) |
 | LIMITS | op, flags (SERIALIZABLE) |
 | ALARM | op, seq, member id (any number), kind (wire/alarms.py), on: raise or clear an alarm |
@@ -61,7 +60,7 @@ to the end.
 | RANGE | revision, key-values, more, count |
 | LEASE_TTL | revision, remaining_ms (-1: no such lease), ttl_ms as granted, attached keys |
 | LEASES | revision, [lease id, ...] in any order |
-| PUBLISH_MEMBER, CREATE_CLUSTER, SET_ALARM, RECORD_MEMBER, FORGET_MEMBER, UPGRADE_FORMAT | revision |
+| PUBLISH_MEMBER, CREATE_CLUSTER, SET_ALARM, RECORD_MEMBER, FORGET_MEMBER | revision |
 | LIMITS_SET | revision |
 | LIMITS | revision, {name: value} |
 | ALARM | revision, [[member id, kind], ...]: the alarm that was raised or cleared |
@@ -111,7 +110,6 @@ RECORD_MEMBER: Final = 38
 FORGET_MEMBER: Final = 39
 ALARM: Final = 40
 DOWNGRADE: Final = 41
-UPGRADE_FORMAT: Final = 42
 GET: Final = 64
 RANGE: Final = 65
 LEASE_TTL: Final = 66
@@ -148,7 +146,6 @@ SYSTEM_WRITES: Final = frozenset(
         SET_ALARM,
         RECORD_MEMBER,
         FORGET_MEMBER,
-        UPGRADE_FORMAT,
         ISSUE_TOKEN,
         POOL_TICK,
     }

@@ -13,7 +13,7 @@ the first write that needs it. Older versions refuse a store of a newer format.
 import re
 from typing import Final, TypeAlias
 
-from raftkv.wire.commands import CLIENT_WRITES, LIMITS_SET, RESERVED, SYSTEM_WRITES, TAKE, UPGRADE_FORMAT
+from raftkv.wire.commands import CLIENT_WRITES, LIMITS_SET, RESERVED, SYSTEM_WRITES, TAKE
 from raftkv.wire.pools import POOL_ASK, POOL_ASK_LARGE, POOL_CONFIGURE, POOL_SET_MACHINES
 from raftkv.wire.users import ROLE_SET_QUOTA
 
@@ -30,7 +30,6 @@ SINCE: Final[dict[int, Version]] = {
     TAKE: (0, 3, 0),
     RESERVED: (0, 3, 1),
     ROLE_SET_QUOTA: (0, 3, 2),
-    UPGRADE_FORMAT: (0, 3, 2),
     LIMITS_SET: (0, 3, 2),
 }
 

@@ -9,12 +9,12 @@ import pytest
 from raftkv.server.store.pools import commands, ladder, line, schedule
 from raftkv.server.store.pools.model import Request
 from raftkv.server.store.pools.requests import Requests
-from raftkv.wire.builders import upgrade_format
 from raftkv.wire.commands import LEASE_GRANT, LEASE_REVOKE
 from raftkv.wire.pools import POOL_ASK, POOL_QUEUE, POOL_RELEASE, POOL_SET, POOL_SET_MACHINES, POOL_TICK, POOL_WHY
 from raftkv.wire.versions import TEAMS_FORMAT
 from tests.properties.pool_rules import Rules
 from tests.properties.test_pools import LEASES, Pair
+from tests.unit.server.store.stores import UPGRADE_FORMAT
 
 MACHINES = ("m1", "m2", "m3", "m4", "m5")
 TENANTS = ("", "ann", "bob")
@@ -123,7 +123,7 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
         upgrade_at = random.choice([0, 0, 20, 99])
         for place, entry in enumerate(history(random, pair, 50)):
             if place == upgrade_at:
-                pair.apply([upgrade_format(TEAMS_FORMAT)])
+                pair.apply([UPGRADE_FORMAT])
             if place >= upgrade_at and random.random() < 0.08:
                 name, share, weights = random.choice("abm"), random.random() < 0.8, random.choice([{}, {"ann": 3}])
                 for member in pair.members:

@@ -32,7 +32,7 @@ from raftkv.server.raft.messages import ENTRY_COMMANDS, Entry
 from raftkv.server.raft.node import Raft
 from raftkv.server.replica.admission import refusal_of_reads, refusal_of_reserved, refusal_of_user, refusal_of_writes
 from raftkv.server.replica.forwarding import Forwarder, Forwarding
-from raftkv.server.replica.groups import LEADER_ONLY, NEVER_MS, NOBODY, Group
+from raftkv.server.replica.groups import LEADER_ONLY, Group
 from raftkv.server.replica.leader_wait import LeaderWait
 from raftkv.server.replica.lessor import Lessor
 from raftkv.server.replica.no_store import NoStore, StoreCheck
@@ -47,7 +47,6 @@ from raftkv.server.replica.watch_service import BARRIER, WatchService
 from raftkv.server.replica.write_queue import OnDropped, ProposedWrites, WriteQueue
 from raftkv.server.replica.writers import Writers
 from raftkv.server.store.auth.access import Access
-from raftkv.wire import builders
 from raftkv.wire.commands import (
     FAILED,
     OK,
@@ -62,10 +61,9 @@ from raftkv.wire.commands import (
     failure,
 )
 from raftkv.wire.identity import MEMBER
-from raftkv.wire.pools import POOL_WRITES
 from raftkv.wire.protocol import CHANGE_MEMBERS, REPORT
 from raftkv.wire.settings import LimitsInForce
-from raftkv.wire.versions import FIRST_RELEASE, SINCE, TEAMS_FORMAT, Version, read_version, show_version
+from raftkv.wire.versions import FIRST_RELEASE, SINCE, Version, read_version, show_version
 
 
 class ServiceStats(NamedTuple):
@@ -314,22 +312,11 @@ class Service:
             self._write_queue.on_dropped(group, refusal)
             group.refuse(refusal)
             return
-        if store.auth.enabled and store.cluster.format < TEAMS_FORMAT:
-            self._upgrade_format_for(group)
         is_unlimited = group.caller.user is None and COUNTED.isdisjoint(map(_operation_of, group.commands))
         admitted = group if is_unlimited else self._shares.admit(store, group)
         if admitted is not None:
             self._write_queue.add(admitted, self.now_ms)
         self.run_queue.schedule(WRITES)
-
-    def _upgrade_format_for(self, group: Group) -> None:
-        """Pools separate users from TEAMS_FORMAT on, so the first write of a user to a pool upgrades the store.
-
-        While a member has an older version, the write follows the rules of the first format.
-        """
-        upgrade = [builders.upgrade_format(TEAMS_FORMAT)]
-        if any(command[0] in POOL_WRITES for command in group.commands) and not self._version_gate.refusal(upgrade):
-            self._write_queue.add_first(Group(NOBODY, [0], upgrade, deadline_ms=NEVER_MS, caller=MEMBER), self.now_ms)
 
     def submit_reads(self, group: Group) -> None:
         """Answer the group with linearizable reads. Works on any member that can reach the leader."""

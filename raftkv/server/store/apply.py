@@ -64,14 +64,12 @@ from raftkv.wire.commands import (
     SET_ALARM,
     TAKE,
     TXN,
-    UPGRADE_FORMAT,
     Answer,
     Command,
     failure,
 )
 from raftkv.wire.protocol import SESSION_ID_BYTES
 from raftkv.wire.validate import count_plain_puts, validate
-from raftkv.wire.versions import NEWEST_FORMAT
 
 _INT64_MIN: Final = -(2**63)
 _INT64_MAX: Final = 2**63 - 1
@@ -439,18 +437,6 @@ def _forget_member(state: State, command: Command) -> Answer:
     return [OK, state.mvcc.revision]
 
 
-def _upgrade_format(state: State, command: Command) -> Answer:
-    if len(command) != 3 or type(command[2]) is not int:
-        raise InvalidRequest("UPGRADE_FORMAT needs the number of a format")
-    if command[2] > NEWEST_FORMAT:
-        raise Corruption(
-            f"the log raises the store to format {command[2]}, which this version of raftkv does not know: "
-            "upgrade this member; its data is intact"
-        )
-    state.upgrade_format(command[2])
-    return [OK, state.mvcc.revision]
-
-
 def _alarm(state: State, command: Command) -> Answer:
     validate(command, state.cluster.settings)
     member, kind, on = command[2:]
@@ -495,7 +481,6 @@ _HANDLERS: Final[dict[int, Callable[[State, Command], Answer | Steps[Answer]]]] 
     SET_ALARM: _set_alarm,
     RECORD_MEMBER: _record_member,
     FORGET_MEMBER: _forget_member,
-    UPGRADE_FORMAT: _upgrade_format,
     **AUTH_HANDLERS,
     **POOL_HANDLERS,
     ALARM: _alarm,

@@ -10,10 +10,7 @@ from raftkv.server.replica.groups import Group
 from raftkv.server.replica.service import VersionGate
 from raftkv.server.store import apply
 from raftkv.wire.commands import PUT
-from raftkv.wire.identity import Caller
-from raftkv.wire.pools import POOL_RELEASE
-from raftkv.wire.users import AUTH_ENABLE, ROLE_ADD, USER_ADD, USER_GRANT_ROLE
-from raftkv.wire.versions import FIRST_FORMAT, SINCE, TEAMS_FORMAT
+from raftkv.wire.versions import SINCE
 from tests.unit.server.replica.minicluster import Member, MemoryStorage, MiniCluster
 from tests.unit.server.replica.response_sinks import ResponseRecorder
 
@@ -103,28 +100,3 @@ def test_a_member_older_than_its_published_version_stops(upgraded: MiniCluster, 
     monkeypatch.delitem(apply._HANDLERS, NEXT)
     with pytest.raises(Corruption, match=r"operation 63, which this version of raftkv does not know"):
         write(leader, NEXT)
-
-
-def test_the_first_write_of_a_user_to_a_pool_upgrades_the_format_once_all_members_are_new() -> None:
-    cluster = MiniCluster()
-    for node_id, version in enumerate(("0.3.2", "0.3.2", "0.3.1"), 1):
-        say(cluster, node_id, version)
-    leader = cluster.elect()
-    cluster.pass_time(2_000)
-    release = [POOL_RELEASE, 0, "a", 0]
-
-    def formats_after(command: list, user: str | None = "root") -> set[int]:
-        caller = Caller(user, leader.storage.store.auth.revision)
-        leader.service.submit_writes(Group(ResponseRecorder(), [1], [command], deadline_ms=1 << 40, caller=caller))
-        cluster.pass_time(500)
-        return {member.storage.store.cluster.format for member in cluster.members.values()}
-
-    for command in ([USER_ADD, 0, "root", "", True], [ROLE_ADD, 0, "root"], [USER_GRANT_ROLE, 0, "root", "root"]):
-        formats_after(command, None)
-    formats_after([AUTH_ENABLE, 0], None)
-    assert leader.storage.store.auth.enabled
-    assert formats_after(release) == {FIRST_FORMAT}
-    say(cluster, 3, "0.3.2")
-    cluster.pass_time(2_000)
-    assert formats_after([PUT, 0, b"key", b"value", 0, 0]) == formats_after(release, None) == {FIRST_FORMAT}
-    assert formats_after(release) == {TEAMS_FORMAT}

@@ -10,7 +10,7 @@ from raftkv.server.store.keyspace.lmdb_keyspace import LmdbKeyspace
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.snapshot import SnapshotFile
 from raftkv.server.store.store import Store
-from raftkv.wire.commands import APPEND, DELETE_RANGE, GET, INCREMENT, PUT, RANGE, TXN, Answer, encode_batch
+from raftkv.wire.commands import APPEND, DELETE_RANGE, GET, INCREMENT, LIMITS_SET, PUT, RANGE, TXN, Answer, encode_batch
 
 LIMITS = Limits(map_bytes=64 * MIB)
 TWINS = ("lmdb", "memory")
@@ -101,3 +101,7 @@ class Driver:
 def meta_of(made: SnapshotFile, snapshot_id: int = 7) -> SnapshotMeta:
     configuration = Configuration(frozenset({1}))
     return SnapshotMeta(made.index, made.term, configuration, made.size_bytes, made.checksum, snapshot_id)
+
+
+UPGRADE_FORMAT = [LIMITS_SET, 0, {"pools_max": LIMITS.pools_max}]
+"""A write that changes nothing but the format of the store."""

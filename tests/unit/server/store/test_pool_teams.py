@@ -14,9 +14,9 @@ from raftkv.server.store.pools.model import Pool, Request
 from raftkv.server.store.pools.reads import read_pools
 from raftkv.server.store.pools.requests import Requests
 from raftkv.server.store.pools.schedule import BEHIND_OWN, OVER_QUOTA, choose_grants
-from raftkv.wire.builders import upgrade_format
 from raftkv.wire.pools import POOL_QUEUE, POOL_REQUEST, POOL_SET, POOL_TICK, POOL_WHY
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
+from tests.unit.server.store.stores import UPGRADE_FORMAT
 from tests.unit.server.store.test_pool_schedule import arranged, request, running
 from tests.unit.server.store.test_pools import Bench
 
@@ -24,7 +24,7 @@ from tests.unit.server.store.test_pools import Bench
 class Teams(Bench):
     def __init__(self, **settings: Any) -> None:
         super().__init__()
-        self.done(upgrade_format(TEAMS_FORMAT))
+        self.done(UPGRADE_FORMAT)
         pools = self.store._state.pools
         pools.set_pool("gpus", replace(pools.pools["gpus"], **settings))
         self.done([POOL_TICK, 0])

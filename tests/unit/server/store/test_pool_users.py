@@ -9,7 +9,7 @@ from raftkv.errors import PermissionDenied
 from raftkv.server.store.auth.permissions import Coverage
 from raftkv.server.store.keyspace.memory_keyspace import MemoryKeyspace
 from raftkv.server.store.store import Store
-from raftkv.wire import builders, users
+from raftkv.wire import users
 from raftkv.wire.commands import (
     APPEND,
     DELETE_RANGE,
@@ -25,7 +25,7 @@ from raftkv.wire.commands import (
 from raftkv.wire.pools import GRANT_PREFIX, KEY_PREFIX, REQUEST_PREFIX, grant_key, pool_key, request_key, use_key
 from raftkv.wire.protocol import KEEP_ALIVE, WAIT, WATCH_CREATE
 from raftkv.wire.versions import FIRST_FORMAT, TEAMS_FORMAT
-from tests.unit.server.store.stores import LIMITS, Driver
+from tests.unit.server.store.stores import LIMITS, UPGRADE_FORMAT, Driver
 
 GPU = {"gpu": 1}
 DENIED = "permission_denied"
@@ -164,7 +164,7 @@ def test_the_first_format_keeps_its_rules_and_its_requests_have_no_owner() -> No
     assert teams.ask("fay", "old", tenant="anything", weight=10**9) == "ok"
     assert teams.ask("ann", "new") == DENIED
     assert teams.store.cluster.format == FIRST_FORMAT
-    assert teams.do("root", builders.upgrade_format(TEAMS_FORMAT)) == "ok"
+    assert teams.do("root", UPGRADE_FORMAT) == "ok"
     assert teams.ask("fay", "old", tenant="anything", weight=10**9) == "ok"
     assert teams.ask("ann", "new") == "ok"
     release = pool_requests.release("old", teams.request("old")["token"])
