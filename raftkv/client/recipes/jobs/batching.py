@@ -103,10 +103,10 @@ class Batcher:
         self.task: asyncio.Task[None] | None = None
         """With asyncio, the task of the latest request. The cancellation of one waiter does not end it."""
 
-    def read_ahead(self, lease: LeaseHandle, queued: Sequence[KeyValue], revision: Revision, *, reads_on: bool) -> None:
+    def read_ahead(self, lease: LeaseHandle, queued: Sequence[KeyValue], revision: Revision) -> None:
         """Claim in batches from now on, beginning with these entries of the queue."""
         if self._ahead is None:
-            self._ahead = ReadAhead(self._table, lease, self._partition, queued, revision, reads_on)
+            self._ahead = ReadAhead(self._table, lease, self._partition, queued, revision)
 
     def forget(self) -> None:
         """Claim nothing more until the queue was read again."""

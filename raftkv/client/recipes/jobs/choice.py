@@ -2,7 +2,7 @@
 
 The request that ends a job also reads the next one. So a worker needs two requests for each job, and reads the queue
 only now and then. A job for several workers is not left out: a worker joins it as soon as there is no other job before
-it. The index by what jobs need (kinds.py) lets a worker pass those that it cannot do without reading them.
+it. A worker reads the jobs that it cannot do again only after a further job was queued.
 """
 
 import sys
@@ -13,7 +13,6 @@ from raftkv.client.recipes.base.entry_choice import EntryChoice, random_below
 from raftkv.client.recipes.base.paging import PAGE_KEYS, after, page, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.failures import failures_in
-from raftkv.client.recipes.jobs.kinds import Groups
 from raftkv.client.recipes.jobs.model import QUEUED, Job
 from raftkv.client.recipes.jobs.resources import NO_RESOURCES, has_all
 from raftkv.client.recipes.jobs.table import JobTable
@@ -44,8 +43,6 @@ class QueueView(NamedTuple):
     """How many failures are counted against this machine (failures.py)."""
     others: Sequence[Mapping[str, Any]]
     """The resources of jobs before these that this worker does not have."""
-    plain_end: bytes
-    """From this key on, entries of kind 0 come after a job of another kind that this worker can do. Empty: none do."""
 
     @property
     def is_for_any(self) -> bool:
@@ -100,7 +97,6 @@ class JobChoice(EntryChoice):
         self._demands: dict[int, Mapping[str, Any]] = {0: {}, NO_RESOURCES: {}}
         """What jobs ask for, by `demand_of` their entries."""
         self._prefix = table.prefix + b"q/"
-        self._groups = Groups(table.prefix)
         self._start = b""
         """No entry before this key is for this worker, as long as the queue is unchanged."""
         self._others: list[Mapping[str, Any]] = []
@@ -160,13 +156,13 @@ class JobChoice(EntryChoice):
         last_upkeep, paused, failures, *found = ranges_of(done)
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others = [*self._others] if done.succeeded and start else []
-        queued, start, plain_end = await self._merge_groups(first, skipped, others)
+        queued, start = await self._read_on(first, skipped, others)
 
         shared, singles = None, list(takewhile(is_single, queued))
         if len(singles) < len(queued):
             if random_below(self.spread) >= len(singles):  # the others are for other workers
                 shared, singles = queued[len(singles)], []
-        elif behind and not plain_end:  # those behind are of one kind, and would overtake the others
+        elif behind:
             singles = list(filter(is_single, self._to_try(await self._entries_of(behind[0], []), skipped))) or singles
         near = singles[: self.spread]
         self._start, self._others, self._first = start, others, queued[0].key if queued else b""
@@ -179,68 +175,33 @@ class JobChoice(EntryChoice):
         job = self._next_queued() or await self._read_job()
         count = failures_in(failures.kvs[0]) if failures.kvs else 0
         last = last_upkeep.kvs[0] if last_upkeep.kvs else None
-        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others, plain_end)
+        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others)
 
-    async def _merge_groups(
+    async def _read_on(
         self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]]
-    ) -> tuple[list[KeyValue], bytes, bytes]:
-        """Read on from the first page until it is known which jobs are next for this worker.
+    ) -> tuple[list[KeyValue], bytes]:
+        """Read on from the first page until one has jobs for this worker.
 
-        Returns their entries by priority and submission, the key at which the next read can start, and `plain_end`.
+        Returns their entries, and the key at which the next read can start.
         """
-        groups, limit = self._groups, QUEUED_READ
-        queued: list[KeyValue] = []
-        unread: list[bytes] = []  # for each range that is left unread, the earliest turn that a job in it can have
         first_able = b""
         while True:
             able = await self._entries_of(found, others)
             first_able = first_able or (able[0].key if able else b"")
-            queued += self._to_try(able, skipped)
-            # All jobs of a worker without resources are of kind 0, and so they are in order.
-            if not found.more or (queued and not self._resources):
+            queued = self._to_try(able, skipped)
+            if queued or not found.more:
                 break
-            last = found.kvs[-1]
-            if queued and groups.priority_of(last.key) != groups.priority_of(queued[0].key):
-                unread.append(groups.priority_of(last.key))
-                break
-            group = groups.group_of(last.key)
-            if queued and queued[-1].key.startswith(group):  # its first jobs are known, and the others come later
-                unread.append(groups.turn_of(after(last)))
-                start = groups.behind(last.key)
-            elif self._is_in_group_of_others(last, skipped):
-                start = groups.behind(last.key)
-            else:
-                start = after(last)
-            # Small pages pay only while they pass large groups.
-            passes_many = start != after(last) and found.kvs[len(found.kvs) // 2].key.startswith(group)
-            limit = QUEUED_READ if passes_many else min(4 * limit, PAGE_KEYS)
-            (found,) = await read(self._table.kv, page(self._prefix, limit=limit, start=start))
-        plain_end = b""
-        if self._resources:
-            queued.sort(key=lambda entry: groups.turn_of(entry.key))
-            plain_end = next((groups.turn_of(entry.key) for entry in queued if groups.has_kind(entry.key)), b"")
-        if unread:
-            known_until = min(unread)
-            queued = [entry for entry in queued if groups.turn_of(entry.key) < known_until]
+            (found,) = await read(self._table.kv, page(self._prefix, limit=PAGE_KEYS, start=after(found.kvs[-1])))
         if skipped.left_to:
-            return queued, b"", plain_end  # it has passed jobs that are its own again later
+            return queued, b""  # it has passed jobs that are its own again later
         # If all jobs are for others, none of them is read again until a further one is queued.
-        return queued, first_able or (self._prefix + b"\xff" if others else b""), plain_end
+        return queued, first_able or (self._prefix + b"\xff" if others else b"")
 
     def _to_try(self, able: Iterable[KeyValue], skipped: SkippedJobs) -> list[KeyValue]:
         entries = skipped.without(able)
         if not skipped.left_to:
             return entries
         return [kv for kv in entries if not skipped.is_left(self.resources_of(kv), job_model.workers_of(kv))]
-
-    def _is_in_group_of_others(self, entry: KeyValue, skipped: SkippedJobs) -> bool:
-        """Whether this worker passes the rest of an entry's group."""
-        if not job_model.is_queue_name(entry.key[len(self._prefix) :]):
-            return False
-        wanted = self._demands.get(job_model.demand_of(entry))
-        if wanted is None:
-            return False
-        return skipped.is_left(wanted, 1) or (self._groups.has_kind(entry.key) and not has_all(self._resources, wanted))
 
     async def skip_if_stale(self, entry: KeyValue, skipped: SkippedJobs) -> None:
         """Skip an entry that stands for no queued job, as after damage: otherwise it would be tried without end."""
@@ -270,12 +231,12 @@ class JobChoice(EntryChoice):
         return able
 
     def _reads_behind(self) -> list[Operation]:
-        """With many workers: reads entries behind a random number of the first ones, of the same group."""
+        """With many workers: reads entries behind a random number of the first ones, of the same priority."""
         skipped = random_below(self.spread) if self.spread > QUEUED_READ and self._first else 0
         if not skipped:
             return []
         name = job_model.queue_name_behind(self._first[len(self._prefix) :], skipped)
-        return [page(self._groups.group_of(self._first), limit=QUEUED_READ, start=self._prefix + name)]
+        return [page(self._first[: self._priority_ends], limit=QUEUED_READ, start=self._prefix + name)]
 
     async def _read_job(self) -> Job | None:
         """The next job that still waits."""

@@ -173,8 +173,7 @@ class JobClaimer:
         # A machine with failures may be set aside at any time, which only a read of the queue shows.
         if is_delegated or not is_plain or view.shared is not None or len(view.queued) == 1 or view.failures:
             return False
-        # Jobs with resources are in other ranges of the queue, and only `read_queue` merges those into the order.
-        call.batcher.read_ahead(lease, view.queued, view.revision, reads_on=not self._workers.resources)
+        call.batcher.read_ahead(lease, view.queued, view.revision)
         if not await call.batcher.claim():
             _check_not_stopped()
             return False

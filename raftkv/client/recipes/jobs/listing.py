@@ -20,9 +20,9 @@ from math import inf
 from typing import AsyncIterator, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import monotonic, time
+from raftkv.client.recipes.base.entry_choice import PRIORITY_BYTES
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
-from raftkv.client.recipes.jobs.kinds import Groups
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job
 from raftkv.client.recipes.jobs.state_index import (
     ENTRY_VALUE,
@@ -166,19 +166,18 @@ class Listing:
     # Queued jobs.
 
     async def _first_queued(self, labels: Mapping[str, str] | None, limit: int) -> list[Job]:
-        """The index is grouped by priority and kind (kinds.py). The earliest jobs are among the first of each group."""
+        """The index is grouped by priority. The earliest jobs are among the first of each group."""
         table, revision = self._table, await self._revision()
         prefix, start = table.prefix + b"q/", b""
         found: list[Job] = []
         taken: dict[bytes, int] = {}  # by group
-        groups = Groups(table.prefix)
         while True:
             (entries,) = await read(
                 table.kv, page(prefix, start=start, limit=WINDOW_ENTRIES, keys_only=True, revision=revision)
             )
             names = [name for kv in entries.kvs if job_model.is_queue_name(name := kv.key[len(prefix) :])]
             start = after(entries.kvs[-1]) if entries.more else b""
-            for group, members in groupby(names, lambda name: groups.group_of(prefix + name)):
+            for group, members in groupby(names, lambda name: (prefix + name)[: len(table.prefix) + PRIORITY_BYTES]):
                 ids = [job_model.id_of_queue_name(name) for name in members]
                 while ids and (wanted := limit - taken.get(group, 0)) > 0:
                     count = DOCUMENTS_READ if labels else min(wanted, DOCUMENTS_READ)
@@ -186,7 +185,7 @@ class Listing:
                     taken[group] = taken.get(group, 0) + len(jobs)
                     found, ids = found + jobs, ids[count:]
                 if taken[group] >= limit:
-                    start = max(start, groups.behind(group))
+                    start = max(start, prefix_range_end(group))
             if not entries.more:
                 return _earliest(found, limit)
             if len(found) >= 3 * limit:

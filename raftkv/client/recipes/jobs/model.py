@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, Mapping, Sequence, TypeAlias
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import PRIORITY_MAX
 from raftkv.client.recipes.base.reports import as_text
-from raftkv.client.recipes.jobs.resources import DEMAND, KIND, demand
+from raftkv.client.recipes.jobs.resources import DEMAND, demand
 from raftkv.client.results import KeyValue
 from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.common.units import Revision
@@ -91,8 +91,7 @@ class Job:
     queued, about, in seconds since 1970; 0 if it waits for no time. `runs`: how many jobs were made of one with
     `every`. `link`: where its worker says that more can be seen. `returns`: how often it was given back since its last
     attempt that counts. `unmet`: the jobs that it still waited for when it ended. `priority_before`: that with which it
-    was submitted, if it was changed. `failed_on`: the machines of its failed attempts, by `machine_of`. `kind`: a
-    number for its resources, by which workers find it.
+    was submitted, if it was changed. `failed_on`: the machines of its failed attempts, by `machine_of`.
     """
 
     id: str
@@ -129,7 +128,6 @@ class Job:
     priority_before: int | None = None
     resources: dict[str, Any] = field(default_factory=dict)
     failed_on: list[str] = field(default_factory=list)
-    kind: int = 0
 
     def json(self) -> Any:
         """The payload, parsed as JSON, such as the dict that was submitted. Raises ValueError if it is not JSON."""
@@ -162,11 +160,6 @@ class Job:
         is_new = self.retry_timed_out or self.progress_limit > 0
         return self.workers + DEMAND * demand(self.resources, needs_new_worker=is_new)
 
-    @property
-    def index_order(self) -> int:
-        """The order number as it is stored, with the job's kind (kinds.py)."""
-        return self.order + KIND * self.kind
-
     def pack(self) -> bytes:
         """The document. If it is too large to be stored, it has a shorter history and error."""
         data = self._encode()
@@ -184,7 +177,7 @@ class Job:
                 names = LATER_FIELDS[label]
                 later = {name: value for name in names if (value := getattr(self, name)) != _DEFAULTS[name]}
                 labels[label] = json.dumps(later, sort_keys=True)
-        document.update(labels=labels, workers=self.index_workers, order=self.index_order)
+        document.update(labels=labels, workers=self.index_workers)
         # Bytes that are not UTF-8 are lone surrogates in Python's text; this makes them the \uXXXX of JSON.
         return _as_json(document).encode("utf-8", "backslashreplace")
 
@@ -371,7 +364,7 @@ _DEFAULTS: Final[Mapping[str, Any]] = {
     each.name: each.default if each.default_factory is MISSING else each.default_factory() for each in fields(Job)
 }
 # Each change of a job encodes it, so all that is the same for every job is prepared here.
-_FIRST_FIELDS: Final = sorted(_DEFAULTS.keys() - {"revision", "kind"}.union(*LATER_FIELDS.values()))
+_FIRST_FIELDS: Final = sorted(_DEFAULTS.keys() - {"revision"}.union(*LATER_FIELDS.values()))
 _first_values: Final = attrgetter(*_FIRST_FIELDS)
 _LATER_VALUES: Final = {
     label: (attrgetter(*names), attrgetter(*names)(Job("", ""))) for label, names in LATER_FIELDS.items()
@@ -426,7 +419,6 @@ def unpack_job(kv: KeyValue) -> Job:
     for name in TEXTS:  # earlier versions stored what a program had passed, such as a number
         document[name] = as_text(document[name])
     document.update(labels=as_labels(document["labels"]), workers=document["workers"] % DEMAND)
-    document["kind"], document["order"] = divmod(document.get("order", 0), KIND)
     if document["state"] != SUBMITTED:  # a client of version 0.1 has released it
         later.update(starts=0.0, waits_for=[])
     return Job(**document, **later, revision=kv.mod_revision)
@@ -492,8 +484,8 @@ def unpack_needs(kv: KeyValue) -> tuple[int, bool]:
 
 
 def queue_name(job: Job) -> bytes:
-    """Its name in the index of queued jobs, which sorts by priority, then by kind, then by submission."""
-    return b"%010d/%020d/%s" % (PRIORITY_MAX - job.priority, job.index_order, job.id.encode())
+    """Its name in the index of queued jobs, which sorts by priority, then by submission."""
+    return b"%010d/%020d/%s" % (PRIORITY_MAX - job.priority, job.order, job.id.encode())
 
 
 def queue_name_behind(name: bytes, jobs: int) -> bytes:

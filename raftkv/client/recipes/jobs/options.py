@@ -8,7 +8,7 @@ from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.model import Job
-from raftkv.client.recipes.jobs.resources import DEMAND, checked_resources, kind_of
+from raftkv.client.recipes.jobs.resources import DEMAND, checked_resources
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest
 
@@ -106,8 +106,7 @@ class NewJob:
             keep_failed=float(self.keep_failed),
             retry_timed_out=bool(self.retry_timed_out),
             progress_limit=float(self.progress_limit),
-            resources=(resources := checked_resources(self.resources)),
-            kind=kind_of(resources),
+            resources=checked_resources(self.resources),
         )
         if self.hold and not job.is_on_hold:
             raise InvalidRequest("hold cannot be combined with after, every, needs or follows")

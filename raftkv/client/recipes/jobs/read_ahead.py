@@ -79,18 +79,9 @@ class ReadAhead:
     """The pipeline, from one read of the queue on."""
 
     def __init__(
-        self,
-        table: JobTable,
-        lease: LeaseHandle,
-        partition: Partition,
-        queued: Sequence[KeyValue],
-        revision: Revision,
-        reads_on: bool,
+        self, table: JobTable, lease: LeaseHandle, partition: Partition, queued: Sequence[KeyValue], revision: Revision
     ) -> None:
-        """`queued`: the first entries that this worker may claim at `revision`. `lease`: that for the claims.
-
-        Without `reads_on` it ends after these entries.
-        """
+        """`queued`: the first entries that this worker may claim at `revision`. `lease`: that for the claims."""
         self._table = table
         self.lease = lease
         self._partition = partition
@@ -103,7 +94,7 @@ class ReadAhead:
         self._taken: set[bytes] = set()
         """The entries whose documents were read. One that could not be claimed is not tried again."""
         self._entries = self._plain_entries(queued)
-        self._reads_entries = reads_on and len(self._entries) == len(queued)
+        self._reads_entries = len(self._entries) == len(queued)
         """False if a job of another kind or priority is in sight. Then the pipeline ends before that job."""
         self._is_blocked = False
         """Whether the job behind `_jobs` is not plain. No later job may overtake it."""

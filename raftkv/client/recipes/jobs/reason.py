@@ -5,11 +5,11 @@ from typing import Final, NamedTuple, Sequence
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
-from raftkv.client.recipes.jobs.kinds import count_before
-from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job
+from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job, queue_name
 from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.workers import ELSEWHERE_S, Census, WorkerTable
+from raftkv.client.sansio.txn import Range
 
 NEEDED_READ: Final = 50
 NAMES_LISTED: Final = 10
@@ -51,7 +51,8 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         if not is_left:  # such workers poll, so the census has only those with a job
             workers = workers._replace(total=workers.total + sum(one.is_set_aside and not one.jobs for one in able))
         is_one_left_out = is_left and any(worker.is_set_aside and not worker.jobs for worker in able)
-        why = _why_queued(job, await count_before(kv, prefix, job), workers, "available " if is_one_left_out else "")
+        (before,) = await read(kv, Range(prefix + b"q/", prefix + b"q/" + queue_name(job), count_only=True))
+        why = _why_queued(job, before.count, workers, "available " if is_one_left_out else "")
         if job.failed_on and await others.has_other(job, job.failed_on[-1]):
             why += f" It has failed on {', '.join(job.failed_on)}, and is left to other machines for {ELSEWHERE_S:g} s."
         if is_left:

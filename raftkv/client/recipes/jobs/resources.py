@@ -15,9 +15,6 @@ from raftkv.errors import InvalidRequest
 DEMAND: Final = 10**9
 NO_RESOURCES: Final = 1
 """The demand of a job that asks for no resources, but for a worker that knows its options."""
-KIND_DIGITS: Final = 8
-KIND: Final = 10 ** (20 - KIND_DIGITS)
-"""The stored order number of a job has 20 digits. What is above KIND is its kind (kinds.py)."""
 
 
 def checked_resources(resources: Mapping[str, object] | None) -> dict[str, Any]:
@@ -51,14 +48,3 @@ def demand(resources: Mapping[str, Any], *, needs_new_worker: bool) -> int:
 
     text = json.dumps(resources, sort_keys=True).encode()
     return int.from_bytes(blake2b(text, digest_size=6).digest()) + NO_RESOURCES + 1
-
-
-def kind_of(resources: Mapping[str, Any]) -> int:
-    """Where jobs with these resources are in the index (kinds.py). 0: a worker without resources can do them.
-
-    Two kinds get the same number with a chance of 1 in 10**8. Then a job of one can wait behind those of the other.
-    """
-    if has_all({}, resources):
-        return 0
-    kinds: int = 10**KIND_DIGITS - 1
-    return demand(resources, needs_new_worker=True) % kinds + 1

@@ -3,7 +3,7 @@
 | key | is |
 |---|---|
 | `j/ID` | the job's document. Of an ended job with `keep`: on a lease that ends then |
-| `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one. ORDER begins with the job's kind (kinds.py) |
+| `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
 | `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
 | `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token |
 | `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |

@@ -33,10 +33,8 @@ def entries_read(monkeypatch):
     return seen
 
 
-async def queue(jobs, new, is_old=lambda job: False):
-    """Submit jobs, some of them without a kind, as clients up to version 0.3.1 do."""
+async def queue(jobs, new):
     made = [replace(each.made(f"j{order}"), order=order, state="queued") for order, each in enumerate(new, 1)]
-    made = [replace(job, kind=0) if is_old(job) else job for job in made]
     for batch in batches(Change(None, job) for job in made):
         await jobs._table.write_batch(batch)
     await jobs.kv.put("jobs/n", str(len(made)))
@@ -48,7 +46,7 @@ async def test_the_order_of_priority_and_submission_holds_across_kinds(worker, m
     monkeypatch.setattr(choice, "QUEUED_READ", 3)
     chance, kinds = Random(seed), [{}, GPU, {"gpu": 2}, {"gpu": 8}, {"disk": "ssd"}, {"licences": 0}]
     new = [NewJob("x", priority=chance.randrange(2), resources=chance.choice(kinds)) for _ in range(45)]
-    left = sorted(await queue(worker(), new, lambda _: chance.random() < 0.2), key=lambda job: -job.priority)
+    left = sorted(await queue(worker(), new), key=lambda job: -job.priority)
     for has in [*chance.sample([{}, {"gpu": 2}], 2), {"gpu": 8, "disk": "ssd"}]:
         jobs = worker(**has)
         await jobs.pause()
@@ -73,18 +71,9 @@ async def test_queued_jobs_are_listed_in_the_order_of_submission_across_kinds(wo
         assert await jobs.list(state="queued", limit=limit) == made[:limit]
 
 
-async def test_a_worker_does_not_read_the_jobs_that_it_cannot_do(worker, entries_read):
-    sweep = [NewJob("x", resources={"gpu": 8}, priority=1), NewJob("x", resources={"gpu": 4})] * 200
-    await queue(worker(), [*sweep, NewJob("rare", resources=GPU), NewJob("plain", priority=-1)])
-    for has, payload in (({}, "plain"), (GPU, "rare")):
-        entries_read.clear()
-        assert (await worker(**has).claim(0)).job.payload == payload
-        assert len(entries_read) <= 3 * choice.QUEUED_READ
-
-
-async def test_jobs_without_a_kind_are_not_read_again_while_nothing_is_queued(worker, entries_read):
+async def test_jobs_for_others_are_not_read_again_while_nothing_is_queued(worker, entries_read):
     plain = worker()
-    await queue(plain, [NewJob("x", resources=GPU)] * 50, lambda _: True)
+    await queue(plain, [NewJob("x", resources=GPU)] * 50)
     await enter(plain)
     entries_read.clear()
     await enter(plain)
@@ -185,8 +174,3 @@ async def test_a_worker_becomes_idle_while_jobs_for_others_keep_coming(worker, c
     assert ((await waiting[1]).id, cluster.now_s - before < 1) == ("a", True)
     waiting[0].cancel()
     await asyncio.gather(*waiting, return_exceptions=True)
-
-
-def test_the_kind_is_no_field_of_the_document():
-    """Released clients refuse a document with a field that they do not know."""
-    assert b'"kind"' not in NewJob("x", resources=GPU).made("a").pack()
