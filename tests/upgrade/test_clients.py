@@ -49,6 +49,8 @@ def test_versions_understand_each_other(make_cluster, old, new, client_version):
         assert client.run(*client.raftkv, *words, **login) == expected, words
     with raftkv.Client(node.client_endpoint, user="root", password=ROOT_PASSWORD) as kv:
         wait_until(lambda: kv.get("lease/short") is None, "the short lease to expire, so that nothing changes any more")
+        # `job claim` is expected back for 15 s. The end of those leases would change the revision, too.
+        wait_until(lambda: not any(entry.lease for entry in kv.get_prefix("cli/")), "its leases to end", deadline_s=40)
     answers = ask(member, node, old.release)
     assert ask(client, node, old.release) == answers
     client.replace(node)
