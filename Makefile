@@ -11,6 +11,8 @@ PARALLEL := -n 3 --dist loadfile
 # Tests of clients and of real processes wait more than they compute.
 CLIENTS := -n 4 --dist worksteal
 PROCESSES := -n 6 --dist loadfile
+# These bound pauses and the time to recover, so they do not share the processors with five other clusters.
+TIMED := tests/integration/test_planned_restarts.py tests/integration/test_recipes_faults.py
 MAKEFLAGS += --no-print-directory
 unexport PYTHONDONTWRITEBYTECODE  # otherwise every process of pytest would compile all tests again
 
@@ -42,7 +44,9 @@ test: $(STAMP) ## what CI runs: check, Python 3.14, simulator, real processes, P
 
 test-processes: $(STAMP) ## the part of `test` that starts real processes; five minutes
 	@tools/install_packages.sh network promtool browser
-	$(PYTEST) $(PROCESSES) -m "not long" $(addprefix tests/,integration jepsen etcd_clients monitoring browser)
+	$(PYTEST) $(PROCESSES) -m "not long" $(addprefix --ignore=,$(TIMED)) \
+		$(addprefix tests/,integration jepsen etcd_clients monitoring browser)
+	$(PYTEST) -m "not long" $(TIMED)
 	$(PYTEST) -m integration tests/compatibility
 	@$(MAKE) test-torch ONLY="not long"
 
