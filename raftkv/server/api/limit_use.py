@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple
 
 from raftkv.errors.base import how_to_raise
-from raftkv.server.replica.shares import RESERVE_PERCENT
+from raftkv.server.replica.admission import RESERVE_PERCENT
 from raftkv.server.store.store import Store
 from raftkv.server.store.tally import SHARE_PERCENT, Tally
 

@@ -12,7 +12,7 @@ from raftkv.server.replica.write_queue import WriteQueue
 from raftkv.server.store.tally import is_over_share, share_text
 
 RESERVE_PERCENT: Final = 10
-"""Of the quota."""
+"""For RESERVED: on top of the quota of the store or of a role, and at the end of `leases_max`."""
 
 
 def refusal_of_writes(limits: Limits, commands: int, size_bytes: int) -> Overloaded | None:

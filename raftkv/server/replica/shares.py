@@ -11,6 +11,7 @@ from typing import Final, Hashable, Sequence
 
 from raftkv.errors import NoSpace, RaftKVError, TooManyLeases, TooManyPoolRequests, TooManySessions
 from raftkv.errors.base import SESSIONS_ADVICE, how_to_raise
+from raftkv.server.replica.admission import RESERVE_PERCENT
 from raftkv.server.replica.groups import Group
 from raftkv.server.replica.growth import growth_bytes
 from raftkv.server.store.auth.tenants import expected_tenant
@@ -22,8 +23,6 @@ from raftkv.wire.identity import MEMBER_USER
 from raftkv.wire.pools import POOL_ASK, POOL_ASK_LARGE, POOL_REQUEST
 from raftkv.wire.users import QUOTA_BYTES, QUOTA_LEASES, QUOTA_POOL_REQUESTS
 
-RESERVE_PERCENT: Final = 10
-"""Of `leases_max`, and on top of a quota: for RESERVED."""
 RESERVE_MIN: Final = {QUOTA_BYTES: 1024 * 1024, QUOTA_LEASES: 100}
 """On top of a small quota."""
 SHORT_LEASE_MS: Final = 60_000

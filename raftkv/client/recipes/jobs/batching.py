@@ -23,7 +23,7 @@ from raftkv.errors import InvalidRequest, NoSpace, OutcomeUnknown, RaftKVError
 if TYPE_CHECKING:
     import asyncio
 
-BATCH_JOBS_MAX: Final = 32
+BATCH_SLOTS_MAX: Final = 32
 """So many reports, claims and reads of documents fit into the 128 operations of one transaction together."""
 
 
@@ -94,7 +94,7 @@ class Batcher:
         self._claims = claims
         self._slots = slots
         self._is_stopped = is_stopped
-        self._size = min(slots.concurrency, BATCH_JOBS_MAX)
+        self._size = min(slots.concurrency, BATCH_SLOTS_MAX)
         self._partition = Partition()
         self._ahead: ReadAhead | None = None
         self._waiting: list[_Part] = []
