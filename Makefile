@@ -42,7 +42,7 @@ test: $(STAMP) ## what CI runs: check, Python 3.14, simulator, real processes, P
 	@$(MAKE) --jobs=2 test-processes compiled
 	@$(MAKE) check-compiled
 
-test-processes: $(STAMP) ## the part of `test` that starts real processes; five minutes
+test-processes: $(STAMP) ## the part of `test` that starts real processes; about fifteen minutes
 	@tools/install_packages.sh network promtool browser
 	$(PYTEST) $(PROCESSES) -m "not long" $(addprefix --ignore=,$(TIMED)) \
 		$(addprefix tests/,integration jepsen etcd_clients monitoring browser)

@@ -1,4 +1,4 @@
-"""Lists of jobs are right whoever has changed the jobs, and read about as much as they return."""
+"""Lists of jobs are right after changes by clients of any version, and read about as much as they return."""
 
 import json
 from contextlib import suppress
