@@ -1,7 +1,7 @@
 """The leader's upkeep of jobs and queues, because all workers may be busy: lost workers, time limits and delays.
 
 Each claim of a job, each time limit and each delay or bucket of delays is a key on a lease
-(client/recipes/jobs/table.py). So the leader's clock decides, and the end of a lease tells what to look at. Nothing is
+(client/recipes/jobs/keys.py). So the leader's clock decides, and the end of a lease tells what to look at. Nothing is
 read periodically, and without jobs there is nothing to do. What has to be done is decided by the code that workers use,
 too (client/recipes/jobs/upkeep.py). Work for a whole queue is done in steps, which take turns with all other work.
 

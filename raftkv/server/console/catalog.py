@@ -41,7 +41,7 @@ _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
 # How two keys of each queue end. The first one tells the keys of its workers from locks.
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
 # The tables of a queue that can have a key for each job or item, by the shape of these keys (client/recipes/queue.py
-# and jobs/table.py).
+# and jobs/keys.py).
 _LARGE_TABLE: Final = re.compile(rb"/j/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)

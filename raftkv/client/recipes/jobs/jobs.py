@@ -1,6 +1,6 @@
 """Jobs: tasks with a state, claimed by workers, so that neither a failed nor a late worker can corrupt the state.
 
-This file has the interface. table.py has the keys and the transaction behind each change, model.py the rules,
+This file has the interface. keys.py has the keys, table.py the transaction behind each change, model.py the rules,
 claiming.py how a worker gets its next job, reporting.py what it reports, batching.py how `work` does both for many jobs
 at once, and upkeep.py what happens to the jobs of failed workers.
 submitting.py writes new jobs, bulk.py changes many at once, and watching.py follows their changes.

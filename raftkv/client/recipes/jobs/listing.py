@@ -1,6 +1,6 @@
 """Lists of jobs that cost what they return.
 
-Each state but "succeeded" has an index (table.py, state_index.py). The first of all jobs, and of those that have
+Each state but "succeeded" has an index (keys.py, state_index.py). The first of all jobs, and of those that have
 succeeded, are read in the order in which their documents were created, which the members keep.
 
 Older clients change jobs without the index by state, so a listing corrects it in both directions:
@@ -24,6 +24,7 @@ from raftkv.client.recipes.base.entry_choice import PRIORITY_BYTES
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job
+from raftkv.client.recipes.jobs.reading import DOCUMENTS_READ
 from raftkv.client.recipes.jobs.state_index import (
     ENTRY_VALUE,
     INDEXED_STATES,
@@ -32,7 +33,7 @@ from raftkv.client.recipes.jobs.state_index import (
     id_of_entry,
     is_marked,
 )
-from raftkv.client.recipes.jobs.table import DOCUMENTS_READ, JobTable
+from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.requests import range_
 from raftkv.client.sansio.txn import Delete, Get, ModRevision, Put, Range, Value

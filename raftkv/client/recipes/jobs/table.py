@@ -1,27 +1,8 @@
-"""The keys of a job queue, all below `NAME/`, and the transaction that changes the state of a job.
+"""The transaction that changes the state of a job, or of a batch of jobs. keys.py describes the keys.
 
-| key | is |
-|---|---|
-| `j/ID` | the job's document. Of an ended job with `keep`: on a lease that ends then |
-| `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
-| `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
-| `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token |
-| `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |
-| `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
-| `p/ID`, `h/ID` | `h/ID`: it has a progress limit. `p/ID`: that has not passed. Its lease is renewed by reports of progress |
-| `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` exists until then, and TIME is only for the order |
-| `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
-| `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
-| `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
-| `n`, `paused` | the last order number; no job starts |
-| `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
-| `back/`, `counted/` | see workers.py and failures.py |
+A change writes the document and all its index entries at once, on the condition that the document is as it was read.
+"""
 
-Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
-version 0.3.0 neither write nor read `u`: they hold up no job, and they do not wait for the worker before them.
-"""  # noqa: E501 (a row of a table cannot be wrapped)
-
-import re
 from dataclasses import replace
 from itertools import groupby
 from typing import Callable, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
@@ -30,12 +11,12 @@ from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import wake_workers
-from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.paging import page, pages, ranges_of, read
+from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.reading import JobReader
 from raftkv.client.recipes.jobs.state_index import entry_changes, marked
 from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
 from raftkv.client.sansio.txn import (
@@ -46,14 +27,12 @@ from raftkv.client.sansio.txn import (
     ModRevision,
     Operation,
     Put,
-    Range,
     exists,
     missing,
 )
 from raftkv.common.units import Revision
 from raftkv.errors import (
     FencingTokenStale,
-    InvalidRequest,
     JobNotFound,
     LeaseNotFound,
     NoSpace,
@@ -65,13 +44,10 @@ ANY_END: Final = b"end"
 INDEXED: Final = b"raftkv job index"
 """The value of the entries in `s/` and `w/`, but for those with ANY_END. Clients up to version 0.3.0 leave it empty."""
 WAITS_AT_ONCE: Final = 50
-DOCUMENTS_READ: Final = 16
 BATCH_JOBS_MAX: Final = 64
 BATCH_BYTES_MAX: Final = 1024 * 1024
 NESTED_OPERATIONS_MAX: Final = 16
 """Beside those of the job's own keys. The rest of a transaction's 128 operations is for the batch's `also`."""
-
-_CLAIM_NAME: Final = re.compile(rb"[^/]+/(-?[0-9a-f]+)-[0-9a-f]{8}")
 
 
 class Attempt(NamedTuple):
@@ -129,125 +105,12 @@ class _Plan(NamedTuple):
     afterwards: Sequence[Operation]
 
 
-class JobTable:
+class JobTable(JobReader):
     """The jobs of one queue."""
 
     def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
-        self.kv = kv
-        self.prefix = prefix
-        self.paused_key = prefix + b"paused"
+        super().__init__(kv, prefix)
         self.expiry_leases = ExpiryLeases(kv, prefix)
-
-    # Keys.
-
-    def job_key(self, job_id: str) -> bytes:
-        return self.prefix + b"j/" + job_id.encode()
-
-    def running_key(self, job_id: str) -> bytes:
-        return self.prefix + b"r/" + job_id.encode()
-
-    def timer_key(self, job_id: str) -> bytes:
-        return self.prefix + b"t/" + job_id.encode()
-
-    def progress_key(self, job_id: str) -> bytes:
-        return self.prefix + b"p/" + job_id.encode()
-
-    def delay_key(self, job_id: str) -> bytes:
-        return self.prefix + b"d/" + job_id.encode()
-
-    def claims_prefix(self, job_id: str) -> bytes:
-        return self.prefix + b"c/" + job_id.encode() + b"/"
-
-    def at_work_prefix(self, job_id: str) -> bytes:
-        return self.prefix + b"u/" + job_id.encode() + b"/raftkv."
-
-    def at_work_key(self, job_id: str, claim_key: bytes) -> bytes:
-        return self.at_work_prefix(job_id) + claim_key.rpartition(b"/")[2]
-
-    def need_prefix(self, needed: str) -> bytes:
-        return self.prefix + b"w/" + needed.encode() + b"/"
-
-    # Decoding. Other programs and other queues can have keys in these tables, too. So a key that was found by reading a
-    # table is changed only if it is decoded as this queue's.
-
-    def job_of(self, document: KeyValue) -> Job | None:
-        """The job in a document. None if the key holds something else, such as a job of a queue below this one."""
-        job = job_model.find_job(document)
-        if job is None or not document.key.startswith(self.prefix + b"j/"):
-            return None
-        return job if job.id == job_model.as_id(document.key[len(self.prefix) + 2 :]) != "" else None
-
-    def job_in(self, documents: RangeResult) -> Job | None:
-        """As `job_of`, for the answer to a read of one key."""
-        return self.job_of(documents.kvs[0]) if documents.kvs else None
-
-    def _is_claim(self, entry: KeyValue) -> bool:
-        """A claim is named after the lease that it is attached to."""
-        name = _CLAIM_NAME.fullmatch(entry.key, len(self.prefix) + 2)
-        return name is not None and entry.lease != 0 and name[1] == b"%x" % entry.lease
-
-    def claims_among(self, entries: Iterable[KeyValue]) -> list[KeyValue]:
-        """The claims among keys of the table `c/`, oldest first."""
-        return sorted(filter(self._is_claim, entries), key=lambda kv: kv.create_revision)
-
-    def wait_of(self, entry: KeyValue) -> tuple[str, str] | None:
-        """The ids of the needed and of the waiting job, if a key of the table `w/` has the form of an entry."""
-        needed, _, waiting = entry.key[len(self.prefix) + 2 :].partition(b"/")
-        ids = job_model.as_id(needed), job_model.as_id(waiting)
-        return ids if all(ids) and not entry.lease else None
-
-    # Reading.
-
-    async def find(self, job_id: str) -> Job | None:
-        """The job. Raises InvalidRequest when its key holds something else."""
-        kv = await self.kv.get_kv(self.job_key(job_id))
-        if kv is None:
-            return None
-        job = self.job_of(kv)
-        if job is None:
-            raise InvalidRequest(f"the key {printable(kv.key)!r} holds no job: delete it, or use another name")
-        return job
-
-    async def find_all(self, job_ids: Sequence[str], revision: Revision = 0) -> list[Job | None]:
-        """These jobs at a revision (0: now); None for those that do not exist or cannot be decoded."""
-        found: list[Job | None] = []
-        for first in range(0, len(job_ids), DOCUMENTS_READ):
-            reads = [Range(self.job_key(each), revision=revision) for each in job_ids[first : first + DOCUMENTS_READ]]
-            found += map(self.job_in, await read(self.kv, *reads))
-        return found
-
-    async def states(self, job_ids: Sequence[str]) -> dict[str, str | None]:
-        """The states of these jobs; None for those that do not exist."""
-        jobs = zip(job_ids, await self.find_all(job_ids), strict=True)
-        return {job_id: None if job is None else job.state for job_id, job in jobs}
-
-    async def get(self, job_id: str) -> Job:
-        """The job. Raises JobNotFound."""
-        job = await self.find(job_id)
-        if job is None:
-            raise JobNotFound(f"there is no job {job_id!r}")
-        return job
-
-    async def claims(self, job_id: str, revision: Revision = 0) -> list[KeyValue]:
-        """The claims of a job, oldest first: the index in the list is the worker's rank."""
-        found = await self.kv.range(prefix=self.claims_prefix(job_id), revision=revision)
-        return self.claims_among(found.kvs)
-
-    async def all_claims(self, job_id: str, first: RangeResult, revision: Revision) -> list[KeyValue]:
-        """As `claims`, given the answer to `page(claims_prefix)`, which may have been cut."""
-        if first.more:
-            return await self.claims(job_id, revision)
-        return self.claims_among(first.kvs)
-
-    async def at_work(self, job_id: str) -> Sequence[KeyValue]:
-        """The workers that have claimed a job and have not ended their work, also those whose claims are lost.
-
-        The value of each key is the worker's name, and its create revision is the token of the claim.
-        """
-        return (await self.kv.range(prefix=self.at_work_prefix(job_id))).kvs
-
-    def is_nobody_at_work(self, job_id: str) -> Compare:
-        return CreateRevision(self.at_work_prefix(job_id), prefix=True) == 0
 
     async def read_attempt(self, job_id: str, token: Revision) -> Attempt:
         """The attempt that a claim belongs to. Raises JobNotFound, or FencingTokenStale when the claim is lost."""
@@ -274,11 +137,6 @@ class JobTable:
             f"job {job.id!r} is {job.state}{f' ({note})' if note else ''}, and not claimed with token {token}",
             details={"key": self.job_key(job.id), "create_revision": token, "actual": 0},
         )
-
-    # Writing.
-
-    def unchanged(self, job: Job) -> Compare:
-        return ModRevision(self.job_key(job.id)) == job.revision
 
     async def change(self, job_id: str, change: Callable[[Job], Job]) -> Job:
         """Apply a function to a job, again if it was changed meanwhile. Raises JobNotFound and what `change` raises."""

@@ -1,0 +1,108 @@
+"""The keys of a job queue, all below `NAME/`: their names, and how they are decoded.
+
+| key | is |
+|---|---|
+| `j/ID` | the job's document. Of an ended job with `keep`: on a lease that ends then |
+| `q/PRIORITY/ORDER/ID` | the job is queued. The value is the number of its workers, or empty for one |
+| `r/ID` | the job is running. The value says how many workers have not completed it, and whether it has a run limit |
+| `c/ID/WORKER` | a claim, on the worker's lease. Its create revision is the fencing token |
+| `u/ID/raftkv.WORKER` | the worker is at work on the job. Written with the claim, but deleted only by the worker or with its lease. No other attempt starts meanwhile |
+| `t/ID` | the run limit has not passed: a key on a lease that is never renewed |
+| `p/ID`, `h/ID` | `h/ID`: it has a progress limit. `p/ID`: that has not passed. Its lease is renewed by reports of progress |
+| `s/TIME/ID`, `d/ID` | the job waits for a time. `d/ID` exists until then, and TIME is only for the order |
+| `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
+| `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
+| `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
+| `n`, `paused` | the last order number; no job starts |
+| `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
+| `back/`, `counted/` | see workers.py and failures.py |
+
+Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
+version 0.3.0 neither write nor read `u`: they hold up no job, and they do not wait for the worker before them.
+"""  # noqa: E501 (a row of a table cannot be wrapped)
+
+import re
+from typing import Final, Iterable
+
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.txn import (
+    Compare,
+    CreateRevision,
+    ModRevision,
+)
+
+_CLAIM_NAME: Final = re.compile(rb"[^/]+/(-?[0-9a-f]+)-[0-9a-f]{8}")
+
+
+class JobKeys:
+    """The keys of one queue."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.prefix = prefix
+        self.paused_key = prefix + b"paused"
+
+    def job_key(self, job_id: str) -> bytes:
+        return self.prefix + b"j/" + job_id.encode()
+
+    def running_key(self, job_id: str) -> bytes:
+        return self.prefix + b"r/" + job_id.encode()
+
+    def timer_key(self, job_id: str) -> bytes:
+        return self.prefix + b"t/" + job_id.encode()
+
+    def progress_key(self, job_id: str) -> bytes:
+        return self.prefix + b"p/" + job_id.encode()
+
+    def delay_key(self, job_id: str) -> bytes:
+        return self.prefix + b"d/" + job_id.encode()
+
+    def claims_prefix(self, job_id: str) -> bytes:
+        return self.prefix + b"c/" + job_id.encode() + b"/"
+
+    def at_work_prefix(self, job_id: str) -> bytes:
+        return self.prefix + b"u/" + job_id.encode() + b"/raftkv."
+
+    def at_work_key(self, job_id: str, claim_key: bytes) -> bytes:
+        return self.at_work_prefix(job_id) + claim_key.rpartition(b"/")[2]
+
+    def need_prefix(self, needed: str) -> bytes:
+        return self.prefix + b"w/" + needed.encode() + b"/"
+
+    # Decoding. Other programs and other queues can have keys in these tables, too. So a key that was found by reading a
+    # table is changed only if it is decoded as this queue's.
+
+    def job_of(self, document: KeyValue) -> Job | None:
+        """The job in a document. None if the key holds something else, such as a job of a queue below this one."""
+        job = job_model.find_job(document)
+        if job is None or not document.key.startswith(self.prefix + b"j/"):
+            return None
+        return job if job.id == job_model.as_id(document.key[len(self.prefix) + 2 :]) != "" else None
+
+    def job_in(self, documents: RangeResult) -> Job | None:
+        """As `job_of`, for the answer to a read of one key."""
+        return self.job_of(documents.kvs[0]) if documents.kvs else None
+
+    def _is_claim(self, entry: KeyValue) -> bool:
+        """A claim is named after the lease that it is attached to."""
+        name = _CLAIM_NAME.fullmatch(entry.key, len(self.prefix) + 2)
+        return name is not None and entry.lease != 0 and name[1] == b"%x" % entry.lease
+
+    def claims_among(self, entries: Iterable[KeyValue]) -> list[KeyValue]:
+        """The claims among keys of the table `c/`, oldest first."""
+        return sorted(filter(self._is_claim, entries), key=lambda kv: kv.create_revision)
+
+    def wait_of(self, entry: KeyValue) -> tuple[str, str] | None:
+        """The ids of the needed and of the waiting job, if a key of the table `w/` has the form of an entry."""
+        needed, _, waiting = entry.key[len(self.prefix) + 2 :].partition(b"/")
+        ids = job_model.as_id(needed), job_model.as_id(waiting)
+        return ids if all(ids) and not entry.lease else None
+
+    # Conditions.
+
+    def is_nobody_at_work(self, job_id: str) -> Compare:
+        return CreateRevision(self.at_work_prefix(job_id), prefix=True) == 0
+
+    def unchanged(self, job: Job) -> Compare:
+        return ModRevision(self.job_key(job.id)) == job.revision
