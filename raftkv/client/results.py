@@ -142,7 +142,9 @@ class LeaseInfo(NamedTuple):
     """The keys attached to it, in order, with `keys=True`."""
 
 
-_new: Final = tuple.__new__  # for long lists: it takes half the time of KeyValue(*items)
+_new: Final = (
+    tuple.__new__
+)  # for long lists and the results of transactions: it takes half the time of KeyValue(*items)
 
 
 def key_value_or_none(items: KeyValueItems | None) -> KeyValue | None:
@@ -150,11 +152,11 @@ def key_value_or_none(items: KeyValueItems | None) -> KeyValue | None:
 
 
 def put_result(answer: Answer) -> PutResult:
-    return PutResult(answer[1], key_value_or_none(answer[2]))
+    return _new(PutResult, (answer[1], KeyValue(*answer[2]) if answer[2] else None))
 
 
 def delete_result(answer: Answer) -> DeleteResult:
-    return DeleteResult(answer[1], answer[2], [KeyValue(*items) for items in answer[3]])
+    return _new(DeleteResult, (answer[1], answer[2], [KeyValue(*items) for items in answer[3]] if answer[3] else []))
 
 
 def range_result(answer: Answer) -> RangeResult:
@@ -192,7 +194,7 @@ def txn_result(answer: Answer) -> TxnResult:
         if parse is None:
             raise ProtocolError(f"a transaction answered with operation {items[0]}, which this client does not know")
         responses.append(parse(items))
-    return TxnResult(answer[2], responses, answer[1])
+    return _new(TxnResult, (answer[2], responses, answer[1]))
 
 
 # An item of a branch has its operation where an answer has its status, so the same functions read both.

@@ -181,6 +181,10 @@ class Job:
         # Bytes that are not UTF-8 are lone surrogates in Python's text; this makes them the \uXXXX of JSON.
         return _as_json(document).encode("utf-8", "backslashreplace")
 
+    def at_revision(self, revision: Revision) -> "Job":
+        """The job after it was written at this revision."""
+        return _replace(self, revision=revision)
+
     def is_same(self, other: "Job") -> bool:
         """Whether both were submitted with the same arguments."""
         return self._arguments() == other._arguments()
@@ -203,7 +207,7 @@ class Job:
         line = {"state": state, "who": who, "when": round(time(), 3), "attempt": changes.get("attempt", self.attempt)}
         if note:
             line["note"] = shortened(note, NOTE_BYTES_MAX)
-        return replace(self, state=state, history=[*self.history, line][-HISTORY_MAX:], **changes)
+        return _replace(self, state=state, history=[*self.history, line][-HISTORY_MAX:], **changes)
 
     def signed(self, user: str, old: "Job | None") -> "Job":
         """The job with `user` in the entries of its history that `old` does not have.
@@ -218,7 +222,7 @@ class Job:
             first -= 1
         name = shortened(user, NAME_BYTES_MAX)
         added = [line if line["who"] == NO_WORKER else {**line, "user": name} for line in self.history[first:]]
-        signed = replace(self, history=[*self.history[:first], *added])
+        signed = _replace(self, history=[*self.history[:first], *added])
         return signed if not added or len(signed.pack()) <= DOCUMENT_BYTES_MAX else self
 
     def has_entry(self, entry: Mapping[str, Any]) -> bool:
@@ -351,7 +355,7 @@ class Job:
         """
         if not result:
             return self
-        done = replace(self, result=result)
+        done = _replace(self, result=result)
         if len(done.pack()) > DOCUMENT_BYTES_MAX:
             raise InvalidRequest(
                 f"the result of job {self.id!r} is too large: it has {len(result)} characters, and the job with its "
@@ -370,6 +374,16 @@ _LATER_VALUES: Final = {
     label: (attrgetter(*names), attrgetter(*names)(Job("", ""))) for label, names in LATER_FIELDS.items()
 }
 _as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True).encode
+_POSITIONS: Final = {name: position for position, name in enumerate(_DEFAULTS)}
+_all_values: Final = attrgetter(*_DEFAULTS)
+
+
+def _replace(job: Job, **changes: Any) -> Job:
+    """As `dataclasses.replace`, without its loop over all fields. A worker copies each job four times."""
+    values = list(_all_values(job))
+    for name, value in changes.items():
+        values[_POSITIONS[name]] = value
+    return Job(*values)
 
 
 def size_bytes_max(job: Job) -> int:
@@ -414,8 +428,11 @@ def unpack_job(kv: KeyValue) -> Job:
     document = json.loads(kv.value)
     later: dict[str, Any] = {}
     for label, names in LATER_FIELDS.items():
-        found = json.loads(document["labels"].pop(label, "{}"))
-        later.update((name, found[name]) for name in names if name in found)
+        if label in document["labels"]:
+            found = json.loads(document["labels"].pop(label))
+            later.update((name, found[name]) for name in names if name in found)
+    if not isinstance(document["labels"], dict):
+        raise TypeError("the labels of a job are a JSON object")
     for name in TEXTS:  # earlier versions stored what a program had passed, such as a number
         document[name] = as_text(document[name])
     document.update(labels=as_labels(document["labels"]), workers=document["workers"] % DEMAND)

@@ -1,8 +1,9 @@
 """Which jobs a worker with several slots claims in its next batch (batching.py).
 
 Each request of the worker is one step of a pipeline: it claims the jobs whose documents the request before has read,
-it reads the documents of the next entries, and it reads the entries behind those. Only plain jobs of one priority pass
-through it. It ends at any other job, and after a few seconds. Then claiming.py reads the queue and decides again.
+it reads the documents of the next entries, and it reads the entries behind those. Only jobs of one priority for which
+`starts_in_batch` holds pass through it. It ends at any other job, and after a few seconds. Then claiming.py reads the
+queue and decides again.
 
 Workers that compete divide the jobs by their order numbers into partitions. A worker that loses most of a batch draws
 another partition, so they soon have different ones. It takes jobs of other partitions when its own has too few.
@@ -35,13 +36,17 @@ BATCHES_IN_VIEW: Final = 3
 
 def is_plain(job: Job) -> bool:
     """Whether one transaction with a few small keys starts or ends an attempt of this job."""
-    is_small = len(job.payload) + len(job.result) <= TEXT_LENGTH_MAX
-    return is_small and job.workers == 1 and not (job.run_limit or job.progress_limit)
+    return _is_small(job) and job.workers == 1 and not (job.run_limit or job.progress_limit)
+
+
+def _is_small(job: Job) -> bool:
+    return len(job.payload) + len(job.result) <= TEXT_LENGTH_MAX
 
 
 def starts_in_batch(job: Job) -> bool:
     """Whether any worker may start this queued job without a further check."""
-    return is_plain(job) and job.index_workers == 1 and not (job.failed_on or job.has_run)
+    # A run limit only adds the grant of its timer before the batch, so such a job keeps its place among the others.
+    return _is_small(job) and job.index_workers == 1 and not (job.failed_on or job.has_run)
 
 
 class Partition:

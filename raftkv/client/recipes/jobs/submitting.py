@@ -8,26 +8,26 @@ numbers by `increment` first. That is one more write, but it cannot fail, so man
 import os
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final, Iterable, Iterator, NamedTuple, Sequence
+from typing import Final, Iterable, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, Job
 from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job
 from raftkv.client.recipes.jobs.state_index import marked
-from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
+from raftkv.client.recipes.jobs.table import Change, JobTable, batches
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Operation, Put, Value, missing
 from raftkv.common.limits import DEFAULT_LIMITS
 from raftkv.errors import InvalidRequest, RaftKVError, RequestTooLarge, TooManyOperations
 
 ID_BYTES: Final = 8
-GROUPS_MAX: Final = 4
+QUEUED_JOBS_MAX: Final = 236
 """In one transaction. Larger ones cost the members less for each job, but keep their event loops busy for longer."""
+GROUPS_MAX: Final = 8
+"""Enough for so many jobs with three keys each."""
 OPERATIONS_MAX: Final = DEFAULT_LIMITS.txn_operations_max - GROUPS_MAX - 1
 """Of a group. A nested transaction may have only as many as the outer one leaves, which also wakes the workers."""
-ENTRY_BYTES_MAX: Final = 200
-"""What an index entry has beside the queue's name and the job's id."""
 
 
 class _Group(NamedTuple):
@@ -109,8 +109,8 @@ class Submitter:
             for changes in batches(Change(None, job) for job in jobs):
                 await self._write_changes(changes, stored)
         else:
-            for groups in self._queued_batches(jobs):
-                await self._write_queued(groups, stored)
+            for changes in batches((Change(None, job) for job in jobs), QUEUED_JOBS_MAX):
+                await self._write_queued(self._groups(change.new for change in changes), stored)
 
     async def _write_with_counter(self, job: Job, stored: dict[str, Job]) -> bool:
         """Write the job and the counter in one transaction, if this submitter is alone. Returns whether it has."""
@@ -134,25 +134,17 @@ class Submitter:
         self._counter, self._is_alone = last, self._counter in (None, last - count)
         return last - count + 1
 
-    def _queued_batches(self, jobs: Iterable[Job]) -> Iterator[list[_Group]]:
-        """The jobs in their order, in lists of groups that fit into one transaction each."""
+    def _groups(self, jobs: Iterable[Job]) -> list[_Group]:
+        """The jobs of one batch in their order, in groups that fit into one nested transaction each."""
         table = self._table
         groups: list[_Group] = []
-        size_bytes = 0
         for job in jobs:
-            key, document = table.job_key(job.id), marked(job.pack())
-            operations = [Put(key, document), *table.index(None, job, {})]
-            job_bytes = len(document) + (len(operations) + 1) * (len(key) + ENTRY_BYTES_MAX)
-            is_full = bool(groups) and len(groups[-1].operations) + len(operations) > OPERATIONS_MAX
-            if groups and ((is_full and len(groups) == GROUPS_MAX) or size_bytes + job_bytes > BATCH_BYTES_MAX):
-                yield groups
-                groups, size_bytes = [], 0
-            if is_full or not groups:
+            operations = [Put(table.job_key(job.id), marked(job.pack())), *table.index(None, job, {})]
+            if not groups or len(groups[-1].operations) + len(operations) > OPERATIONS_MAX:
                 groups.append(_Group([], []))
             groups[-1].jobs.append(job)
             groups[-1].operations.extend(operations)
-            size_bytes += job_bytes
-        yield groups
+        return groups
 
     async def _write_queued(self, groups: Sequence[_Group], stored: dict[str, Job]) -> None:
         """Jobs that are queued at once have no timers and no waits, and seldom exist already. So many of them share

@@ -3,7 +3,6 @@
 A change writes the document and all its index entries at once, on the condition that the document is as it was read.
 """
 
-from dataclasses import replace
 from itertools import groupby
 from typing import Callable, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
 
@@ -276,7 +275,7 @@ class JobTable(JobReader):
                 await self.tell_waiting(new.id, new.state)
         except RaftKVError:
             pass  # any worker does it later
-        return replace(new, revision=revision)
+        return new.at_revision(revision)
 
     async def confirm_end(self, job_id: str, token: Revision) -> None:
         """The worker of a lost claim has ended its work, so the next attempt may start."""
@@ -464,7 +463,7 @@ def _has_keys(answer: OperationResult) -> bool:
     return isinstance(answer, RangeResult) and bool(answer.kvs)
 
 
-def batches(changes: Iterable[Change]) -> Iterator[list[Change]]:
+def batches(changes: Iterable[Change], jobs_max: int = BATCH_JOBS_MAX) -> Iterator[list[Change]]:
     """The changes in their order, in lists that fit into one transaction each."""
     batch: list[Change] = []
     size_bytes = 0
@@ -474,7 +473,7 @@ def batches(changes: Iterable[Change]) -> Iterator[list[Change]]:
         # A nested transaction may have only as many operations as the outer one leaves.
         is_wide = waits + len(change.conditions) + len(change.also) > NESTED_OPERATIONS_MAX or job.workers > 1
         job_bytes = BATCH_BYTES_MAX if is_wide else job_model.size_bytes_max(job)
-        if batch and (len(batch) == BATCH_JOBS_MAX or size_bytes + job_bytes > BATCH_BYTES_MAX):
+        if batch and (len(batch) == jobs_max or size_bytes + job_bytes > BATCH_BYTES_MAX):
             yield batch
             batch, size_bytes = [], 0
         batch.append(change)

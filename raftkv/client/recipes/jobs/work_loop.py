@@ -83,6 +83,8 @@ class _AsyncClaim(Holding, Protocol):
 
     def _close(self) -> None: ...
 
+    async def _withdraw(self) -> None: ...
+
     def _on_returned(self, result: object) -> None: ...
 
 
@@ -115,6 +117,8 @@ class _AsyncQueue(Protocol[Claimed_co]):
 
     def _claim_of(self, started: StartedJob, batcher: Batcher | None) -> Claimed_co: ...
 
+    async def claim(self, timeout: float | None = None) -> Claimed_co: ...
+
     async def _fill(self, slots: Slots, timeout: float | None) -> None: ...
 
     async def close(self) -> None: ...
@@ -128,6 +132,8 @@ class _Queue(Protocol):
 
     @property
     def _kv(self) -> object: ...
+
+    def claim(self, timeout: float | None = None) -> Any: ...
 
 
 class _WrongHandler(TypeError):
@@ -224,6 +230,11 @@ async def _close_if_last(jobs: _AsyncQueue[Any], call: WorkCall) -> None:
         await jobs.close()
 
 
+def _overrides_claim(jobs: object) -> bool:
+    """Whether the program has a `claim` of its own. Then each job has to come from that method, and not in a batch."""
+    return sum("claim" in vars(each) for each in (jobs, *type(jobs).__mro__)) > 1
+
+
 def _attach(slots: Slots, jobs: _AsyncQueue[Any], call: WorkCall) -> None:
     call.slots = slots
     if slots.concurrency > 1:
@@ -286,7 +297,9 @@ class _Threads(Generic[C]):
         self._unchecked: set[_AsyncClaim] = set()
         """The claims whose handlers have failed, until the caller has checked for signals."""
         self._error: BaseException | None = None
-        _attach(self, jobs._async, call)
+        self._calls_claim = _overrides_claim(jobs)
+        if not self._calls_claim:
+            _attach(self, jobs._async, call)
 
     # As `Slots` describes them.
 
@@ -315,12 +328,20 @@ class _Threads(Generic[C]):
             if self._call.is_stopped:
                 return False
             claim = self._claim_class(self._jobs._async._claim_of(started, self._call.batcher), self._jobs._kv)
+            if not (has_started := self._start_handler(claim)):
+                claim._async._close()
+            return has_started
+
+    def _start_handler(self, claim: C) -> bool:
+        """False if the call has stopped: then the caller gives the job back."""
+        with self._changed:
+            if self._call.is_stopped:
+                return False
             try:
                 self._start(f"raftkv-job-{claim._async.id}", self._do, claim)
             except RuntimeError as error:  # there are too many threads
                 self._error = error
                 self._call.stop()
-                claim._async._close()
                 return False
             self._running.add(claim._async)
             return True
@@ -413,7 +434,10 @@ class _Threads(Generic[C]):
             self._reserved += 1
             ended = self._ended
         try:
-            run(self._jobs._async._fill(self, self._timeout))
+            if not self._calls_claim:
+                run(self._jobs._async._fill(self, self._timeout))
+            elif not self._start_handler(claim := self._jobs.claim(self._timeout)):
+                run(claim._async._withdraw())
             return True
         except RaftKVError as error:
             with changed:
@@ -499,14 +523,16 @@ class _Tasks(Generic[A]):
         self._context = copy_context()
         self._claimers: set[asyncio.Task[None]] = set()
         self._job_tasks: set[asyncio.Task[None]] = set()
-        self._is_batched = True
+        self._calls_claim = _overrides_claim(jobs)
+        self._is_batched = not self._calls_claim
         """Whether one claimer is enough, because it claims for all free slots."""
         self._has_shared_jobs = False
         """Whether the queue has had a job for several workers. Each slot counts as a worker for such jobs."""
         self._next_end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._error: BaseException | None = None
-        _attach(self, jobs, call)
+        if not self._calls_claim:
+            _attach(self, jobs, call)
 
     # As `Slots` describes them.
 
@@ -530,10 +556,12 @@ class _Tasks(Generic[A]):
     def run(self, started: StartedJob) -> bool:
         if self._call.is_stopped:
             return False
-        claim = self._jobs._claim_of(started, self._call.batcher)
+        self._start_handler(self._jobs._claim_of(started, self._call.batcher))
+        return True
+
+    def _start_handler(self, claim: A) -> None:
         self._running[claim] = None
         self._spawn(self._run_job(claim), self._job_tasks)
-        return True
 
     def on_next_job(self, *, starts_in_batch: bool, is_shared: bool) -> None:
         self._has_shared_jobs |= is_shared
@@ -606,7 +634,14 @@ class _Tasks(Generic[A]):
         claiming_for.set(self._call)
         next_end, is_busy = self._next_end, True
         try:
-            await self._jobs._fill(self, self._timeout)
+            if not self._calls_claim:
+                await self._jobs._fill(self, self._timeout)
+            else:
+                claim = await self._jobs.claim(self._timeout)
+                if self._call.is_stopped:
+                    await claim._withdraw()
+                else:
+                    self._start_handler(claim)
         except RaftKVError as error:
             # The end of a job can queue others: its next attempt, or those that need it.
             is_busy = bool(self._running) or next_end.done()

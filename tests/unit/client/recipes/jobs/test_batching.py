@@ -177,6 +177,58 @@ async def test_special_jobs_keep_their_place(jobs):
     assert started.index(3) < 8
 
 
+async def test_jobs_with_a_run_limit_start_in_order_and_in_batches(jobs):
+    await jobs.submit_all(raftkv.NewJob("x", job_id=str(n), run_limit=600 * (n % 20 == 3)) for n in range(80))
+    record(jobs.kv)
+    started, tokens = [], set()
+
+    async def handler(claim):
+        started.append(int(claim.id))
+        tokens.add(claim.token)
+        assert await jobs.kv.count(f"jobs/t/{claim.id}") >= bool(claim.job.run_limit)
+
+    await jobs.work(handler, concurrency=8, **OPTIONS)
+    assert started == list(range(80))
+    assert len(tokens) <= 80 // 3
+    assert await outcomes(jobs) == {("succeeded", 1): 80}
+    assert await jobs.kv.count("jobs/t/") == 0
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+async def test_each_job_comes_from_the_claim_of_a_subclass(kv, jobs, concurrency):
+    class Marking(type(jobs)):
+        async def claim(self, timeout=None):
+            claim = await super().claim(timeout)
+            claim.mark = "own"
+            return claim
+
+    async def handler(claim):
+        return claim.mark
+
+    await submit(jobs, 6)
+    await Marking(kv, "jobs").work(handler, concurrency=concurrency, **OPTIONS)
+    assert [job.result for job in await jobs.list()] == ["own"] * 6
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_threads_call_the_claim_of_a_subclass(raftkv_cluster, stops):
+    with raftkv.Client() as kv:
+        jobs, stop = kv.jobs("x"), threading.Event()
+
+        class Marking(type(jobs)):
+            def claim(self, timeout=None):
+                claim = super().claim(timeout)
+                claim.mark = "own"
+                if stops:
+                    stop.set()
+                return claim
+
+        jobs.submit_all(["x"] * 6)
+        Marking(kv, "x", ttl=1e6).work(lambda claim: claim.mark, concurrency=4, stop=stop, **OPTIONS)
+        expected = ("queued", 0, "") if stops else ("succeeded", 1, "own")
+        assert [(job.state, job.attempt, job.result) for job in jobs.list()] == [expected] * 6
+
+
 async def test_each_slot_counts_as_a_worker_of_a_shared_job(cluster, jobs):
     ranks, stop = [], asyncio.Event()
 
