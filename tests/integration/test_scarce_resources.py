@@ -85,8 +85,12 @@ def test_no_thread_can_be_started(make_cluster, limited_user):
     hog = subprocess.Popen([*limited_user, sys.executable, "-c", HOG], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         assert hog.stdout is not None and hog.stdout.readline()
+        # The killed follower counts as active for an election timeout. If the log is compacted within that time, the
+        # leader already fails to make its snapshot and transfers the leadership, so the writes have to follow it.
+        with raftkv.Client(cluster.endpoints, timeout=30) as kv:
+            for first in range(0, 600, 10):
+                kv.txn().then(*(raftkv.Put(f"key/{first + number}", bytes(4096)) for number in range(10))).commit()
         leader = cluster.leader()
-        put_all(leader, ((b"key/%d" % number, bytes(4096)) for number in range(600)), burst=10)
         leader.wait_compacted(1024 * 1024)  # the follower needs a snapshot
         saved = run_raftkv("--endpoints", leader.client_endpoint, "snapshot", "save", str(cluster.directory / "backup"))
         assert saved.returncode == 1 and b"there are too many processes" in saved.stderr
