@@ -2,7 +2,7 @@
 
 The request that ends a job also reads the next one. So a worker needs two requests for each job, and reads the queue
 only now and then. A job for several workers is not left out: a worker joins it as soon as there is no other job before
-it. A worker reads the jobs that it cannot do again only after a further job was queued.
+it. If the first jobs are all for other workers, the index by needs finds those behind them (kinds.py).
 """
 
 import sys
@@ -10,11 +10,13 @@ from itertools import islice, takewhile
 from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.entry_choice import EntryChoice, random_below
-from raftkv.client.recipes.base.paging import PAGE_KEYS, after, page, ranges_of, read
+from raftkv.client.recipes.base.paging import page, ranges_of, read
+from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.failures import failures_in
+from raftkv.client.recipes.jobs.kinds import QueuedKinds
 from raftkv.client.recipes.jobs.model import QUEUED, Job
-from raftkv.client.recipes.jobs.resources import NO_RESOURCES, has_all
+from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.upkeep import LAST_UPKEEP_KEY
 from raftkv.client.results import KeyValue, RangeResult
@@ -23,6 +25,8 @@ from raftkv.common.units import Revision
 
 QUEUED_READ: Final = 32
 JOBS_READ: Final = 2
+TIDY_S: Final = 60.0
+"""How often the coordinator of an empty queue deletes what older clients have left in the index by needs."""
 
 
 class QueueView(NamedTuple):
@@ -42,7 +46,7 @@ class QueueView(NamedTuple):
     failures: int
     """How many failures are counted against this machine (failures.py)."""
     others: Sequence[Mapping[str, Any]]
-    """The resources of jobs before these that this worker does not have."""
+    """The resources of the jobs that this worker has passed, because it does not have them."""
 
     @property
     def is_for_any(self) -> bool:
@@ -94,8 +98,8 @@ class JobChoice(EntryChoice):
         self._table = table
         self._resources = resources
         self._failures_key = failures_key
-        self._demands: dict[int, Mapping[str, Any]] = {0: {}, NO_RESOURCES: {}}
-        """What jobs ask for, by `demand_of` their entries."""
+        self.kinds = QueuedKinds(table)
+        self._tidy = Deadline(TIDY_S)
         self._prefix = table.prefix + b"q/"
         self._start = b""
         """No entry before this key is for this worker, as long as the queue is unchanged."""
@@ -116,7 +120,7 @@ class JobChoice(EntryChoice):
 
     def resources_of(self, entry: KeyValue) -> Mapping[str, Any]:
         """What a job asks for, by an entry that `read_queue` has returned."""
-        return self._demands.get(job_model.demand_of(entry), {})
+        return self.kinds.resources_of(entry) or {}
 
     # Without reading the queue.
 
@@ -156,7 +160,10 @@ class JobChoice(EntryChoice):
         last_upkeep, paused, failures, *found = ranges_of(done)
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others = [*self._others] if done.succeeded and start else []
-        queued, start = await self._read_on(first, skipped, others)
+        queued, start = await self._read_on(first, skipped, others, wants_all_kinds=from_start)
+        if from_start and not first.kvs and self._tidy.has_passed:
+            self._tidy = Deadline(TIDY_S)
+            await self.kinds.first_of_each()
 
         shared, singles = None, list(takewhile(is_single, queued))
         if len(singles) < len(queued):
@@ -178,20 +185,21 @@ class JobChoice(EntryChoice):
         return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others)
 
     async def _read_on(
-        self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]]
+        self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]], *, wants_all_kinds: bool
     ) -> tuple[list[KeyValue], bytes]:
-        """Read on from the first page until one has jobs for this worker.
+        """The entries to try, from the first page or else from the index, and the key at which the next read can start."""
+        able = await self._entries_of(found, others)
+        queued, seen = self._to_try(able, skipped), [entry.key for entry in able]
 
-        Returns their entries, and the key at which the next read can start.
-        """
-        first_able = b""
-        while True:
-            able = await self._entries_of(found, others)
-            first_able = first_able or (able[0].key if able else b"")
-            queued = self._to_try(able, skipped)
-            if queued or not found.more:
-                break
-            (found,) = await read(self._table.kv, page(self._prefix, limit=PAGE_KEYS, start=after(found.kvs[-1])))
+        def is_wanted(entry: KeyValue) -> bool:
+            seen.append(entry.key)
+            return bool(self._to_try([entry], skipped))
+
+        # The coordinator has to wake a worker for a rare kind also if that is far behind the jobs for others.
+        if found.more and (not queued or (wants_all_kinds and others)):
+            queued, kinds = await self.kinds.first_for(self._resources, QUEUED_READ, is_wanted)
+            others[:] = [kind.resources for kind in kinds if not has_all(self._resources, kind.resources)]
+        first_able = min(seen, default=b"")
         if skipped.left_to:
             return queued, b""  # it has passed jobs that are its own again later
         # If all jobs are for others, none of them is read again until a further one is queued.
@@ -216,14 +224,11 @@ class JobChoice(EntryChoice):
 
         Adds the resources of jobs for other workers to `others`, once each.
         """
-        start = len(self._prefix)
-        entries = [kv for kv in found.kvs if job_model.is_queue_name(kv.key[start:])]
-        unknown = {demand: entry for entry in entries if (demand := job_model.demand_of(entry)) not in self._demands}
-        jobs = await self._table.find_all([self.id_of(entry.key) for entry in unknown.values()])
-        self._demands.update((demand, job.resources) for demand, job in zip(unknown, jobs, strict=True) if job)
+        entries = self.kinds.entries_among(found.kvs)
+        await self.kinds.learn(entries)
         able = []
         for entry in entries:
-            wanted = self._demands.get(job_model.demand_of(entry))
+            wanted = self.kinds.resources_of(entry)
             if wanted is not None and has_all(self._resources, wanted):
                 able.append(entry)
             elif wanted is not None and wanted not in others:

@@ -349,8 +349,7 @@ class JobClaimer:
         reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id)), at_work_keys]
         done = await self._kv.txn().then(*presence, *worker_counts(self._prefix), *reads).commit()
         keys = sum(found.count for found in ranges_of(done)[: -len(reads)])
-        workers = await self._workers.count(self.choice.resources_of(entry), job_model.workers_of(entry), keys)
-        workers += not idle.is_counted
+        workers: int | None = None
         while True:
             documents, found, at_work = ranges_of(done)[-len(reads) :]
             job = unpack_job(documents.kvs[0]) if documents.kvs else None
@@ -363,6 +362,9 @@ class JobClaimer:
                 return None
             if len(claims) + 1 >= job.workers:  # this worker is the last one
                 return await self._start(job, claims, lease)
+            # Only a worker that would wait needs the census. The last one must not keep the others waiting for it.
+            if workers is None:
+                workers = await self._workers.count(job.resources, job.workers, keys) + (not idle.is_counted)
             if deadline.has_passed or workers < job.workers:  # waiting could not start the job
                 skipped.add(entry.key, workers)
                 return None

@@ -1,0 +1,308 @@
+"""The first queued jobs of each kind of resources, without a read of all the jobs before them.
+
+A reading has three steps. It advances the checkpoint (needs_index.py) over the jobs that were queued since. It reads the
+checkpoint's spans of `q/`, which hold the jobs without resources. And it reads the index by needs, kind by kind.
+
+On its way it adds the entries that older clients have left out, deletes the stale ones, and shortens the spans. It
+stores the checkpoint if that spares others some work, so each job is passed about once, not once by each worker. A
+reading is also right if nothing can be written, as above the quota.
+"""
+
+from contextlib import suppress
+from itertools import groupby
+from typing import Any, Callable, Final, Iterable, Mapping, NamedTuple, Sequence
+
+from raftkv.client.recipes.base.idle_workers import WAKE_UP_KEY
+from raftkv.client.recipes.base.paging import PAGE_KEYS, after, page, ranges_of, read
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs import needs_index
+from raftkv.client.recipes.jobs.model import QUEUED, Job, demand_of
+from raftkv.client.recipes.jobs.needs_index import Checkpoint, Span, joined, kind_prefix, name_at, position_of
+from raftkv.client.recipes.jobs.resources import DEMAND, NO_RESOURCES, has_all
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.requests import range_
+from raftkv.client.sansio.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, missing
+from raftkv.common.units import Revision
+from raftkv.errors import NoSpace, PermissionDenied, RaftKVError
+from raftkv.wire.commands import prefix_range_end
+
+OPERATIONS_AT_ONCE: Final = 100
+KINDS_READ: Final = 16
+"""The entries that one step of the search for kinds reads. It finds several kinds if they have few jobs."""
+SPAN_READ: Final = 32
+CHECKPOINT_KEYS: Final = 32
+CHECKPOINT_REVISIONS: Final = 500
+"""A checkpoint is stored if it saves a read of so many keys, or the members a search of so many revisions."""
+SUBMITS_PER_CHECKPOINT: Final = 127
+"""A prime, so that jobs with resources meet its multiples also if they alternate with others."""
+
+
+class Kind(NamedTuple):
+    """The queued jobs that ask for the same resources."""
+
+    resources: Mapping[str, Any]
+    first: KeyValue
+    """The entry in `q/` of the one whose turn it is."""
+
+
+class _Progress:
+    """The checkpoint during one reading. Tasks and threads share only its finished values."""
+
+    def __init__(self, checkpoint: Checkpoint) -> None:
+        self.revision = checkpoint.revision
+        self.spans = list(checkpoint.spans)
+        self.keys_saved = 0
+        """How many keys another reader need not read if it gets this checkpoint."""
+
+
+class QueuedKinds:
+    """Reads the queued jobs of one queue by their resources. Tasks and threads can share it."""
+
+    def __init__(self, table: JobTable) -> None:
+        self._table = table
+        self._queue = table.prefix + b"q/"
+        self._checkpoint_key = table.prefix + needs_index.CHECKPOINT_KEY
+        self._demands: dict[int, Mapping[str, Any]] = {0: {}, NO_RESOURCES: {}}
+        """What jobs ask for, by `demand_of` their entries."""
+        self._known: tuple[Revision, Checkpoint] = (0, Checkpoint())
+        """The mod revision of the stored checkpoint, and what this client has made of that checkpoint."""
+
+    async def first_of_each(self) -> list[Kind]:
+        """Each kind of resources with its first queued job, in the order of the queue. No resources are a kind, too.
+
+        A job that an older client has queued behind hundreds of jobs without resources may be seen only after them.
+        """
+        return (await self.first_for({}, 1))[1]
+
+    async def first_for(
+        self, resources: Mapping[str, Any], limit: int, is_wanted: Callable[[KeyValue], bool] = lambda entry: True
+    ) -> tuple[list[KeyValue], list[Kind]]:
+        """The entries in `q/` of the first jobs that a worker with `resources` can do, and `first_of_each`.
+
+        They are at most `limit`, and none only if there is none. `is_wanted` gets the key and the value of such entries,
+        and can leave some out. A job that is queued during the call may be missed.
+        """
+
+        def is_match(entry: KeyValue) -> bool:
+            return (needed := self.resources_of(entry)) is not None and has_all(resources, needed) and is_wanted(entry)
+
+        stored, progress = await self._advance()
+        unindexed = await self._read_spans(progress, limit, is_match)
+        await self._keep(stored, progress)
+
+        heads = [found[0] for found in (await self._read_index(await self._indexed_demands(), 1)).values() if found]
+        await self.learn(heads)
+        able = [demand_of(head) for head in heads if has_all(resources, self.resources_of(head) or {})]
+        able = [demand for demand in able if demand in self._demands]
+        # Several kinds share the limit. Behind the last entry that was read of one kind, the order is not known.
+        share = -(-limit // max(len(able), 1))
+        indexed = (await self._read_index(able, share, is_match)).values()
+        known_to = min((found[-1].key for found in indexed if len(found) >= share), default=None)
+        entries = {kv.key: kv for found in (filter(is_match, unindexed), *indexed) for kv in found}
+        first = [entries[key] for key in sorted(entries) if known_to is None or key <= known_to]
+        return first[:limit], self._kinds_among([*unindexed, *heads])
+
+    async def on_submitted(self, jobs: Iterable[Job]) -> None:
+        """Advance the checkpoint now and then. Otherwise the first worker would have to read a whole sweep."""
+        due = [job for job in jobs if job.resources and job.state == QUEUED and job.order % SUBMITS_PER_CHECKPOINT == 0]
+        if due:
+            with suppress(RaftKVError):  # the jobs are submitted, and workers find them without this
+                await self._keep(*await self._advance())
+                # If all workers are of an older version, nobody else deletes the entries that they leave.
+                await self._read_index({job.index_workers // DEMAND for job in due}, 1)
+
+    # What jobs ask for.
+
+    def entries_among(self, keys: Iterable[KeyValue]) -> list[KeyValue]:
+        """The entries among keys of the table `q/`. Other recipes of the same name can have keys there."""
+        start = len(self._queue)
+        return [kv for kv in keys if job_model.is_queue_name(kv.key[start:]) and (not kv.value or kv.value.isdigit())]
+
+    async def learn(self, entries: Iterable[KeyValue]) -> None:
+        """Read one job of each new kind among these entries of `q/`, for `resources_of`."""
+        unknown = {demand: entry for entry in entries if (demand := demand_of(entry)) not in self._demands}
+        jobs = await self._table.find_all([job_model.id_of_queue_name(self._name(kv)) for kv in unknown.values()])
+        self._demands.update((job.index_workers // DEMAND, job.resources) for job in jobs if job)
+
+    def resources_of(self, entry: KeyValue) -> Mapping[str, Any] | None:
+        """What the job of an entry asks for. None if `learn` has found no job of its kind."""
+        return self._demands.get(demand_of(entry))
+
+    def _kinds_among(self, entries: Iterable[KeyValue]) -> list[Kind]:
+        kinds: dict[int, Kind] = {}
+        for entry in sorted(entries):
+            if (resources := self.resources_of(entry)) is not None:
+                kinds.setdefault(demand_of(entry) if resources else 0, Kind(resources, entry))
+        return list(kinds.values())
+
+    def _name(self, entry: KeyValue) -> bytes:
+        return entry.key[len(self._queue) :]
+
+    # The jobs without an entry in the index.
+
+    async def _advance(self) -> tuple[KeyValue | None, _Progress]:
+        """The stored checkpoint's key, and a checkpoint of now."""
+        prefix = self._table.prefix
+        reads = map(Get, (self._checkpoint_key, prefix + WAKE_UP_KEY, prefix + b"n"))
+        done = await self._table.kv.txn().then(*reads).commit()
+        stored, wake_up, counter = (found.kvs[0] if found.kvs else None for found in ranges_of(done))
+        seen, checkpoint = self._known
+        if seen != (stored.mod_revision if stored else 0):
+            checkpoint = (stored and needs_index.unpack_checkpoint(stored)) or Checkpoint()
+        progress = _Progress(checkpoint)
+        # Each client that queues a job writes the wake-up key.
+        if wake_up is None or wake_up.mod_revision > checkpoint.revision:
+            is_number = counter is not None and counter.value.isdigit() and len(counter.value) < 20
+            await self._add_new(progress, int(counter.value) if counter and is_number else 0)
+        progress.revision = done.revision
+        return stored, progress
+
+    async def _add_new(self, progress: _Progress, last_order: int) -> None:
+        """Add spans for the jobs that were queued since the checkpoint and have no entry in the index."""
+        start, end = self._queue, prefix_range_end(self._queue)
+        since = progress.revision and progress.revision + 1
+        while True:
+            new = Operation(range_(start, end, limit=PAGE_KEYS, counted=False, min_mod=since))
+            (found,) = await read(self._table.kv, new)
+            entries = self.entries_among(found.kvs)
+            progress.spans += map(self._span_of, await self._without_index(entries))
+            progress.keys_saved += len(found.kvs)
+            if not found.more:
+                break
+            start = after(found.kvs[-1])
+            if entries:
+                # Perhaps a million jobs without resources follow. So the rest of this priority becomes a span, which is
+                # read only as far as somebody needs it.
+                last = position_of(self._name(entries[-1]))
+                rest = Span(last, max(needs_index.with_order(last, last_order), last) + 1)
+                progress.spans.append(rest)
+                start = max(start, self._queue + name_at(rest.end))
+        progress.spans = joined(progress.spans)
+
+    async def _read_spans(
+        self, progress: _Progress, limit: int, is_match: Callable[[KeyValue], bool]
+    ) -> list[KeyValue]:
+        """The entries without one in the index, up to `limit` matches. Shortens the spans to what it has found."""
+        unindexed: list[KeyValue] = []
+        left, start, size = progress.spans[::-1], b"", SPAN_READ
+        while left and limit > 0:
+            span = left.pop()
+            keys = start or self._queue + name_at(span.start), self._queue + name_at(span.end)
+            (found,) = await read(self._table.kv, Range(*keys, limit=size, counted=False))
+            entries = self.entries_among(found.kvs)
+            kept = await self._without_index(entries)
+            await self.learn(kept)
+            unindexed += kept
+            limit -= sum(map(is_match, kept))
+            # An empty span costs each reader a request.
+            progress.keys_saved += len(entries) - len(kept) if entries else CHECKPOINT_KEYS
+            start = b""
+            if found.more:
+                left.append(Span(position_of(self._name(entries[-1])), span.end) if entries else span)
+                start, size = after(found.kvs[-1]), min(4 * size, PAGE_KEYS)
+        progress.spans = joined([*map(self._span_of, unindexed), *left])
+        return unindexed
+
+    def _span_of(self, entry: KeyValue) -> Span:
+        position = position_of(self._name(entry))
+        return Span(position, position + 1)
+
+    async def _without_index(self, entries: Sequence[KeyValue]) -> list[KeyValue]:
+        """Add the missing entries of these jobs to the index. Returns the jobs that have none even then."""
+        prefix = self._table.prefix
+        needing = {kind_prefix(prefix, demand_of(kv)) + self._name(kv): kv for kv in entries if _has_resources(kv)}
+        kinds = [list(keys) for _, keys in groupby(sorted(needing), lambda key: demand_of(needing[key]))]
+        # Older jobs can lie between these. An entry that the limit cuts off is only written once more.
+        reads = [Range(keys[0], keys[-1] + b"\0", limit=2 * len(keys), counted=False) for keys in kinds]
+        found = (kv for each in await self._read_all(reads) for kv in each.kvs)
+        indexed = {kv.key for kv in found if needs_index.queue_entry_of(prefix, kv) is not None}
+        lacking = [kv for key, kv in needing.items() if key not in indexed]
+        is_written = await self._write([needs_index.entry_put(prefix, self._name(kv), int(kv.value)) for kv in lacking])
+        return sorted([*(kv for kv in entries if not _has_resources(kv)), *([] if is_written else lacking)])
+
+    async def _keep(self, stored: KeyValue | None, progress: _Progress) -> None:
+        """Remember the checkpoint, and store it if that is worth a write."""
+        checkpoint, seen = Checkpoint(progress.revision, progress.spans), stored.mod_revision if stored else 0
+        self._known = seen, checkpoint
+        last = Checkpoint() if stored is None else needs_index.unpack_checkpoint(stored)
+        if last is None:  # another program has a key of this name
+            return
+        is_old = progress.keys_saved > 0 and checkpoint.revision - last.revision > CHECKPOINT_REVISIONS
+        if is_old or progress.keys_saved >= CHECKPOINT_KEYS:
+            is_same = ModRevision(self._checkpoint_key) == seen
+            await self._write([self._table.kv.txn().if_(is_same).then(Put(self._checkpoint_key, checkpoint.pack()))])
+
+    # The index.
+
+    async def _indexed_demands(self) -> list[int]:
+        """The kinds that have entries. Each step goes on behind the last kind that it has seen."""
+        prefix, start = self._table.prefix, b""
+        demands: dict[int, None] = {}
+        while True:
+            (found,) = await read(self._table.kv, page(prefix + needs_index.ENTRIES, start=start, limit=KINDS_READ))
+            seen = [demand_of(entry) for kv in found.kvs if (entry := needs_index.queue_entry_of(prefix, kv))]
+            demands.update(dict.fromkeys(seen))
+            if not found.more:
+                return list(demands)
+            start = max(after(found.kvs[-1]), prefix_range_end(kind_prefix(prefix, seen[-1])) if seen else b"")
+
+    async def _read_index(
+        self, demands: Iterable[int], limit: int, is_wanted: Callable[[KeyValue], bool] = lambda entry: True
+    ) -> dict[int, list[KeyValue]]:
+        """For each kind, the entries in `q/` of its first wanted jobs: at least `limit`, unless it has no more."""
+        prefix, size = self._table.prefix, limit
+        queued: dict[int, list[KeyValue]] = {demand: [] for demand in demands}
+        starts = dict.fromkeys(queued, b"")
+        while starts:
+            reads = [page(kind_prefix(prefix, demand), start=start, limit=size) for demand, start in starts.items()]
+            answers = dict(zip(starts, await self._read_all(reads), strict=True))
+            decoded = ((kv, needs_index.queue_entry_of(prefix, kv)) for found in answers.values() for kv in found.kvs)
+            for entry in await self._still_queued([(kv, named) for kv, named in decoded if named and is_wanted(named)]):
+                queued[demand_of(entry)].append(entry)
+            starts = {
+                demand: after(found.kvs[-1])
+                for demand, found in answers.items()
+                if found.more and len(queued[demand]) < limit
+            }
+            size = min(4 * size, PAGE_KEYS)
+        return queued
+
+    async def _still_queued(self, pairs: Sequence[tuple[KeyValue, KeyValue]]) -> list[KeyValue]:
+        """Check entries of the index against the entries of `q/` that they name, and delete the stale ones."""
+        queued, gone = [], []
+        answers = await self._read_all([Get(named.key) for _, named in pairs])
+        for (entry, named), found in zip(pairs, answers, strict=True):
+            if not found.kvs:
+                gone.append((entry, named))
+            elif found.kvs[0].value == named.value:
+                queued.append(found.kvs[0])
+        # Usually a worker has just claimed the job and has deleted both entries. A read is cheaper than a write.
+        answers = await self._read_all([Get(entry.key) for entry, _ in gone])
+        txn = self._table.kv.txn
+        deletions = [
+            txn().if_(missing(named.key), ModRevision(entry.key) == entry.mod_revision).then(Delete(entry.key))
+            for (entry, named), found in zip(gone, answers, strict=True)
+            if found.kvs
+        ]
+        await self._write(deletions)
+        return queued
+
+    async def _read_all(self, reads: Sequence[Operation]) -> list[RangeResult]:
+        answers: list[RangeResult] = []
+        for first in range(0, len(reads), OPERATIONS_AT_ONCE):
+            answers += await read(self._table.kv, *reads[first : first + OPERATIONS_AT_ONCE])
+        return answers
+
+    async def _write(self, corrections: Sequence[BranchItem]) -> bool:
+        """False if the cluster refuses them. Readings are right without them."""
+        try:
+            for first in range(0, len(corrections), OPERATIONS_AT_ONCE):
+                await self._table.kv.txn().then(*corrections[first : first + OPERATIONS_AT_ONCE]).commit()
+        except (NoSpace, PermissionDenied):
+            return False
+        return True
+
+
+def _has_resources(entry: KeyValue) -> bool:
+    return demand_of(entry) > NO_RESOURCES

@@ -1,0 +1,124 @@
+"""The index by needs: `is/needing/DEMAND/PRIORITY/ORDER/ID` for each queued job with resources. kinds.py reads it.
+
+`q/` stays the truth. Jobs without resources have no entry here, so they cost no further write. Clients up to version
+0.3.1 neither write nor delete entries. So the checkpoint `is/scanned` says where the jobs without an entry are: those
+that were queued up to its revision lie within its spans of `q/`.
+
+A checkpoint stays true for ever, because an entry here is deleted only with or after that of `q/`. A newer one only
+saves work.
+"""
+
+import re
+from typing import Final, Iterable, NamedTuple, Sequence
+
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.model import QUEUED, Job
+from raftkv.client.recipes.jobs.resources import DEMAND
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Delete, Operation, Put
+from raftkv.common.units import Revision
+
+ENTRIES: Final = b"is/needing/"
+CHECKPOINT_KEY: Final = b"is/scanned"
+SPANS_MAX: Final = 128
+SPAN_GAP: Final = 32
+"""Spans that are closer become one, because a read of the few entries between them costs less than a request."""
+
+_ORDERS: Final = 10**20
+_ENTRY_VALUE: Final = b"raftkv job needs "
+_CHECKPOINT: Final = re.compile(rb"raftkv jobs up to (\d{1,19}) are indexed or in((?: \d{1,31}\+\d{1,31})*)")
+
+
+def kind_prefix(prefix: bytes, demand: int) -> bytes:
+    return prefix + ENTRIES + b"%015d/" % demand
+
+
+def entry_put(prefix: bytes, name: bytes, index_workers: int) -> Put:
+    """The entry of the job that has this name and this value in `q/`."""
+    return Put(kind_prefix(prefix, index_workers // DEMAND) + name, _ENTRY_VALUE + b"%d" % index_workers)
+
+
+def queue_entry_of(prefix: bytes, entry: KeyValue) -> KeyValue | None:
+    """The key and the value in `q/` that an entry stands for. None for a key of another program."""
+    value = entry.value.removeprefix(_ENTRY_VALUE)
+    if value == entry.value or not value.isdigit() or len(value) > 30:
+        return None
+    name = entry.key.removeprefix(kind_prefix(prefix, int(value) // DEMAND))
+    if name == entry.key or not job_model.is_queue_name(name):
+        return None
+    return entry._replace(key=prefix + b"q/" + name, value=value)
+
+
+def needs_changes(prefix: bytes, old: Job | None, new: Job) -> Sequence[Operation]:
+    """What a change of a job does to this index."""
+    if not new.resources:
+        return ()
+    before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
+    after = job_model.queue_name(new) if new.state == QUEUED else b""
+    if before == after:
+        return ()
+    index_workers = new.index_workers
+    operations: list[Operation] = [Delete(kind_prefix(prefix, index_workers // DEMAND) + before)] if before else []
+    return [*operations, entry_put(prefix, after, index_workers)] if after else operations
+
+
+# A position is a place in `q/` as one number, so that the distance of two places is known.
+
+
+def position_of(name: bytes) -> int:
+    priority, order, _ = name.split(b"/", 2)
+    return int(priority) * _ORDERS + int(order)
+
+
+def with_order(position: int, order: int) -> int:
+    """The position of the same priority with another order number."""
+    return position - position % _ORDERS + order
+
+
+def name_at(position: int) -> bytes:
+    """What the names at a position begin with."""
+    return b"%010d/%020d/" % divmod(position, _ORDERS)
+
+
+class Span(NamedTuple):
+    """The positions from `start` up to, but without, `end`."""
+
+    start: int
+    end: int
+
+
+def joined(spans: Iterable[Span]) -> list[Span]:
+    """At most SPANS_MAX sorted spans that cover these. The smallest gaps are closed first."""
+    apart: list[Span] = []
+    for span in sorted(spans):
+        if apart and span.start <= apart[-1].end + SPAN_GAP:
+            apart[-1] = Span(apart[-1].start, max(apart[-1].end, span.end))
+        else:
+            apart.append(span)
+    if len(apart) <= SPANS_MAX:
+        return apart
+    by_gap = sorted(range(1, len(apart)), key=lambda number: apart[number - 1].end - apart[number].start)
+    firsts = [0, *sorted(by_gap[: SPANS_MAX - 1]), len(apart)]
+    return [Span(apart[first].start, apart[end - 1].end) for first, end in zip(firsts, firsts[1:], strict=False)]
+
+
+class Checkpoint(NamedTuple):
+    """Each job that was queued up to `revision`, and still is, has an entry in the index or lies in one of `spans`."""
+
+    revision: Revision = 0
+    spans: Sequence[Span] = ()
+
+    def pack(self) -> bytes:
+        spans = b"".join(b" %d+%d" % (start, end - start) for start, end in self.spans)
+        return b"raftkv jobs up to %d are indexed or in%s" % (self.revision, spans)
+
+
+def unpack_checkpoint(stored: KeyValue) -> Checkpoint | None:
+    """None if the key holds something else."""
+    found = _CHECKPOINT.fullmatch(stored.value)
+    if found is None:
+        return None
+    if int(found[1]) >= stored.mod_revision:  # the queue was copied, and this is a revision of another cluster
+        return Checkpoint()
+    pairs = (map(int, each.split(b"+")) for each in found[2].split())
+    return Checkpoint(int(found[1]), [Span(start, start + length) for start, length in pairs])
