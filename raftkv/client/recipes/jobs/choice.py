@@ -187,7 +187,7 @@ class JobChoice(EntryChoice):
     async def _read_on(
         self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]], *, wants_all_kinds: bool
     ) -> tuple[list[KeyValue], bytes]:
-        """The entries to try, from the first page or else from the index, and the key at which the next read can start."""
+        """The entries to try, from the first page or from the index, and the key at which the next read starts."""
         able = await self._entries_of(found, others)
         queued, seen = self._to_try(able, skipped), [entry.key for entry in able]
 

@@ -1,7 +1,7 @@
 """The first queued jobs of each kind of resources, without a read of all the jobs before them.
 
-A reading has three steps. It advances the checkpoint (needs_index.py) over the jobs that were queued since. It reads the
-checkpoint's spans of `q/`, which hold the jobs without resources. And it reads the index by needs, kind by kind.
+A reading has three steps. It advances the checkpoint (needs_index.py) over the jobs that were queued since. It reads
+the checkpoint's spans of `q/`, which hold the jobs without resources. And it reads the index by needs, kind by kind.
 
 On its way it adds the entries that older clients have left out, deletes the stale ones, and shortens the spans. It
 stores the checkpoint if that spares others some work, so each job is passed about once, not once by each worker. A
@@ -34,6 +34,8 @@ SPAN_READ: Final = 32
 CHECKPOINT_KEYS: Final = 32
 CHECKPOINT_REVISIONS: Final = 500
 """A checkpoint is stored if it saves a read of so many keys, or the members a search of so many revisions."""
+REQUEST_KEYS: Final = 4
+"""A request that finds nothing counts as a read of so many keys."""
 SUBMITS_PER_CHECKPOINT: Final = 127
 """A prime, so that jobs with resources meet its multiples also if they alternate with others."""
 
@@ -80,12 +82,15 @@ class QueuedKinds:
     ) -> tuple[list[KeyValue], list[Kind]]:
         """The entries in `q/` of the first jobs that a worker with `resources` can do, and `first_of_each`.
 
-        They are at most `limit`, and none only if there is none. `is_wanted` gets the key and the value of such entries,
-        and can leave some out. A job that is queued during the call may be missed.
+        They are at most `limit`, and none only if there is none. `is_wanted` gets the key and the value of such
+        entries, and can leave some out. A job that is queued during the call may be missed.
         """
 
+        def is_able(entry: KeyValue) -> bool:
+            return (needed := self.resources_of(entry)) is not None and has_all(resources, needed)
+
         def is_match(entry: KeyValue) -> bool:
-            return (needed := self.resources_of(entry)) is not None and has_all(resources, needed) and is_wanted(entry)
+            return is_able(entry) and is_wanted(entry)
 
         stored, progress = await self._advance()
         unindexed = await self._read_spans(progress, limit, is_match)
@@ -93,8 +98,10 @@ class QueuedKinds:
 
         heads = [found[0] for found in (await self._read_index(await self._indexed_demands(), 1)).values() if found]
         await self.learn(heads)
-        able = [demand_of(head) for head in heads if has_all(resources, self.resources_of(head) or {})]
-        able = [demand for demand in able if demand in self._demands]
+        # An entry whose job is damaged must not hide its kind.
+        for found in (await self._read_index({*map(demand_of, heads)} - {*self._demands}, KINDS_READ)).values():
+            await self.learn(found)
+        able = [demand_of(head) for head in heads if is_able(head)]
         # Several kinds share the limit. Behind the last entry that was read of one kind, the order is not known.
         share = -(-limit // max(len(able), 1))
         indexed = (await self._read_index(able, share, is_match)).values()
@@ -167,7 +174,7 @@ class QueuedKinds:
             (found,) = await read(self._table.kv, new)
             entries = self.entries_among(found.kvs)
             progress.spans += map(self._span_of, await self._without_index(entries))
-            progress.keys_saved += len(found.kvs)
+            progress.keys_saved += len(found.kvs) or REQUEST_KEYS
             if not found.more:
                 break
             start = after(found.kvs[-1])
@@ -195,8 +202,7 @@ class QueuedKinds:
             await self.learn(kept)
             unindexed += kept
             limit -= sum(map(is_match, kept))
-            # An empty span costs each reader a request.
-            progress.keys_saved += len(entries) - len(kept) if entries else CHECKPOINT_KEYS
+            progress.keys_saved += len(entries) - len(kept) if entries else REQUEST_KEYS
             start = b""
             if found.more:
                 left.append(Span(position_of(self._name(entries[-1])), span.end) if entries else span)

@@ -9,6 +9,7 @@ saves work.
 """
 
 import re
+from itertools import pairwise
 from typing import Final, Iterable, NamedTuple, Sequence
 
 from raftkv.client.recipes.jobs import model as job_model
@@ -99,7 +100,7 @@ def joined(spans: Iterable[Span]) -> list[Span]:
         return apart
     by_gap = sorted(range(1, len(apart)), key=lambda number: apart[number - 1].end - apart[number].start)
     firsts = [0, *sorted(by_gap[: SPANS_MAX - 1]), len(apart)]
-    return [Span(apart[first].start, apart[end - 1].end) for first, end in zip(firsts, firsts[1:], strict=False)]
+    return [Span(apart[first].start, apart[end - 1].end) for first, end in pairwise(firsts)]
 
 
 class Checkpoint(NamedTuple):

@@ -12,6 +12,7 @@ from typing import Final, Iterable, Iterator, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
+from raftkv.client.recipes.jobs.kinds import QueuedKinds
 from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, Job
 from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job
 from raftkv.client.recipes.jobs.state_index import marked
@@ -42,6 +43,7 @@ class Submitter:
 
     def __init__(self, table: JobTable) -> None:
         self._table = table
+        self._kinds = QueuedKinds(table)
         self._counter_key = table.prefix + b"n"
         self._counter: int | None = None
         """As it was after the last submit."""
@@ -170,6 +172,7 @@ class Submitter:
                     for job in group.jobs:
                         _set(job, "revision", done.revision)
                         stored[job.id] = job
+            await self._kinds.on_submitted(job for group in groups for job in group.jobs)
         await self._write_each([job for group in groups for job in group.jobs if job.id not in stored], stored)
 
     async def _write_changes(self, changes: Sequence[Change], stored: dict[str, Job]) -> None:
@@ -192,6 +195,7 @@ class Submitter:
     async def _note(self, written: Sequence[Job], stored: dict[str, Job]) -> None:
         stored.update((job.id, job) for job in written)  # first, because the next line can fail
         stored.update((job.id, job) for job in await recheck_dependencies(self._table, written))
+        await self._kinds.on_submitted(written)
 
 
 _set: Final = object.__setattr__

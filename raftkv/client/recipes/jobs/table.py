@@ -13,6 +13,7 @@
 | `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
 | `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
+| `is/needing/`, `is/scanned` | the queued jobs by the resources that they need: see needs_index.py and kinds.py |
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 | `back/`, `counted/` | see workers.py and failures.py |
@@ -36,6 +37,7 @@ from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.needs_index import needs_changes
 from raftkv.client.recipes.jobs.state_index import entry_changes, marked
 from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
 from raftkv.client.sansio.txn import (
@@ -502,6 +504,7 @@ class JobTable:
         """
         operations: list[Operation] = [timer.put for timer in timers.values()]
         operations += entry_changes(self.prefix, old, new, expiry)
+        operations += needs_changes(self.prefix, old, new)
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
         after = job_model.queue_name(new) if new.state == QUEUED else b""
