@@ -47,6 +47,8 @@ class QueueView(NamedTuple):
     """How many failures are counted against this machine (failures.py)."""
     others: Sequence[Mapping[str, Any]]
     """The resources of the jobs that this worker has passed, because it does not have them."""
+    is_outranked: bool
+    """Whether many of those jobs may have a higher priority than these."""
 
     @property
     def is_for_any(self) -> bool:
@@ -105,6 +107,8 @@ class JobChoice(EntryChoice):
         """No entry before this key is for this worker, as long as the queue is unchanged."""
         self._others: list[Mapping[str, Any]] = []
         """The resources of the jobs that it has passed up to there."""
+        self._passed_priority = b""
+        """How the keys of the highest priority among them begin, if they were so many that the index was read."""
         self._first = b""
         """The entry whose turn it was."""
         self._documents: list[KeyValue] = []
@@ -160,6 +164,7 @@ class JobChoice(EntryChoice):
         last_upkeep, paused, failures, *found = ranges_of(done)
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others = [*self._others] if done.succeeded and start else []
+        self._passed_priority = self._passed_priority if others else b""
         queued, start = await self._read_on(first, skipped, others, wants_all_kinds=from_start)
         if from_start and not first.kvs and self._tidy.has_passed:
             self._tidy = Deadline(TIDY_S)
@@ -182,7 +187,8 @@ class JobChoice(EntryChoice):
         job = self._next_queued() or await self._read_job()
         count = failures_in(failures.kvs[0]) if failures.kvs else 0
         last = last_upkeep.kvs[0] if last_upkeep.kvs else None
-        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others)
+        is_outranked = not self._first.startswith(self._passed_priority)
+        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others, is_outranked)
 
     async def _read_on(
         self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]], *, wants_all_kinds: bool
@@ -199,6 +205,7 @@ class JobChoice(EntryChoice):
         if found.more and (not queued or (wants_all_kinds and others)):
             queued, kinds = await self.kinds.first_for(self._resources, QUEUED_READ, is_wanted)
             others[:] = [kind.resources for kind in kinds if not has_all(self._resources, kind.resources)]
+            self._passed_priority = kinds[0].first.key[: self._priority_ends] if kinds else b""
         first_able = min(seen, default=b"")
         if skipped.left_to:
             return queued, b""  # it has passed jobs that are its own again later

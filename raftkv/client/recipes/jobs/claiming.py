@@ -166,7 +166,8 @@ class JobClaimer:
         """Claim for all free slots of a call of `work`, if the queued jobs allow it. False if none has started."""
         if call.batcher is None or call.slots is None:
             return False
-        is_plain = view.job is not None and starts_in_batch(view.job)
+        # The members compare each queued job of a higher priority for each batch, but not for a single claim.
+        is_plain = view.job is not None and starts_in_batch(view.job) and not view.is_outranked
         is_shared = any(job_model.workers_of(entry) > 1 for entry in view.queued)
         if view.job is not None or is_shared:
             call.slots.on_next_job(starts_in_batch=is_plain, is_shared=is_shared)

@@ -22,7 +22,7 @@ from raftkv.client.recipes.jobs.resources import DEMAND, NO_RESOURCES, has_all
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.requests import range_
-from raftkv.client.sansio.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, missing
+from raftkv.client.sansio.txn import BranchItem, Delete, Get, ModRevision, Operation, Put, Range, Value, missing
 from raftkv.common.units import Revision
 from raftkv.errors import NoSpace, PermissionDenied, RaftKVError
 from raftkv.wire.commands import prefix_range_end
@@ -173,12 +173,13 @@ class QueuedKinds:
             new = Operation(range_(start, end, limit=PAGE_KEYS, counted=False, min_mod=since))
             (found,) = await read(self._table.kv, new)
             entries = self.entries_among(found.kvs)
-            progress.spans += map(self._span_of, await self._without_index(entries))
+            unindexed = await self._without_index(entries)
+            progress.spans += map(self._span_of, unindexed)
             progress.keys_saved += len(found.kvs) or REQUEST_KEYS
             if not found.more:
                 break
             start = after(found.kvs[-1])
-            if entries:
+            if 2 * len(unindexed) > len(entries):
                 # Perhaps a million jobs without resources follow. So the rest of this priority becomes a span, which is
                 # read only as far as somebody needs it.
                 last = position_of(self._name(entries[-1]))
@@ -224,8 +225,20 @@ class QueuedKinds:
         found = (kv for each in await self._read_all(reads) for kv in each.kvs)
         indexed = {kv.key for kv in found if needs_index.queue_entry_of(prefix, kv) is not None}
         lacking = [kv for key, kv in needing.items() if key not in indexed]
-        is_written = await self._write([needs_index.entry_put(prefix, self._name(kv), int(kv.value)) for kv in lacking])
+        is_written = not lacking or await self._add_entries(lacking)
         return sorted([*(kv for kv in entries if not _has_resources(kv)), *([] if is_written else lacking)])
+
+    async def _add_entries(self, lacking: Sequence[KeyValue]) -> bool:
+        """Write the entries of the index for these of `q/`. False if that is refused, or left to another client."""
+        prefix, head = self._table.prefix, lacking[0]
+        first, *rest = (needs_index.entry_put(prefix, self._name(kv), int(kv.value)) for kv in lacking)
+        # Hundreds of workers may find the same jobs at once. Only the one that writes the first entry sends the rest.
+        is_first = missing(kind_prefix(prefix, demand_of(head)) + self._name(head))
+        try:
+            done = await self._table.kv.txn().if_(is_first).then(first).commit()
+        except (NoSpace, PermissionDenied):
+            return False
+        return done.succeeded and await self._write(rest)
 
     async def _keep(self, stored: KeyValue | None, progress: _Progress) -> None:
         """Remember the checkpoint, and store it if that is worth a write."""
@@ -236,8 +249,10 @@ class QueuedKinds:
             return
         is_old = progress.keys_saved > 0 and checkpoint.revision - last.revision > CHECKPOINT_REVISIONS
         if is_old or progress.keys_saved >= CHECKPOINT_KEYS:
-            is_same = ModRevision(self._checkpoint_key) == seen
-            await self._write([self._table.kv.txn().if_(is_same).then(Put(self._checkpoint_key, checkpoint.pack()))])
+            txn, key, value = self._table.kv.txn, self._checkpoint_key, checkpoint.pack()
+            # Of clients that store one at the same time, the one with the latest revision wins.
+            if_older = txn().if_(Value(key) > Checkpoint().pack(), Value(key) < value).then(Put(key, value))
+            await self._write([txn().if_(ModRevision(key) == seen).then(Put(key, value)).else_(if_older)])
 
     # The index.
 

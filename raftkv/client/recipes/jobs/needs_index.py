@@ -27,7 +27,7 @@ SPAN_GAP: Final = 32
 
 _ORDERS: Final = 10**20
 _ENTRY_VALUE: Final = b"raftkv job needs "
-_CHECKPOINT: Final = re.compile(rb"raftkv jobs up to (\d{1,19}) are indexed or in((?: \d{1,31}\+\d{1,31})*)")
+_CHECKPOINT: Final = re.compile(rb"raftkv jobs up to (\d{19}) are indexed or in((?: \d{1,31}\+\d{1,31})*)")
 
 
 def kind_prefix(prefix: bytes, demand: int) -> bytes:
@@ -110,8 +110,9 @@ class Checkpoint(NamedTuple):
     spans: Sequence[Span] = ()
 
     def pack(self) -> bytes:
+        """The value of its key. That of a later revision sorts later."""
         spans = b"".join(b" %d+%d" % (start, end - start) for start, end in self.spans)
-        return b"raftkv jobs up to %d are indexed or in%s" % (self.revision, spans)
+        return b"raftkv jobs up to %019d are indexed or in%s" % (self.revision, spans)
 
 
 def unpack_checkpoint(stored: KeyValue) -> Checkpoint | None:

@@ -10,6 +10,7 @@ from raftkv.client.recipes.jobs import choice, kinds, needs_index
 from raftkv.client.recipes.jobs.kinds import QueuedKinds
 from raftkv.client.recipes.jobs.model import id_of_queue_name, queue_name
 from raftkv.client.recipes.jobs.options import NewJob
+from raftkv.client.recipes.jobs.read_ahead import ReadAhead
 from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.workers import WorkerTable
 from raftkv.client.sansio.txn import Delete, Put
@@ -80,6 +81,32 @@ async def test_the_jobs_of_older_clients_are_passed_once_by_all_workers_together
     keys_read.clear()
     assert (await worker(**DISK).claim(0)).id == disk.id
     assert sum(keys_read) < FEW_KEYS
+
+
+async def test_submitters_that_overlap_leave_little_to_read(worker, keys_read, monkeypatch):
+    monkeypatch.setattr(kinds, "PAGE_KEYS", 50)
+    await asyncio.gather(*(worker().submit_all(SWEEP[:16]) for _ in range(32)))
+    keys_read.clear()
+    await enter(worker())
+    assert sum(keys_read) < FEW_KEYS
+
+
+async def test_workers_that_start_together_write_each_missing_entry_once(worker, kv):
+    await submit_as_old_client(kv, SWEEP[:100])
+    await asyncio.gather(*(enter(worker()) for _ in range(5)))
+    assert [entry.version for entry in await kv.get_prefix("jobs/is/needing/")] == [1] * 100
+
+
+async def test_no_batch_is_compared_with_a_sweep_of_a_higher_priority(worker, monkeypatch):
+    jobs, started = worker(), []
+    await jobs.submit_all([*SWEEP[:40], *[NewJob("x", priority=-1)] * 40])
+    monkeypatch.delattr(ReadAhead, "conditions")
+
+    async def handler(claim):
+        started.append(claim.id)
+
+    await jobs.work(handler, concurrency=4, timeout=0, signals=False)
+    assert len(started) == 40
 
 
 async def test_many_plain_jobs_behind_a_sweep_are_not_all_read(worker, keys_read, monkeypatch):
