@@ -168,10 +168,23 @@ UNCOUNTED: Final = 16
 ENTRIES_ONLY: Final = 32
 
 # Compare results and targets, sort orders and targets: etcd's numbers.
-EQUAL, GREATER, LESS, NOT_EQUAL = 0, 1, 2, 3
-COMPARE_VERSION, COMPARE_CREATE, COMPARE_MOD, COMPARE_VALUE, COMPARE_LEASE = 0, 1, 2, 3, 4
-SORT_NONE, SORT_ASCEND, SORT_DESCEND = 0, 1, 2
-SORT_KEY, SORT_VERSION, SORT_CREATE, SORT_MOD, SORT_VALUE = 0, 1, 2, 3, 4
+EQUAL: Final = 0
+GREATER: Final = 1
+LESS: Final = 2
+NOT_EQUAL: Final = 3
+COMPARE_VERSION: Final = 0
+COMPARE_CREATE: Final = 1
+COMPARE_MOD: Final = 2
+COMPARE_VALUE: Final = 3
+COMPARE_LEASE: Final = 4
+SORT_NONE: Final = 0
+SORT_ASCEND: Final = 1
+SORT_DESCEND: Final = 2
+SORT_KEY: Final = 0
+SORT_VERSION: Final = 1
+SORT_CREATE: Final = 2
+SORT_MOD: Final = 3
+SORT_VALUE: Final = 4
 
 OK: Final = 0
 FAILED: Final = 1
@@ -262,11 +275,17 @@ def command_bytes(command: Command) -> int:
     An entry is applied in one step. Without that cost, a megabyte would hold 16,000 empty puts, which block the event
     loop for 33 ms.
     """
-    operation = command[0]
+    operation: int = command[0]
     if operation in (PUT, APPEND):
         return len(command[2]) + len(command[3]) + _COMMAND_OVERHEAD_BYTES
     if operation == TXN:
-        return sum(map(command_bytes, (*command[3], *command[4]))) + (len(command[2]) + 1) * _COMPARE_BYTES
+        total = (len(command[2]) + 1) * _COMPARE_BYTES
+        branches: list[Command] = command[3] + command[4]
+        for inner in branches:
+            total += command_bytes(inner)
+        return total
+    if operation in (DELETE_RANGE, RANGE):
+        return len(command[2]) + _COMMAND_OVERHEAD_BYTES
     if operation in _SMALL or operation in AUTH_WRITES:
         return _COMMAND_OVERHEAD_BYTES
     if operation in POOL_WRITES:

@@ -321,7 +321,7 @@ def _check_range(command: Sequence[Any], bounds: Limits | Settings, known_flags:
 
 
 def _check_read_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    total = _txn_shape(command, bounds, bounds.txn_operations_max, _RANGE_FLAGS | ENTRIES_ONLY)
+    total = _TxnCheck(bounds, _RANGE_FLAGS | ENTRIES_ONLY).txn_bytes(command, bounds.txn_operations_max, 0)
     if command[1] & ~SERIALIZABLE:
         raise InvalidRequest("READ_TXN has unknown flags")
     if not only_reads(command):
@@ -330,9 +330,10 @@ def _check_read_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
 
 
 def _check_txn(command: Sequence[Any], bounds: Limits | Settings) -> int:
-    total = _txn_shape(command, bounds, bounds.txn_operations_max, _RANGE_FLAGS)
-    for branch in (command[3], command[4]):
-        if len(branch) > 1 or (branch and branch[0][0] == TXN):
+    check = _TxnCheck(bounds, _RANGE_FLAGS)
+    total = check.txn_bytes(command, bounds.txn_operations_max, 0)
+    if check.may_write_a_key_twice():
+        for branch in (command[3], command[4]):
             check_intervals(branch)
     return total
 
@@ -362,52 +363,130 @@ _CHECKS: Final[dict[int, Callable[[Sequence[Any], Limits | Settings], int]]] = {
 }
 
 
-def _txn_shape(
-    command: Sequence[Any], bounds: Limits | Settings, operations_max: int, range_flags: int, depth: int = 0
-) -> int:
-    """A nested transaction may use only what its parent left: it ends the recursion after operations_max levels."""
-    _, _, compares, success, failure = _fields(command, 5, "TXN")
-    if not type(compares) is type(success) is type(failure) is list:
-        raise InvalidRequest("compares and branches of TXN must be lists")
-    widest = max(len(compares), len(success), len(failure))
-    if widest > operations_max:
-        raise TooManyOperations(
-            f"the transaction has more operations than the limit of {bounds.txn_operations_max} (txn_operations_max): "
-            f"split it; {how_to_raise('txn_operations_max')}"
-        )
-    # A raised txn_operations_max must not admit what msgpack cannot put into the log. Apply takes what is there.
-    if depth > _TXN_DEPTH_MAX and isinstance(bounds, Limits):
-        raise TooManyOperations(f"transactions can be nested at most {_TXN_DEPTH_MAX} deep")
-    total = 0
-    for compare in compares:
-        total += _compare_bytes(compare, bounds)
-    for branch in (success, failure):
-        for operation in branch:
-            total += _operation_bytes(operation, bounds, operations_max - widest, range_flags, depth)
-    return total
+class _TxnCheck:
+    """One walk over a transaction and those nested in it. It notes the keys that any branch writes.
 
+    Every member walks every transaction. So the `_usual_*` methods accept the common operations without further calls.
+    They return 0 for all others, valid or not, and the complete checks decide.
+    """
 
-def _operation_bytes(
-    operation: Any, bounds: Limits | Settings, operations_max: int, range_flags: int, depth: int
-) -> int:
-    if type(operation) is not list:
-        raise InvalidRequest("an operation of TXN must be a list")
-    if not operation:
-        raise KeyNotFound("the operation is empty")
-    kind = operation[0]
-    if type(kind) is not int or kind not in _BRANCH_OPERATIONS:
-        raise InvalidRequest("an operation of TXN must be PUT, DELETE_RANGE, RANGE or TXN")
-    if (
-        len(operation) < 2
-        or type(operation[1]) is not int
-        or (operation[1] != 0 if kind != RANGE else operation[1] < 0)
-    ):
-        raise InvalidRequest("an operation of TXN must not have a sequence of its own")
-    if kind == TXN:
-        return _txn_shape(operation, bounds, operations_max, range_flags, depth + 1)
-    if kind == RANGE:
-        return _check_range(operation, bounds, range_flags)
-    return _CHECKS[kind](operation, bounds)
+    __slots__ = ("bounds", "deletes", "deletes_ranges", "key_bytes_max", "puts", "range_flags", "value_bytes_max")
+
+    def __init__(self, bounds: Limits | Settings, range_flags: int) -> None:
+        self.bounds = bounds
+        self.range_flags = range_flags
+        self.key_bytes_max: int = bounds.key_bytes_max  # keys that are only read or deleted may be longer
+        self.value_bytes_max: int = bounds.value_bytes_max
+        self.puts: list[bytes] = []
+        self.deletes: list[bytes] = []
+        self.deletes_ranges = False
+
+    def may_write_a_key_twice(self) -> bool:
+        """False if no key is put twice, or put and deleted, even with all branches taken together."""
+        if not self.puts:
+            return False
+        keys = set(self.puts)
+        return self.deletes_ranges or len(keys) < len(self.puts) or not keys.isdisjoint(self.deletes)
+
+    def txn_bytes(self, command: Sequence[Any], operations_max: int, depth: int) -> int:
+        """A nested transaction may use only what its parent left: that ends the recursion."""
+        _, _, compares, success, failure = _fields(command, 5, "TXN")
+        if type(compares) is not list or type(success) is not list or type(failure) is not list:
+            raise InvalidRequest("compares and branches of TXN must be lists")
+        widest = max(len(compares), len(success), len(failure))
+        if widest > operations_max:
+            raise TooManyOperations(
+                f"the transaction has more operations than the limit of {self.bounds.txn_operations_max} "
+                f"(txn_operations_max): split it; {how_to_raise('txn_operations_max')}"
+            )
+        # A raised txn_operations_max must not admit what msgpack cannot put into the log. Apply takes what is there.
+        if depth > _TXN_DEPTH_MAX and isinstance(self.bounds, Limits):
+            raise TooManyOperations(f"transactions can be nested at most {_TXN_DEPTH_MAX} deep")
+        total = 0
+        for compare in compares:
+            total += self._usual_compare_bytes(compare) or _compare_bytes(compare, self.bounds)
+        left = operations_max - widest
+        for operation in success + failure:
+            total += self._usual_operation_bytes(operation) or self._operation_bytes(operation, left, depth)
+        return total
+
+    def _usual_compare_bytes(self, compare: Any) -> int:
+        """A compare of a revision, a version or a lease."""
+        if type(compare) is not list or len(compare) != 5:
+            return 0
+        result, target, key, operand, range_end = compare
+        if (
+            type(result) is int
+            and type(target) is int
+            and type(key) is bytes
+            and type(operand) is int
+            and type(range_end) is bytes
+            and 0 <= result <= NOT_EQUAL
+            and 0 <= target <= COMPARE_LEASE
+            and target != COMPARE_VALUE
+            and 0 < len(key) <= self.key_bytes_max
+            and len(range_end) <= self.key_bytes_max
+            and operand.bit_length() < 64
+        ):
+            return len(key) + len(range_end)
+        return 0
+
+    def _usual_operation_bytes(self, operation: Any) -> int:
+        """A PUT, or a DELETE_RANGE or RANGE of one key, without options."""
+        if type(operation) is not list or len(operation) < 5:
+            return 0
+        # A read has its flags at the place of the sequence, and a filter at that of the flags.
+        kind, sequence, key, data, flags = operation[0], operation[1], operation[2], operation[3], operation[-1]
+        if not (
+            type(kind) is int
+            and type(sequence) is int
+            and type(key) is bytes
+            and type(data) is bytes
+            and type(flags) is int
+            and sequence == 0
+            and flags == 0
+            and 0 < len(key) <= self.key_bytes_max
+        ):
+            return 0
+        if kind == PUT and len(operation) == 6 and len(data) <= self.value_bytes_max and _is_int64(operation[4]):
+            self.puts.append(key)
+            return len(key) + len(data)
+        if kind == DELETE_RANGE and len(operation) == 5 and not data:
+            self.deletes.append(key)
+            return len(key)
+        if kind == RANGE and len(operation) == 12 and not data:
+            for number in operation[4:]:
+                if type(number) is not int or number:
+                    return 0
+            return len(key)
+        return 0
+
+    def _operation_bytes(self, operation: Any, operations_max: int, depth: int) -> int:
+        if type(operation) is not list:
+            raise InvalidRequest("an operation of TXN must be a list")
+        if not operation:
+            raise KeyNotFound("the operation is empty")
+        kind = operation[0]
+        if type(kind) is not int or kind not in _BRANCH_OPERATIONS:
+            raise InvalidRequest("an operation of TXN must be PUT, DELETE_RANGE, RANGE or TXN")
+        if (
+            len(operation) < 2
+            or type(operation[1]) is not int
+            or (operation[1] != 0 if kind != RANGE else operation[1] < 0)
+        ):
+            raise InvalidRequest("an operation of TXN must not have a sequence of its own")
+        if kind == TXN:
+            return self.txn_bytes(operation, operations_max, depth + 1)
+        if kind == RANGE:
+            return _check_range(operation, self.bounds, self.range_flags)
+        total = _CHECKS[kind](operation, self.bounds)
+        if kind == PUT:
+            self.puts.append(operation[2])
+        elif operation[3]:
+            self.deletes_ranges = True
+        else:
+            self.deletes.append(operation[2])
+        return total
 
 
 _BRANCH_OPERATIONS: Final = frozenset({PUT, DELETE_RANGE, RANGE, TXN})
@@ -438,7 +517,8 @@ def _fields(command: Sequence[Any], count: int, name: str) -> Sequence[Any]:
 
 
 def _is_int64(value: Any) -> bool:
-    return type(value) is int and _INT64_MIN <= value <= _INT64_MAX
+    # Compiled code compares with numbers of this size through objects.
+    return type(value) is int and (value.bit_length() < 64 or value == _INT64_MIN)
 
 
 def _key_bytes(key: Any, bytes_max: int) -> int:

@@ -90,8 +90,8 @@ class CommitJob:
         deletes: list[bytes] = []
         for key in keys:
             record = head[key]
-            if record is None:
-                deletes.append(key)
-            else:
+            if record is not None:
                 puts.append((key, record))
+            elif not self.overlay.began_without(key):  # as the keys of most locks and claims, which end soon
+                deletes.append(key)
         return TableChange(HEAD, puts, deletes)

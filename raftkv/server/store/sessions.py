@@ -7,7 +7,7 @@ are kept in memory, and each commit writes those that have changed.
 """
 
 from collections import OrderedDict
-from typing import Any, Final, Iterator
+from typing import Any, Callable, Final, Iterator
 
 import msgpack
 
@@ -27,6 +27,9 @@ def _pack(items: Any) -> bytes:
     packed: bytes = msgpack.packb(items, use_bin_type=True)
     return packed
 
+
+# Making a packer takes longer than packing most answers. Other threads must not use this one.
+_pack_in_apply: Final = msgpack.Packer(autoreset=True, use_bin_type=True).pack
 
 SessionState = tuple[int, int, str | None, list[tuple[int, Answer | None]]]
 
@@ -77,7 +80,7 @@ class StoredSession:
         assert self.ack_below <= sequence < self.ack_below + settings.session_window, (
             "the sequence is inside the window"
         )
-        size = answer_bytes(answer)
+        size = answer_bytes(answer, _pack_in_apply)
         if size <= SMALL_ANSWER_BYTES:
             self.answers[sequence] = answer
             return
@@ -205,13 +208,13 @@ def pack_sessions(changed: list[tuple[bytes, SessionState]]) -> Iterator[Item]:
         yield session_id, _pack(state)
 
 
-def answer_bytes(answer: Answer) -> int:
+def answer_bytes(answer: Answer, pack: Callable[[Any], bytes] = _pack) -> int:
     """The size of an answer that counts towards the limit. It must be the same on every member.
 
     The message of a failure may be worded differently in two versions. So the size of a failure is a constant:
     otherwise two members could drop different answers.
     """
-    return FAILURE_BYTES if answer[0] == FAILED else len(_pack(answer))
+    return FAILURE_BYTES if answer[0] == FAILED else len(pack(answer))
 
 
 def _unpack_session(data: bytes) -> StoredSession:

@@ -66,6 +66,10 @@ class Keyspace(Protocol):
 
     def get(self, table: int, key: bytes) -> bytes | None: ...
 
+    def is_empty(self, table: int, start: bytes, end: bytes | None) -> bool:
+        """Whether `window` would find no item. It costs about as much as `get`."""
+        ...
+
     def window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:
         """Items with start <= key < end, at least one if there is any. It stops once a limit is reached."""
         ...

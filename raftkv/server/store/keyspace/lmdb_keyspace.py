@@ -21,7 +21,7 @@ from operator import itemgetter
 from pathlib import Path
 from threading import Lock
 from time import perf_counter
-from typing import Any, Callable, Iterable, ParamSpec, Sequence, TypeVar
+from typing import Any, Callable, Iterable, Iterator, ParamSpec, Sequence, TypeVar
 from weakref import WeakValueDictionary
 
 import lmdb
@@ -170,6 +170,22 @@ class LmdbKeyspace:
             self._check_read(table, key, key, beside=0)
         return find_in_bucket(key[:SHARED_KEY_BYTES], value, key) if is_shared and value is not None else value
 
+    def is_empty(self, table: int, start: bytes, end: bytes | None) -> bool:
+        if self.may_be_changed:
+            self.may_be_changed = False
+            self._notice_foreign_writes()
+        began = perf_counter()
+        try:
+            cursor = self._cursor(table)
+            following: bytes | None = cursor.key() if cursor.set_range(start[:SHARED_KEY_BYTES]) else None
+        except lmdb.Error as error:
+            raise _store_error(error, self.path) from error
+        if perf_counter() - began > _FROM_MEMORY_SECONDS_MAX or self._foreign_writes != self._compared_writes:
+            self._check_read(table, start, start)
+        if following is not None and len(following) == SHARED_KEY_BYTES:
+            return not self.keys(table, start, end, 1)[0]
+        return following is None or (end is not None and following >= end)
+
     def _notice_foreign_writes(self) -> None:
         """Look whether another program has written to the file since the last commit.
 
@@ -223,18 +239,14 @@ class LmdbKeyspace:
         if not cursor.set_range(start[:SHARED_KEY_BYTES]):
             return window
         size = 0
-        for key, value in cursor.iternext():
-            # Only keys in a shared record can sort before `start`: the cursor was set to the first 480 bytes of it.
-            for item in unpack_bucket(key, value) if len(key) == SHARED_KEY_BYTES else ((key, value),):
-                if item[0] < start:
-                    continue
-                if end is not None and item[0] >= end:
-                    return window
-                if len(items) >= items_max or size >= bytes_max:
-                    window.resume = item[0]
-                    return window
-                items.append(item)
-                size += len(item[1])
+        for item in _unshared(cursor.iternext(), start):
+            if end is not None and item[0] >= end:
+                break
+            if len(items) >= items_max or size >= bytes_max:
+                window.resume = item[0]
+                break
+            items.append(item)
+            size += len(item[1])
         return window
 
     @_reading
@@ -581,6 +593,15 @@ def _copy_table(cursor: Any, target: Any, name: bytes) -> int:
         with target.begin(write=True) as writing:
             _, added = writing.cursor(table).putmulti(piece, append=True)  # it leaves out what is not in order
             count += added
+
+
+def _unshared(records: Iterator[Item], start: bytes) -> Iterator[Item]:
+    """The items in the records of a cursor that was set to the first SHARED_KEY_BYTES of `start`."""
+    for record in records:
+        if len(record[0]) < SHARED_KEY_BYTES:
+            yield record
+        else:
+            yield from (item for item in unpack_bucket(*record) if item[0] >= start)
 
 
 def _changed_pages_max(change: TableChange) -> int:

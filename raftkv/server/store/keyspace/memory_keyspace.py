@@ -69,6 +69,9 @@ class MemoryKeyspace:
         bucket = records.get(prefix)
         return None if bucket is None else find_in_bucket(prefix, bucket, key)
 
+    def is_empty(self, table: int, start: bytes, end: bytes | None) -> bool:
+        return not self.window(table, start, end, 1, 1).items
+
     def window(self, table: int, start: bytes, end: bytes | None, items_max: int, bytes_max: int) -> Window:
         assert items_max > 0, "a window has room for an item"
         window = Window()

@@ -14,8 +14,8 @@ from raftkv.common.units import Revision
 from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.wire.queue_entries import may_be_entry
 
-RANGES_MAX: Final = 1_024
-KEYS_MAX: Final = 1_000_000  # of all ranges; over a limit, the range that was added first is forgotten
+RANGES_MAX = 1_024
+KEYS_MAX = 1_000_000  # of all ranges; over a limit, the range that was added first is forgotten
 
 _BLOCKS_FREED_PER_STEP: Final = 8
 _REVISION_BYTES: Final = 8

@@ -6,9 +6,8 @@ in the memory of one member: nothing replicated depends on it.
 """
 
 from bisect import bisect_left, bisect_right
-from typing import Final
 
-BOUNDS_MAX: Final = 4_096  # over it, everything is forgotten
+BOUNDS_MAX = 4_096  # over it, everything is forgotten
 
 
 class Gaps:

@@ -6,9 +6,9 @@ numbers. This is a cache in the memory of one member: nothing replicated depends
 """
 
 from bisect import bisect_left, bisect_right
-from typing import Callable, Final, TypeAlias
+from typing import Callable, TypeAlias
 
-BOUNDS_MAX: Final = 16_384  # of ranges that were counted; over it, everything is forgotten
+BOUNDS_MAX = 16_384  # of ranges that were counted; over it, everything is forgotten
 
 # Counts keys from a start up to an end, and returns where to continue (None: at the end).
 ScanKeys: TypeAlias = Callable[[bytes, bytes | None], tuple[int, bytes | None]]

@@ -24,7 +24,6 @@ from raftkv.server.store.mvcc.records import (
     DELETE_EVENT,
     GENERATION,
     HEADER,
-    HEADER_BYTES,
     POINTER_BYTES,
     POSITION,
     POSITION_BYTES,
@@ -33,7 +32,6 @@ from raftkv.server.store.mvcc.records import (
     key_of,
     lease_of,
     revision_of,
-    unpack_header,
 )
 from raftkv.server.store.stats import StoreStats
 from raftkv.server.store.steps import KEYS_PER_STEP
@@ -46,8 +44,8 @@ _NO_KEYS: Final[Mapping[bytes, bytes | None]] = {}
 
 assert (PUT_EVENT, DELETE_EVENT) == (0, 1), "the sum of kinds is the number of deletes"
 _kind_of: Final = itemgetter(POSITION_BYTES)
-_pack_header = HEADER.pack
-_unpack_generation = GENERATION.unpack_from
+_pack_header: Final = HEADER.pack
+_unpack_generation: Final = GENERATION.unpack_from
 
 
 class Indexes:
@@ -207,6 +205,7 @@ class Mvcc:
         active = self.active
         revision = self.revision + 1
         held_by = 0
+        header: bytes
         if old is None:
             if self.indexes is not None:
                 self.indexes.created(key, revision)
@@ -231,36 +230,35 @@ class Mvcc:
                     self.indexes.entries.created(key, create_revision_of(record), lease)
 
     def delete(self, records: Sequence[bytes]) -> None:
-        """Delete keys that exist, given by their newest records. This is inlined, because there may be millions."""
-        active, revision, sub = self.active, self.revision + 1, self.sub
-        head, log, past, events = active.head, active.log, active.past, self.events
+        """Delete keys that exist, given by their newest records."""
         for record in records:
-            _, _, _, create_revision, _, lease, key_bytes = unpack_header(record)
-            key = record[HEADER_BYTES : HEADER_BYTES + key_bytes]
-            tombstone = _pack_header(revision, sub, DELETE_EVENT, 0, 0, 0, key_bytes) + key
-            sub += 1
-            older = past.get(key)
-            if older is None:
-                past[key] = [record[:POINTER_BYTES], tombstone[:POINTER_BYTES]]
-            else:
-                pointers = past[key] = older if isinstance(older, list) else [older]
-                pointers += (record[:POINTER_BYTES], tombstone[:POINTER_BYTES])
-            if key not in head:
-                active.unsorted.append(key)
-            head[key] = None
-            log.append(tombstone)
-            active.size_bytes += len(tombstone) + RECORD_OVERHEAD_BYTES
-            active.superseded_bytes += len(record) + len(tombstone)
-            events.append(tombstone)
-            if self.indexes is not None:
-                self.indexes.deleted(key, create_revision)
-            if self.sizes is not None:
-                self.sizes.change(key, record, None)
-            if lease:
-                self.leases.detach(lease, key)
-        if records:
-            active.deleted_revision = revision
-        self.sub = sub
+            self.delete_key(key_of(record), record)
+
+    def delete_key(self, key: bytes, record: bytes) -> None:
+        """Delete a key whose newest record the caller has just read."""
+        active = self.active
+        revision = active.deleted_revision = self.revision + 1
+        create_revision, _, lease = _unpack_generation(record, POINTER_BYTES)
+        header: bytes = _pack_header(revision, self.sub, DELETE_EVENT, 0, 0, 0, len(key))
+        tombstone = header + key
+        pointers = [record[:POINTER_BYTES], header[:POINTER_BYTES]]
+        older = active.past.get(key)
+        if older is None:
+            active.past[key] = pointers
+        elif isinstance(older, list):
+            older += pointers
+        else:
+            active.past[key] = [older, *pointers]
+        active.add(key, tombstone, None)
+        active.superseded_bytes += len(record) + len(tombstone)
+        self.events.append(tombstone)
+        self.sub += 1
+        if self.indexes is not None:
+            self.indexes.deleted(key, create_revision)
+        if self.sizes is not None:
+            self.sizes.change(key, record, None)
+        if lease:
+            self.leases.detach(lease, key)
 
     def finish(self) -> Revision:
         """End the command in progress. Returns the revision, which is increased if the command has changed anything."""
@@ -279,6 +277,12 @@ class Mvcc:
         if record is not None and revision_of(record) <= revision:
             return record
         return self._superseded(key, revision)
+
+    def is_unused(self, start: bytes, end: bytes | None) -> bool:
+        """Whether no layer has a key of this range, not even a deleted one. It takes a fraction of a scan's time."""
+        if self.active.has_key_in(start, end) or (self.frozen is not None and self.frozen.has_key_in(start, end)):
+            return False
+        return self.keyspace.is_empty(HEAD, start, end)
 
     def scan(
         self,
@@ -301,21 +305,23 @@ class Mvcc:
         window = self.keyspace.window(HEAD, start, end, items_max, _SLICE_BYTES_MAX)
         stop = end if window.resume is None else window.resume
         if revision is None or at_head:
-            newest, cut = self._overlaid(dict(window.items), start, stop, items_max)
-            records = [record for _, record in newest if record is not None]
-            if newest and newest[0][1] is None:  # it began with deleted keys
+            newest: dict[bytes, bytes | None] = dict(window.items)
+            keys, cut = self._overlay(newest, start, stop, items_max)
+            records = [record for key in keys if (record := newest[key]) is not None]
+            if keys and newest[keys[0]] is None:  # it began with deleted keys
                 following = key_of(records[0]) if records else cut or window.resume
-                self._indexes().gaps.add(start, following or newest[-1][0] + b"\0")
+                self._indexes().gaps.add(start, following or keys[-1] + b"\0")
         else:
             if deleted is not None:
                 older, cut = _between(deleted, start, stop, items_max)
             else:
                 older, cut = ([], None) if self.is_recent(revision) else self._past_keys(start, stop, items_max)
-            newest, cut = self._overlaid(
-                {**dict.fromkeys(older), **dict(window.items)}, start, stop if cut is None else cut, items_max, cut
-            )
+            newest = dict.fromkeys(older)
+            newest.update(window.items)
+            keys, cut = self._overlay(newest, start, stop if cut is None else cut, items_max, cut)
             records = []
-            for key, record in newest:
+            for key in keys:
+                record = newest[key]
                 if record is None or revision_of(record) > revision:
                     record = self._superseded(key, revision)
                 if record is not None:
@@ -372,16 +378,15 @@ class Mvcc:
             self.indexes = Indexes()
         return self.indexes
 
-    def _overlaid(
+    def _overlay(
         self,
-        held: Mapping[bytes, bytes | None],
+        merged: dict[bytes, bytes | None],
         start: bytes,
         stop: bytes | None,
         items_max: int,
         cut: bytes | None = None,
-    ) -> tuple[list[tuple[bytes, bytes | None]], bytes | None]:
-        """`held` updated with the records of both overlays, in key order, and the first key that was left out."""
-        merged: dict[bytes, bytes | None] = dict(held)
+    ) -> tuple[list[bytes], bytes | None]:
+        """Update `merged` with the records of both overlays. Returns its keys in order, and the first one left out."""
         for layer in (self.frozen, self.active):
             if layer is not None and layer.head:
                 keys, left_out = layer.window(start, stop, items_max)
@@ -393,7 +398,7 @@ class Mvcc:
         ordered = sorted(merged)
         if cut is not None:
             del ordered[bisect_left(ordered, cut) :]
-        return [(key, merged[key]) for key in ordered], cut
+        return ordered, cut
 
     def _superseded(self, key: bytes, revision: Revision) -> bytes | None:
         """The version of a key at `revision`, if its newest version is later or deleted."""

@@ -1,4 +1,4 @@
-"""PUT, DELETE_RANGE and TAKE on the versioned map, for plain commands and for operations of a transaction.
+"""PUT, DELETE_RANGE, TAKE and the RANGE of one key, for plain commands and for operations of a transaction.
 
 Commands were validated before (wire/validate.py). All errors are raised before the first change, so an error means that
 nothing has changed.
@@ -11,13 +11,23 @@ from raftkv.errors import KeyNotFound, KeyTooLarge
 from raftkv.errors.base import how_to_raise
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import ReplyBudget, range_bound
-from raftkv.server.store.mvcc.records import key_of, key_value, lease_of, value_of
+from raftkv.server.store.mvcc.records import key_of, key_value, lease_of, value_of, without_value
 from raftkv.server.store.steps import Steps
-from raftkv.wire.commands import IGNORE_LEASE, IGNORE_VALUE, PREV_KV, prefix_range_end
+from raftkv.wire.commands import (
+    COUNT_ONLY,
+    IGNORE_LEASE,
+    IGNORE_VALUE,
+    KEYS_ONLY,
+    PREV_KV,
+    RANGE,
+    Command,
+    prefix_range_end,
+)
 
 
-def put(mvcc: Mvcc, command: Sequence[Any]) -> list[Any] | None:
+def put(mvcc: Mvcc, command: Command) -> list[Any] | None:
     """Apply one PUT. Returns the previous key-value if requested. Raises KeyNotFound."""
+    flags: int
     _, _, key, value, lease, flags = command
     old = mvcc.get(key)
     if flags & (IGNORE_VALUE | IGNORE_LEASE):
@@ -31,13 +41,33 @@ def put(mvcc: Mvcc, command: Sequence[Any]) -> list[Any] | None:
     return key_value(old) if flags & PREV_KV and old is not None else None
 
 
-def delete_key(mvcc: Mvcc, command: Sequence[Any]) -> tuple[int, list[list[Any]]]:
+def delete_key(mvcc: Mvcc, command: Command) -> tuple[int, list[list[Any]]]:
     """As `delete_range` for a DELETE_RANGE of one key, which takes no steps."""
-    record = mvcc.get(command[2])
+    key: bytes = command[2]
+    flags: int = command[4]
+    record = mvcc.get(key)
     if record is None:
         return 0, []
-    mvcc.delete([record])
-    return 1, [key_value(record)] if command[4] & PREV_KV else []
+    mvcc.delete_key(key, record)
+    return 1, [key_value(record)] if flags & PREV_KV else []
+
+
+def is_one_key(command: Command) -> bool:
+    """Whether `read_key` can answer this RANGE."""
+    flags: int = command[1]
+    revision: int = command[5]
+    has_filters = command[8] or command[9] or command[10] or command[11]
+    return not (command[3] or flags & COUNT_ONLY or revision > 0 or has_filters)
+
+
+def read_key(mvcc: Mvcc, command: Command) -> list[Any]:
+    """The response to a RANGE of one key in a transaction, as a RangeCursor gives it, including changes in progress."""
+    flags: int = command[1]
+    record = mvcc.get(command[2])
+    if record is None:
+        return [RANGE, mvcc.revision_in_progress(), [], False, 0]
+    found = key_value(without_value(record) if flags & KEYS_ONLY else record)
+    return [RANGE, mvcc.revision_in_progress(), [found], False, 1]
 
 
 def delete_range(mvcc: Mvcc, command: Sequence[Any]) -> Steps[tuple[int, list[list[Any]]]]:

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final
 
 from raftkv.common.units import Revision
-from raftkv.server.store.mvcc.records import revision_of
+from raftkv.server.store.mvcc.records import POSITION_BYTES
 
 RECORD_OVERHEAD_BYTES: Final = 300  # dict slots and object headers of one event, measured
 INDEX_BYTES: Final = 20  # on disk for one event: its offset in a page, and its pointer
@@ -50,8 +50,6 @@ class Overlay:
         if key not in head:
             self.unsorted.append(key)
         head[key] = newest
-        if newest is None:
-            self.deleted_revision = revision_of(record)
         self.log.append(record)
         self.size_bytes += len(record) + RECORD_OVERHEAD_BYTES
 
@@ -81,6 +79,10 @@ class Overlay:
             return []
         return held if isinstance(held, list) else [held]
 
+    def began_without(self, key: bytes) -> bool:
+        """Whether a key that is deleted in this layer did not exist before it: its oldest version is in this layer."""
+        return self.pointers(key)[0] >= self.log[0][:POSITION_BYTES]
+
     def release(self, events_max: int) -> bool:
         """Free some events of a layer that is no longer used. Returns True when none are left.
 
@@ -105,6 +107,16 @@ class Overlay:
             merged += self.runs.pop()
         merged.sort()
         self.runs.append(merged)
+
+    def has_key_in(self, start: bytes, end: bytes | None) -> bool:
+        """Whether `window` would find a key."""
+        if self.unsorted:
+            self.sort_keys()
+        for run in self.runs:
+            position: int = bisect_left(run, start)
+            if position < len(run) and (end is None or run[position] < end):
+                return True
+        return False
 
     def window(self, start: bytes, end: bytes | None, items_max: int) -> tuple[list[bytes], bytes | None]:
         """Keys with start <= key < end in order, including deleted ones, and the first one that was left out."""

@@ -147,21 +147,6 @@ def range_bound(key: bytes, range_end: bytes) -> bytes | None:
     return None if range_end == b"\0" else range_end
 
 
-def is_one_key(command: Sequence[Any]) -> bool:
-    """Whether `read_key` can answer this RANGE."""
-    _, flags, _, range_end, _, revision, _, _, *bounds = command
-    return not (range_end or flags & COUNT_ONLY or revision > 0 or any(bounds))
-
-
-def read_key(mvcc: Mvcc, command: Sequence[Any]) -> Answer:
-    """The answer to a RANGE of one key, as a RangeCursor gives it, including changes in progress."""
-    record = mvcc.get(command[2])
-    if record is None:
-        return [OK, mvcc.revision_in_progress(), [], False, 0]
-    found = key_value(without_value(record) if command[1] & KEYS_ONLY else record)
-    return [OK, mvcc.revision_in_progress(), [found], False, 1]
-
-
 class RangeCursor:
     """One range in progress. Call `step` until it returns True, then `answer()`.
 
@@ -269,8 +254,8 @@ class RangeCursor:
         records, self._next = mvcc.scan(self._next, self._end, revision, window)
         while self._next is not None and len(records) < wanted and covered < items_max:
             # Keys that were just deleted, as at the beginning of a queue: read on in growing pieces, not in many short
-            # steps.
-            window = min(2 * window, items_max - covered)
+            # steps. A piece has room for the missing records, and for as many deleted keys as were in the way so far.
+            window = min(wanted - len(records) + covered - len(records), items_max - covered)
             covered += window
             following, self._next = mvcc.scan(self._next, self._end, revision, window)
             records += following

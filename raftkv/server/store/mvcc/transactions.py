@@ -6,21 +6,18 @@ checked, all puts before all ranges. Then they are executed at one revision. Eac
 before it.
 """
 
-import operator
-from dataclasses import dataclass
-from typing import Any, Callable, Final, Sequence
+from typing import Any
 
 from raftkv.common.units import Revision
 from raftkv.errors import KeyNotFound
 from raftkv.server.store.mvcc import operations
 from raftkv.server.store.mvcc.creation_ranges import open_range
 from raftkv.server.store.mvcc.mvcc import Mvcc
-from raftkv.server.store.mvcc.ranges import check_revision, compacted, is_one_key, range_bound, read_key
-from raftkv.server.store.mvcc.records import unpack_header, value_of
+from raftkv.server.store.mvcc.ranges import check_revision, compacted, range_bound
+from raftkv.server.store.mvcc.records import create_revision_of, lease_of, revision_of, value_of, version_of
 from raftkv.server.store.steps import Steps
 from raftkv.wire.commands import (
     COMPARE_CREATE,
-    COMPARE_LEASE,
     COMPARE_MOD,
     COMPARE_VALUE,
     COMPARE_VERSION,
@@ -29,7 +26,6 @@ from raftkv.wire.commands import (
     GREATER,
     IGNORE_LEASE,
     IGNORE_VALUE,
-    LESS,
     NOT_EQUAL,
     OK,
     PUT,
@@ -39,21 +35,15 @@ from raftkv.wire.commands import (
     Command,
 )
 
-_RESULTS: Final[dict[int, Callable[[Any, Any], bool]]] = {
-    EQUAL: operator.eq,
-    GREATER: operator.gt,
-    LESS: operator.lt,
-    NOT_EQUAL: operator.ne,
-}
-_HEADER_FIELD: Final = {COMPARE_MOD: 0, COMPARE_CREATE: 3, COMPARE_VERSION: 4, COMPARE_LEASE: 5}
 
-
-@dataclass(slots=True)
 class Plan:
     """The operations of the selected branch. A nested transaction has its own plan."""
 
-    succeeded: bool
-    steps: "list[tuple[Command, Plan | None]]"
+    __slots__ = ("steps", "succeeded")
+
+    def __init__(self, succeeded: bool, steps: "list[tuple[Command, Plan | None]]") -> None:
+        self.succeeded = succeeded
+        self.steps = steps
 
 
 def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int) -> Steps[Answer]:
@@ -70,7 +60,7 @@ def apply_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int) -> Steps[Answe
     return [OK, mvcc.finish(), plan.succeeded, responses]
 
 
-def read_txn(mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, revision: Revision) -> Steps[Answer]:
+def read_txn(mvcc: Mvcc, command: Command, reply_bytes_max: int, revision: Revision) -> Steps[Answer]:
     """Answer a validated READ_TXN at a revision. Raises FutureRevision or Compacted."""
     plan = yield from _plan(mvcc, command, revision)
     _check_ranges(mvcc, plan)
@@ -79,33 +69,59 @@ def read_txn(mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int, revision:
     return [OK, revision, plan.succeeded, responses]
 
 
-def _plan(mvcc: Mvcc, command: Sequence[Any], revision: Revision | None = None) -> Steps[Plan]:
+def _plan(mvcc: Mvcc, command: Command, revision: Revision | None = None) -> Steps[Plan]:
     """Evaluate the compares at a revision (None: now)."""
-    _, _, compares, success, failure = command
+    compares: list[Command] = command[2]
     succeeded = True
     for compare in compares:
-        if compare[4]:
-            succeeded = yield from _holds_for_all(mvcc, compare, revision)
-        else:
-            key = compare[2]
+        key: bytes = compare[2]
+        range_end: bytes = compare[4]
+        is_now = revision is None or revision == mvcc.revision
+        if not range_end:
             succeeded = _holds(compare, mvcc.get(key) if revision is None else mvcc.get_at(key, revision))
+        elif is_now and mvcc.is_unused(key, range_bound(key, range_end)):  # most ask whether a prefix has no keys
+            succeeded = _holds(compare, None)
+        else:
+            succeeded = yield from _holds_for_all(mvcc, compare, revision)
         if not succeeded:
             break
-    plan = Plan(succeeded, [])
-    for operation in success if succeeded else failure:
-        plan.steps.append((operation, (yield from _plan(mvcc, operation, revision)) if operation[0] == TXN else None))
-    return plan
+    branch: list[Command] = command[3] if succeeded else command[4]
+    steps: list[tuple[Command, Plan | None]] = []
+    for operation in branch:
+        kind: int = operation[0]
+        steps.append((operation, (yield from _plan(mvcc, operation, revision)) if kind == TXN else None))
+    return Plan(succeeded, steps)
 
 
-def _holds(compare: Sequence[Any], record: bytes | None) -> bool:
+def _holds(compare: Command, record: bytes | None) -> bool:
     """Evaluate a compare for one key. A missing key has zeros and no value."""
-    result, target, _, operand, _ = compare
+    result: int = compare[0]
+    target: int = compare[1]
+    operand: Any = compare[3] or 0
+    actual: Any
     if target == COMPARE_VALUE:
-        return record is not None and _RESULTS[result](value_of(record), operand or b"")
-    return _RESULTS[result](0 if record is None else unpack_header(record)[_HEADER_FIELD[target]], operand or 0)
+        if record is None:
+            return False
+        actual, operand = value_of(record), operand or b""
+    elif record is None:
+        actual = 0
+    elif target == COMPARE_MOD:
+        actual = revision_of(record)
+    elif target == COMPARE_CREATE:
+        actual = create_revision_of(record)
+    else:
+        actual = version_of(record) if target == COMPARE_VERSION else lease_of(record)
+    holds: bool
+    if result == EQUAL:
+        holds = actual == operand
+    elif result == NOT_EQUAL:
+        holds = actual != operand
+    else:
+        holds = actual > operand if result == GREATER else actual < operand
+    return holds
 
 
-def _holds_for_all(mvcc: Mvcc, compare: Sequence[Any], revision: Revision | None) -> Steps[bool]:
+def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> Steps[bool]:
     """Evaluate a compare for each key of its range, which counts as a missing key if it is empty."""
     is_empty = True
     for number, records in enumerate(operations.pieces(mvcc, compare[2], compare[4], revision)):
@@ -119,28 +135,38 @@ def _holds_for_all(mvcc: Mvcc, compare: Sequence[Any], revision: Revision | None
     return not is_empty or _holds(compare, None)
 
 
-def _check_puts(mvcc: Mvcc, plan: Plan, deleted: list[tuple[bytes, bytes | None]]) -> None:
+def _check_puts(mvcc: Mvcc, plan: Plan, deletes: list[Command]) -> None:
     for operation, nested in plan.steps:
+        kind: int = operation[0]
         if nested is not None:
-            _check_puts(mvcc, nested, deleted)
-        elif operation[0] == DELETE_RANGE:
-            deleted.append((operation[2], range_bound(operation[2], operation[3])))
-        elif operation[0] == PUT:
-            _, _, key, _, lease, flags = operation
-            if flags & (IGNORE_VALUE | IGNORE_LEASE):
-                # The duplicate-key rule does not cover open-ended deletes. etcd panics on a key that was just deleted.
-                gone = any(start <= key and (end is None or key < end) for start, end in deleted)
-                if gone or mvcc.get(key) is None:
-                    raise KeyNotFound("ignore_value and ignore_lease need an existing key")
-            mvcc.leases.check(lease, key)
+            _check_puts(mvcc, nested, deletes)
+        elif kind == DELETE_RANGE:
+            deletes.append(operation)
+        elif kind == PUT:
+            key: bytes = operation[2]
+            flags: int = operation[5]
+            if flags & (IGNORE_VALUE | IGNORE_LEASE) and (_is_deleted(key, deletes) or mvcc.get(key) is None):
+                raise KeyNotFound("ignore_value and ignore_lease need an existing key")
+            if operation[4]:
+                mvcc.leases.check(operation[4], key)
+
+
+def _is_deleted(key: bytes, deletes: list[Command]) -> bool:
+    """The duplicate-key rule does not cover open-ended deletes. etcd panics on a key that was just deleted."""
+    for delete in deletes:
+        end = range_bound(delete[2], delete[3])
+        if delete[2] <= key and (end is None or key < end):
+            return True
+    return False
 
 
 def _check_ranges(mvcc: Mvcc, plan: Plan) -> None:
     for operation, nested in plan.steps:
+        kind: int = operation[0]
         if nested is not None:
             _check_ranges(mvcc, nested)
-        elif operation[0] == RANGE:
-            revision = operation[5]
+        elif kind == RANGE:
+            revision: int = operation[5]
             if revision > 0:
                 check_revision(mvcc, revision)
             elif revision < 0 and revision < mvcc.compact_revision:
@@ -156,7 +182,7 @@ def _execute(
     """
     responses: list[list[Any]] = []
     for operation, nested in plan.steps:
-        kind = operation[0]
+        kind: int = operation[0]
         if nested is not None:
             inner = yield from _execute(mvcc, nested, reply_bytes_max, read_revision)
             responses.append([TXN, read_revision or mvcc.revision_in_progress(), nested.succeeded, inner])
@@ -171,8 +197,8 @@ def _execute(
             responses.append([DELETE_RANGE, mvcc.revision_in_progress(), count, previous_all])
         else:
             assert kind == RANGE, "validated"
-            if is_one_key(operation) and read_revision in (None, mvcc.revision):
-                responses.append([RANGE, *read_key(mvcc, operation)[1:]])
+            if operations.is_one_key(operation) and (read_revision is None or read_revision == mvcc.revision):
+                responses.append(operations.read_key(mvcc, operation))
                 continue
             cursor = open_range(mvcc, operation, reply_bytes_max, live=read_revision is None, at=read_revision)
             while not cursor.step():

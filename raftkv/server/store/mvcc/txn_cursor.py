@@ -3,11 +3,9 @@
 It is not in transactions.py, because the store refers to cursors weakly, which compiled classes do not allow.
 """
 
-from typing import Any, Sequence
-
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.transactions import read_txn
-from raftkv.wire.commands import Answer
+from raftkv.wire.commands import Answer, Command
 
 
 class TxnCursor:
@@ -16,7 +14,7 @@ class TxnCursor:
     It reads at the revision at which it started. `step` raises FutureRevision, or Compacted.
     """
 
-    def __init__(self, mvcc: Mvcc, command: Sequence[Any], reply_bytes_max: int) -> None:
+    def __init__(self, mvcc: Mvcc, command: Command, reply_bytes_max: int) -> None:
         self._command = command
         self._reply_bytes_max = reply_bytes_max
         self._answer: Answer | None = None

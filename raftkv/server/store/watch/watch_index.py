@@ -6,14 +6,14 @@ microseconds, and so does a range that comes or goes.
 """
 
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftkv.wire.commands import prefix_range_end
 
 if TYPE_CHECKING:
     from raftkv.server.store.watch.watcher import Batch, Event, Watcher
 
-PREFIX_LENGTHS_MAX: Final = 64
+PREFIX_LENGTHS_MAX = 64
 
 _Range = tuple[bytes, bytes | None]
 
