@@ -75,6 +75,7 @@ def test_both_keyspaces_behave_like_one_map(
         window = twin.window(HEAD, start, end, items_max, BIG)
         assert (window.items, window.resume) == (inside[:items_max], resume)
         assert twin.keys(HEAD, start, end, items_max) == ([key for key, _ in inside[:items_max]], resume)
+        assert twin.is_empty(HEAD, start, end) == (not inside)
         twin.close()
 
 

@@ -186,6 +186,7 @@ def test_what_the_disk_returns_or_others_write_is_compared_before_it_is_an_answe
         "get": lambda key: keyspace.get(HEAD, key) == right[key],
         "window": lambda key: keyspace.window(HEAD, key, None, 5, 10**6).items == following(key, 5),
         "keys": lambda key: keyspace.keys(HEAD, key, None, 5)[0] == [item[0] for item in following(key, 5)],
+        "is_empty": lambda key: keyspace.is_empty(HEAD, key, key + b"\0") == (right[key] is None),
         "floor": lambda key: keyspace.floor(HEAD, key) == preceding(key),
     }
 
