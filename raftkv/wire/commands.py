@@ -284,7 +284,7 @@ def command_bytes(command: Command) -> int:
         for inner in branches:
             total += command_bytes(inner)
         return total
-    if operation in (DELETE_RANGE, RANGE):
+    if operation in (DELETE_RANGE, RANGE):  # as all others below, but transactions have many of these
         return len(command[2]) + _COMMAND_OVERHEAD_BYTES
     if operation in _SMALL or operation in AUTH_WRITES:
         return _COMMAND_OVERHEAD_BYTES

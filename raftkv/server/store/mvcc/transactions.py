@@ -111,14 +111,11 @@ def _holds(compare: Command, record: bytes | None) -> bool:
         actual = create_revision_of(record)
     else:
         actual = version_of(record) if target == COMPARE_VERSION else lease_of(record)
-    holds: bool
     if result == EQUAL:
-        holds = actual == operand
-    elif result == NOT_EQUAL:
-        holds = actual != operand
-    else:
-        holds = actual > operand if result == GREATER else actual < operand
-    return holds
+        return bool(actual == operand)
+    if result == NOT_EQUAL:
+        return bool(actual != operand)
+    return bool(actual > operand if result == GREATER else actual < operand)
 
 
 def _holds_for_all(mvcc: Mvcc, compare: Command, revision: Revision | None) -> Steps[bool]:
