@@ -144,7 +144,7 @@ class LeaseInfo(NamedTuple):
 
 _new: Final = (
     tuple.__new__
-)  # for long lists and the results of transactions: it takes half the time of KeyValue(*items)
+)  # for long lists and transactions: it takes half the time of KeyValue(*items)
 
 
 def key_value_or_none(items: KeyValueItems | None) -> KeyValue | None:

@@ -13,6 +13,7 @@
 | `e/` | the index that says when `d/ID` ends, unless that key is on a lease of its own (delays.py) |
 | `w/NEEDED/ID` | the job waits for the success of another one, or for its end if the value is `end` |
 | `is/STATE/ORDER/ID`, `is/indexed` | the job is submitted, has failed, has timed out or was cancelled: see state_index.py and listing.py |
+| `is/needing/`, `is/scanned` | the queued jobs by the resources that they need: see needs_index.py and kinds.py |
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 | `back/`, `counted/` | see workers.py and failures.py |

@@ -15,6 +15,7 @@ from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.needs_index import needs_changes
 from raftkv.client.recipes.jobs.reading import JobReader
 from raftkv.client.recipes.jobs.state_index import entry_changes, marked
 from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
@@ -359,6 +360,7 @@ class JobTable(JobReader):
         """
         operations: list[Operation] = [timer.put for timer in timers.values()]
         operations += entry_changes(self.prefix, old, new, expiry)
+        operations += needs_changes(self.prefix, old, new)
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
         after = job_model.queue_name(new) if new.state == QUEUED else b""
