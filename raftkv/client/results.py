@@ -142,9 +142,7 @@ class LeaseInfo(NamedTuple):
     """The keys attached to it, in order, with `keys=True`."""
 
 
-_new: Final = (
-    tuple.__new__
-)  # for long lists and transactions: it takes half the time of KeyValue(*items)
+_new: Final = tuple.__new__  # for long lists and transactions: it takes half the time of KeyValue(*items)
 
 
 def key_value_or_none(items: KeyValueItems | None) -> KeyValue | None:
