@@ -140,6 +140,9 @@ bench-jobs: $(STAMP) $(VENV)/peers/.installed ## jobs beside pgqueuer and procra
 	@tools/install_packages.sh postgresql
 	$(BIN)/python bench/jobs.py --peers-python $(VENV)/peers/bin/python $(FLAGS)
 
+bench-jobs-scale: $(STAMP) ## jobs with 1,000 and with a million kept ones (FLAGS=--kept=100000); five minutes
+	$(BIN)/python bench/jobs_at_scale.py $(FLAGS)
+
 ##@ Generate
 
 blocking-client: $(STAMP) ## the blocking client, from the asyncio client

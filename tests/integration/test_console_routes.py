@@ -212,6 +212,16 @@ def test_the_pages_of_a_state_begin_with_the_newest_job(kv, browser):
     assert second["next"] is None
 
 
+def test_a_page_that_ends_within_a_batch_leaves_out_no_job(kv, browser):
+    with kv.jobs("console/batch") as jobs:
+        ids = [job.id for _ in range(2) for job in jobs.submit_all(["x"] * 7)]
+    path = f"queues/{browser.until_listed('queues', 'console/batch')['id']}/jobs?limit=4"
+    pages = [browser.get(path)]
+    while pages[-1]["next"]:
+        pages.append(browser.get(f"{path}&after={pages[-1]['next']}"))
+    assert sorted(row["job"] for page in pages for row in page["items"]) == sorted(ids)
+
+
 def test_how_many_jobs_have_failed(kv, browser):
     with kv.jobs("console/failures", worker="gpu-1") as jobs:
         for payload in ("failed", "x", "y"):

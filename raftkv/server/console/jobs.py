@@ -25,15 +25,15 @@ from raftkv.client.recipes.jobs.model import (
 )
 from raftkv.client.recipes.jobs.reason import reason
 from raftkv.client.recipes.jobs.state_index import INDEXED_STATES
-from raftkv.client.recipes.jobs.table import JobTable
-from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.recipes.jobs.table import BATCH_JOBS_MAX, JobTable
+from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound
 from raftkv.server.console import queue_items
 from raftkv.server.console.call import COUNT_TIMEOUT_S, PAGE_S, Json, RouteCall, from_id, page, readable, to_id
 from raftkv.server.console.catalog import JOBS, QUEUE, Name
 from raftkv.server.console.locks import count_names, find_names
-from raftkv.wire.commands import prefix_range_end
+from raftkv.wire.commands import Command, prefix_range_end
 
 DOCUMENTS_READ: Final = 200
 ORDER_TIMEOUT_S: Final = 0.3
@@ -146,7 +146,7 @@ async def list_(call: RouteCall, queue_id: str) -> Json:
         following = await _indexed(call, prefix, found, state)
     else:
         try:
-            if state in INDEXED_STATES and not call.after.isdigit():
+            if state in INDEXED_STATES and not call.after[:1].isdigit():
                 following = await _newest_in(call, prefix, found, state)
             else:
                 following = await _newest(call, prefix, found)
@@ -247,24 +247,32 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
 
     Raises TimeoutError while their order is not known yet.
     """
-    before = _cursor(call.after)
+    revision, _, last_key = call.after.partition(b" ")
+    created = _cursor(revision)
 
-    async def read() -> RangeResult:
-        wanted = newest(prefix + b"j/", min(found.limit, DOCUMENTS_READ), before=before, keys_only=False)
-        (batch,) = ranges_of(await call.kv.txn().then(wanted).commit())
-        return batch
+    async def read(wanted: Command) -> RangeResult:
+        # Not in a transaction: that sorts all jobs if the store changes while the member builds their order.
+        return range_result(await call.kv._read(wanted, False, None))
 
     while True:
-        batch = await call.console.within(ORDER_TIMEOUT_S, ("newest", call.caller, prefix, before, found.limit), read)
+        # The jobs of a batch have one create revision and are in key order, so a page can end among them.
+        limit = min(found.limit, DOCUMENTS_READ) + (BATCH_JOBS_MAX if last_key else 0)
+        before = created + 1 if last_key else created
+        wanted = newest(prefix + b"j/", limit, before=before, keys_only=False).command
+        name = ("newest", call.caller, prefix, before, limit)
+        batch = await call.console.within(ORDER_TIMEOUT_S, name, partial(read, wanted))
         if batch is None:
             raise TimeoutError
-        for document in batch.kvs:
+        unseen = [each for each in batch.kvs if each.create_revision != created or each.key > last_key]
+        for document in unseen:
             found.add(document)
-            before = document.create_revision
+            created, last_key = document.create_revision, document.key
             if found.is_full:
-                return b"%d" % before
+                return b"%d %s" % (created, last_key)
         if not batch.more:
             return None
+        if not unseen:  # another program has created more keys at once than a batch has
+            last_key = b""
 
 
 def _row(job: Job) -> Json:

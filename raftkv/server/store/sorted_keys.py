@@ -3,6 +3,7 @@
 It is a list of short sorted blocks. Adding or removing a key moves only the keys of one block.
 """
 
+import ctypes
 from bisect import bisect_left
 from collections.abc import MutableSet
 from itertools import chain
@@ -12,6 +13,16 @@ from typing import Final, Iterator
 BLOCK_KEYS_MAX = 1_024  # a longer block is halved
 
 _last: Final = itemgetter(-1)
+_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+
+
+def _new_block(keys: list[bytes]) -> list[bytes]:
+    """Hide a list from the garbage collector, which is safe because a list of bytes cannot be part of a cycle.
+
+    A collection visits each key of each new list in one step. For a million keys that takes 50 to 200 ms.
+    """
+    _untrack(keys)
+    return keys
 
 
 class SortedKeys(MutableSet[bytes]):
@@ -36,7 +47,7 @@ class SortedKeys(MutableSet[bytes]):
         """Add a key, unless it is there."""
         blocks = self._blocks
         if not blocks:
-            blocks.append([value])
+            blocks.append(_new_block([value]))
             self._count = 1
             return
         number = bisect_left(blocks, value, 0, len(blocks) - 1, key=_last)  # the last block takes what follows all
@@ -48,7 +59,7 @@ class SortedKeys(MutableSet[bytes]):
         self._count += 1
         if len(block) > BLOCK_KEYS_MAX:
             half = len(block) // 2
-            blocks[number : number + 1] = block[:half], block[half:]
+            blocks[number : number + 1] = _new_block(block[:half]), _new_block(block[half:])
 
     def discard(self, value: bytes) -> None:
         """Remove a key, if it is there."""

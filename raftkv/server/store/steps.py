@@ -10,4 +10,5 @@ T = TypeVar("T")
 
 Steps: TypeAlias = Generator[None, None, T]
 
-KEYS_PER_STEP: Final = 1024  # read, deleted or reported; takes some milliseconds
+# Read, deleted or reported. That takes some milliseconds, also if they are spread over a large store.
+KEYS_PER_STEP: Final = 256

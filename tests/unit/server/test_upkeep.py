@@ -299,7 +299,7 @@ async def name_in_a_value(kv, lease):
 
 
 async def name_in_every_key(kv, lease):
-    for key in ("k/60/raftkv.lease", "k/60/raftkv.window", "k/3600/raftkv.lease", "k/3600/raftkv.window"):
+    for key in ("k/60/raftkv.lease", "k/60/raftkv.window", "k/3648/raftkv.lease", "k/3648/raftkv.window"):
         await kv.put(f"team/c/train/{key}", str(lease), lease=lease)
 
 

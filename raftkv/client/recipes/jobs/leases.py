@@ -10,13 +10,14 @@ choose a key and a value that lead to the id of somebody else's lease.
 
 | key | is |
 |---|---|
-| `k/SECONDS/raftkv.lease` | attached to the lease for the keys that are kept for so many seconds from now |
+| `k/SECONDS/raftkv.lease` | attached to the lease for the keys that are kept for so many seconds from now, rounded up |
 | `k/SECONDS/raftkv.window` | that lease has at least SECONDS left. The key is on a short lease of its own |
 
 Clients up to version 0.3.0 write the id of their lease into `k/SECONDS`. This version neither uses nor changes that
 key.
 """
 
+import math
 from contextlib import suppress
 from typing import Final, Iterable, NamedTuple
 
@@ -29,8 +30,11 @@ from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Get, ModRevision, Put, missing
 from raftkv.errors import LeaseExists, LeaseNotFound, RaftKVError
 
-KEEP_WINDOWS: Final = 10
-"""Jobs that end within a tenth of their `keep` share a lease, because a cluster has a limited number of leases."""
+KEEP_STEPS: Final = 32
+"""Each `keep` is rounded up to one of so many values per doubling, because a program may compute one for each job."""
+KEEP_S_MIN: Final = 0.001  # the unit of a TTL
+KEEP_WINDOWS: Final = 15
+"""Jobs that end within this part of their `keep` share a lease. With the rounding, they are at most a tenth late."""
 REUSED_S: Final = 1.0
 """A client uses such a lease for so long without reading its keys again."""
 
@@ -85,6 +89,13 @@ async def remaining_s(kv: ClientOperations, lease: int) -> float | None:
         return None
 
 
+def rounded_keep_s(keep_s: float) -> float:
+    """The next of the times that have leases, because a cluster has a limited number of those."""
+    keep_s = max(keep_s, KEEP_S_MIN)
+    step_s = 2.0 ** math.floor(math.log2(keep_s)) / KEEP_STEPS
+    return math.ceil(keep_s / step_s) * step_s
+
+
 class _Reused(NamedTuple):
     """A lease that was long enough for a `keep` at these times of the two clocks, and stays so for `spare_s`."""
 
@@ -108,7 +119,7 @@ class ExpiryLeases:
 
     async def get(self, keep_s: float, *, ends_work: bool = False) -> int:
         """The id of a lease that ends after `keep_s` seconds, or a little later. `ends_work`: see reserve.py."""
-        monotonic_s, time_s = monotonic(), time()
+        keep_s, monotonic_s, time_s = rounded_keep_s(keep_s), monotonic(), time()
         # The monotonic clock stands still while a machine is suspended, and the other one can be set back.
         self._reused = {
             kept_s: reused
@@ -140,5 +151,6 @@ class ExpiryLeases:
 
     async def retire(self, keep_s: float) -> None:
         """The current lease is full or has ended: the next `get` grants another one."""
+        keep_s = rounded_keep_s(keep_s)
         self._reused.pop(keep_s, None)
         await self._kv.delete(self._keys(keep_s)[1])

@@ -55,6 +55,7 @@ UPKEEP_PAGES_MAX: Final = 2
 """A worker has jobs to claim. It leaves a larger backlog to the next listing."""
 SCAN_S_PER_JOB: Final = 50e-6
 """Added to the timeout of a read for which the member may have to go through all jobs."""
+SCANNED_JOBS_MAX: Final = 10_000_000
 PAGE_JOBS: Final = 1_000
 """The most that a member answers from its order of creation. A batch of new jobs has to be smaller."""
 OVERLAP_JOBS: Final = 64
@@ -97,6 +98,7 @@ class Snapshot(NamedTuple):
 
     revision: Revision
     jobs: int
+    """Exact for a small queue. Otherwise it is the number of all jobs that were ever submitted, for timeouts."""
     checkpoint: Checkpoint
     missing: Sequence[bytes] = ()
     """The entries of the jobs that older clients have written since the checkpoint, sorted. Some may exist."""
@@ -250,10 +252,14 @@ class Listing:
         return snapshot
 
     async def _read_checkpoint(self) -> Snapshot:
-        reads = Get(self._table.prefix + CHECKPOINT_KEY), Range(prefix=self._documents, count_only=True)
-        done = await self._table.kv.txn().then(*reads).commit()
-        checkpoint, documents = ranges_of(done)
-        return Snapshot(done.revision, documents.count, unpack_checkpoint(checkpoint))
+        # The jobs are not counted: each member would go through all of them when it is first asked, as a new leader is.
+        prefix, some = self._table.prefix, page(self._documents, limit=SMALL_QUEUE_JOBS + 1, keys_only=True)
+        done = await self._table.kv.txn().then(Get(prefix + CHECKPOINT_KEY), Get(prefix + b"n"), some).commit()
+        checkpoint, counter, documents = ranges_of(done)
+        jobs = len(documents.kvs)
+        if documents.more and counter.kvs and counter.kvs[0].value.isdigit():
+            jobs = max(jobs, min(int(counter.kvs[0].value[:20]), SCANNED_JOBS_MAX))
+        return Snapshot(done.revision, jobs, unpack_checkpoint(checkpoint))
 
     async def _with_changes(self, snapshot: Snapshot, pages_max: int | None = None) -> Snapshot | None:
         """Add what older clients have written since the checkpoint. None if that takes more than `pages_max` pages."""

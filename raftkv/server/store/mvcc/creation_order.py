@@ -15,7 +15,7 @@ from raftkv.server.store.sorted_keys import SortedKeys
 from raftkv.wire.queue_entries import may_be_entry
 
 RANGES_MAX: Final = 1_024
-KEYS_MAX: Final = 1_000_000  # of all ranges; over a limit, the range that was added first is forgotten
+KEYS_MAX: Final = 1_000_000  # of all ranges but the longest; over a limit, the range that was added first is forgotten
 
 _BLOCKS_FREED_PER_STEP: Final = 8
 _REVISION_BYTES: Final = 8
@@ -85,11 +85,20 @@ class CreationOrder:
             held = self._ranges[name]
             if held.end is None or held.end > start:
                 self._remove(held)
-        while self._ranges and (len(self._ranges) >= RANGES_MAX or self._keys >= KEYS_MAX):
-            self._remove(next(iter(self._ranges.values())))
+        self._make_room()
         insort(self._starts, start)
         added = self._ranges[start] = OrderedRange(start, end)
         return added
+
+    def _make_room(self) -> None:
+        """The longest range stays. Otherwise each new range would make a queue with a million jobs be read again."""
+        if len(self._ranges) < RANGES_MAX and self._keys < KEYS_MAX:
+            return
+        longest = max(self._ranges.values(), key=len)
+        for ordered in [each for each in self._ranges.values() if each is not longest]:
+            if len(self._ranges) < RANGES_MAX and self._keys - len(longest) < KEYS_MAX:
+                break
+            self._remove(ordered)
 
     def add(self, ordered: OrderedRange, key: bytes, revision: Revision, lease: int) -> None:
         """Add a key of a range that was created at this revision, unless the range has it."""

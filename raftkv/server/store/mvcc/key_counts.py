@@ -39,7 +39,7 @@ class KeyCounts:
         last = len(self._starts) if end is None else self._begin_block(end)
         counts = self._counts[first:last]
         if None not in counts:
-            return sum(count for count in counts if count is not None)
+            return sum(filter(None, counts))
         block = first + counts.index(None)
         stop = self._starts[block + 1] if block + 1 < len(self._starts) else None
         self._counts[block], resume = scan_keys(self._starts[block], stop)

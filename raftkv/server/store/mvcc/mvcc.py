@@ -40,7 +40,7 @@ from raftkv.server.store.steps import KEYS_PER_STEP
 from raftkv.wire.commands import Command
 
 _SLICE_BYTES_MAX = 1024 * 1024  # read from the keyspace by one step of a scan
-KEYS_PER_BLOCK = 4096  # counted at a time; takes less than a millisecond
+KEYS_PER_BLOCK = 512  # counted at a time; takes some milliseconds if their pages come from the disk
 _SUB_MAX: Final = 0xFFFF_FFFF
 _NO_KEYS: Final[Mapping[bytes, bytes | None]] = {}
 

@@ -61,3 +61,16 @@ def test_few_changes_of_a_long_range_take_one_step(tmp_path):
     command = ranged(b"b/", b"b0", flags=UNCOUNTED, bounds=(mvcc.revision, 0, 0, 0))
     (found, _), steps = finish(open_range(mvcc, command, 10_000))
     assert ([key for key, *_ in found], steps) == ([b"b/77"], 1)
+
+
+def test_many_deletions_do_not_make_it_read_the_range(tmp_path, monkeypatch):
+    monkeypatch.setattr(changed_ranges, "CHANGED_KEYS_MAX", 20)
+    monkeypatch.setattr(changed_ranges, "EVENTS_PER_STEP", 50)
+    monkeypatch.setattr(ranges, "HEAD_ITEMS_PER_STEP", 10)
+    driver = Driver(keyspace_of("memory", tmp_path))
+    driver.apply(*(put(b"b/%03d" % number) for number in range(1_000)))
+    driver.apply(delete(b"b/9", b"b0"), put(b"b/777"))
+    mvcc = driver.store._mvcc
+    command = ranged(b"b/", b"b0", flags=UNCOUNTED, bounds=(mvcc.revision - 1, 0, 0, 0))
+    (found, _), steps = finish(open_range(mvcc, command, 10_000))
+    assert [key for key, *_ in found] == [b"b/777"] and steps < 10

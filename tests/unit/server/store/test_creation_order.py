@@ -82,3 +82,17 @@ def test_a_waiter_of_a_long_queue_reads_only_the_key_before_its_own(monkeypatch:
     assert [items[:2] for items in driver.store.read(before)[2]] == [[b"q/%04d" % (499 * 7 % 1000), 501]]
     driver.apply(delete(b"q/%04d" % (499 * 7 % 1000)), put(b"q/new"))
     assert [items[1] for items in driver.store.read(before)[2]] == [500]
+
+
+def test_the_longest_range_is_not_read_again_because_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(creation_order, "KEYS_MAX", 150)
+    driver = Driver(MemoryKeyspace())
+    firsts = []
+    for name, count in ((b"jobs", 200), (b"a", 80), (b"b", 80), (b"c", 80)):
+        driver.apply(*(put(b"%s/%03d" % (name, number)) for number in range(count)))
+        firsts.append(ranged(name + b"/", name + b"0", limit=1, order=SORT_ASCEND, target=SORT_CREATE))
+        driver.store.read(firsts[-1])
+    monkeypatch.setattr(type(driver.store._mvcc), "scan", None)
+    assert driver.store.read(firsts[0])[2][0][0] == b"jobs/000"
+    with pytest.raises(TypeError):  # the oldest of the others was forgotten
+        driver.store.read(firsts[1])

@@ -1,5 +1,6 @@
 """The keys of a lease stay in order, so that no step of the store goes through all of them."""
 
+import gc
 import random
 from bisect import bisect_left
 
@@ -30,6 +31,14 @@ def test_sorted_keys_are_a_set_in_order(monkeypatch: pytest.MonkeyPatch) -> None
         assert (list(keys), len(keys), probe in keys) == (ordered, len(model), probe in model)
         assert list(keys.starting_at(probe)) == ordered[position:]
         assert keys.last_before(probe) == (ordered[position - 1] if position else None)
+
+
+def test_the_garbage_collector_visits_no_key() -> None:
+    keys = SortedKeys()
+    for number in range(5_000):
+        keys.add(b"%d" % number)
+        assert number % 500 or not any(map(gc.is_tracked, keys._blocks))
+    assert len(keys.take_blocks()) > 4
 
 
 def test_the_keys_to_check_are_those_outside_the_rights_and_those_of_pools() -> None:

@@ -181,3 +181,13 @@ async def test_the_entry_of_a_kept_job_in_the_index_by_state_ends_with_it(cluste
     assert await kv.count("jobs/is/cancelled/") == 1
     cluster.advance(30)
     assert await kv.count("jobs/is/cancelled/") == await kv.count("jobs/j/") == 0
+
+
+async def test_jobs_with_a_keep_each_share_leases_and_are_at_most_a_tenth_late(cluster, kv, jobs):
+    for number in range(100):
+        keep_s = 4000 + 2.5 * number
+        await jobs.cancel((await jobs.submit("x", job_id=f"j{number}", keep=keep_s)).id)
+        left_s = (await kv.lease_ttl((await kv.get_kv(f"jobs/j/j{number}")).lease)).remaining
+        assert keep_s <= left_s <= 1.1 * keep_s
+        cluster.advance(4)
+    assert len(await kv.leases()) <= 12
