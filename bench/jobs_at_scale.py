@@ -9,6 +9,7 @@ code is 1 if a cost has more than doubled, or if a step of a member's loop has t
 
 import argparse
 import asyncio
+import math
 import shutil
 import signal
 import sys
@@ -29,6 +30,7 @@ from raftkv_cluster import RaftkvKind
 
 import raftkv
 from raftkv.client.recipes.jobs.delays import OWN_LEASES_MAX
+from raftkv.client.recipes.jobs.leases import JOBS_PER_LEASE
 from raftkv.server.storage.data_directory import STORE_NAME
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
 
@@ -36,7 +38,6 @@ QUEUE: Final = "team/jobs"
 PASSWORD: Final = "bench-secret"
 SMALL_KEPT: Final = 1_000
 KEEP_S: Final = 30 * 86_400
-KEPT_LEASES: Final = 10
 DELAYS_S: Final = [3_600 * hours for hours in (2, 3, 5, 8, 13, 24, 48, 168)]
 WORKERS_PER_CLIENT: Final = 50
 CALLS: Final = 60
@@ -84,8 +85,8 @@ async def add_users(cluster: Cluster) -> None:
         await kv.auth_enable()
 
 
-async def fill(cluster: Cluster, kept: int) -> int:
-    """Give the queue its jobs. Returns the lease of those that are to expire."""
+async def fill(cluster: Cluster, kept: int) -> list[int]:
+    """Give the queue its jobs. Returns the leases of those that are to expire."""
     async with connect(cluster.members) as kv, kv.jobs(QUEUE) as jobs:
         ended = await jobs.submit("train", job_id="original-kept", keep=KEEP_S)
         await (await jobs.claim()).complete()
@@ -99,19 +100,25 @@ async def fill(cluster: Cluster, kept: int) -> int:
             Original(job.id, job.order, [each for each in stored if each.key.endswith(b"/" + job.id.encode())])
             for job in (ended, *delayed)
         )
-        leases = [(await kv.lease_grant(KEEP_S)).id for _ in range(KEPT_LEASES + 1)]
-        count = kept // KEPT_LEASES * (len(leases) + 1)
+        tenth = kept // 10
+        expiring, staying = [
+            [(await kv.lease_grant(KEEP_S)).id for _ in range(math.ceil(count / JOBS_PER_LEASE))]
+            for count in (tenth, kept)
+        ]
+        count = kept + 2 * tenth
         first = await kv.increment(QUEUE + "/n", count) - count + 1
 
     def copies() -> Iterator[Copy]:
         """The jobs of each lease are spread over the whole table, as they are with random ids."""
         for number in range(count):
-            turn, place = divmod(number, len(leases) + 1)
+            turn, place = divmod(number, count // tenth)
             job_id = f"{number * (2**48 // count):012x}"
-            if place < len(leases):
-                yield Copy(kept_job, job_id, first + number, leases[place])
-            else:
+            if place == 0:
                 yield Copy(delayed_jobs[turn % len(delayed_jobs)], job_id, first + number, 0)
+            elif place == 1:
+                yield Copy(kept_job, job_id, first + number, expiring[turn % len(expiring)])
+            else:
+                yield Copy(kept_job, job_id, first + number, staying[(10 * turn + place) % len(staying)])
 
     # The first member commits its store. The others run on for a moment, so that their logs have all that is in it.
     source, *others = cluster.members
@@ -126,7 +133,7 @@ async def fill(cluster: Cluster, kept: int) -> int:
     for member in cluster.members:
         cluster.start(member)
     cluster.wait_ready()
-    return int(leases[0])
+    return expiring
 
 
 def store_file(member: Member) -> Path:
@@ -145,8 +152,9 @@ class Meter:
     def _take_steps_ms(self) -> list[float]:
         return [1000 * longest.take_s() for longest in self._steps]
 
-    def _cpu_s(self) -> float:
-        return time.process_time() + sum(member.cpu_seconds() for member in self._members)
+    def _cpu_s(self) -> list[float]:
+        """Of the clients, and of each member."""
+        return [time.process_time(), *(member.cpu_seconds() for member in self._members)]
 
     async def row(
         self, title: str, call: Callable[[int], Awaitable[object]], calls: int = CALLS, *, is_bounded: bool = True
@@ -154,9 +162,10 @@ class Meter:
         before_s = self._cpu_s()
         for number in range(calls):
             await call(number)
-        cpu_ms = 1000 * (self._cpu_s() - before_s) / calls
-        self.rows[title] = figures = Figures(cpu_ms, self._take_steps_ms(), is_bounded)
-        print(f"{title}: {cpu_ms:,.1f} ms, steps {steps_text(figures)}", file=sys.stderr)
+        cpu_ms = [1000 * (now - before) / calls for now, before in zip(self._cpu_s(), before_s, strict=True)]
+        self.rows[title] = figures = Figures(sum(cpu_ms), self._take_steps_ms(), is_bounded)
+        shares = " + ".join(f"{each:.1f}" for each in cpu_ms)
+        print(f"{title}: {shares} ms of clients and members, steps {steps_text(figures)}", file=sys.stderr)
 
 
 async def start_workers(stack: AsyncExitStack, cluster: Cluster, count: int, done: "asyncio.Queue[str]") -> None:
@@ -225,9 +234,13 @@ async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figure
             await asyncio.sleep(SETTLE_S)
 
         async def expire(number: int) -> None:
-            await kv.lease_revoke(expiring)
+            for lease in expiring:  # the leader ends them one after the other, too
+                await kv.lease_revoke(lease)
+            for member in cluster.members:  # a follower may need longer, and answers a stale read only afterwards
+                async with connect([member]) as there:
+                    await there.range(QUEUE + "/n", stale=True)
             await wait(number)
-            await asyncio.sleep(2 * SETTLE_S)
+            await asyncio.sleep(SETTLE_S)
 
         await meter.row("the first five lists after a start", list_jobs, 1, is_bounded=False)
         await meter.row("the first pages of the console", read_pages, 1, is_bounded=False)
@@ -268,7 +281,7 @@ def report(small: dict[str, Figures], large: dict[str, Figures], kept: int) -> b
 
 def main() -> bool:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kept", type=int, default=1_000_000, help="kept jobs (default and maximum: a million)")
+    parser.add_argument("--kept", type=int, default=1_000_000, help="kept jobs (default: a million)")
     parser.add_argument("--workers", type=int, default=500, help="idle workers in both clusters (default 500)")
     given = parser.parse_args()
     rows = []

@@ -35,6 +35,8 @@ KEEP_STEPS: Final = 32
 KEEP_S_MIN: Final = 0.001  # the unit of a TTL
 KEEP_WINDOWS: Final = 15
 """Jobs that end within this part of their `keep` share a lease. With the rounding, they are at most a tenth late."""
+JOBS_PER_LEASE: Final = 1_024
+"""The end of a lease is one command, for which all other requests wait. So it should not have many more jobs."""
 REUSED_S: Final = 1.0
 """A client uses such a lease for so long without reading its keys again."""
 
@@ -117,8 +119,14 @@ class ExpiryLeases:
         start = self._prefix + b"k/%g/" % keep_s
         return start + b"raftkv.lease", start + b"raftkv.window"
 
-    async def get(self, keep_s: float, *, ends_work: bool = False) -> int:
-        """The id of a lease that ends after `keep_s` seconds, or a little later. `ends_work`: see reserve.py."""
+    async def get(self, keep_s: float, *, ends_work: bool = False, order: int = 0) -> int:
+        """The id of a lease that ends after `keep_s` seconds, or a little later. `ends_work`: see reserve.py.
+
+        `order`: the order number of the job that is kept, if the lease is for one.
+        """
+        # No client knows how many jobs a lease has. The order numbers count the jobs of all clients without a request.
+        if order and not order % JOBS_PER_LEASE:
+            await self.retire(keep_s)
         keep_s, monotonic_s, time_s = rounded_keep_s(keep_s), monotonic(), time()
         # The monotonic clock stands still while a machine is suspended, and the other one can be set back.
         self._reused = {

@@ -378,7 +378,7 @@ class JobTable:
             key: await grant_for(self.kv, key, time_s, ends_work=ends_work, holds=new.state == RUNNING)
             for key, time_s in times.items()
         }
-        expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work) if new.kept_s else 0
+        expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work, order=new.order) if new.kept_s else 0
         operations = [
             Put(self.job_key(new.id), marked(new.pack()), lease=expiry),
             *self.index(old, new, timers, expiry),

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 _DRAW: Final = struct.Struct(">QI")
 _EFFECT: Final = struct.Struct(">cqQ")
 _INT64_MAX: Final = 2**63 - 1
+# Unlike those of a range, each key of a lease may be on another page, which has to be read from the disk and checked.
+_KEYS_PER_STEP_MAX: Final = 32
 
 
 def grant(state: "State", command: Command) -> Answer:
@@ -122,11 +124,11 @@ def _end(state: "State", lease_id: int) -> Steps[int]:
     mvcc = state.mvcc
     lease = mvcc.leases.get(lease_id)
     assert lease is not None, "the caller has checked that the lease exists"
-    count = len(lease.keys)
-    for start in range(0, count, mvcc.keys_per_step):
+    count, step_keys = len(lease.keys), min(mvcc.keys_per_step, _KEYS_PER_STEP_MAX)
+    for start in range(0, count, step_keys):
         if start:
             yield
-        keys = list(islice(lease.keys, mvcc.keys_per_step))  # deleting them takes them off the lease
+        keys = list(islice(lease.keys, step_keys))  # deleting them takes them off the lease
         records = [mvcc.get(key) for key in keys]
         assert None not in records, "an attached key exists"
         mvcc.delete(cast(list[bytes], records))

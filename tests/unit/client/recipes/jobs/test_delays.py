@@ -1,10 +1,11 @@
 """Delayed and kept jobs share leases, and yet no time is shorter than given."""
 
+from collections import Counter
 from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs import delays
+from raftkv.client.recipes.jobs import delays, leases
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs import table as job_table
 from raftkv.testing import Cluster
@@ -191,3 +192,13 @@ async def test_jobs_with_a_keep_each_share_leases_and_are_at_most_a_tenth_late(c
         assert keep_s <= left_s <= 1.1 * keep_s
         cluster.advance(4)
     assert len(await kv.leases()) <= 12
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_a_sweep_of_kept_jobs_is_spread_over_leases(kv, jobs, monkeypatch, is_full):
+    monkeypatch.setattr(leases, "JOBS_PER_LEASE", 10)
+    submitted = [await jobs.submit("x", keep=600) for _ in range(35)]
+    await set_full(kv, is_full)
+    for job in submitted:
+        await jobs.cancel(job.id)
+    assert sorted(Counter(each.lease for each in await kv.get_prefix("jobs/j/")).values()) == [6, 9, 10, 10]
