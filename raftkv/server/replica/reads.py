@@ -172,6 +172,7 @@ def _take(groups: list[Group], is_wanted: Callable[[Group], bool]) -> list[Group
 
 PORTION_STEPS_MAX = 2  # of a range; a step takes some milliseconds at most
 PORTION_READS_MAX = 1024
+TXNS_AT_ONCE_MAX = 32  # groups that begin with a READ_TXN; further ones are answered in the next turns
 PORTION_BYTES = 1024 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
 _LISTINGS = (POOL_QUEUE, POOL_QUEUE_HEAD)
@@ -245,9 +246,14 @@ class ReadExecutor:
         """Answer the groups, or a first portion of each."""
         store = self._state_machine.store
         store.keyspace.may_be_changed = True
+        txns = 0
         for group in groups:
-            # A listing of a pool can be long, so many of them must not be answered in one turn of the loop.
-            if store.is_applying or group.commands[0][0] in _LISTINGS:
+            kind = group.commands[0][0]
+            if kind == READ_TXN:
+                txns += 1
+            # A listing of a pool can be long, so many of them must not be answered in one turn of the loop. Nor must
+            # the transactions of hundreds of workers, which pile up behind a long entry.
+            if store.is_applying or kind in _LISTINGS or (kind == READ_TXN and txns > TXNS_AT_ONCE_MAX):
                 self._wait(_Unfinished(group))
             else:
                 self._serve_portion(_Unfinished(group), PORTION_STEPS_MAX)

@@ -8,6 +8,7 @@ import pytest
 from raftkv.common.limits import Limits
 from raftkv.server.replica import shares
 from raftkv.server.replica.groups import Group
+from raftkv.server.replica.reads import TXNS_AT_ONCE_MAX
 from raftkv.server.replica.watch_service import Waiter
 from raftkv.server.store import quotas
 from raftkv.server.store.keyspace.keyspace import LEASES
@@ -23,6 +24,7 @@ from raftkv.wire.commands import (
     LIMITS_SET,
     OK,
     PUT,
+    READ_TXN,
     RESERVED,
     TAKE,
     TXN,
@@ -329,6 +331,17 @@ def test_listings_of_pools_are_answered_one_in_each_turn():
         assert len(answers) == answered
         assert executor.step()
     assert answers.codes == ["ok"] * 4
+
+
+def test_transactions_that_have_piled_up_are_not_all_answered_in_one_turn():
+    teams = Teams(has_users=False)
+    executor, answers = teams.leader.service._read_executor, Answers()
+    reading = [READ_TXN, 0, [], [builders.range_(b"a", b"b")], []]
+    executor.serve([Group(answers, [0], [reading], size_bytes=9, deadline_ms=FAR_MS) for _ in range(100)])
+    assert len(answers) == TXNS_AT_ONCE_MAX
+    while executor.step():
+        pass
+    assert answers.codes == ["ok"] * 100
 
 
 def test_a_user_has_a_share_of_sessions_and_of_queued_writes():
