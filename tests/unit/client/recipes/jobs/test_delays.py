@@ -1,10 +1,11 @@
 """Delayed and kept jobs share leases, and yet no time is shorter than given."""
 
+from collections import Counter
 from random import Random
 
 import pytest
 
-from raftkv.client.recipes.jobs import delays
+from raftkv.client.recipes.jobs import delays, leases
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs import table as job_table
 from raftkv.testing import Cluster
@@ -181,3 +182,23 @@ async def test_the_entry_of_a_kept_job_in_the_index_by_state_ends_with_it(cluste
     assert await kv.count("jobs/is/cancelled/") == 1
     cluster.advance(30)
     assert await kv.count("jobs/is/cancelled/") == await kv.count("jobs/j/") == 0
+
+
+async def test_jobs_with_a_keep_each_share_leases_and_are_at_most_a_tenth_late(cluster, kv, jobs):
+    for number in range(100):
+        keep_s = 4000 + 2.5 * number
+        await jobs.cancel((await jobs.submit("x", job_id=f"j{number}", keep=keep_s)).id)
+        left_s = (await kv.lease_ttl((await kv.get_kv(f"jobs/j/j{number}")).lease)).remaining
+        assert keep_s <= left_s <= 1.1 * keep_s
+        cluster.advance(4)
+    assert len(await kv.leases()) <= 12
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_a_sweep_of_kept_jobs_is_spread_over_leases(kv, jobs, monkeypatch, is_full):
+    monkeypatch.setattr(leases, "JOBS_PER_LEASE", 10)
+    submitted = [await jobs.submit("x", keep=600) for _ in range(35)]
+    await set_full(kv, is_full)
+    for job in submitted:
+        await jobs.cancel(job.id)
+    assert sorted(Counter(each.lease for each in await kv.get_prefix("jobs/j/")).values()) == [6, 9, 10, 10]
