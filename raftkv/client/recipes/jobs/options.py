@@ -1,8 +1,9 @@
 """What a job is submitted with, and which of that is allowed."""
 
 import json
-from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any, Mapping, Sequence, TypeAlias
+from dataclasses import KW_ONLY, dataclass, fields
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, Mapping, Sequence, TypeAlias
 
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.waiting import check_duration
@@ -131,6 +132,11 @@ class NewJob:
             raise InvalidRequest(f"the label {min(reserved)!r} is reserved")
 
 
+_options_of: Final = attrgetter(*(option.name for option in fields(NewJob) if option.kw_only))
+_DEFAULT_OPTIONS: Final = tuple(option.default for option in fields(NewJob) if option.kw_only)
+_DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
+
+
 def plain_job(job_id: str, payload: Payload) -> Job:
     """As `NewJob(payload).made(job_id)` with a valid id, without the time for checking the default options."""
     return _checked_size(Job(job_id, _payload_text(payload)))
@@ -144,6 +150,15 @@ def _checked_size(job: Job) -> Job:
             "and submit the name of the key"
         )
     return job
+
+
+def text_without_options(given: NewJob | Payload) -> str | None:
+    """The payload as text; None if the job has an option or an id. Raises InvalidRequest."""
+    if not isinstance(given, NewJob):
+        return _payload_text(given)
+    options = _options_of(given)
+    # A value of another type can equal the default and still be refused.
+    return given.payload if tuple(map(type, options)) == _DEFAULT_TYPES and options == _DEFAULT_OPTIONS else None
 
 
 def _payload_text(payload: object) -> str:

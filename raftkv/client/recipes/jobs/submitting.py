@@ -3,26 +3,37 @@
 Each job gets the next number of the counter `n`, which is its place in the order of submission. A submitter that is
 alone knows the counter, and advances it by compare-and-put in the transaction that writes the job. Others reserve their
 numbers by `increment` first. That is one more write, but it cannot fail, so many submitters do not starve each other.
+
+Small jobs without options take a shorter way (stencil.py). Their ids are drawn here, so none of them can exist yet, and
+the conditions of their transactions only keep a repeated request from writing them again.
 """
 
 import os
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final, Iterable, NamedTuple, Sequence
+from functools import partial
+from typing import Awaitable, Callable, Final, Iterable, Iterator, NamedTuple, Sequence, TypeVar
 
+from raftkv.client.process.clock import time
+from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.kinds import QueuedKinds
 from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, Job
-from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job
+from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job, text_without_options
 from raftkv.client.recipes.jobs.state_index import marked
-from raftkv.client.recipes.jobs.table import Change, JobTable, batches
+from raftkv.client.recipes.jobs.stencil import Draft, Stencil
+from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
 from raftkv.client.results import TxnResult
-from raftkv.client.sansio.txn import Operation, Put, Value, missing
-from raftkv.common.limits import DEFAULT_LIMITS
+from raftkv.client.sansio.txn import Compare, Operation, Put, Txn, Value, missing
+from raftkv.common.limits import DEFAULT_LIMITS, KIB
 from raftkv.errors import InvalidRequest, RaftKVError, RequestTooLarge, TooManyOperations
 
+T = TypeVar("T")
+
 ID_BYTES: Final = 8
+SMALL_PAYLOAD_MAX: Final = 16 * KIB
+"""In letters. The document of such a job fits whatever they are."""
 QUEUED_JOBS_MAX: Final = 236
 """In one transaction. Larger ones cost the members less for each job, but keep their event loops busy for longer."""
 GROUPS_MAX: Final = 8
@@ -38,6 +49,13 @@ class _Group(NamedTuple):
     operations: list[Operation]
 
 
+class _Batch(NamedTuple):
+    """Jobs without options, and the transaction that writes all of them or none."""
+
+    drafts: list[Draft]
+    txn: Txn[Awaitable[TxnResult]]
+
+
 class Submitter:
     """Submits to one queue. Tasks and threads can share it: the cluster checks what it remembers."""
 
@@ -49,10 +67,18 @@ class Submitter:
         """As it was after the last submit."""
         self._is_alone = False
         """Whether the next submit can expect to find the counter unchanged."""
+        self._stencil: Stencil | None = None
 
     async def submit(self, given: Iterable[NewJob | Payload], who: str) -> list[Job]:
         """See `submit_all` of the queue. `who` is the submitter's name in the history."""
-        made, named, held = _made(given)
+        if isinstance(given, str | bytes):
+            raise InvalidRequest("submit_all needs a list of jobs, not one text: use submit")
+        # A payload becomes text at once, because an iterator may change the object that it has given before.
+        items = [each if (text := text_without_options(each)) is None else text for each in given]
+        small = [each for each in items if isinstance(each, str) and len(each) <= SMALL_PAYLOAD_MAX]
+        if small and len(small) == len(items):
+            return await self._submit_plain(small, who)
+        made, named, held = _made(items)
         # All that can be refused is refused before the first write. For a job that exists nothing is written, not even
         # the counter, so a program that submits its jobs again can also start while the cluster is full.
         stored = {job.id: job for job in await self._table.find_all(named) if job is not None}
@@ -71,6 +97,71 @@ class Submitter:
                 error.details = {**error.details, "submitted": submitted}
             raise
         return [stored[job.id] for job in made]
+
+    async def _submit_plain(self, payloads: Sequence[str], who: str) -> list[Job]:
+        """As `submit`, for small jobs without options."""
+        names, stencil = (who, self._table.kv._user_name), self._stencil
+        if stencil is None or stencil.names != names:
+            stencil = self._stencil = Stencil(self._table, *names)
+        ids, when = os.urandom(ID_BYTES * len(payloads)).hex(" ", ID_BYTES).split(), round(time(), 3)
+        if len(ids) == 1 and (order := self._take_next_order()):
+            draft = Draft(ids[0], payloads[0], order, when)
+            is_unchanged, advance = self._counting(order)
+            writes = *stencil.puts(draft), wake_workers(self._table.prefix), advance
+            done = await self._table.kv.txn().if_(is_unchanged).then(*writes).commit()
+            if done.succeeded:
+                self._counter, self._is_alone = order, True
+                return [stencil.job(draft, done.revision)]
+        first = await self._reserve(len(ids))
+        drafts = (Draft(job_id, payloads[number], first + number, when) for number, job_id in enumerate(ids))
+        stored: dict[str, Job] = {}
+        try:
+            await self._write_plain(self._plain_batches(drafts, stencil), stencil, stored)
+        except RaftKVError as error:
+            if stored:
+                error.details = {**error.details, "submitted": list(stored)}
+            raise
+        return list(stored.values())
+
+    def _plain_batches(self, drafts: Iterable[Draft], stencil: Stencil) -> Iterator[_Batch]:
+        batch: list[Draft] = []
+        size_bytes = 0
+        for draft in drafts:
+            job_bytes = 6 * len(draft.payload) + 2 * KIB  # JSON takes up to six bytes for a letter
+            if len(batch) == QUEUED_JOBS_MAX or size_bytes + job_bytes > BATCH_BYTES_MAX:
+                yield self._plain_batch(batch, stencil)
+                batch, size_bytes = [], 0
+            batch.append(draft)
+            size_bytes += job_bytes
+        yield self._plain_batch(batch, stencil)
+
+    def _plain_batch(self, drafts: list[Draft], stencil: Stencil) -> _Batch:
+        table = self._table
+        puts = [put for draft in drafts for put in stencil.puts(draft)]
+        # The first job may be done and removed before a repetition arrives. The last one is claimed last.
+        txn = table.kv.txn().if_(missing(table.job_key(drafts[-1].id)))
+        if len(puts) <= OPERATIONS_MAX:
+            txn.then(*puts)
+        else:
+            starts = range(0, len(puts), OPERATIONS_MAX)
+            txn.then(*(table.kv.txn().then(*puts[start : start + OPERATIONS_MAX]) for start in starts))
+        return _Batch(drafts, txn.then(wake_workers(table.prefix)))
+
+    async def _write_plain(self, plain: Iterator[_Batch], stencil: Stencil, stored: dict[str, Job]) -> None:
+        """Write one batch after the other. Adds each job to `stored` as soon as it is known to exist."""
+
+        def prepare(drafts: Sequence[Draft]) -> tuple[list[Job], _Batch | None]:
+            return [stencil.job(draft) for draft in drafts], next(plain, None)
+
+        batch = next(plain, None)
+        while batch is not None:
+            done, (jobs, batch) = await _commit_during(self._table.kv, batch.txn, partial(prepare, batch.drafts))
+            if done is None or not done.succeeded:
+                await self._write_each(jobs, stored)
+                continue
+            for job in jobs:
+                _set(job, "revision", done.revision)
+                stored[job.id] = job
 
     async def _with_waits(self, jobs: list[Job]) -> list[Job]:
         """The jobs, each waiting for those of its dependencies that have not ended. Raises JobNotFound and
@@ -116,18 +207,28 @@ class Submitter:
 
     async def _write_with_counter(self, job: Job, stored: dict[str, Job]) -> bool:
         """Write the job and the counter in one transaction, if this submitter is alone. Returns whether it has."""
-        counter = self._counter
-        if counter is None or not self._is_alone:
+        if not (order := self._take_next_order()):
             return False
-        self._is_alone = False  # for submits of other tasks meanwhile, and after an error
-        _set(job, "order", counter + 1)
-        is_unchanged = Value(self._counter_key) == b"%d" % counter
-        written = await self._table.write(None, job, is_unchanged, also=[Put(self._counter_key, b"%d" % job.order)])
+        _set(job, "order", order)
+        is_unchanged, advance = self._counting(order)
+        written = await self._table.write(None, job, is_unchanged, also=[advance])
         if written is None:
             return False
         self._counter, self._is_alone = job.order, True
         await self._note([written], stored)
         return True
+
+    def _take_next_order(self) -> int:
+        """The number that the next job probably gets, if this submitter is alone; otherwise 0."""
+        counter = self._counter
+        if counter is None or not self._is_alone:
+            return 0
+        self._is_alone = False  # for submits of other tasks meanwhile, and after an error
+        return counter + 1
+
+    def _counting(self, order: int) -> tuple[Compare, Put]:
+        """The condition and the operation by which a transaction takes this number."""
+        return Value(self._counter_key) == b"%d" % (order - 1), Put(self._counter_key, b"%d" % order)
 
     async def _reserve(self, count: int) -> int:
         """The first of so many numbers that no other job gets."""
@@ -194,10 +295,33 @@ _set: Final = object.__setattr__
 """Changes a new job that nobody else has seen yet. A copy for each step would double the time that a job takes here."""
 
 
+async def _commit_during(
+    kv: ClientOperations, txn: Txn[Awaitable[TxnResult]], prepare: Callable[[], T]
+) -> tuple[TxnResult | None, T]:
+    """The results of both; None if the transaction is too large. With asyncio, `prepare` runs during the request."""
+
+    async def commit() -> TxnResult | None:
+        with suppress(RequestTooLarge, TooManyOperations):  # this cluster has lower limits than the default ones
+            return await txn.commit()
+        return None
+
+    if is_blocking(kv):
+        return await commit(), prepare()
+    import asyncio
+
+    async def prepare_soon() -> T:
+        await asyncio.sleep(0)  # the connection may send the request only in the next turn of the loop
+        return prepare()
+
+    preparing = asyncio.create_task(prepare_soon())
+    try:
+        return await commit(), await preparing
+    finally:
+        preparing.cancel()
+
+
 def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[str]]:
     """The jobs, the ids that the caller has chosen, and the ids of the jobs on hold. Raises InvalidRequest."""
-    if isinstance(given, str | bytes):
-        raise InvalidRequest("submit_all needs a list of jobs, not one text: use submit")
     made, held = [], set()
     named: dict[str, None] = {}
     for each in given:
