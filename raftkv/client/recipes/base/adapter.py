@@ -145,6 +145,14 @@ def new_event(kv: ClientOperations) -> "asyncio.Event":
     return lease_keepalive.Event()
 
 
+async def let_tasks_run(kv: ClientOperations) -> None:
+    """Let the tasks that are ready go first. The threads of the blocking client need no turn."""
+    if not is_blocking(kv):
+        import asyncio
+
+        await asyncio.sleep(0)
+
+
 def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str) -> Any:
     """Run it in the background. Returns the task; the blocking client has none, but a thread."""
     context = None if tracing.tracer is None else tracing.tracer.background_context()

@@ -80,24 +80,26 @@ class IdleWorker:
         self._key = self._new_key(revision)
         return [Put(self._key, "woken", lease=self.lease.id)]
 
-    async def wait(self, revision: Revision, *, needs_upkeep: bool, has_work_for_others: bool = False) -> None:
+    async def wait(self, revision: Revision, *, needs_upkeep: bool, has_work_for_others: bool = False) -> Revision:
         """Wait until there may be work that there was not at `revision`, or until the deadline passes.
 
+        Returns the revision at which the worker was woken, or 0 if it was not.
         With `needs_upkeep`, the coordinator returns sooner, to poll the queue. With `has_work_for_others`, a worker
         that becomes the coordinator returns at once, to wake them. Raises LockLost when the lease is lost.
         """
         was_coordinator = self.is_coordinator
         has_entered, self._has_entered = self._has_entered, False
         if not was_coordinator and not has_entered and not await self._enter(revision):
-            return
+            return 0
         if self.is_coordinator and not was_coordinator and has_work_for_others:
-            return
+            return 0
         if self.is_coordinator:
             keys, seen = [self._prefix + WAKE_UP_KEY], revision
         else:
             keys, seen = self._watched, self._entered
         until = self.deadline.at_most(UPKEEP_S if needs_upkeep and self.is_coordinator else IDLE_S)
-        await wait_keys(self._kv, keys, until="differs", any=True, after=seen, deadline=until, lease=self.lease)
+        woken = await wait_keys(self._kv, keys, until="differs", any=True, after=seen, deadline=until, lease=self.lease)
+        return 0 if woken is None else max(woken.revision, revision)
 
     async def _enter(self, revision: Revision) -> bool:
         """Become idle, or the coordinator if there is none. False if there may be work since `revision`."""

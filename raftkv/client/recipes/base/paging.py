@@ -4,13 +4,13 @@ A member cuts a large answer (limits.range_reply_bytes_max) and sets `more`. The
 but not within a transaction. These ranges do not count the keys behind the limit either, which would read all of them.
 """
 
-from typing import AsyncIterator, Final
+from typing import AsyncIterator, Awaitable, Final
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.results import KeyValue, RangeResult, TxnResult
-from raftkv.client.sansio.txn import Operation, Range
+from raftkv.client.sansio.txn import Operation, Range, Txn
 from raftkv.common.units import Revision
-from raftkv.wire.commands import prefix_range_end
+from raftkv.wire.commands import READ_TXN, SERIALIZABLE, prefix_range_end
 
 PAGE_KEYS: Final = 500
 
@@ -36,6 +36,18 @@ def ranges_of(done: TxnResult) -> list[RangeResult]:
 async def read(kv: ClientOperations, *reads: Operation) -> list[RangeResult]:
     """The answers to these reads, at one revision."""
     return ranges_of(await kv.txn().then(*reads).commit())
+
+
+async def read_since(kv: ClientOperations, reads: Txn[Awaitable[TxnResult]], revision: Revision) -> TxnResult:
+    """The result of a transaction that only reads, at this revision or a later one. With 0 it is linearizable.
+
+    A member that has just announced the revision has applied it, so it can answer without asking the others.
+    """
+    if revision:
+        done = await kv._commit([READ_TXN, SERIALIZABLE, *reads.command[2:]], None)
+        if done.revision >= revision:
+            return done
+    return await reads.commit()
 
 
 async def pages(

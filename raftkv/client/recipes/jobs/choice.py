@@ -10,7 +10,7 @@ from itertools import islice, takewhile
 from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from raftkv.client.recipes.base.entry_choice import EntryChoice, random_below
-from raftkv.client.recipes.base.paging import page, ranges_of, read
+from raftkv.client.recipes.base.paging import page, ranges_of, read, read_since
 from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.failures import failures_in
@@ -143,24 +143,25 @@ class JobChoice(EntryChoice):
 
     # From the queue.
 
-    async def read_queue(self, skipped: SkippedJobs, *, from_start: bool = False) -> QueueView:
+    async def read_queue(self, skipped: SkippedJobs, *, from_start: bool = False, woken_at: Revision = 0) -> QueueView:
         """Read the beginning of the queue and choose a job, but none of those in `skipped`.
 
         The jobs that were next so far are read with the queue, because in most cases they still are. Without
-        `from_start`, the jobs for others in the result may have been claimed since an earlier read.
+        `from_start`, the jobs for others in the result may have been claimed since an earlier read. `woken_at`: the
+        revision at which a wait for work has just ended. Any state of the queue from then on is recent enough.
         """
         start = b"" if from_start else self._start
         kv, likely = self._table.kv, self.take(self._jobs_read)
         own = (self._table.prefix + LAST_UPKEEP_KEY, self._table.paused_key, self._failures_key)
         reads = [*map(Get, own), *self._reads_of(likely)]
-        done = await (
+        txn = (
             kv.txn()
             .if_(self.is_unchanged)
             # Without the first entry, each read would pass all entries that were claimed in the last second.
             .then(*reads, page(self._prefix, limit=QUEUED_READ, start=start), *self._reads_behind())
             .else_(*reads, page(self._prefix, limit=QUEUED_READ))
-            .commit()
         )
+        done = await read_since(kv, txn, woken_at)
         last_upkeep, paused, failures, *found = ranges_of(done)
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others = [*self._others] if done.succeeded and start else []
@@ -253,7 +254,9 @@ class JobChoice(EntryChoice):
     async def _read_job(self) -> Job | None:
         """The next job that still waits."""
         if entries := self.take(self._jobs_read):
-            found = await read(self._table.kv, *self._reads_of(entries))
+            # The claim checks that the document is unchanged, so it only has to be as recent as its entry.
+            kv = self._table.kv
+            found = ranges_of(await read_since(kv, kv.txn().then(*self._reads_of(entries)), self._revision))
             self.on_documents(each.kvs[0] for each in found if each.kvs)
         return self._next_queued()
 

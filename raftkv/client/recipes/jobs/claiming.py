@@ -93,7 +93,7 @@ class JobClaimer:
         Raises NotAcquired at the deadline of `idle`, and LockLost or LeaseNotFound when the worker's lease has ended.
         """
         lease, deadline = idle.lease, idle.deadline
-        skipped, races = SkippedJobs(), 0
+        skipped, races, woken_at = SkippedJobs(), 0, 0
         if (call := claiming_for.get()) is not None:
             call.idle = idle
         while True:
@@ -109,7 +109,8 @@ class JobClaimer:
             if (started := await self._claim_read_ahead(lease)) is not None:
                 return started
 
-            view = await self.choice.read_queue(skipped, from_start=idle.is_coordinator)
+            view = await self.choice.read_queue(skipped, from_start=idle.is_coordinator, woken_at=woken_at)
+            woken_at = 0
             _check_not_stopped()  # a later stop writes the wake-up key after this read, which ends the wait below
             queued = [] if view.is_paused else view.queued
             self.has_failures = view.failures > 0
@@ -159,7 +160,7 @@ class JobClaimer:
                 raise NotAcquired("the queue is paused" if view.is_paused else "no job could be claimed in time")
             # Nothing writes the wake-up key if delegated or skipped jobs stay queued, so the coordinator then polls.
             needs_upkeep = bool(queued or skipped) or self._upkeep.is_needed
-            await idle.wait(view.revision, needs_upkeep=needs_upkeep, has_work_for_others=bool(view.others))
+            woken_at = await idle.wait(view.revision, needs_upkeep=needs_upkeep, has_work_for_others=bool(view.others))
             skipped.clear()  # the workers that a skipped job lacked may have come meanwhile
 
     async def _claim_in_batch(self, call: WorkCall, view: QueueView, lease: LeaseHandle, is_delegated: bool) -> bool:

@@ -23,7 +23,7 @@ from typing import (
     Sequence,
 )
 
-from raftkv.client.recipes.base.adapter import ClientOperations, new_event
+from raftkv.client.recipes.base.adapter import ClientOperations, let_tasks_run, new_event
 from raftkv.client.recipes.base.block import begins_block, free_eventually
 from raftkv.client.recipes.base.claims import AsyncHold, AsyncWorkQueue
 from raftkv.client.recipes.base.entry_choice import checked_priority
@@ -549,6 +549,7 @@ class AsyncJobs(AsyncWorkQueue):
                 # The handler starts before the worker has written that it is not idle any more.
                 if started is not None and not slots.run(started):
                     return await self._give_back(started)
+                await let_tasks_run(self.kv)
                 # A coordinator with a slot to spare stays one, which saves the writes to leave and to enter again.
                 if not idle.is_coordinator or slots.free < 0 or idle.deadline.has_passed:
                     return None

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Awaitable, Callable, Final, Iterable, Iterator, NamedTuple, Sequence, TypeVar
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking
+from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, let_tasks_run
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.kinds import QueuedKinds
@@ -310,7 +310,7 @@ async def _commit_during(
     import asyncio
 
     async def prepare_soon() -> T:
-        await asyncio.sleep(0)  # the connection may send the request only in the next turn of the loop
+        await let_tasks_run(kv)  # the connection may send the request only in the next turn of the loop
         return prepare()
 
     preparing = asyncio.create_task(prepare_soon())
