@@ -7,7 +7,7 @@ Comparisons and operations do not belong to a client, so they can be built anywh
 the function that sends a command, and returns what that returns: a result, or an awaitable.
 """
 
-from typing import Any, Callable, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Callable, Final, Generic, Sequence, TypeAlias, TypeVar
 
 from raftkv.client.sansio import requests
 from raftkv.client.sansio.requests import Bytes, LeaseId, SortBy, as_bytes
@@ -146,7 +146,7 @@ class Put(Operation):
     __slots__ = ()
 
     def __init__(self, key: Bytes, value: Bytes, *, lease: LeaseId = 0, prev_kv: bool = False) -> None:
-        super().__init__(requests.put(key, value, lease, prev_kv))
+        self.command = requests.put(key, value, lease, prev_kv)
 
 
 class Delete(Operation):
@@ -155,7 +155,7 @@ class Delete(Operation):
     __slots__ = ()
 
     def __init__(self, key: Bytes, range_end: Bytes = b"", *, prev_kv: bool = False) -> None:
-        super().__init__(requests.delete(key, range_end, prev_kv))
+        self.command = requests.delete(key, range_end, prev_kv)
 
 
 class Get(Operation):
@@ -164,7 +164,7 @@ class Get(Operation):
     __slots__ = ()
 
     def __init__(self, key: Bytes) -> None:
-        super().__init__(requests.range_(key))
+        self.command = requests.range_(key)
 
 
 class Range(Operation):
@@ -252,6 +252,11 @@ class Txn(Generic[Result_co]):
 
 
 BranchItem: TypeAlias = Operation | Txn[Any]
+
+
+def nested(compares: Sequence[Compare], operations: Sequence[Operation]) -> Operation:
+    """A transaction within another one, for recipes that make many: it lacks the builder's checks of the arguments."""
+    return Operation([TXN, 0, [each.items for each in compares], [each.command.copy() for each in operations], []])
 
 
 def _check_kind(arguments: tuple[Any, ...], kinds: tuple[type, ...], wanted: str) -> None:

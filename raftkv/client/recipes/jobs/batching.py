@@ -102,6 +102,7 @@ class Batcher:
         self._is_sending = False
         self.task: asyncio.Task[None] | None = None
         """With asyncio, the task of the latest request. The cancellation of one waiter does not end it."""
+        self._sent: asyncio.Event | None = None
 
     def read_ahead(self, lease: LeaseHandle, queued: Sequence[KeyValue], revision: Revision) -> None:
         """Claim in batches from now on, beginning with these entries of the queue."""
@@ -131,23 +132,23 @@ class Batcher:
         try:
             while not part.is_done:
                 await (self._send_in_thread(part) if is_blocking(self._table.kv) else self._send_in_task())
-        finally:
+        except BaseException:
             with self._turn:
                 if part in self._waiting:
                     self._waiting.remove(part)
+            raise
         if part.error is not None:
             raise part.error
         return part
 
     async def _send_in_task(self) -> None:
-        import asyncio
-
         # The task begins in the next turn of the loop, so it includes all handlers that end in this one.
         if self.task is None or self.task.done():
-            self.task = start(self._table.kv, self._send(), "raftkv-batch")
+            self.task = started = start(self._table.kv, self._send(), "raftkv-batch")
+            self._sent = _event_at_end(started)
         task = self.task
-        assert task is not None, "it was just started"
-        await asyncio.wait([task])
+        assert task is not None and self._sent is not None, "it was just started"
+        await self._sent.wait()
         if not task.cancelled():
             task.result()
 
@@ -224,14 +225,14 @@ class Batcher:
                 self.forget()
                 return False
             _hand_out(reporting, written)
-            for key, job in begun.items():
-                # The lease may have expired before the answer arrived.
-                if ahead.lease.valid_for > 0 and self._slots.run(self._claims.started_alone(job, key, ahead.lease)):
-                    del unused[key]
+            if ahead.lease.valid_for > 0:  # it may have expired before the answer arrived
+                for key, job in begun.items():
+                    if self._slots.run(self._claims.started_alone(job, key, ahead.lease)):
+                        del unused[key]
             for part in parts:
                 part.has_claimed = len(unused) < len(begun)
             if claims:
-                self._partition.on_batch(len(claims), len(begun))
+                ahead.on_batch(len(claims), len(begun))
             ahead.on_answers([answer for answer in written.answers if isinstance(answer, RangeResult)])
             if ahead.has_ended:
                 self.forget()
@@ -247,6 +248,15 @@ class Batcher:
         for key, (job_id, pending_at) in list(unused.items()):
             await self._claims.withdraw(job_id, key, pending_at)
             del unused[key]  # a repetition goes on with the next one
+
+
+def _event_at_end(task: "asyncio.Task[None]") -> "asyncio.Event":
+    """For many waiters, one event costs less than `asyncio.wait` in each."""
+    import asyncio
+
+    event = asyncio.Event()
+    task.add_done_callback(lambda _: event.set())
+    return event
 
 
 def _hand_out(reporting: Sequence[_Part], written: Written) -> None:

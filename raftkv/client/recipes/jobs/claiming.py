@@ -296,7 +296,8 @@ class JobClaimer:
         return None
 
     def _claim_puts(self, job: Job, key: bytes, lease: LeaseHandle) -> list[Put]:
-        return [Put(each, self.worker, lease=lease.id) for each in (key, self._table.at_work_key(job.id, key))]
+        worker, lease_id = self.worker.encode(), lease.id
+        return [Put(key, worker, lease=lease_id), Put(self._table.at_work_key(job.id, key), worker, lease=lease_id)]
 
     def _new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
         return self._table.claims_prefix(job.id) + lease.new_name().encode()
@@ -306,8 +307,11 @@ class JobClaimer:
     ) -> StartedJob:
         """Describe the attempt that began at `revision`. Its keys follow from the arguments, so they are not read."""
         claim = KeyValue(key, token, token, 1, lease.id, self.worker.encode())
-        limits = {self._table.timer_key(job.id): job.run_limit, self._table.progress_key(job.id): job.progress_limit}
-        timers = [KeyValue(key, revision, revision, 1, 0, b"") for key, seconds in limits.items() if seconds]
+        timers = []
+        if job.run_limit:
+            timers.append(KeyValue(self._table.timer_key(job.id), revision, revision, 1, 0, b""))
+        if job.progress_limit:
+            timers.append(KeyValue(self._table.progress_key(job.id), revision, revision, 1, 0, b""))
         return StartedJob(Attempt(job, claim, job.workers, timers), rank, lease)
 
     async def _withdraw_after(self, error: BaseException, job: Job, key: bytes, lease: LeaseHandle) -> None:

@@ -28,11 +28,8 @@ from typing import Final, Iterable
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.client.results import KeyValue, RangeResult
-from raftkv.client.sansio.txn import (
-    Compare,
-    CreateRevision,
-    ModRevision,
-)
+from raftkv.client.sansio.txn import Compare
+from raftkv.wire.commands import COMPARE_CREATE, COMPARE_MOD, EQUAL, prefix_range_end
 
 _CLAIM_NAME: Final = re.compile(rb"[^/]+/(-?[0-9a-f]+)-[0-9a-f]{8}")
 
@@ -103,7 +100,14 @@ class JobKeys:
     # Conditions.
 
     def is_nobody_at_work(self, job_id: str) -> Compare:
-        return CreateRevision(self.at_work_prefix(job_id), prefix=True) == 0
+        return _has_no_keys(self.at_work_prefix(job_id))
+
+    def is_not_needed(self, job_id: str) -> Compare:
+        return _has_no_keys(self.need_prefix(job_id))
 
     def unchanged(self, job: Job) -> Compare:
-        return ModRevision(self.job_key(job.id)) == job.revision
+        return Compare([EQUAL, COMPARE_MOD, self.job_key(job.id), job.revision, b""])
+
+
+def _has_no_keys(prefix: bytes) -> Compare:
+    return Compare([EQUAL, COMPARE_CREATE, prefix, 0, prefix_range_end(prefix)])

@@ -10,7 +10,8 @@ fields in it that it does not know, so each later release needs a label of its o
 
 import json
 import re
-from dataclasses import MISSING, dataclass, field, fields, replace
+from copy import copy
+from dataclasses import MISSING, dataclass, field, fields, make_dataclass, replace
 from operator import attrgetter
 from typing import Any, Final, Literal, Mapping, Sequence, TypeAlias
 
@@ -140,7 +141,7 @@ class Job:
     @property
     def has_run(self) -> bool:
         """Whether an attempt has begun at any time, also one that does not count."""
-        return any(line.get("state") == RUNNING for line in self.history)
+        return RUNNING in [line.get("state") for line in self.history]
 
     @property
     def kept_s(self) -> float:
@@ -171,13 +172,13 @@ class Job:
 
     def _encode(self) -> bytes:
         document = dict(zip(_FIRST_FIELDS, _first_values(self), strict=True))
-        labels = dict(self.labels)
+        labels = document["labels"] = dict(self.labels)
         for label, (values, defaults) in _LATER_VALUES.items():
             if values(self) != defaults:
                 names = LATER_FIELDS[label]
                 later = {name: value for name in names if (value := getattr(self, name)) != _DEFAULTS[name]}
                 labels[label] = json.dumps(later, sort_keys=True)
-        document.update(labels=labels, workers=self.index_workers)
+        document["workers"] = self.index_workers
         # Bytes that are not UTF-8 are lone surrogates in Python's text; this makes them the \uXXXX of JSON.
         return _as_json(document).encode("utf-8", "backslashreplace")
 
@@ -201,13 +202,15 @@ class Job:
         """
         if state not in _NEXT.get(self.state, frozenset()):
             raise JobState(f"job {self.id!r} is {self.state} and cannot become {state}", details={"state": self.state})
-        return self._noted(state, who, note, **changes)
+        return self._noted(state, who, note, changes)
 
-    def _noted(self, state: State, who: str, note: str, **changes: Any) -> "Job":
+    def _noted(self, state: State, who: str, note: str, changes: Mapping[str, Any]) -> "Job":
         line = {"state": state, "who": who, "when": round(time(), 3), "attempt": changes.get("attempt", self.attempt)}
         if note:
             line["note"] = shortened(note, NOTE_BYTES_MAX)
-        return _replace(self, state=state, history=[*self.history, line][-HISTORY_MAX:], **changes)
+        draft = _Draft(*_all_values(self))
+        draft.state, draft.history = state, [*self.history, line][-HISTORY_MAX:]
+        return _frozen(draft, changes)
 
     def signed(self, user: str, old: "Job | None") -> "Job":
         """The job with `user` in the entries of its history that `old` does not have.
@@ -231,7 +234,7 @@ class Job:
 
     def submitted(self, who: str) -> "Job":
         """The new job with the first entry of its history."""
-        return self._noted(self.state, who, "")
+        return self._noted(self.state, who, "", {})
 
     def released(self, who: str) -> "Job":
         """The job, queued whatever it waited for.
@@ -283,7 +286,7 @@ class Job:
             "starts": starts,
         }
         state: State = SUBMITTED if starts or waits_for else QUEUED
-        return self._noted(state, who, "retried", waits_for=list(waits_for), **changes)
+        return self._noted(state, who, "retried", {**changes, "waits_for": list(waits_for)})
 
     def prioritized(self, priority: int) -> "Job":
         """The job with another priority, from its next attempt on. Raises JobState when it has ended."""
@@ -374,16 +377,29 @@ _LATER_VALUES: Final = {
     label: (attrgetter(*names), attrgetter(*names)(Job("", ""))) for label, names in LATER_FIELDS.items()
 }
 _as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True).encode
-_POSITIONS: Final = {name: position for position, name in enumerate(_DEFAULTS)}
 _all_values: Final = attrgetter(*_DEFAULTS)
+# A frozen class sets each field by a call, and a worker makes five objects for each job. So they begin as objects of
+# this class, which has the same slots and is not frozen.
+_Draft: Final[Any] = make_dataclass(
+    "Job",
+    [(each.name, each.type, copy(each)) for each in fields(Job)],
+    slots=True,
+    eq=False,
+    repr=False,
+)
+
+
+def _frozen(draft: Any, changes: Mapping[str, Any]) -> Job:
+    for name, value in changes.items():
+        setattr(draft, name, value)
+    draft.__class__ = Job
+    job: Job = draft
+    return job
 
 
 def _replace(job: Job, **changes: Any) -> Job:
-    """As `dataclasses.replace`, without its loop over all fields. A worker copies each job four times."""
-    values = list(_all_values(job))
-    for name, value in changes.items():
-        values[_POSITIONS[name]] = value
-    return Job(*values)
+    """As `dataclasses.replace`, without its loop over all fields."""
+    return _frozen(_Draft(*_all_values(job)), changes)
 
 
 def size_bytes_max(job: Job) -> int:
@@ -434,11 +450,12 @@ def unpack_job(kv: KeyValue) -> Job:
     if not isinstance(document["labels"], dict):
         raise TypeError("the labels of a job are a JSON object")
     for name in TEXTS:  # earlier versions stored what a program had passed, such as a number
-        document[name] = as_text(document[name])
+        if type(document[name]) is not str:
+            document[name] = as_text(document[name])
     document.update(labels=as_labels(document["labels"]), workers=document["workers"] % DEMAND)
     if document["state"] != SUBMITTED:  # a client of version 0.1 has released it
         later.update(starts=0.0, waits_for=[])
-    return Job(**document, **later, revision=kv.mod_revision)
+    return _frozen(_Draft(**document, **later, revision=kv.mod_revision), {})
 
 
 def find_job(kv: KeyValue) -> Job | None:

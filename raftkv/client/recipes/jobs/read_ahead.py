@@ -1,15 +1,15 @@
 """Which jobs a worker with several slots claims in its next batch (batching.py).
 
 Each request of the worker is one step of a pipeline: it claims the jobs whose documents the request before has read,
-it reads the documents of the next entries, and it reads the entries behind those. Only jobs of one priority for which
-`starts_in_batch` holds pass through it. It ends at any other job, and after a few seconds. Then claiming.py reads the
-queue and decides again.
+and it reads the documents of the next entries. It reads more entries when those that it knows run out or are outdated.
+Only jobs of one priority for which `starts_in_batch` holds pass through it. It ends at any other job, and after a few
+seconds. Then claiming.py reads the queue and decides again.
 
 Workers that compete divide the jobs by their order numbers into partitions. A worker that loses most of a batch draws
 another partition, so they soon have different ones. It takes jobs of other partitions when its own has too few.
 """
 
-from itertools import takewhile
+from itertools import filterfalse, islice
 from typing import Final, Sequence
 
 from raftkv.client.recipes.base.adapter import LeaseHandle
@@ -30,7 +30,9 @@ TEXT_LENGTH_MAX: Final = 4096
 PARTITIONS_MAX: Final = 64
 BATCHES_BEFORE_MERGE: Final = 128
 """After so many batches without a loss, the other workers may have gone."""
-BATCHES_IN_VIEW: Final = 3
+BATCHES_IN_PIPELINE: Final = 3
+"""After so many batches, a draw of the partition has had its effect."""
+BATCHES_IN_VIEW: Final = 6
 """How far a worker looks into each partition. This bounds how many later jobs can overtake a job."""
 
 
@@ -65,7 +67,7 @@ class Partition:
     def on_batch(self, tried: int, claimed: int) -> None:
         if 2 * claimed >= tried:
             self._batches_won += 1
-            if self._batches_won > BATCHES_IN_VIEW:
+            if self._batches_won > BATCHES_IN_PIPELINE:
                 self._draws = 0
             if self._batches_won % BATCHES_BEFORE_MERGE == 0:
                 self.count = max(self.count // 2, 1)
@@ -75,7 +77,7 @@ class Partition:
         self._draws += 1
         if self._draws % 2 == 0 and self.count > 1:
             return  # this batch was chosen before the last draw
-        if self.count == 1 or self._draws > 2 * BATCHES_IN_VIEW:  # no free partition was found
+        if self.count == 1 or self._draws > 2 * BATCHES_IN_PIPELINE:  # no free partition was found
             self.count, self._draws = min(2 * self.count, PARTITIONS_MAX), 1
         self._remainder = random_below(self.count)
 
@@ -101,6 +103,10 @@ class ReadAhead:
         self._entries = self._plain_entries(queued)
         self._reads_entries = len(self._entries) == len(queued)
         """False if a job of another kind or priority is in sight. Then the pipeline ends before that job."""
+        self._awaits_entries = False
+        """Whether the last of the latest `reads` is one of entries."""
+        self._is_outdated = False
+        """Whether another worker has taken one of the jobs since the entries were read."""
         self._is_blocked = False
         """Whether the job behind `_jobs` is not plain. No later job may overtake it."""
 
@@ -128,37 +134,51 @@ class ReadAhead:
         wanted = batch_size - len(self._jobs)
         if self._is_blocked or wanted <= 0:
             return []
-        chosen = sorted(self._entries, key=lambda entry: not self._partition.has(entry))[:wanted]
+        own = list(islice(filter(self._partition.has, self._entries), wanted + batch_size))
+        chosen = own[:wanted]
+        if len(chosen) < wanted:
+            chosen += islice(filterfalse(self._partition.has, self._entries), wanted - len(chosen))
         self._taken.update(chosen)
         ids = [job_model.id_of_queue_name(entry[len(self._queue) :]) for entry in sorted(chosen)]
         reads: list[Operation] = [Get(self._table.job_key(each)) for each in ids]
-        if self._reads_entries:
+        self._awaits_entries = self._reads_entries and (self._is_outdated or len(own) < wanted + batch_size)
+        if self._awaits_entries:
             limit = min(BATCHES_IN_VIEW * batch_size * self._partition.count, PAGE_KEYS)
             reads.append(page(self._priority, limit=limit, start=self._start))
         return reads
 
+    def on_batch(self, tried: int, claimed: int) -> None:
+        self._partition.on_batch(tried, claimed)
+        self._is_outdated |= claimed < tried
+
     def on_answers(self, answers: Sequence[RangeResult]) -> None:
         if not answers:
             return
-        documents = answers[:-1] if self._reads_entries else answers
+        documents = answers[:-1] if self._awaits_entries else answers
         for found in documents:
             job = self._table.job_in(found)
             if job is None or job.state != QUEUED:
-                continue  # another worker was faster
+                self._is_outdated = True  # another worker was faster
+                continue
             if not starts_in_batch(job) or not job_model.queue_name(job).startswith(self._priority[len(self._queue) :]):
                 self._is_blocked, self._entries = True, []
                 return
             self._jobs.append(job)
-        if not self._reads_entries:
+        if not self._awaits_entries:
             self._entries = [entry for entry in self._entries if entry not in self._taken]
             return
-        entries = answers[-1].kvs
+        entries, self._is_outdated = answers[-1].kvs, False
         self._entries = self._plain_entries(entries)
         if entries:  # a read from the beginning would pass all entries that were deleted in the last second
             self._start = entries[0].key
 
     def _plain_entries(self, found: Sequence[KeyValue]) -> list[bytes]:
         """An entry with a value stands for a job for several workers, or for one with resources."""
-        entries = (kv for kv in found if job_model.is_queue_name(kv.key[len(self._queue) :]))
-        plain = takewhile(lambda kv: not kv.value and kv.key.startswith(self._priority), entries)
-        return [kv.key for kv in plain if kv.key not in self._taken]
+        plain, name_start = [], len(self._queue)
+        for kv in found:
+            if job_model.is_queue_name(kv.key[name_start:]):
+                if kv.value or not kv.key.startswith(self._priority):
+                    break
+                if kv.key not in self._taken:
+                    plain.append(kv.key)
+        return plain

@@ -17,7 +17,7 @@ from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for,
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.needs_index import needs_changes
 from raftkv.client.recipes.jobs.reading import JobReader
-from raftkv.client.recipes.jobs.state_index import entry_changes, marked
+from raftkv.client.recipes.jobs.state_index import INDEXED_STATES, entry_changes, marked
 from raftkv.client.results import KeyValue, OperationResult, RangeResult, TxnResult
 from raftkv.client.sansio.txn import (
     Compare,
@@ -29,6 +29,7 @@ from raftkv.client.sansio.txn import (
     Put,
     exists,
     missing,
+    nested,
 )
 from raftkv.common.units import Revision
 from raftkv.errors import (
@@ -39,6 +40,7 @@ from raftkv.errors import (
     RaftKVError,
     TooManyKeys,
 )
+from raftkv.wire.commands import COMPARE_CREATE, EQUAL
 
 ANY_END: Final = b"end"
 INDEXED: Final = b"raftkv job index"
@@ -89,6 +91,21 @@ class Written(NamedTuple):
     revision: Revision
 
 
+class _Timers(NamedTuple):
+    """What a change does to the limits and the delay of a job."""
+
+    new: Mapping[bytes, OwnLease]
+    granted: Sequence[int]
+    """The leases of the new timers."""
+    superfluous: Sequence[int]
+    """The leases of the timers that it ends."""
+    delay_entries: Sequence[Operation]
+    is_delayed: bool
+
+
+_NO_TIMERS: Final = _Timers({}, (), (), (), is_delayed=False)
+
+
 class _Plan(NamedTuple):
     """A change as conditions and operations, and what has to be done after their transaction."""
 
@@ -98,10 +115,7 @@ class _Plan(NamedTuple):
     ends_work: bool
     wakes_workers: bool
     has_expiry: bool
-    granted: Sequence[int]
-    """The leases of its new timers."""
-    superfluous: Sequence[int]
-    """The leases of the timers that it ends."""
+    timers: _Timers
     afterwards: Sequence[Operation]
 
 
@@ -193,7 +207,7 @@ class JobTable(JobReader):
             guards = [self.kv.txn().then(*placement.guards())] if placement.guards() else []
             txn = self.kv.txn()
             if is_nested:
-                parts = [self.kv.txn().if_(*plan.conditions).then(*plan.operations) for plan in plans]
+                parts = [nested(plan.conditions, plan.operations) for plan in plans]
                 txn = txn.if_(*conditions).then(*parts, *guards, *wake_up, *also).else_(*otherwise)
             else:
                 txn = txn.if_(*plans[0].conditions).then(*plans[0].operations, *guards, *wake_up, *also)
@@ -201,7 +215,7 @@ class JobTable(JobReader):
                 done = await reserve.commit(self.kv, txn, ends_work=all(plan.ends_work for plan in plans))
                 break
             except (LeaseNotFound, TooManyKeys):
-                granted = [lease for plan in plans for lease in plan.granted]
+                granted = [lease for plan in plans for lease in plan.timers.granted]
                 kept_times = {plan.new.kept_s for plan in plans if plan.has_expiry}
                 for kept_s in sorted(kept_times):
                     await self.expiry_leases.retire(kept_s)
@@ -218,15 +232,43 @@ class JobTable(JobReader):
     async def _plan(self, change: Change, placement: Placement) -> _Plan:
         old = change.old
         new = change.new.signed(self.kv._user_name, old)
-        before = missing(self.job_key(new.id)) if old is None else self.unchanged(old)
-        ended_timers = await self._timers_of(old, new)
-        claims_unchanged, ends_of_claims = await self._end_claims(old, new, change.claims)
-        added, dropped = self._waits(old, new)
-        # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait is
-        # harmless.
-        await self._commit_all(added[WAITS_AT_ONCE:])
+        conditions = [missing(self.job_key(new.id)) if old is None else self.unchanged(old), *change.conditions]
         # A cluster over its quota accepts the end of a job, of an attempt, or of one worker's part, but no new work.
         ends_work = old is not None and (change.ends_claim or new.has_ended or RUNNING == old.state != new.state)
+        ends_of_claims: Sequence[Operation] = ()
+        if old is not None and _ends_claims(old, new):
+            claims_unchanged, ends_of_claims = await self._end_claims(new.id, change.claims)
+            conditions += claims_unchanged
+        added: Sequence[Operation] = ()
+        dropped: Sequence[Operation] = ()
+        if new.waits_for or (old is not None and old.waits_for):
+            added, dropped = self._waits(old, new)
+            # A job that needs many others would exceed the limit of a transaction. An entry of a job that does not wait
+            # is harmless.
+            await self._commit_all(added[WAITS_AT_ONCE:])
+        timers = _NO_TIMERS
+        if _has_times(new) or (old is not None and _has_times(old)):
+            timers = await self._plan_timers(old, new, placement, ends_work=ends_work)
+        kept_s = new.kept_s
+        expiry = await self.expiry_leases.get(kept_s, ends_work=ends_work, order=new.order) if kept_s else 0
+        operations = [
+            Put(self.job_key(new.id), marked(new.pack()), lease=expiry),
+            *self.index(old, new, timers.new, expiry),
+            *timers.delay_entries,
+            *ends_of_claims,
+            *added[:WAITS_AT_ONCE],
+            *dropped[:WAITS_AT_ONCE],
+            *change.also,
+        ]
+        if change.unless_needed:
+            conditions.append(self.is_not_needed(new.id))
+        elif new.has_ended:
+            operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
+        wakes = new.state == QUEUED or timers.is_delayed or (new.workers > 1 and new.state == RUNNING)
+        return _Plan(new, conditions, operations, ends_work, wakes, bool(expiry), timers, dropped[WAITS_AT_ONCE:])
+
+    async def _plan_timers(self, old: Job | None, new: Job, placement: Placement, *, ends_work: bool) -> _Timers:
+        ended = await self._timers_of(old, new)
         times = self._new_timers(old, new)
         is_delayed = self.delay_key(new.id) in times
         entry = await placement.place(new, ends_work=ends_work) if is_delayed else b""
@@ -236,42 +278,25 @@ class JobTable(JobReader):
             key: await grant_for(self.kv, key, time_s, ends_work=ends_work, holds=new.state == RUNNING)
             for key, time_s in times.items()
         }
-        expiry = await self.expiry_leases.get(new.kept_s, ends_work=ends_work, order=new.order) if new.kept_s else 0
-        operations = [
-            Put(self.job_key(new.id), marked(new.pack()), lease=expiry),
-            *self.index(old, new, timers, expiry),
-            *self._delay_entries(new.id, ended_timers, entry),
-            *ends_of_claims,
-            *added[:WAITS_AT_ONCE],
-            *dropped[:WAITS_AT_ONCE],
-            *change.also,
-        ]
-        if change.unless_needed:
-            claims_unchanged = [*claims_unchanged, CreateRevision(self.need_prefix(new.id), prefix=True) == 0]
-        elif new.has_ended:
-            operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
-        wakes = new.state == QUEUED or is_delayed or (new.workers > 1 and new.state == RUNNING)
-        return _Plan(
-            new,
-            [before, *change.conditions, *claims_unchanged],
-            operations,
-            ends_work,
-            wakes,
-            has_expiry=bool(expiry),
+        return _Timers(
+            timers,
             granted=[timer.id for timer in timers.values()],
-            superfluous=[timer.lease for timer in ended_timers if has_own_lease(timer)],
-            afterwards=dropped[WAITS_AT_ONCE:],
+            superfluous=[timer.lease for timer in ended if has_own_lease(timer)],
+            delay_entries=self._delay_entries(new.id, ended, entry),
+            is_delayed=is_delayed,
         )
 
     async def _finish(self, plan: _Plan, result: OperationResult, revision: Revision) -> Job | None:
         """The job after the transaction of a plan; None if its conditions did not hold."""
         assert isinstance(result, TxnResult), "each plan is a transaction"
-        await revoke_all(self.kv, plan.superfluous if result.succeeded else plan.granted)
+        if leases := plan.timers.superfluous if result.succeeded else plan.timers.granted:
+            await revoke_all(self.kv, leases)
         if not result.succeeded:
             return None
         new = plan.new
         try:
-            await self._commit_all(plan.afterwards)
+            if plan.afterwards:
+                await self._commit_all(plan.afterwards)
             if new.has_ended and _has_keys(result.responses[len(plan.operations) - 1]):
                 await self.tell_waiting(new.id, new.state)
         except RaftKVError:
@@ -358,8 +383,9 @@ class JobTable(JobReader):
 
         `timers`: the new ones, by key. `expiry`: the lease of its document, if it is kept for a time.
         """
-        operations: list[Operation] = [timer.put for timer in timers.values()]
-        operations += entry_changes(self.prefix, old, new, expiry)
+        operations: list[Operation] = [timer.put for timer in timers.values()] if timers else []
+        if new.state in INDEXED_STATES or (old is not None and old.state in INDEXED_STATES):
+            operations += entry_changes(self.prefix, old, new, expiry)
         operations += needs_changes(self.prefix, old, new)
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
@@ -402,19 +428,13 @@ class JobTable(JobReader):
         return [Delete(self.job_key(job.id)), *entry_changes(self.prefix, job, None)]
 
     async def _end_claims(
-        self, old: Job | None, new: Job, claims: Sequence[KeyValue] | None
+        self, job_id: str, claims: Sequence[KeyValue] | None
     ) -> tuple[Sequence[Compare], Sequence[Operation]]:
         """The conditions and the operations by which a change deletes the claims of a job, and no other key."""
-        if (
-            old is None
-            or new.state == RUNNING
-            or not (old.state == RUNNING or (old.state == QUEUED and old.workers > 1))
-        ):
-            return [], []
         if claims is not None and len(claims) <= 1:
             return [], [Delete(claim.key) for claim in claims]
         # Each new claim also writes the document, so the change fails if there are more claims than were read here.
-        prefix = self.claims_prefix(new.id)
+        prefix = self.claims_prefix(job_id)
         found = await self.kv.range(prefix=prefix, keys_only=True)
         runs = [list(run) for are_claims, run in groupby(found.kvs, self._is_claim) if are_claims]
         if all(len(run) == 1 for run in runs):
@@ -449,6 +469,14 @@ class JobTable(JobReader):
         return [kv for kv in found if kv is not None]
 
 
+def _has_times(job: Job) -> bool:
+    return bool(job.run_limit or job.progress_limit or job.starts)
+
+
+def _ends_claims(old: Job, new: Job) -> bool:
+    return new.state != RUNNING and (old.state == RUNNING or (old.state == QUEUED and old.workers > 1))
+
+
 def is_own_entry(entry: KeyValue, *, is_named_by_job: bool) -> bool:
     """Whether a key with the name of an entry in `s/` or `w/` is one. `is_named_by_job`: a decoded job accounts for it.
 
@@ -458,7 +486,7 @@ def is_own_entry(entry: KeyValue, *, is_named_by_job: bool) -> bool:
 
 
 def is_claim(claim: KeyValue) -> Compare:
-    return CreateRevision(claim.key) == claim.create_revision
+    return Compare([EQUAL, COMPARE_CREATE, claim.key, claim.create_revision, b""])
 
 
 def _has_keys(answer: OperationResult) -> bool:

@@ -154,7 +154,9 @@ def _check(handler: object, concurrency: int, grace: float, stop: object) -> Non
 
 def _on_returned(claim: _AsyncClaim, result: object) -> None:
     """Make it the result of the job. Raises _WrongHandler if it stands for work that has not run."""
-    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+    if result is not None and (
+        inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result)
+    ):
         if inspect.iscoroutine(result):
             result.close()
         claim._is_cut_short = True
@@ -686,7 +688,9 @@ class _Tasks(Generic[A]):
         task = self._running[claim] = asyncio.create_task(self._handle(claim, mark))
         lost = None
         try:
-            await asyncio.wait([task], timeout=WATCHED_AFTER_S)  # a short job needs no watch
+            await asyncio.sleep(0)  # the first step of the handler. If it is the only one, no timer is needed
+            if not task.done():
+                await asyncio.wait([task], timeout=WATCHED_AFTER_S)  # a short job needs no watch
             if not task.done():
                 lost = asyncio.create_task(claim._until_lost())
                 await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
@@ -697,7 +701,8 @@ class _Tasks(Generic[A]):
                 lost.cancel()
             self._cancel_handler(claim)
             try:
-                await wait_to_end([task])
+                if not task.done():
+                    await wait_to_end([task])
             finally:
                 # No next attempt may start while a call of `asyncio.to_thread` by this one still runs.
                 if claim._is_cut_short or task.cancelled() or not task.done() or is_interrupt(task.result()):
