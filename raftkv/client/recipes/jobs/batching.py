@@ -232,7 +232,7 @@ class Batcher:
             for part in parts:
                 part.has_claimed = len(unused) < len(begun)
             if claims:
-                ahead.on_batch(len(claims), len(begun))
+                ahead.on_batch(jobs, begun.values())
             ahead.on_answers([answer for answer in written.answers if isinstance(answer, RangeResult)])
             if ahead.has_ended:
                 self.forget()

@@ -5,12 +5,12 @@ and it reads the documents of the next entries. It reads more entries when those
 Only jobs of one priority for which `starts_in_batch` holds pass through it. It ends at any other job, and after a few
 seconds. Then claiming.py reads the queue and decides again.
 
-Workers that compete divide the jobs by their order numbers into partitions. A worker that loses most of a batch draws
+Workers that compete divide the jobs by their order numbers into partitions. A worker that loses much of a batch draws
 another partition, so they soon have different ones. It takes jobs of other partitions when its own has too few.
 """
 
 from itertools import filterfalse, islice
-from typing import Final, Sequence
+from typing import Collection, Final, Sequence
 
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.entry_choice import PRIORITY_BYTES, random_below
@@ -64,8 +64,13 @@ class Partition:
     def has(self, entry: bytes) -> bool:
         return self.count == 1 or int(entry.rsplit(b"/", 2)[1]) % self.count == self._remainder
 
+    def has_job(self, job: Job) -> bool:
+        return job.order % self.count == self._remainder
+
     def on_batch(self, tried: int, claimed: int) -> None:
-        if 2 * claimed >= tried:
+        """So many jobs of this partition were tried, and so many of them were claimed."""
+        # A worker with twice as many partitions takes half of the jobs, which has to count as a loss.
+        if 4 * claimed >= 3 * tried:
             self._batches_won += 1
             if self._batches_won > BATCHES_IN_PIPELINE:
                 self._draws = 0
@@ -136,7 +141,8 @@ class ReadAhead:
             return []
         own = list(islice(filter(self._partition.has, self._entries), wanted + batch_size))
         chosen = own[:wanted]
-        if len(chosen) < wanted:
+        # The entries with which the pipeline begins may be too few to show that the own partition is short of jobs.
+        if len(chosen) < wanted and (self._taken or not chosen or not self._reads_entries):
             chosen += islice(filterfalse(self._partition.has, self._entries), wanted - len(chosen))
         self._taken.update(chosen)
         ids = [job_model.id_of_queue_name(entry[len(self._queue) :]) for entry in sorted(chosen)]
@@ -147,9 +153,11 @@ class ReadAhead:
             reads.append(page(self._priority, limit=limit, start=self._start))
         return reads
 
-    def on_batch(self, tried: int, claimed: int) -> None:
-        self._partition.on_batch(tried, claimed)
-        self._is_outdated |= claimed < tried
+    def on_batch(self, tried: Sequence[Job], claimed: Collection[Job]) -> None:
+        # That a job of another partition is lost says nothing against the own one.
+        is_own = self._partition.has_job
+        self._partition.on_batch(sum(map(is_own, tried)), sum(map(is_own, claimed)))
+        self._is_outdated |= len(claimed) < len(tried)
 
     def on_answers(self, answers: Sequence[RangeResult]) -> None:
         if not answers:
