@@ -315,6 +315,11 @@ class Verbs(Writes):
         """Whether the cluster has ever answered this client."""
         return self._kv_engine.cluster_view.was_reached
 
+    @property
+    def _finds_changes_quickly(self) -> bool:
+        """Whether a range with `min_mod` costs only what has changed. etcd and older members read all of its keys."""
+        return self._kv_engine.cluster_view.are_members_since((0, 3, 2))
+
     def _check_loop(self) -> None:
         """Raise InvalidRequest where this client cannot be used: in another event loop than its own."""
         self._kv_engine.check_loop()

@@ -14,6 +14,7 @@ from raftkv.client.sansio.debug_log import debug
 from raftkv.common.input_text import without_login
 from raftkv.common.units import NO_NODE, NodeId
 from raftkv.errors import ClusterMismatch, ConfigError, RaftKVError
+from raftkv.wire.versions import Version, read_version
 
 DEFAULT_PORT: Final = 2379
 
@@ -142,6 +143,7 @@ class ClusterView:
         self.members: dict[NodeId, Peer] = {}
         self.was_reached = False
         """Whether a member has ever answered. Until then, the endpoints may be wrong."""
+        self._versions: dict[NodeId, str] = {}
         self._cluster_id = 0
         self._cluster_name = ""
         self._member_of: dict[str, NodeId] = {}
@@ -157,6 +159,11 @@ class ClusterView:
             self._member_of = other._member_of.copy()
             self.leader_id = other.leader_id
 
+    def are_members_since(self, version: Version) -> bool:
+        """Whether members have greeted this client, and none of them with a version before this one."""
+        known = [read_version(text) for text in self._versions.values()]
+        return bool(known) and all(each is not None and each >= version for each in known)
+
     # What members say.
 
     def on_handshake(self, address: str, handshake: Handshake) -> None:
@@ -171,6 +178,7 @@ class ClusterView:
         self._cluster_id = self._cluster_id or handshake.cluster_id
         self._cluster_name = self._cluster_name or handshake.cluster_name
         self.was_reached = True
+        self._versions = {**self._versions, handshake.member_id: handshake.version}  # other threads may read it
         self._member_of[address] = handshake.member_id
         self._health.pop(address, None)
         self.on_hint(handshake.leader, handshake.members)

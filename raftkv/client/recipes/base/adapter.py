@@ -145,12 +145,13 @@ def new_event(kv: ClientOperations) -> "asyncio.Event":
     return lease_keepalive.Event()
 
 
-async def let_tasks_run(kv: ClientOperations) -> None:
-    """Let the tasks that are ready go first. The threads of the blocking client need no turn."""
+async def let_tasks_run(kv: ClientOperations, turns: int = 1) -> None:
+    """Let other tasks go first, for so many turns of the event loop. The threads of the blocking client need none."""
     if not is_blocking(kv):
         import asyncio
 
-        await asyncio.sleep(0)
+        for _ in range(turns):
+            await asyncio.sleep(0)
 
 
 def start(kv: ClientOperations, coroutine: Coroutine[Any, Any, None], name: str) -> Any:
@@ -297,6 +298,11 @@ class SyncAdapter(Remade):
     def _was_reached(self) -> bool:
         """As the client's property."""
         return bool(self.kv._was_reached)
+
+    @property
+    def _finds_changes_quickly(self) -> bool:
+        """As the client's property."""
+        return bool(self.kv._finds_changes_quickly)
 
     def _check_loop(self) -> None:
         """A blocking client works everywhere."""

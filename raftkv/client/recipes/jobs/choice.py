@@ -20,6 +20,7 @@ from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.upkeep import LAST_UPKEEP_KEY
 from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.requests import first_written
 from raftkv.client.sansio.txn import Get, Operation
 from raftkv.common.units import Revision
 
@@ -154,6 +155,10 @@ class JobChoice(EntryChoice):
         kv, likely = self._table.kv, self.take(self._jobs_read)
         own = (self._table.prefix + LAST_UPKEEP_KEY, self._table.paused_key, self._failures_key)
         reads = [*map(Get, own), *self._reads_of(likely)]
+        # The write that wakes a coordinator has usually queued one job. Its document saves a further request.
+        is_guessing = bool(from_start and woken_at) and kv._finds_changes_quickly
+        if is_guessing:
+            reads.append(Operation(first_written(self._table.job_key(""), woken_at - 1)))
         txn = (
             kv.txn()
             .if_(self.is_unchanged)
@@ -163,6 +168,7 @@ class JobChoice(EntryChoice):
         )
         done = await read_since(kv, txn, woken_at)
         last_upkeep, paused, failures, *found = ranges_of(done)
+        just_written = found.pop(len(likely)).kvs if is_guessing else []
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others = [*self._others] if done.succeeded and start else []
         self._passed_priority = self._passed_priority if others else b""
@@ -185,7 +191,7 @@ class JobChoice(EntryChoice):
         # A job that was read too early keeps its place among the others.
         taken = [entry for entry in likely if entry in near]
         self.on_read([entry for entry in singles if entry not in taken], done.revision, is_quiet=done.succeeded)
-        job = self._next_queued() or await self._read_job()
+        job = self._next_queued() or await self._read_job(just_written)
         count = failures_in(failures.kvs[0]) if failures.kvs else 0
         last = last_upkeep.kvs[0] if last_upkeep.kvs else None
         is_outranked = not self._first.startswith(self._passed_priority)
@@ -251,9 +257,12 @@ class JobChoice(EntryChoice):
         name = job_model.queue_name_behind(self._first[len(self._prefix) :], skipped)
         return [page(self._first[: self._priority_ends], limit=QUEUED_READ, start=self._prefix + name)]
 
-    async def _read_job(self) -> Job | None:
-        """The next job that still waits."""
-        if entries := self.take(self._jobs_read):
+    async def _read_job(self, known: Sequence[KeyValue]) -> Job | None:
+        """The next job that still waits. `known`: documents that were read with the queue."""
+        entries = self.take(self._jobs_read)
+        if [self._table.job_key(self.id_of(entry.key)) for entry in entries] == [document.key for document in known]:
+            self.on_documents(known)
+        elif entries:
             # The claim checks that the document is unchanged, so it only has to be as recent as its entry.
             kv = self._table.kv
             found = ranges_of(await read_since(kv, kv.txn().then(*self._reads_of(entries)), self._revision))

@@ -549,7 +549,7 @@ class AsyncJobs(AsyncWorkQueue):
                 # The handler starts before the worker has written that it is not idle any more.
                 if started is not None and not slots.run(started):
                     return await self._give_back(started)
-                await let_tasks_run(self.kv)
+                await let_tasks_run(self.kv, turns=2)  # the task of the job, which starts that of the handler
                 # A coordinator with a slot to spare stays one, which saves the writes to leave and to enter again.
                 if not idle.is_coordinator or slots.free < 0 or idle.deadline.has_passed:
                     return None
