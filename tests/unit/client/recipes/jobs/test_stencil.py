@@ -7,7 +7,6 @@ from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.stencil import Draft, Stencil
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.sansio.txn import Put
-from raftkv.errors import InvalidRequest
 from raftkv.wire.commands import TXN
 
 TEXTS = ["", "x", '100% "id": "" "when": 1 %(id)s \\', "ä\n\0\udc80😀"]
@@ -44,5 +43,5 @@ async def test_a_request_that_arrives_twice_submits_its_jobs_once(monkeypatch, c
 
 
 async def test_an_option_that_only_equals_its_default_is_checked(jobs):
-    with pytest.raises(InvalidRequest, match="priority"):
+    with pytest.raises(TypeError, match="priority"):
         await jobs.submit_all([NewJob("x", priority=0j)])
