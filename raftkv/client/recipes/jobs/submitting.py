@@ -54,6 +54,7 @@ class _Batch(NamedTuple):
 
     drafts: list[Draft]
     txn: Txn[Awaitable[TxnResult]]
+    is_last: bool
 
 
 class Submitter:
@@ -129,13 +130,13 @@ class Submitter:
         for draft in drafts:
             job_bytes = 6 * len(draft.payload) + 2 * KIB  # JSON takes up to six bytes for a letter
             if len(batch) == QUEUED_JOBS_MAX or size_bytes + job_bytes > BATCH_BYTES_MAX:
-                yield self._plain_batch(batch, stencil)
+                yield _Batch(batch, self._plain_txn(batch, stencil), is_last=False)
                 batch, size_bytes = [], 0
             batch.append(draft)
             size_bytes += job_bytes
-        yield self._plain_batch(batch, stencil)
+        yield _Batch(batch, self._plain_txn(batch, stencil), is_last=True)
 
-    def _plain_batch(self, drafts: list[Draft], stencil: Stencil) -> _Batch:
+    def _plain_txn(self, drafts: Sequence[Draft], stencil: Stencil) -> Txn[Awaitable[TxnResult]]:
         table = self._table
         puts = [put for draft in drafts for put in stencil.puts(draft)]
         # The first job may be done and removed before a repetition arrives. The last one is claimed last.
@@ -145,7 +146,7 @@ class Submitter:
         else:
             starts = range(0, len(puts), OPERATIONS_MAX)
             txn.then(*(table.kv.txn().then(*puts[start : start + OPERATIONS_MAX]) for start in starts))
-        return _Batch(drafts, txn.then(wake_workers(table.prefix)))
+        return txn.then(wake_workers(table.prefix))
 
     async def _write_plain(self, plain: Iterator[_Batch], stencil: Stencil, stored: dict[str, Job]) -> None:
         """Write one batch after the other. Adds each job to `stored` as soon as it is known to exist."""
@@ -155,7 +156,7 @@ class Submitter:
 
         batch = next(plain, None)
         while batch is not None:
-            done, (jobs, batch) = await _commit_during(self._table.kv, batch.txn, partial(prepare, batch.drafts))
+            done, (jobs, batch) = await _commit_during(self._table.kv, batch, partial(prepare, batch.drafts))
             if done is None or not done.succeeded:
                 await self._write_each(jobs, stored)
                 continue
@@ -295,17 +296,15 @@ _set: Final = object.__setattr__
 """Changes a new job that nobody else has seen yet. A copy for each step would double the time that a job takes here."""
 
 
-async def _commit_during(
-    kv: ClientOperations, txn: Txn[Awaitable[TxnResult]], prepare: Callable[[], T]
-) -> tuple[TxnResult | None, T]:
+async def _commit_during(kv: ClientOperations, batch: _Batch, prepare: Callable[[], T]) -> tuple[TxnResult | None, T]:
     """The results of both; None if the transaction is too large. With asyncio, `prepare` runs during the request."""
 
     async def commit() -> TxnResult | None:
         with suppress(RequestTooLarge, TooManyOperations):  # this cluster has lower limits than the default ones
-            return await txn.commit()
+            return await batch.txn.commit()
         return None
 
-    if is_blocking(kv):
+    if batch.is_last or is_blocking(kv):  # without a further batch, a task would cost more than it saves
         return await commit(), prepare()
     import asyncio
 
