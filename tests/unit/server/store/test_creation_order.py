@@ -84,6 +84,7 @@ def test_a_waiter_of_a_long_queue_reads_only_the_key_before_its_own(monkeypatch:
     assert [items[1] for items in driver.store.read(before)[2]] == [500]
 
 
+@pytest.mark.plain_build
 def test_the_longest_range_is_not_read_again_because_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(creation_order, "KEYS_MAX", 150)
     driver = Driver(MemoryKeyspace())
