@@ -256,7 +256,7 @@ BranchItem: TypeAlias = Operation | Txn[Any]
 
 def nested(compares: Sequence[Compare], operations: Sequence[Operation]) -> Operation:
     """A transaction within another one, for recipes that make many: it lacks the builder's checks of the arguments."""
-    return Operation([TXN, 0, [each.items for each in compares], [each.command.copy() for each in operations], []])
+    return Operation([TXN, 0, [each.items for each in compares], [each.command for each in operations], []])
 
 
 def _check_kind(arguments: tuple[Any, ...], kinds: tuple[type, ...], wanted: str) -> None:

@@ -11,6 +11,7 @@ A job is skipped while a worker of its last attempt is still at work, as after a
 and either confirms the end of its work or loses its lease.
 """
 
+import os
 from dataclasses import dataclass, replace
 from typing import Final, Sequence
 
@@ -76,6 +77,8 @@ class JobClaimer:
         self._workers = workers
         self._upkeep = upkeep
         self._worker_name = worker_name
+        self._default_names: dict[int, str] = {}
+        """By process id. Each claim needs the name three times, and that of the host costs a system call."""
         self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker))
         self.has_failures = False
         """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
@@ -85,7 +88,12 @@ class JobClaimer:
     @property
     def worker(self) -> str:
         """The name of this process in the history of jobs. Each forked child has its own default name."""
-        return self._worker_name or process_name()
+        return self._worker_name or self._default_name(os.getpid())
+
+    def _default_name(self, process_id: int) -> str:
+        if process_id not in self._default_names:
+            self._default_names[process_id] = process_name()
+        return self._default_names[process_id]
 
     async def claim(self, idle: IdleWorker) -> StartedJob | None:
         """Claim the next job and wait until it starts. None, only for `work`: a batch has started jobs in its slots.

@@ -376,7 +376,7 @@ _first_values: Final = attrgetter(*_FIRST_FIELDS)
 _LATER_VALUES: Final = {
     label: (attrgetter(*names), attrgetter(*names)(Job("", ""))) for label, names in LATER_FIELDS.items()
 }
-_as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True).encode
+_as_json: Final = json.JSONEncoder(ensure_ascii=False, sort_keys=True, check_circular=False).encode
 _all_values: Final = attrgetter(*_DEFAULTS)
 # A frozen class sets each field by a call, and a worker makes five objects for each job. So they begin as objects of
 # this class, which has the same slots and is not frozen.

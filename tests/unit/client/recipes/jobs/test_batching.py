@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 import raftkv
-from raftkv.wire.commands import TXN
+from raftkv.client.recipes.jobs.read_ahead import Partition
+from raftkv.wire.commands import RANGE, TXN
 from tests.unit.client.recipes.conftest import new_cluster
 from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
 from tests.unit.client.recipes.jobs.test_reporting import intercept
@@ -71,6 +72,24 @@ async def test_two_workers_rarely_collide(cluster, jobs):
     await asyncio.gather(*(kv.jobs("jobs").work(nothing, concurrency=8, **OPTIONS) for kv in clients))
     assert await outcomes(jobs) == {("succeeded", 1): 640}
     assert sum(map(len, commands)) <= 1.6 * 640 / 8
+
+
+async def test_most_batches_read_no_entries_of_the_queue(kv, jobs):
+    await submit(jobs, 160)
+    commands = record(kv)
+    await jobs.work(nothing, concurrency=8, **OPTIONS)
+    batches = [command[3] for command in commands if command[0] == TXN and any(each[0] == TXN for each in command[3])]
+    with_entries = [batch for batch in batches if batch[-1][0] == RANGE and batch[-1][2].startswith(b"jobs/q/")]
+    assert len(batches) >= 20
+    assert 1 <= len(with_entries) <= len(batches) // 3
+
+
+def test_a_worker_that_loses_half_of_its_jobs_draws_a_partition():
+    partition = Partition()
+    partition.on_batch(tried=16, claimed=14)
+    assert partition.count == 1
+    partition.on_batch(tried=16, claimed=8)
+    assert partition.count == 2
 
 
 async def test_no_job_is_claimed_in_advance_and_no_report_waits(cluster, kv, jobs):

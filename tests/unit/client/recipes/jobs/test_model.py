@@ -1,6 +1,8 @@
 """A job's states: which follows which, what an attempt costs, and what a document is."""
 
 import json
+import pickle
+from dataclasses import FrozenInstanceError
 
 import pytest
 
@@ -101,3 +103,13 @@ def test_filters():
 
 def test_a_job_without_new_features_has_no_labels_that_old_clients_would_show():
     assert json.loads(job().pack())["labels"] == {}
+
+
+def test_a_changed_or_decoded_job_is_a_frozen_job_like_any_other():
+    begun = Job("a", "x", state="queued").begun(["w"], "w").at_revision(7)
+    decoded = unpack_job(KeyValue(b"j/a", 1, 7, 1, 0, begun.pack()))
+    for job in (begun, decoded):
+        assert type(job) is Job
+        assert job == begun == pickle.loads(pickle.dumps(job))
+        with pytest.raises(FrozenInstanceError):
+            job.state = "failed"
