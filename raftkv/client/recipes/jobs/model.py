@@ -402,6 +402,11 @@ def _replace(job: Job, **changes: Any) -> Job:
     return _frozen(_Draft(*_all_values(job)), changes)
 
 
+def new_queued(job_id: str, payload: str, history: list[dict[str, Any]], order: int, revision: Revision) -> Job:
+    """A queued job without options, in a third of the time that `Job(...)` takes."""
+    return _frozen(_Draft(job_id, payload, QUEUED, history=history, order=order, revision=revision), {})
+
+
 def size_bytes_max(job: Job) -> int:
     """A bound for the size of the document and its index entries that is quicker than `pack`."""
     texts = [job.payload, job.progress, job.result, job.error, job.link, *job.labels, *job.labels.values()]

@@ -5,7 +5,7 @@ from json.encoder import encode_basestring
 from typing import Final, NamedTuple
 
 from raftkv.client.recipes.jobs.keys import JobKeys
-from raftkv.client.recipes.jobs.model import QUEUED, Job, queue_name
+from raftkv.client.recipes.jobs.model import QUEUED, Job, new_queued, queue_name
 from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.sansio.txn import Put
 from raftkv.common.units import Revision
@@ -15,7 +15,7 @@ _VARYING: Final = re.compile(rb'("(when|id|order|payload)": ?)(?:""|[-\d.]+)')
 
 
 class Draft(NamedTuple):
-    """What distinguishes one such job. Its id was drawn at random, and `when` is its time in seconds since 1970."""
+    """What distinguishes one such job. No other job has its id, and `when` is its time in seconds since 1970."""
 
     id: str
     payload: str
@@ -48,4 +48,4 @@ class Stencil:
     def job(self, draft: Draft, revision: Revision = 0) -> Job:
         """The job that `puts` write."""
         history = [{**line, "when": draft.when} for line in self._history]
-        return Job(draft.id, draft.payload, QUEUED, history=history, order=draft.order, revision=revision)
+        return new_queued(draft.id, draft.payload, history, draft.order, revision)

@@ -11,11 +11,10 @@ the conditions of their transactions only keep a repeated request from writing t
 import os
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-from typing import Awaitable, Callable, Final, Iterable, Iterator, NamedTuple, Sequence, TypeVar
+from typing import Final, Iterable, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.base.adapter import ClientOperations, is_blocking, let_tasks_run
+from raftkv.client.recipes.base.adapter import is_blocking, let_tasks_run
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.kinds import QueuedKinds
@@ -25,11 +24,10 @@ from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.stencil import Draft, Stencil
 from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
 from raftkv.client.results import TxnResult
-from raftkv.client.sansio.txn import Compare, Operation, Put, Txn, Value, missing
+from raftkv.client.sansio.txn import Compare, Operation, Put, Value, exists, missing, nested
 from raftkv.common.limits import DEFAULT_LIMITS, KIB
+from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, RaftKVError, RequestTooLarge, TooManyOperations
-
-T = TypeVar("T")
 
 ID_BYTES: Final = 8
 SMALL_PAYLOAD_MAX: Final = 16 * KIB
@@ -47,14 +45,6 @@ class _Group(NamedTuple):
 
     jobs: list[Job]
     operations: list[Operation]
-
-
-class _Batch(NamedTuple):
-    """Jobs without options, and the transaction that writes all of them or none."""
-
-    drafts: list[Draft]
-    txn: Txn[Awaitable[TxnResult]]
-    is_last: bool
 
 
 class Submitter:
@@ -104,65 +94,79 @@ class Submitter:
         names, stencil = (who, self._table.kv._user_name), self._stencil
         if stencil is None or stencil.names != names:
             stencil = self._stencil = Stencil(self._table, *names)
-        ids, when = os.urandom(ID_BYTES * len(payloads)).hex(" ", ID_BYTES).split(), round(time(), 3)
-        if len(ids) == 1 and (order := self._take_next_order()):
-            draft = Draft(ids[0], payloads[0], order, when)
+        drawn, when = os.urandom(ID_BYTES // 2).hex(), round(time(), 3)
+        tried = None
+        if len(payloads) == 1 and (order := self._take_next_order()):
+            tried = Draft(_ordered_id(order, drawn), payloads[0], order, when)
             is_unchanged, advance = self._counting(order)
-            writes = *stencil.puts(draft), wake_workers(self._table.prefix), advance
+            writes = *stencil.puts(tried), wake_workers(self._table.prefix), advance
             done = await self._table.kv.txn().if_(is_unchanged).then(*writes).commit()
             if done.succeeded:
                 self._counter, self._is_alone = order, True
-                return [stencil.job(draft, done.revision)]
-        first = await self._reserve(len(ids))
-        drafts = (Draft(job_id, payloads[number], first + number, when) for number, job_id in enumerate(ids))
+                return [stencil.job(tried, done.revision)]
+        first = await self._reserve(len(payloads))
+        drafts = [Draft(_ordered_id(order, drawn), text, order, when) for order, text in enumerate(payloads, first)]
+        if tried is not None:  # it keeps its id, because the condition also fails for a request that arrives twice
+            drafts = [tried._replace(order=first)]
         stored: dict[str, Job] = {}
         try:
-            await self._write_plain(self._plain_batches(drafts, stencil), stencil, stored)
+            await self._write_plain(_plain_batches(drafts), stencil, stored)
         except RaftKVError as error:
             if stored:
                 error.details = {**error.details, "submitted": list(stored)}
             raise
         return list(stored.values())
 
-    def _plain_batches(self, drafts: Iterable[Draft], stencil: Stencil) -> Iterator[_Batch]:
-        batch: list[Draft] = []
-        size_bytes = 0
-        for draft in drafts:
-            job_bytes = 6 * len(draft.payload) + 2 * KIB  # JSON takes up to six bytes for a letter
-            if len(batch) == QUEUED_JOBS_MAX or size_bytes + job_bytes > BATCH_BYTES_MAX:
-                yield _Batch(batch, self._plain_txn(batch, stencil), is_last=False)
-                batch, size_bytes = [], 0
-            batch.append(draft)
-            size_bytes += job_bytes
-        yield _Batch(batch, self._plain_txn(batch, stencil), is_last=True)
+    async def _write_plain(self, plain: Sequence[Sequence[Draft]], stencil: Stencil, stored: dict[str, Job]) -> None:
+        """Write the batches in their order. Adds each job to `stored` as soon as it is known to exist."""
+        if len(plain) == 1 or is_blocking(self._table.kv):
+            for drafts in plain:
+                await self._note_plain(drafts, await self._commit_plain(drafts, stencil), stencil, stored)
+            return
+        import asyncio
 
-    def _plain_txn(self, drafts: Sequence[Draft], stencil: Stencil) -> Txn[Awaitable[TxnResult]]:
+        # The next batch is sent while the one before is under way, so that the client and the members work at the same
+        # time. The cluster takes it only after that one, and otherwise it is sent again.
+        sent = [asyncio.create_task(self._commit_plain(plain[0], stencil))]
+        try:
+            for number, drafts in enumerate(plain):
+                await let_tasks_run(self._table.kv, turns=2)  # the task, and then the connection that sends its request
+                if number + 1 < len(plain):
+                    sent.append(asyncio.create_task(self._commit_plain(plain[number + 1], stencil, after=drafts[-1])))
+                revision = await sent[number] or await self._commit_plain(drafts, stencil)
+                await self._note_plain(drafts, revision, stencil, stored)
+        finally:
+            for task in sent[-2:]:
+                if not task.cancel() and not task.cancelled():
+                    task.exception()  # the caller gets the first error, so asyncio need not report this one
+
+    async def _commit_plain(self, drafts: Sequence[Draft], stencil: Stencil, after: Draft | None = None) -> Revision:
+        """Write all of these jobs or none, and only if the job `after` exists. Returns the revision, or 0 for none."""
         table = self._table
         puts = [put for draft in drafts for put in stencil.puts(draft)]
         # The first job may be done and removed before a repetition arrives. The last one is claimed last.
         txn = table.kv.txn().if_(missing(table.job_key(drafts[-1].id)))
+        if after is not None:
+            txn.if_(exists(table.job_key(after.id)))
         if len(puts) <= OPERATIONS_MAX:
             txn.then(*puts)
         else:
             starts = range(0, len(puts), OPERATIONS_MAX)
-            txn.then(*(table.kv.txn().then(*puts[start : start + OPERATIONS_MAX]) for start in starts))
-        return txn.then(wake_workers(table.prefix))
+            txn.then(*(nested((), puts[start : start + OPERATIONS_MAX]) for start in starts))
+        with suppress(RequestTooLarge, TooManyOperations):  # this cluster has lower limits than the default ones
+            if (done := await txn.then(wake_workers(table.prefix)).commit()).succeeded:
+                return done.revision
+        return 0
 
-    async def _write_plain(self, plain: Iterator[_Batch], stencil: Stencil, stored: dict[str, Job]) -> None:
-        """Write one batch after the other. Adds each job to `stored` as soon as it is known to exist."""
-
-        def prepare(drafts: Sequence[Draft]) -> tuple[list[Job], _Batch | None]:
-            return [stencil.job(draft) for draft in drafts], next(plain, None)
-
-        batch = next(plain, None)
-        while batch is not None:
-            done, (jobs, batch) = await _commit_during(self._table.kv, batch, partial(prepare, batch.drafts))
-            if done is None or not done.succeeded:
-                await self._write_each(jobs, stored)
-                continue
-            for job in jobs:
-                _set(job, "revision", done.revision)
-                stored[job.id] = job
+    async def _note_plain(
+        self, drafts: Sequence[Draft], revision: Revision, stencil: Stencil, stored: dict[str, Job]
+    ) -> None:
+        """Add the jobs of a batch to `stored`. Without a `revision`, it first writes those that do not exist."""
+        jobs = [stencil.job(draft, revision) for draft in drafts]
+        if revision:
+            stored.update((job.id, job) for job in jobs)
+        else:
+            await self._write_each(jobs, stored)
 
     async def _with_waits(self, jobs: list[Job]) -> list[Job]:
         """The jobs, each waiting for those of its dependencies that have not ended. Raises JobNotFound and
@@ -296,27 +300,27 @@ _set: Final = object.__setattr__
 """Changes a new job that nobody else has seen yet. A copy for each step would double the time that a job takes here."""
 
 
-async def _commit_during(kv: ClientOperations, batch: _Batch, prepare: Callable[[], T]) -> tuple[TxnResult | None, T]:
-    """The results of both; None if the transaction is too large. With asyncio, `prepare` runs during the request."""
+def _ordered_id(order: int, drawn: str) -> str:
+    """An id that begins with the order number. The random part keeps it unique if the queue is deleted and made again.
 
-    async def commit() -> TxnResult | None:
-        with suppress(RequestTooLarge, TooManyOperations):  # this cluster has lower limits than the default ones
-            return await batch.txn.commit()
-        return None
+    The keys of jobs that run at the same time are then next to each other, and a commit of the store writes a few pages
+    for them instead of one for each key.
+    """
+    return f"{order:08x}{drawn}"
 
-    if batch.is_last or is_blocking(kv):  # without a further batch, a task would cost more than it saves
-        return await commit(), prepare()
-    import asyncio
 
-    async def prepare_soon() -> T:
-        await let_tasks_run(kv)  # the connection may send the request only in the next turn of the loop
-        return prepare()
-
-    preparing = asyncio.create_task(prepare_soon())
-    try:
-        return await commit(), await preparing
-    finally:
-        preparing.cancel()
+def _plain_batches(drafts: Iterable[Draft]) -> list[list[Draft]]:
+    """The jobs in their order, in lists that fit into one transaction each."""
+    plain: list[list[Draft]] = [[]]
+    size_bytes = 0
+    for draft in drafts:
+        job_bytes = 6 * len(draft.payload) + 2 * KIB  # JSON takes up to six bytes for a letter
+        if len(plain[-1]) == QUEUED_JOBS_MAX or size_bytes + job_bytes > BATCH_BYTES_MAX:
+            plain.append([])
+            size_bytes = 0
+        plain[-1].append(draft)
+        size_bytes += job_bytes
+    return plain
 
 
 def _made(given: Iterable[NewJob | Payload]) -> tuple[list[Job], list[str], set[str]]:

@@ -181,12 +181,18 @@ class Leases:
     def attach(self, lease_id: int, key: bytes) -> None:
         """Attach the newest version of a key to a lease."""
         self._leases[lease_id].keys.add(key)
-        self._attachments_changed[_ID.pack(lease_id) + key] = True
+        self._note_attachment(_ID.pack(lease_id) + key, True)
 
     def detach(self, lease_id: int, key: bytes) -> None:
         """Detach a key from a lease."""
         self._leases[lease_id].keys.discard(key)
-        self._attachments_changed[_ID.pack(lease_id) + key] = False
+        self._note_attachment(_ID.pack(lease_id) + key, False)
+
+    def _note_attachment(self, name: bytes, attached: bool) -> None:
+        # Attaching and detaching alternate, so a second change restores what the last commit has. Most keys of locks
+        # and claims end that soon, and then cost the commit nothing.
+        if self._attachments_changed.pop(name, None) is None:
+            self._attachments_changed[name] = attached
 
     def _note_granted_or_ended(self, lease_id: int, granted: bool) -> None:
         if len(self.granted_or_ended) >= GRANTED_OR_ENDED_MAX:

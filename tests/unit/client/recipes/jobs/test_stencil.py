@@ -1,5 +1,7 @@
 """Jobs without options are written as all others, and only once."""
 
+import asyncio
+
 import pytest
 
 from raftkv.client.recipes.jobs.options import NewJob
@@ -7,6 +9,7 @@ from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.stencil import Draft, Stencil
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.sansio.txn import Put
+from raftkv.errors import NoSpace
 from raftkv.wire.commands import TXN
 
 TEXTS = ["", "x", '100% "id": "" "when": 1 %(id)s \\', "ä\n\0\udc80😀"]
@@ -45,3 +48,33 @@ async def test_a_request_that_arrives_twice_submits_its_jobs_once(monkeypatch, c
 async def test_an_option_that_only_equals_its_default_is_checked(jobs):
     with pytest.raises(TypeError, match="priority"):
         await jobs.submit_all([NewJob("x", priority=0j)])
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_batch_that_overtakes_the_one_before_waits_for_its_turn(monkeypatch, cluster, kv, fails):
+    bind, second_answered, seen = kv._kv_engine.bind, asyncio.Event(), []
+    other = cluster.connect().jobs("jobs")
+
+    async def delay_the_first(command, *rest):
+        if command[0] != TXN:
+            return await bind()(command, *rest)
+        seen.append(command)
+        if len(seen) == 1:
+            await second_answered.wait()
+            assert await other.list() == []
+            if fails:
+                raise NoSpace("full")
+        answer = await bind()(command, *rest)
+        second_answered.set()
+        return answer
+
+    monkeypatch.setattr(kv._kv_engine, "bind", lambda: delay_the_first)
+    payloads = [str(number) for number in range(600)]
+    if fails:
+        with pytest.raises(NoSpace) as raised:
+            await kv.jobs("jobs").submit_all(payloads)
+        assert await other.list() == [] and "submitted" not in raised.value.details
+        return
+    submitted = await kv.jobs("jobs").submit_all(payloads)
+    assert [job.payload for job in submitted] == payloads and await other.list() == submitted
+    assert sorted(submitted, key=lambda job: (job.revision, job.id)) == submitted
