@@ -452,9 +452,11 @@ class LmdbKeyspace:
     def used_bytes(self) -> int:
         if self._last_sizes is not None:
             return self._last_sizes[1]
-        stats = [self._env.stat(), *(self._transaction.stat(table) for table in self._tables)]
-        pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
-        return int(pages * stats[0]["psize"])
+        if self._used_bytes is None:
+            stats = [self._env.stat(), *(self._transaction.stat(table) for table in self._tables)]
+            pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
+            self._used_bytes = int(pages * stats[0]["psize"])
+        return self._used_bytes
 
     @_reading
     def records(self, table: int) -> int:
@@ -513,6 +515,7 @@ class LmdbKeyspace:
         self._transaction: Any = self._env.begin()
         self._get: Callable[[bytes, None, Any], bytes | None] = self._transaction.get
         self._cursors: dict[int, Any] = {}
+        self._used_bytes: int | None = None  # each tick asks for it, and it changes only with the transaction
 
     def _cursor(self, table: int) -> Any:
         cursor = self._cursors.get(table)

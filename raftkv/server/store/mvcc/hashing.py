@@ -18,7 +18,6 @@ from raftkv.server.store.mvcc.history import position_of, read_events
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import (
     HEAD_ITEMS_PER_STEP,
-    RECENT_ITEMS_PER_STEP,
     RangeCursor,
     ReplyBudget,
     check_revision,
@@ -40,6 +39,7 @@ EVENTS_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 512 * 1024
 PAGE_BYTES: Final = 512 * 1024
 PIECE_BYTES: Final = 64 * 1024
+PIECE_KEYS_READ: Final = 96  # at a time: about a piece of jobs. What is read beyond a piece is wasted
 # What may have been written after the revision of a piece, if keys were deleted: reading it takes some ten
 # milliseconds.
 LATER_EVENTS_MAX: Final = 32 * 1024
@@ -131,7 +131,7 @@ def _hash_keys(mvcc: Mvcc, revision: Revision, start: bytes) -> tuple[int, bytes
     budget, records = ReplyBudget(0, PIECE_BYTES), list[bytes]()
     following: bytes | None = start
     while following is not None and not budget.more:
-        found, following = mvcc.scan(following, None, revision, RECENT_ITEMS_PER_STEP, deleted)
+        found, following = mvcc.scan(following, None, revision, PIECE_KEYS_READ, deleted)
         records += budget.take(found)
     checksum = zlib.crc32(b"".join(_pack_key_value(key_value(record)) for record in records))
     return checksum, _KEYS + key_of(records[-1]) + b"\0" if budget.more else FIRST_EVENTS
