@@ -25,12 +25,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from kept_jobs import Copy, Original, add_copies
 from loop_steps import LongestStep
-from processes import BenchError, Cluster, Member
+from processes import BenchError, Cluster, Member, wait_until
 from raftkv_cluster import RaftkvKind
 
 import raftkv
 from raftkv.client.recipes.jobs.delays import OWN_LEASES_MAX
 from raftkv.client.recipes.jobs.leases import JOBS_PER_LEASE
+from raftkv.server.api.reports import LONG_RANGE_KEYS
 from raftkv.server.storage.data_directory import STORE_NAME
 from raftkv.server.store.keyspace.page_sums import SUMS_SUFFIX
 
@@ -140,6 +141,11 @@ def store_file(member: Member) -> Path:
     return member.data_dir / "store" / STORE_NAME
 
 
+def ranges_read(member: Member) -> int:
+    """How often the member has read the queue because another one had it in order."""
+    return member.data_dir.with_suffix(".log").read_text().count("ready to list the")
+
+
 class Meter:
     """Measures the rows of one cluster."""
 
@@ -147,9 +153,9 @@ class Meter:
         self._members = cluster.members
         self._steps = [LongestStep(steps_file(member)) for member in cluster.members]
         self.rows: dict[str, Figures] = {}
-        self._take_steps_ms()  # a member loads its store before it serves
+        self.take_steps_ms()  # a member loads its store before it serves
 
-    def _take_steps_ms(self) -> list[float]:
+    def take_steps_ms(self) -> list[float]:
         return [1000 * longest.take_s() for longest in self._steps]
 
     def _cpu_s(self) -> list[float]:
@@ -163,7 +169,7 @@ class Meter:
         for number in range(calls):
             await call(number)
         cpu_ms = [1000 * (now - before) / calls for now, before in zip(self._cpu_s(), before_s, strict=True)]
-        self.rows[title] = figures = Figures(sum(cpu_ms), self._take_steps_ms(), is_bounded)
+        self.rows[title] = figures = Figures(sum(cpu_ms), self.take_steps_ms(), is_bounded)
         shares = " + ".join(f"{each:.1f}" for each in cpu_ms)
         print(f"{title}: {shares} ms of clients and members, steps {steps_text(figures)}", file=sys.stderr)
 
@@ -206,16 +212,45 @@ async def open_console(stack: AsyncExitStack, member: Member) -> Callable[[int],
     return read_pages
 
 
+async def list_in_each_state(jobs: Any) -> None:
+    for state in (None, "submitted", "queued", "succeeded", "failed"):
+        await jobs.list(state=state, limit=10)
+
+
+async def list_and_restart(cluster: Cluster, meter: Meter, kept: int) -> Member:
+    """The rows in which members read the whole queue. Returns a follower that no client has used since its start."""
+
+    async def until_read(members: list[Member], count: int) -> None:
+        if kept >= LONG_RANGE_KEYS:
+            what = "the members read the queue"
+            await asyncio.to_thread(wait_until, lambda: sum(map(ranges_read, members)) >= count, what, 300, 0.2)
+
+    async with connect(cluster.members) as kv, kv.jobs(QUEUE) as jobs:
+        await meter.row("the first five lists of the cluster", lambda _: list_in_each_state(jobs), 1, is_bounded=False)
+    await meter.row("the other members read the queue", lambda _: until_read(cluster.members, 2), 1, is_bounded=False)
+    async with connect(cluster.members, "root") as root:
+        leader = await root.move_leader()
+    member = next(member for member in cluster.members if member.name != leader["name"])
+    cluster.stop([member], signal.SIGTERM)
+    count = ranges_read(member) + 1
+    cluster.start(member)
+    cluster.wait_ready()
+    meter.take_steps_ms()
+    await meter.row("a restarted member reads it", lambda _: until_read([member], count), 1, is_bounded=False)
+    return member
+
+
 async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figures]:
     await add_users(cluster)
     expiring = await fill(cluster, kept)
     meter = Meter(cluster)
+    restarted = await list_and_restart(cluster, meter, kept)
     done: asyncio.Queue[str] = asyncio.Queue()
     async with AsyncExitStack() as stack:
         root = await stack.enter_async_context(connect(cluster.members, "root"))
         kv = await stack.enter_async_context(connect(cluster.members))
         jobs = await stack.enter_async_context(kv.jobs(QUEUE))
-        read_pages = await open_console(stack, cluster.members[0])
+        read_pages = await open_console(stack, restarted)
 
         async def claim(number: int) -> None:
             await jobs.release(f"held-{number}")
@@ -225,11 +260,10 @@ async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figure
             await jobs.wait((await jobs.submit("train", keep=KEEP_S)).id)
 
         async def list_jobs(_: int) -> None:
-            for state in (None, "submitted", "queued", "succeeded", "failed"):
-                await jobs.list(state=state, limit=10)
+            await list_in_each_state(jobs)
 
         async def change_leader(number: int) -> None:
-            await root.move_leader()
+            await root.move_leader(restarted.name)
             await wait(number)
             await asyncio.sleep(SETTLE_S)
 
@@ -242,8 +276,7 @@ async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figure
             await wait(number)
             await asyncio.sleep(SETTLE_S)
 
-        await meter.row("the first five lists after a start", list_jobs, 1, is_bounded=False)
-        await meter.row("the first pages of the console", read_pages, 1, is_bounded=False)
+        await meter.row("the first pages of its console", read_pages, 1)
         await meter.row("the workers start", lambda _: start_workers(stack, cluster, workers, done), 1)
         await meter.row("an idle second", lambda _: asyncio.sleep(1), 4)
         await meter.row("submit", lambda number: jobs.submit("train", job_id=f"held-{number}", hold=True, keep=KEEP_S))
@@ -252,8 +285,8 @@ async def measure(cluster: Cluster, kept: int, workers: int) -> dict[str, Figure
         await meter.row("submit and wait", wait)
         await meter.row("five lists of 10 jobs", list_jobs, 20)
         await meter.row("seven pages of the console", read_pages, 10)
-        await meter.row("a change of leader", change_leader, 1)
-        await meter.row("the first five lists after it", list_jobs, 1, is_bounded=False)
+        await meter.row("a change of leader, to that member", change_leader, 1)
+        await meter.row("the first five lists after it", list_jobs, 1)
         await meter.row("a tenth of the jobs expires", expire, 1, is_bounded=False)
         await meter.row("five lists after that", list_jobs, 20)
         await meter.row("seven pages after that", read_pages, 10)

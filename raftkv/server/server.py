@@ -1,6 +1,6 @@
 """Builds a member and what runs on it, and starts and stops all parts in their order.
 
-    metrics, console, upkeep of jobs
+    metrics, console, upkeep of jobs, long ranges
     client port                          the native protocol, HTTP, and etcd's API (gRPC, JSON gateway)
     LocalApi, status, reports            what all of the above may ask
     Member                               log, store, consensus core, service, peers
@@ -23,6 +23,7 @@ from raftkv.server.config.config import DaemonConfig
 from raftkv.server.console.loader import ConsoleLoader
 from raftkv.server.host.memory import MemoryTrimmer, find_trim
 from raftkv.server.host.memory_limits import answer_bytes_max
+from raftkv.server.long_ranges import LongRanges
 from raftkv.server.member.member import Member
 from raftkv.server.metrics.metrics import Metrics
 from raftkv.server.protocols.budgets.answers import AnswerBudget
@@ -83,6 +84,7 @@ class Server:
         )
         self._compared_limits: LimitsInForce | None = None
         self._upkeep = JobUpkeep(self.api, self._is_leading)
+        self._long_ranges = LongRanges(self.api, self._reports.long_ranges_of_others)
         self._trimmer = MemoryTrimmer(time.monotonic, find_trim(), member.storage.chunk_thread)
         member.replica_loop.on_housekeeping = self._on_housekeeping
 
@@ -117,6 +119,7 @@ class Server:
         self.view.closing.set()
         member.stop_cluster_search()
         self._upkeep.stop()
+        self._long_ranges.stop()
         member.peers.announce_stop()
         member.raft.begin_shutdown()
         await self.client_port.begin_shutdown()
@@ -194,6 +197,7 @@ class Server:
         self._reports.tick(time.time())
         self._usage.tick()
         self._upkeep.tick()
+        self._long_ranges.tick()
         self._log_limit_conflicts()
         self._trimmer.tick(
             self.client_port.connections_open,

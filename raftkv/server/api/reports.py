@@ -3,7 +3,8 @@ applied.
 
 A member asks through its peer connections, which are trusted, so that this works with any TLS and any users. It asks
 only while somebody looks at the console, and once after its start. A member of an older version refuses the question,
-and so shows that it runs. Members also compare their stores in this way (storage/comparison.py).
+and so shows that it runs. In the same way, members regularly compare their stores (storage/comparison.py) and tell each
+other which long ranges clients list (long_ranges.py).
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from typing import Any, Callable, Final, Mapping
 
 from raftkv.common.units import Milliseconds, NodeId, Revision
 from raftkv.errors import Internal, NotLeader, RaftKVError, Unsupported, UserEmpty
-from raftkv.server.api.status import MemberStatusView
+from raftkv.server.api.status import KeptRange, MemberStatusView
 from raftkv.server.member.answer_waiter import AnswerWaiter
 from raftkv.server.member.member import Member
 from raftkv.server.member.recent import RevisionTimes
@@ -25,7 +26,7 @@ from raftkv.wire.commands import OK, Answer, Command, failure
 
 log = logging.getLogger("raftkv.reports")
 
-FIGURES, TIMES, PIECE, WRITERS = "figures", "times", "piece", "writers"  # what can be asked for
+FIGURES, TIMES, PIECE, WRITERS, RANGES = "figures", "times", "piece", "writers", "ranges"  # what can be asked for
 
 # Callers wait for so long. After that they get the last report of a member that has not answered yet.
 PATIENCE_S: Final = 0.2
@@ -33,6 +34,7 @@ FIRST_PATIENCE_S: Final = 0.7  # as PATIENCE_S, when the last report of a member
 REPORT_AGE_S_MAX: Final = 3.5
 TIMEOUT_MS: Final[Milliseconds] = 3_000
 WRITERS_MAX: Final = 100  # in one answer
+LONG_RANGE_KEYS: Final = 10_000  # a shorter range is put in order within some ten milliseconds
 _OLDER_VERSION: Final = (NotLeader, Unsupported, UserEmpty)
 _SILENT: Final = "it is connected, but does not react"
 
@@ -133,17 +135,24 @@ class MemberReports:
 
     async def write_rates_of_others(self) -> list[WriteRate]:
         """The writers of the other members. Those that are down, slow or of an older version are left out."""
-        others = [member["id"] for member in self._view.members() if member["id"] != self._view.header_ids[1]]
-        answers = await asyncio.gather(*map(self._read_write_rates, others))
-        return [rate for rates in answers for rate in rates]
+        return [WriteRate(*row) for row in await self._rows_of_others(WRITERS)]
 
-    async def _read_write_rates(self, member: NodeId) -> list[WriteRate]:
+    async def long_ranges_of_others(self) -> list[KeptRange]:
+        """As `write_rates_of_others`, for the long ranges whose order of creation they keep."""
+        return [KeptRange(*row) for row in await self._rows_of_others(RANGES)]
+
+    async def _rows_of_others(self, question: str) -> list[Any]:
+        others = [member["id"] for member in self._view.members() if member["id"] != self._view.header_ids[1]]
+        answers = await asyncio.gather(*(self._read_rows(member, question) for member in others))
+        return [row for rows in answers for row in rows]
+
+    async def _read_rows(self, member: NodeId, question: str) -> list[Any]:
         try:
             async with asyncio.timeout(FIRST_PATIENCE_S):
-                rows = await self._read_report(member, WRITERS)
+                rows = await self._read_report(member, question)
         except (RaftKVError, TimeoutError):
             return []
-        return [WriteRate(*row) for row in rows] if isinstance(rows, list) else []
+        return rows if isinstance(rows, list) else []
 
     async def _read_report(self, member: NodeId, *question: Any) -> Any:
         waiting = AnswerWaiter()
@@ -171,6 +180,9 @@ class MemberReports:
             if command[1] == WRITERS:
                 self.on_usage_asked()
                 return [OK, [list(rate) for rate in self._service.writers.rates()[:WRITERS_MAX]]]
+            if command[1] == RANGES:
+                ranges = self._view.ordered_ranges()
+                return [OK, [list(kept) for kept in ranges if kept.is_complete and kept.keys >= LONG_RANGE_KEYS]]
             return [OK, self._revision_times.rows() if TIMES in command else self._figures()]
         except RaftKVError as error:
             return failure(error)

@@ -52,6 +52,15 @@ class MemberStatus(NamedTuple):
     errors: Sequence[str]
 
 
+class KeptRange(NamedTuple):
+    """A range whose order of creation a member keeps in memory. `end` None: to the end of all keys."""
+
+    start: bytes
+    end: bytes | None
+    keys: int
+    is_complete: bool
+
+
 class HealthCheckStats:
     """Results of health checks, for /metrics. The names of the checks are a fixed set."""
 
@@ -135,6 +144,11 @@ class MemberStatusView:
     def leases(self) -> Leases:
         """The replicated leases. Do not keep a reference: a snapshot replaces the table."""
         return self._storage.store.leases
+
+    def ordered_ranges(self) -> list[KeptRange]:
+        """The ranges whose order of creation this member keeps."""
+        ranges = self._storage.store.ordered_ranges()
+        return [KeptRange(each.start, each.end, len(each), each.resume is None) for each in ranges]
 
     async def list_keys(self, start: bytes) -> tuple[Collection[bytes], bytes | None]:
         """The next keys from `start` on, in no order, and the key to continue at (None at the end).

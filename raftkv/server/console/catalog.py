@@ -11,7 +11,7 @@ import re
 from bisect import bisect_left, bisect_right, insort
 from contextlib import suppress
 from itertools import islice
-from typing import Callable, Final, Iterator, NamedTuple, TypeAlias
+from typing import AsyncIterator, Callable, Final, Iterator, NamedTuple, TypeAlias
 
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, RaftKVError
@@ -31,6 +31,7 @@ IDLE_S: Final = 120.0  # so long the names are kept after the last question
 PATIENCE_S: Final = 0.2
 RETRY_S: Final = 0.5
 KEYS_PER_STEP: Final = 1_000
+FIRST_KEYS: Final = 8  # of a lease; they show whether it is one of kept jobs
 
 # The last part of the key of a holder or a waiter: its lease, a random number, and a mark
 # (client/recipes/base/key_queue.py). In a double barrier the number of participants follows instead.
@@ -42,7 +43,7 @@ _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
 # The tables of a queue that can have a key for each job or item, by the shape of these keys (client/recipes/queue.py
 # and jobs/keys.py).
-_LARGE_TABLE: Final = re.compile(rb"/j/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)")
+_LARGE_TABLE: Final = re.compile(rb"/[dj]/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)|/e/raftkv\.")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
 
@@ -160,7 +161,7 @@ class Catalog:
 
     async def _find_locks(self) -> None:
         """Add the names of all keys that have a lease."""
-        for keys in self._keys_named_after_leases():
+        async for keys in self._keys_named_after_leases():
             # The keys of a queue come first, because they tell those of its workers from locks.
             workers = (_WORKER.fullmatch(key.rpartition(b"/")[0]) for key in keys)
             for queue in {worker[1] for worker in workers if worker is not None} - self._bells:
@@ -171,16 +172,21 @@ class Catalog:
                 self._add(key)
             await asyncio.sleep(0)
 
-    def _keys_named_after_leases(self) -> Iterator[list[bytes]]:
+    async def _keys_named_after_leases(self) -> AsyncIterator[list[bytes]]:
         """The keys that contain the id of their lease, in pieces that take a step each. Leases change in between."""
         found: list[bytes] = []
         seen = 0
+        tables: set[bytes] = set()
         for lease_id in list(self._api.view.leases):
-            name, start = b"%x" % lease_id, b"\0"
+            name, start, count = b"%x" % lease_id, b"\0", FIRST_KEYS
             while start and (lease := self._api.view.leases.get(lease_id)) is not None:
-                keys = list(islice(lease.keys.starting_at(start), KEYS_PER_STEP))
-                start = keys[-1] + b"\0" if len(keys) == KEYS_PER_STEP else b""
-                found += [key for key in keys if name in key and not key.startswith(_NO_NAMES)]
+                keys = list(islice(lease.keys.starting_at(start), count))
+                named = [key for key in keys if name in key and not key.startswith(_NO_NAMES)]
+                found += named
+                start = keys[-1] + b"\0" if len(keys) == count else b""
+                if start and not named:
+                    start = await self._behind_large_table(keys[0], start, tables)
+                count = min(2 * count, KEYS_PER_STEP)
                 seen += 1 + len(keys)
                 if seen >= KEYS_PER_STEP:
                     yield found
@@ -190,22 +196,26 @@ class Catalog:
     async def _find_queues(self) -> None:
         """Add the names of queues, which may have no worker, and so no lease."""
         start: bytes | None = b"\0"
+        tables: set[bytes] = set()
         while start is not None:
             keys, following = await self._api.view.list_keys(start)
             for key in keys:
                 if key.endswith(_QUEUE_KEYS):
                     self._add(key)
-            start = following and await self._behind_large_table(start, following)
+            start = following and await self._behind_large_table(start, following, tables)
             await asyncio.sleep(0)
 
-    async def _behind_large_table(self, start: bytes, following: bytes) -> bytes:
+    async def _behind_large_table(self, start: bytes, following: bytes, tables: set[bytes]) -> bytes:
         """Where to continue after a page: behind the table of a queue if it has filled the page, else at `following`.
 
-        So the search does not take longer with each job.
+        So the search does not take longer with each job. `tables`: those that this search has found so far.
         """
         for found in _LARGE_TABLE.finditer(following):
             queue, table = following[: found.start()], following[: found.end()]
-            if start.startswith(table) and all([await self._api.view.has_key(queue + last) for last in _QUEUE_KEYS]):
+            if not start.startswith(table):
+                continue
+            if table in tables or all([await self._api.view.has_key(queue + last) for last in _QUEUE_KEYS]):
+                tables.add(table)
                 return prefix_range_end(table)
         return following
 

@@ -172,9 +172,11 @@ def _take(groups: list[Group], is_wanted: Callable[[Group], bool]) -> list[Group
 
 PORTION_STEPS_MAX = 2  # of a range; a step takes some milliseconds at most
 PORTION_READS_MAX = 1024
-TXNS_AT_ONCE_MAX = 32  # groups that begin with a READ_TXN; further ones are answered in the next turns
+TURN_KEYS_MAX = 2048  # after ranges have gone through so many keys, further ones wait for the next turns of the loop
+TXN_KEYS = 64  # a READ_TXN counts as so many keys more
 PORTION_BYTES = 1024 * 1024
 LARGE_ANSWER_BYTES = 64 * 1024
+_RANGES = (RANGE, READ_TXN)
 _LISTINGS = (POOL_QUEUE, POOL_QUEUE_HEAD)
 CURSORS_MAX = 8  # ranges that are read in part; each holds up to 10 MiB
 
@@ -205,7 +207,15 @@ class ReadExecutor:
     has been read, so it is dropped and read again later.
     """
 
-    __slots__ = ("_clock_ms", "_read_in_part", "_state_machine", "_waiting", "has_room", "pending_commands")
+    __slots__ = (
+        "_clock_ms",
+        "_keys_left",
+        "_read_in_part",
+        "_state_machine",
+        "_waiting",
+        "has_room",
+        "pending_commands",
+    )
 
     def __init__(self, state_machine: StateMachine, clock_ms: Callable[[], Milliseconds]) -> None:
         self._clock_ms = clock_ms  # replicated time
@@ -214,6 +224,7 @@ class ReadExecutor:
         # back has a place of its own, because small reads of all clients of a protocol can have the same sink.
         self._waiting: dict[ResponseSink | _Unfinished, deque[_Unfinished]] = {}
         self._read_in_part: list[_Unfinished] = []  # those in `_waiting` with a cursor, at most CURSORS_MAX
+        self._keys_left = TURN_KEYS_MAX
         self.pending_commands = 0
         self.has_room: Callable[[], bool] = lambda: True  # for another large answer, until clients have read some
 
@@ -242,18 +253,19 @@ class ReadExecutor:
             self._read_in_part = [unfinished for unfinished in self._read_in_part if unfinished.cursor is not None]
         return len(self._read_in_part) < CURSORS_MAX
 
+    def begin_turn(self) -> None:
+        """Ranges may go through TURN_KEYS_MAX keys again, however often `serve` is called for them."""
+        self._keys_left = TURN_KEYS_MAX
+
     def serve(self, groups: Sequence[Group]) -> None:
         """Answer the groups, or a first portion of each."""
         store = self._state_machine.store
         store.keyspace.may_be_changed = True
-        txns = 0
         for group in groups:
             kind = group.commands[0][0]
-            if kind == READ_TXN:
-                txns += 1
             # A listing of a pool can be long, so many of them must not be answered in one turn of the loop. Nor must
-            # the transactions of hundreds of workers, which pile up behind a long entry.
-            if store.is_applying or kind in _LISTINGS or (kind == READ_TXN and txns > TXNS_AT_ONCE_MAX):
+            # the ranges of hundreds of workers, which pile up behind a long entry.
+            if store.is_applying or kind in _LISTINGS or (self._keys_left <= 0 and kind in _RANGES):
                 self._wait(_Unfinished(group))
             else:
                 self._serve_portion(_Unfinished(group), PORTION_STEPS_MAX)
@@ -264,6 +276,7 @@ class ReadExecutor:
         if place is None:
             return False
         self._state_machine.store.keyspace.may_be_changed = True
+        self.begin_turn()  # those who wait are not starved by new reads
         groups = self._waiting.pop(place)
         unfinished = groups.popleft()
         if unfinished.cursor is not None:
@@ -327,10 +340,14 @@ class ReadExecutor:
                 try:
                     if is_guarded:  # for each portion of a range: it ends if the permission is revoked
                         store.access.check(command, *group.caller)
-                    if command[0] in (RANGE, READ_TXN):
+                    if command[0] in _RANGES:
+                        if self._keys_left <= 0:
+                            break
+                        scanned = store.keys_scanned
                         cursor = unfinished.cursor = unfinished.cursor or store.range_cursor(command)
                         while steps > 0 and not cursor.step():
                             steps -= 1
+                        self._keys_left -= store.keys_scanned - scanned + (TXN_KEYS if command[0] == READ_TXN else 0)
                         if steps <= 0:
                             break
                         answer, unfinished.cursor = cursor.answer(), None

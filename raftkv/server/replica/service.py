@@ -443,6 +443,7 @@ class Service:
         if due & WRITES:
             self._propose_entries()
         if due & READ_ROUNDS:
+            self._read_executor.begin_turn()
             context = self._pending_reads.start_round(now_ms)
             if context:
                 self._raft.read_index(context)

@@ -38,7 +38,7 @@ from raftkv.server.store.mvcc.transactions import apply_txn
 from raftkv.server.store.pools.commands import POOL_HANDLERS, schedule_pools
 from raftkv.server.store.sessions import StoredSession
 from raftkv.server.store.state import State
-from raftkv.server.store.steps import Steps
+from raftkv.server.store.steps import TXNS_PER_STEP, Steps
 from raftkv.wire.commands import (
     ALARM,
     APPEND,
@@ -84,7 +84,13 @@ def apply_batch(state: State, time_ms: Milliseconds, groups: list[Any]) -> Steps
     pools = state.pools
     pools.seen = 0
     answers: list[list[Answer]] = []
+    stats = state.mvcc.stats
+    txns_before = stats.txns
     for group in groups:
+        # The transactions of hundreds of workers pile up behind a long entry, and then come in one.
+        if stats.txns - txns_before >= TXNS_PER_STEP:
+            txns_before = stats.txns
+            yield
         answers += [(yield from _apply_group(state, group))]
     if pools.requests.by_id or pools.dirty:
         schedule_pools(state)  # resources that this entry has freed are granted again in the same entry

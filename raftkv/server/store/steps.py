@@ -12,3 +12,4 @@ Steps: TypeAlias = Generator[None, None, T]
 
 # Read, deleted or reported. That takes some milliseconds, also if they are spread over a large store.
 KEYS_PER_STEP: Final = 256
+TXNS_PER_STEP: Final = 64

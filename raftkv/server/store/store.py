@@ -28,6 +28,7 @@ from raftkv.server.store.leases.leases import load_leases
 from raftkv.server.store.members import Cluster
 from raftkv.server.store.meta import StoredState, load_cluster, load_state
 from raftkv.server.store.mvcc.compaction import Compaction
+from raftkv.server.store.mvcc.creation_order import OrderedRange
 from raftkv.server.store.mvcc.creation_ranges import CreationCursor, open_range
 from raftkv.server.store.mvcc.hashing import ContentHash, behind_new_keys, hash_piece
 from raftkv.server.store.mvcc.history import read_events
@@ -452,6 +453,16 @@ class Store:
             raise InvalidRequest("a range cursor needs a RANGE")
         self._cursors.add(cursor)
         return cursor
+
+    @property
+    def keys_scanned(self) -> int:
+        """How many keys all ranges have gone through. It differs between members."""
+        return self._mvcc.keys_scanned
+
+    def ordered_ranges(self) -> list[OrderedRange]:
+        """The ranges whose order of creation is kept in memory."""
+        indexes = self._mvcc.indexes
+        return [] if indexes is None else indexes.order.ranges()
 
     def list_keys(self, start: bytes, items_max: int) -> tuple[Collection[bytes], bytes | None]:
         """The next keys from `start` on, in no order, and the key to continue at (None at the end)."""

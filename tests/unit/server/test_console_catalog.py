@@ -41,6 +41,7 @@ def queue_keys(name, jobs):
     for number in range(jobs):
         job = NewJob("train").made(f"{number:08x}")
         keys += [b"j/" + job.id.encode(), b"q/" + job_model.queue_name(job)]
+        keys += [b"d/" + job.id.encode(), b"e/raftkv.%016x/%015d/%s" % (number % 3, number, job.id.encode())]
     return {name + b"/" + key: 0 for key in keys}
 
 
@@ -48,7 +49,7 @@ async def test_the_search_for_queues_skips_their_jobs():
     found, view, _ = catalog_of(queue_keys(b"a", 500) | queue_keys(b"a/k", 500) | queue_keys(b"b", 1))
     await found._find_queues()
     assert [queue.name for queue in found.queues(None)] == [b"a", b"a/k", b"b"]
-    assert view.pages < 12
+    assert view.pages <= 2 * 2 * 4 + 2, "two for each large table"
 
 
 async def test_only_the_tables_of_a_queue_are_skipped():
@@ -72,3 +73,11 @@ async def test_locks_are_found_in_steps_while_leases_end(monkeypatch):
     await search
     assert list(found.locks(None)) == [Name(b"lock-%03d" % number, LOCK) for number in range(100)]
     assert max(after - before for before, after in pairwise(counts)) < 20
+
+
+async def test_the_search_for_locks_skips_only_kept_jobs(monkeypatch):
+    monkeypatch.setattr(catalog, "KEYS_PER_STEP", 50)
+    kept = {b"jobs/j/%d" % number: 0xA1 for number in range(500)}
+    foreign = {b"other/j/%d" % number: 0xB2 for number in range(20)}
+    found, _, _ = catalog_of(queue_keys(b"jobs", 0) | kept | foreign | {b"lock/a1": 0xA1, b"other/j/z/b2": 0xB2})
+    assert [keys async for keys in found._keys_named_after_leases()] == [[b"lock/a1", b"other/j/z/b2"]]

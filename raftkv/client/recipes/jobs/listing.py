@@ -309,6 +309,13 @@ class Listing:
             snapshot = await self._read_checkpoint()
             if not self._is_behind(snapshot) or snapshot.checkpoint.age_s < max(interval_s, snapshot.checkpoint.rest_s):
                 return
+            # The changes can take long to read, as after the expiry of many jobs. If other workers began meanwhile,
+            # all would get slower, and none might finish. So this one first stores that the others are to rest.
+            unchanged = snapshot._replace(revision=snapshot.checkpoint.revision)
+            taken = await self._write_checkpoint(unchanged, round(snapshot.jobs * SCAN_S_PER_JOB))
+            if not taken:
+                return
+            snapshot = snapshot._replace(revision=taken, checkpoint=snapshot.checkpoint._replace(mod_revision=taken))
             # After too many changes only the time is stored, so that other workers do not try it at once.
             unchanged = snapshot._replace(revision=snapshot.checkpoint.revision)
             snapshot = await self._with_changes(snapshot, UPKEEP_PAGES_MAX) or unchanged
@@ -321,7 +328,8 @@ class Listing:
             return False
         return not last.revision + 1 == last.mod_revision == snapshot.revision
 
-    async def _write_checkpoint(self, snapshot: Snapshot, rest_s: int) -> None:
+    async def _write_checkpoint(self, snapshot: Snapshot, rest_s: int) -> Revision:
+        """Returns the revision of the write, or 0 if it was refused or another client has written one meanwhile."""
         kv, key = self._table.kv, self._table.prefix + CHECKPOINT_KEY
         value = b"raftkv job index up to %d at %d for %d" % (snapshot.revision, time(), rest_s)
         try:
@@ -330,9 +338,11 @@ class Listing:
                 entries = snapshot.missing[first : first + ENTRIES_PER_WRITE]
                 await kv.txn().then(*(Put(entry, ENTRY_VALUE) for entry in entries)).commit()
             is_same = ModRevision(key) == (snapshot.checkpoint.mod_revision or 0)
-            await kv.txn().if_(is_same).then(Put(key, value)).commit()
+            done = await kv.txn().if_(is_same).then(Put(key, value)).commit()
         except RaftKVError as error:
             self._on_write_error(error)
+            return 0
+        return done.revision if done.succeeded else 0
 
     def _on_write_error(self, error: RaftKVError) -> None:
         """No listing fails because it cannot store a correction, as above the quota. A denied write is not repeated."""

@@ -6,7 +6,7 @@ Only for reads outside of the log that do not ask for the count. Their keys are 
 from typing import Any, Final, Sequence
 
 from raftkv.common.units import Revision
-from raftkv.server.store.mvcc.history import position_of, read_events
+from raftkv.server.store.mvcc.history import position_of, read_puts
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.ranges import (
     EVENT_BYTES_PER_STEP,
@@ -15,7 +15,7 @@ from raftkv.server.store.mvcc.ranges import (
     RangeCursor,
     check_revision,
 )
-from raftkv.server.store.mvcc.records import POSITION_BYTES, PUT_EVENT, key_of, revision_of
+from raftkv.server.store.mvcc.records import key_of, revision_of
 
 CHANGED_KEYS_MAX: Final = 50_000  # they are sorted in one step
 
@@ -50,12 +50,11 @@ class ChangedCursor(RangeCursor):
         if self._since < self._mvcc.compact_revision or len(self._changed) > CHANGED_KEYS_MAX:
             self._event, self._changed = None, set()
             return
-        events, self._event = read_events(self._mvcc, position, EVENTS_PER_STEP, EVENT_BYTES_PER_STEP)
-        start, end = self._next, self._end
         # Only a put can bring a key into the answer. The end of one lease may have deleted more than CHANGED_KEYS_MAX.
-        written = (key_of(event) for event in events if event[POSITION_BYTES] == PUT_EVENT)
-        self._changed.update(key for key in written if start <= key and (end is None or key < end))
-        if self._event is None or (events and revision_of(events[-1]) > self._revision):
+        puts, self._event = read_puts(self._mvcc, position, EVENTS_PER_STEP, EVENT_BYTES_PER_STEP)
+        start, end = self._next, self._end
+        self._changed.update(key for key in map(key_of, puts) if start <= key and (end is None or key < end))
+        if self._event is None or revision_of(self._event) > self._revision:
             # The keys before `start` were read from the range meanwhile.
             self._left = sorted((key for key in self._changed if key >= start), reverse=True)
             self._read_changed(self._left)

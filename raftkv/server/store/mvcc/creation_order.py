@@ -74,6 +74,9 @@ class CreationOrder:
         self._keys = 0
         self._forgotten: list[list[bytes]] = []  # freeing a million keys at once would block the event loop
 
+    def ranges(self) -> list[OrderedRange]:
+        return list(self._ranges.values())
+
     def get_or_add(self, start: bytes, end: bytes | None) -> OrderedRange:
         """The range [start, end). It may be incomplete."""
         del self._forgotten[-_BLOCKS_FREED_PER_STEP:]

@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import Final, Iterator, Sequence
 
 from raftkv.server.store.keyspace.keyspace import Item
-from raftkv.server.store.mvcc.records import POSITION_BYTES
+from raftkv.server.store.mvcc.records import POSITION_BYTES, PUT_EVENT
 
 PAGE_BYTES: Final = 16 * 1024
 PAGE_EVENTS_MAX: Final = 1024
@@ -35,6 +35,13 @@ def unpack_page(page: bytes) -> list[bytes]:
     (count,) = _U32.unpack_from(page)
     offsets = struct.unpack_from(f">{count}I", page, _U32.size)
     return [page[start:end] for start, end in zip(offsets, (*offsets[1:], len(page)), strict=True)]
+
+
+def puts_of_page(page: bytes) -> list[bytes]:
+    """The events of a page that are puts. A page of deletes is passed several times faster than by `unpack_page`."""
+    (count,) = _U32.unpack_from(page)
+    offsets: list[int] = [*struct.unpack_from(f">{count}I", page, _U32.size), len(page)]
+    return [page[offsets[n] : offsets[n + 1]] for n in range(count) if page[offsets[n] + POSITION_BYTES] == PUT_EVENT]
 
 
 def find_event(page: bytes, position: bytes) -> bytes | None:

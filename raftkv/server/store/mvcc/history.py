@@ -8,12 +8,13 @@ from typing import Final
 
 from raftkv.common.units import Revision
 from raftkv.server.store.keyspace.keyspace import LOG
-from raftkv.server.store.mvcc.event_pages import unpack_page
+from raftkv.server.store.mvcc.event_pages import puts_of_page, unpack_page
 from raftkv.server.store.mvcc.mvcc import Mvcc
 from raftkv.server.store.mvcc.overlay import Overlay
-from raftkv.server.store.mvcc.records import POSITION, POSITION_BYTES, revision_of
+from raftkv.server.store.mvcc.records import POSITION, POSITION_BYTES, PUT_EVENT, revision_of
 
 _PAGES_PER_READ: Final = 4
+_PASSED_PER_PUT: Final = 8  # so many events in memory are passed in the time in which a caller handles one put
 _unpack_position = POSITION.unpack_from
 
 
@@ -51,6 +52,33 @@ def read_events(mvcc: Mvcc, position: bytes, events_max: int, bytes_max: int) ->
         else:
             revision, sub = revision_of(log[-1]) + 1, 0
     return found, None if revision > mvcc.revision else POSITION.pack(revision, sub)
+
+
+def read_puts(mvcc: Mvcc, position: bytes, puts_max: int, bytes_max: int) -> tuple[list[bytes], bytes | None]:
+    """As `read_events`, but it passes deletes quickly and leaves them out, so a call may return no event.
+
+    The limits are approximate.
+    """
+    assert not mvcc.sub, "no command is in progress"
+    layer = _layer_at(mvcc, revision_of(position))
+    if layer is not None:
+        first = bisect_left(layer.log, position)
+        end = first + puts_max * _PASSED_PER_PUT
+        found = [event for event in layer.log[first:end] if event[POSITION_BYTES] == PUT_EVENT]
+        if len(found) > puts_max:
+            return found[:puts_max], _position_in(found[puts_max])
+        is_left = end < len(layer.log)
+        following = _position_in(layer.log[end]) if is_left else position_of(revision_of(layer.log[-1]) + 1)
+    else:
+        page = mvcc.keyspace.floor(LOG, position)
+        window = mvcc.keyspace.window(LOG, position if page is None else page[0], None, puts_max, bytes_max)
+        found, following = [], window.resume or position_of(_first_in_overlays(mvcc))
+        for key, data in window.items:
+            if len(found) >= puts_max:
+                following = key
+                break
+            found += [event for event in puts_of_page(data) if event >= position]
+    return found, None if revision_of(following) > mvcc.revision else following
 
 
 def _layer_at(mvcc: Mvcc, revision: Revision) -> Overlay | None:

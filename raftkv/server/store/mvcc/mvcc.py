@@ -39,6 +39,7 @@ from raftkv.wire.commands import Command
 
 _SLICE_BYTES_MAX = 1024 * 1024  # read from the keyspace by one step of a scan
 KEYS_PER_BLOCK = 512  # counted at a time; takes some milliseconds if their pages come from the disk
+_KEYS_LISTED_PER_SCANNED: Final = 4  # without their values, so many keys are read in the time of one
 _SUB_MAX: Final = 0xFFFF_FFFF
 _NO_KEYS: Final[Mapping[bytes, bytes | None]] = {}
 
@@ -91,6 +92,7 @@ class Mvcc:
         "indexes",
         "is_applying",
         "keys_per_step",
+        "keys_scanned",
         "keyspace",
         "leases",
         "revision",
@@ -116,6 +118,7 @@ class Mvcc:
         self.sub = 0
         self.is_applying = False  # between two steps of a large entry: nobody may read
         self.keys_per_step = KEYS_PER_STEP
+        self.keys_scanned = 0  # a measure of the time that ranges have taken
         self.events: list[bytes] = []  # of the entry in progress, for the digest
         self.stats = StoreStats()  # replaced by that of the watch hub
 
@@ -346,6 +349,7 @@ class Mvcc:
                     resume = left_out
                 for key in names:
                     changed[key] = layer.head[key]
+        self.keys_scanned += len(keys) // _KEYS_LISTED_PER_SCANNED + len(changed)
         if not changed:
             return keys, resume
         held = set(keys if resume is None else keys[: bisect_left(keys, resume)])
@@ -395,6 +399,7 @@ class Mvcc:
                 head = layer.head
                 for key in keys:
                     merged[key] = head[key]
+        self.keys_scanned += len(merged)
         ordered = sorted(merged)
         if cut is not None:
             del ordered[bisect_left(ordered, cut) :]

@@ -8,10 +8,11 @@ import pytest
 from raftkv.common.limits import Limits
 from raftkv.server.replica import shares
 from raftkv.server.replica.groups import Group
-from raftkv.server.replica.reads import TXNS_AT_ONCE_MAX
+from raftkv.server.replica.reads import TURN_KEYS_MAX, TXN_KEYS
 from raftkv.server.replica.watch_service import Waiter
 from raftkv.server.store import quotas
 from raftkv.server.store.keyspace.keyspace import LEASES
+from raftkv.server.store.steps import TXNS_PER_STEP
 from raftkv.server.store.store import Store
 from raftkv.wire import builders, users
 from raftkv.wire.commands import (
@@ -333,15 +334,33 @@ def test_listings_of_pools_are_answered_one_in_each_turn():
     assert answers.codes == ["ok"] * 4
 
 
-def test_transactions_that_have_piled_up_are_not_all_answered_in_one_turn():
+@pytest.mark.parametrize(("calls", "groups", "commands"), [(100, 1, 1), (1, 100, 1), (1, 1, 100), (5, 2, 10)])
+@pytest.mark.parametrize(("is_txn", "keys"), [(True, 0), (True, 192), (False, 256)])
+def test_ranges_that_have_piled_up_are_not_all_answered_in_one_turn(calls, groups, commands, is_txn, keys):
     teams = Teams(has_users=False)
+    teams.do(put(b"z", 1), *(put(b"a%d" % number, 1) for number in range(keys)))
     executor, answers = teams.leader.service._read_executor, Answers()
-    reading = [READ_TXN, 0, [], [builders.range_(b"a", b"b")], []]
-    executor.serve([Group(answers, [0], [reading], size_bytes=9, deadline_ms=FAR_MS) for _ in range(100)])
-    assert len(answers) == TXNS_AT_ONCE_MAX
+    reading = builders.range_(b"a", b"b")
+    batch = [[READ_TXN, 0, [], [reading], []] if is_txn else reading] * commands
+    ids = list(range(commands))
+    for _ in range(calls):
+        executor.serve([Group(answers, ids, list(batch), size_bytes=9, deadline_ms=FAR_MS) for _ in range(groups)])
+    in_one_turn = TURN_KEYS_MAX // (keys + TXN_KEYS * is_txn)
+    assert (answered := len(answers)) == in_one_turn
     while executor.step():
-        pass
+        assert len(answers) - answered <= in_one_turn
+        answered = len(answers)
     assert answers.codes == ["ok"] * 100
+
+
+def test_transactions_that_have_piled_up_are_applied_in_steps():
+    teams, txns = Teams(has_users=False), []
+    stats = teams.store._mvcc.stats
+    teams.store.on_step = lambda *_: txns.append(stats.txns)
+    sent = [teams.send(ROOT, builders.txn([], [put(b"a", 1)])) for _ in range(3 * TXNS_PER_STEP)]
+    teams.cluster.settle()
+    assert [answers.codes for answers in sent] == [["ok"]] * len(sent)
+    assert txns == [TXNS_PER_STEP, 2 * TXNS_PER_STEP, 3 * TXNS_PER_STEP]
 
 
 def test_a_user_has_a_share_of_sessions_and_of_queued_writes():

@@ -6,6 +6,8 @@ import pytest
 
 from raftkv.server.store.mvcc import changed_ranges, ranges
 from raftkv.server.store.mvcc.creation_ranges import open_range
+from raftkv.server.store.mvcc.history import position_of, read_events, read_puts
+from raftkv.server.store.mvcc.records import POSITION_BYTES, PUT_EVENT
 from raftkv.wire.commands import COMPACT, KEYS_ONLY, SORT_DESCEND, SORT_VALUE, UNCOUNTED
 from tests.unit.server.store.stores import TWINS, Driver, delete, keyspace_of, put, ranged
 
@@ -74,3 +76,27 @@ def test_many_deletions_do_not_make_it_read_the_range(tmp_path, monkeypatch):
     command = ranged(b"b/", b"b0", flags=UNCOUNTED, bounds=(mvcc.revision - 1, 0, 0, 0))
     (found, _), steps = finish(open_range(mvcc, command, 10_000))
     assert [key for key, *_ in found] == [b"b/777"] and steps < 10
+
+
+@pytest.mark.parametrize("commits", [(), (0,), (0, 1, 2)])
+def test_the_puts_of_the_history_are_found_in_few_steps_between_many_deletes(tmp_path, commits):
+    driver = Driver(keyspace_of("memory", tmp_path))
+    for number in range(3):
+        driver.apply(*(put(b"b/%d" % key, b"x" * 100) for key in range(600)))
+        driver.apply(delete(b"b/", b"b0"))
+        if number in commits:
+            driver.commit()
+    mvcc = driver.store._mvcc
+
+    def read(since, puts_max, bytes_max):
+        position, calls = position_of(since), []
+        while position is not None:
+            puts, position = read_puts(mvcc, position, puts_max, bytes_max)
+            calls.append(puts)
+        return [event for puts in calls for event in puts], len(calls)
+
+    for since in (1, 300, 602, 603, 1_300, mvcc.revision, mvcc.revision + 1):
+        events, _ = read_events(mvcc, position_of(since), 10**6, 10**9)
+        expected = [event for event in events if event[POSITION_BYTES] == PUT_EVENT]
+        assert read(since, 7, 10**6)[0] == read(since, 200, 1)[0] == read(since, 10**6, 10**9)[0] == expected
+    assert read(mvcc.revision, 100, 10**6) == ([], 1)

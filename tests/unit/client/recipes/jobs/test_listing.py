@@ -1,5 +1,6 @@
 """Lists of jobs are right after changes by clients of any version, and read about as much as they return."""
 
+import asyncio
 import json
 from contextlib import suppress
 from dataclasses import replace
@@ -189,3 +190,34 @@ async def test_workers_advance_the_checkpoint(kv, jobs, monkeypatch, is_idle):
         await jobs.claim(90 if is_idle else 30)
     assert await kv.get("jobs/is/indexed") is not None
     assert len(await kv.get_prefix("jobs/is/failed/")) == 1
+
+
+async def test_one_worker_at_a_time_reads_the_changes(kv, cluster, monkeypatch):
+    await write_as_old_client(kv, [*numbered(250, "succeeded"), *numbered(1, "failed", 251)])
+    monkeypatch.setattr(listing, "UPKEEP_INTERVAL_S", 0.0)
+    monkeypatch.setattr(listing, "SCAN_S_PER_JOB", 1.0)
+    read_changes, begun, may_end = listing.Listing._with_changes, [], asyncio.Event()
+
+    async def slowly(*arguments):
+        begun.append(arguments)
+        await may_end.wait()
+        return await read_changes(*arguments)
+
+    def workers():
+        return {asyncio.create_task(listing.Listing(JobTable(kv, b"jobs/")).keep_up(is_idle=False)) for _ in range(5)}
+
+    monkeypatch.setattr(listing.Listing, "_with_changes", slowly)
+    running = set()
+    for _ in range(2):  # some begin together, and some while the first one reads
+        running |= workers()
+        async with asyncio.timeout(5):
+            while len(running) > 1 or not begun:
+                running = (await asyncio.wait(running, timeout=0.01))[1]
+    may_end.set()
+    await asyncio.gather(*running)
+    assert len(begun) == 1
+    assert len(await kv.get_prefix("jobs/is/failed/")) == 1
+    for _ in range(3):
+        cluster.advance(3_600)
+        await asyncio.gather(*workers())
+    assert len(begun) == 2, "one more for the entry that was stored; then the queue is idle"
