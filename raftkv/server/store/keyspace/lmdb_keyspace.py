@@ -108,6 +108,7 @@ class LmdbKeyspace:
         self._idle: _IdlePeriod | None = None  # None while a commit writes, and if the file is not open for writing
         self._foreign_writes = self._compared_writes = 0  # seen; and those after which all pages were compared
         self._writes_before_round = 0  # of the scrub
+        self._used_bytes: int | None = None  # each tick asks for it, and it changes only with the read transaction
         self._last_sizes: tuple[int, int] | None = None  # allocated and used bytes, kept when the keyspace is closed
         existed = os.path.exists(path)
         if not read_only and open_keyspace(path) is not None:  # old versions of py-lmdb do not check this
@@ -515,7 +516,7 @@ class LmdbKeyspace:
         self._transaction: Any = self._env.begin()
         self._get: Callable[[bytes, None, Any], bytes | None] = self._transaction.get
         self._cursors: dict[int, Any] = {}
-        self._used_bytes: int | None = None  # each tick asks for it, and it changes only with the transaction
+        self._used_bytes = None
 
     def _cursor(self, table: int) -> Any:
         cursor = self._cursors.get(table)

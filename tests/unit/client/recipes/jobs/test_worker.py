@@ -3,6 +3,7 @@
 import asyncio
 import signal
 import threading
+import time
 
 import pytest
 
@@ -122,17 +123,22 @@ def test_an_idle_worker_ends_at_a_signal(work, jobs):
 def test_it_waits_for_the_end_of_an_outage(work, jobs, raftkv_cluster):
     first = jobs.submit("x")
 
+    def outage():
+        jobs.wait(first.id)
+        raftkv_cluster.disconnect()
+        time.sleep(0.4)  # about 40 s for the idle worker
+        raftkv_cluster.reconnect()
+        jobs.submit("x", job_id="last")
+
     def handler(claim):
-        if claim.id == first.id:
-            last.append(jobs.submit("x", after=60))
-            threading.Timer(0.1, raftkv_cluster.disconnect).start()
-            threading.Timer(0.5, raftkv_cluster.reconnect).start()
-        else:
+        if claim.id == "last":
             signal.raise_signal(signal.SIGTERM)
 
-    last = []
+    thread = threading.Thread(target=outage)
+    thread.start()
     work(handler)
-    assert jobs.show(last[0].id).state == "succeeded"
+    thread.join()
+    assert jobs.show("last").state == "succeeded"
 
 
 def test_an_outage_ends_it_when_its_timeout_is_over(work, raftkv_cluster):
