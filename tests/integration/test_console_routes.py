@@ -212,14 +212,16 @@ def test_the_pages_of_a_state_begin_with_the_newest_job(kv, browser):
     assert second["next"] is None
 
 
-def test_a_page_that_ends_within_a_batch_leaves_out_no_job(kv, browser):
-    with kv.jobs("console/batch") as jobs:
-        ids = [job.id for _ in range(2) for job in jobs.submit_all(["x"] * 7)]
-    path = f"queues/{browser.until_listed('queues', 'console/batch')['id']}/jobs?limit=4"
+@pytest.mark.parametrize(("count", "limit", "labels"), [(7, 4, None), (7, 4, {"a": "b"}), (240, 30, None)])
+def test_pages_that_end_within_a_batch_have_all_jobs_newest_first(kv, browser, count, limit, labels):
+    name = f"console/batch-{count}-{bool(labels)}"
+    with kv.jobs(name) as jobs:
+        ids = [job.id for _ in range(2) for job in jobs.submit_all([raftkv.NewJob("x", labels=labels)] * count)]
+    path = f"queues/{browser.until_listed('queues', name)['id']}/jobs?limit={limit}"
     pages = [browser.get(path)]
     while pages[-1]["next"]:
         pages.append(browser.get(f"{path}&after={pages[-1]['next']}"))
-    assert sorted(row["job"] for page in pages for row in page["items"]) == sorted(ids)
+    assert [row["job"] for page in pages for row in page["items"]] == ids[::-1]
 
 
 def test_how_many_jobs_have_failed(kv, browser):

@@ -6,12 +6,13 @@ A queue of `kv.queue` has items in place of jobs (queue_items.py). Both are list
 import asyncio
 import time
 from functools import partial
+from math import inf
 from typing import Final, Sequence
 
 from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
-from raftkv.client.recipes.jobs.listing import Listing, Snapshot
+from raftkv.client.recipes.jobs.listing import Listing, Snapshot, order_of
 from raftkv.client.recipes.jobs.model import (
     FAILED,
     QUEUED,
@@ -25,7 +26,8 @@ from raftkv.client.recipes.jobs.model import (
 )
 from raftkv.client.recipes.jobs.reason import reason
 from raftkv.client.recipes.jobs.state_index import INDEXED_STATES
-from raftkv.client.recipes.jobs.table import BATCH_JOBS_MAX, JobTable
+from raftkv.client.recipes.jobs.submitting import QUEUED_JOBS_MAX
+from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.results import KeyValue, RangeResult, range_result
 from raftkv.client.sansio.txn import Range
 from raftkv.errors import InvalidRequest, JobNotFound, KeyNotFound
@@ -247,32 +249,46 @@ async def _newest(call: RouteCall, prefix: bytes, found: _Page) -> bytes | None:
 
     Raises TimeoutError while their order is not known yet.
     """
-    revision, _, last_key = call.after.partition(b" ")
-    created = _cursor(revision)
+    revision, _, order = call.after.partition(b" ")
+    created, last_order = _cursor(revision), _cursor(order)
 
     async def read(wanted: Command) -> RangeResult:
         # Not in a transaction: that sorts all jobs if the store changes while the member builds their order.
         return range_result(await call.kv._read(wanted, False, None))
 
-    while True:
-        # The jobs of a batch have one create revision and are in key order, so a page can end among them.
-        limit = min(found.limit, DOCUMENTS_READ) + (BATCH_JOBS_MAX if last_key else 0)
-        before = created + 1 if last_key else created
+    async def read_newest(limit: int, before: int) -> RangeResult:
         wanted = newest(prefix + b"j/", limit, before=before, keys_only=False).command
         name = ("newest", call.caller, prefix, before, limit)
-        batch = await call.console.within(ORDER_TIMEOUT_S, name, partial(read, wanted))
-        if batch is None:
+        documents = await call.console.within(ORDER_TIMEOUT_S, name, partial(read, wanted))
+        if documents is None:
             raise TimeoutError
-        unseen = [each for each in batch.kvs if each.create_revision != created or each.key > last_key]
-        for document in unseen:
-            found.add(document)
-            created, last_key = document.create_revision, document.key
-            if found.is_full:
-                return b"%d %s" % (created, last_key)
-        if not batch.more:
+        return documents
+
+    # The jobs of a batch have one create revision. Only all of them together can be sorted by their order numbers, and
+    # a page can end among them.
+    before = created + 1 if last_order else created
+    while True:
+        limit = min(found.limit, DOCUMENTS_READ) + 1
+        documents = await read_newest(limit, before)
+        if documents.more and not _complete_revisions(documents):
+            documents = await read_newest(limit + QUEUED_JOBS_MAX, before)
+        complete = _complete_revisions(documents) or documents.kvs  # another program may create more keys at once
+        places = {(each.create_revision, order_of(each)): each for each in complete}
+        for place in sorted(places, reverse=True):
+            if place[1] != inf and (place[0] != created or place[1] < last_order):
+                found.add(places[place])
+                if found.is_full:
+                    return b"%d %d" % place
+        if not documents.more:
             return None
-        if not unseen:  # another program has created more keys at once than a batch has
-            last_key = b""
+        before = complete[-1].create_revision
+
+
+def _complete_revisions(documents: RangeResult) -> Sequence[KeyValue]:
+    """The documents without those of the last create revision, if that may have more."""
+    if not documents.more:
+        return documents.kvs
+    return [each for each in documents.kvs if each.create_revision != documents.kvs[-1].create_revision]
 
 
 def _row(job: Job) -> Json:

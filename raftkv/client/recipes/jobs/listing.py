@@ -218,7 +218,7 @@ class Listing:
             if last is None:
                 return found
             further = documents.kvs[-OVERLAP_JOBS:]
-            if len(found) == limit and all(_order_of(kv) > found[-1].order for kv in further):
+            if len(found) == limit and all(order_of(kv) > found[-1].order for kv in further):
                 return found
             if not complete and (page_jobs == PAGE_JOBS or len(documents.kvs) < page_jobs):
                 break  # no answer can hold this revision
@@ -234,7 +234,7 @@ class Listing:
         limit: int,
     ) -> list[Job]:
         """The first `limit` of `found` and of the wanted jobs in `documents`. Decodes no more of them than it needs."""
-        candidates = sorted((kv for kv in documents if state is None or state.encode() in kv.value), key=_order_of)
+        candidates = sorted((kv for kv in documents if state is None or state.encode() in kv.value), key=order_of)
         jobs = (job for kv in candidates for job in _matching([self._table.job_of(kv)], state, labels))
         # A job that was removed and submitted again between two pages is there twice.
         return _earliest({job.id: job for job in (*found, *islice(jobs, limit))}.values(), limit)
@@ -437,7 +437,7 @@ def _may_lack_entry(document: KeyValue) -> bool:
     return not is_marked(document.value) and b'"state": "succeeded", "workers": ' not in document.value[-60:]
 
 
-def _order_of(document: KeyValue) -> float:
+def order_of(document: KeyValue) -> float:
     """The order number of a job, without decoding it. Another key sorts last."""
     if found := _ORDER.search(document.value):
         return int(found[1])
