@@ -160,6 +160,8 @@ def submit(call: Call) -> None:
         if call.output != "json":  # a script has to know which lines need not be submitted again
             for submitted in error.details.get("submitted", ()):
                 write_line(submitted)
+        if error.may_have_happened and not job_id and len(new) > 1:
+            write_message("job", "further lines may have been submitted; with --id, a repetition doubles none")
         raise
     for job in found:
         if job.has_ended:

@@ -171,8 +171,9 @@ class Jobs(WorkQueue):
         A payload stands for a job without options.
 
         Returns them. Raises what `submit` raises. When an option, an id or a dependency is wrong, nothing is submitted.
-        The jobs are written in batches. If a later one fails, `details["submitted"]` of the error has the ids of the
-        jobs that are known to exist.
+        The jobs are written in batches. If a write fails, `details["submitted"]` of the error has the ids of the jobs
+        that are known to exist, and `details["unconfirmed"]` those of all others, in their order. Some of these may
+        exist if the error `may_have_happened`: submit them again with these ids, so that none is doubled.
         """
         return run(self._async.submit_all(jobs))
 

@@ -84,8 +84,7 @@ class Submitter:
         try:
             await self._write(jobs, stored)
         except RaftKVError as error:
-            if submitted := [job.id for job in made if job.id in stored]:
-                error.details = {**error.details, "submitted": submitted}
+            _name_jobs(error, [job.id for job in made], stored)
             raise
         return [stored[job.id] for job in made]
 
@@ -95,25 +94,27 @@ class Submitter:
         if stencil is None or stencil.names != names:
             stencil = self._stencil = Stencil(self._table, *names)
         drawn, when = os.urandom(ID_BYTES // 2).hex(), round(time(), 3)
-        tried = None
-        if len(payloads) == 1 and (order := self._take_next_order()):
-            tried = Draft(_ordered_id(order, drawn), payloads[0], order, when)
-            is_unchanged, advance = self._counting(order)
-            writes = *stencil.puts(tried), wake_workers(self._table.prefix), advance
-            done = await self._table.kv.txn().if_(is_unchanged).then(*writes).commit()
-            if done.succeeded:
-                self._counter, self._is_alone = order, True
-                return [stencil.job(tried, done.revision)]
-        first = await self._reserve(len(payloads))
-        drafts = [Draft(_ordered_id(order, drawn), text, order, when) for order, text in enumerate(payloads, first)]
-        if tried is not None:  # it keeps its id, because the condition also fails for a request that arrives twice
-            drafts = [tried._replace(order=first)]
+        drafts: list[Draft] = []
         stored: dict[str, Job] = {}
         try:
+            if len(payloads) == 1 and (order := self._take_next_order()):
+                drafts = [Draft(_ordered_id(order, drawn), payloads[0], order, when)]
+                is_unchanged, advance = self._counting(order)
+                writes = *stencil.puts(drafts[0]), wake_workers(self._table.prefix), advance
+                done = await self._table.kv.txn().if_(is_unchanged).then(*writes).commit()
+                if done.succeeded:
+                    self._counter, self._is_alone = order, True
+                    return [stencil.job(drafts[0], done.revision)]
+            first = await self._reserve(len(payloads))
+            if drafts:  # it keeps its id, because the condition also fails for a request that arrives twice
+                drafts = [drafts[0]._replace(order=first)]
+            else:
+                numbered = enumerate(payloads, first)
+                drafts = [Draft(_ordered_id(order, drawn), text, order, when) for order, text in numbered]
             await self._write_plain(_plain_batches(drafts), stencil, stored)
         except RaftKVError as error:
-            if stored:
-                error.details = {**error.details, "submitted": list(stored)}
+            ids = [draft.id for draft in drafts] or [os.urandom(ID_BYTES).hex() for _ in payloads]
+            _name_jobs(error, ids, stored)
             raise
         return list(stored.values())
 
@@ -298,6 +299,12 @@ class Submitter:
 
 _set: Final = object.__setattr__
 """Changes a new job that nobody else has seen yet. A copy for each step would double the time that a job takes here."""
+
+
+def _name_jobs(error: RaftKVError, ids: Sequence[str], stored: dict[str, Job]) -> None:
+    """Add to the error of a write which jobs exist, and the ids with which the others can be submitted again."""
+    submitted, unconfirmed = [each for each in ids if each in stored], [each for each in ids if each not in stored]
+    error.details = {**error.details, "submitted": submitted, "unconfirmed": unconfirmed}
 
 
 def _ordered_id(order: int, drawn: str) -> str:

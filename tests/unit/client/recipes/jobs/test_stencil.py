@@ -1,6 +1,7 @@
 """Jobs without options are written as all others, and only once."""
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -9,8 +10,8 @@ from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.stencil import Draft, Stencil
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.sansio.txn import Put
-from raftkv.errors import NoSpace
-from raftkv.wire.commands import TXN
+from raftkv.errors import DeadlineExceeded, NoSpace
+from raftkv.wire.commands import INCREMENT, TXN
 
 TEXTS = ["", "x", '100% "id": "" "when": 1 %(id)s \\', "ä\n\0\udc80😀"]
 
@@ -73,8 +74,30 @@ async def test_a_batch_that_overtakes_the_one_before_waits_for_its_turn(monkeypa
     if fails:
         with pytest.raises(NoSpace) as raised:
             await kv.jobs("jobs").submit_all(payloads)
-        assert await other.list() == [] and "submitted" not in raised.value.details
+        assert await other.list() == [] and raised.value.details["submitted"] == []
         return
     submitted = await kv.jobs("jobs").submit_all(payloads)
     assert [job.payload for job in submitted] == payloads and await other.list() == submitted
     assert sorted(submitted, key=lambda job: (job.revision, job.id)) == submitted
+
+
+@pytest.mark.parametrize("lost", [1, 2, 3])
+@pytest.mark.parametrize("labels", [None, {"a": "b"}])
+async def test_unconfirmed_jobs_can_be_submitted_again(monkeypatch, cluster, kv, labels, lost):
+    bind, writes = kv._kv_engine.bind, itertools.count(1)
+
+    async def lose_an_answer(command, *rest):
+        is_lost = command[0] in (TXN, INCREMENT) and next(writes) == lost
+        answer = await bind()(command, *rest)
+        if is_lost:
+            raise DeadlineExceeded("no answer", may_have_happened=True)
+        return answer
+
+    monkeypatch.setattr(kv._kv_engine, "bind", lambda: lose_an_answer)
+    payloads = [str(number) for number in range(600)]
+    with pytest.raises(DeadlineExceeded) as raised:
+        await kv.jobs("jobs").submit_all(NewJob(payload, labels=labels) for payload in payloads)
+    details, other = raised.value.details, cluster.connect().jobs("jobs")
+    rest = zip(payloads[len(details["submitted"]) :], details["unconfirmed"], strict=True)
+    await other.submit_all(NewJob(payload, job_id=job_id, labels=labels) for payload, job_id in rest)
+    assert [job.payload for job in await other.list()] == payloads
