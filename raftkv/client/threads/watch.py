@@ -8,6 +8,7 @@ streams. Both fill `_batches`. It imports little, because the command line waits
 
 from abc import ABC, abstractmethod
 from collections import deque
+from contextlib import suppress
 from time import monotonic, sleep
 from typing import Any, Callable, Final, Iterator, Self
 
@@ -74,8 +75,10 @@ class Watch(ABC):
         self.close()
 
     def __del__(self) -> None:
-        if self._closed is None:
-            self._release()
+        # An exception out of a signal handler can end `__init__` anywhere. Nothing is open yet then.
+        with suppress(AttributeError):
+            if self._closed is None:
+                self._release()
 
     def started(self) -> None:
         """Wait until a member serves the watch: all later changes will be received.

@@ -19,6 +19,8 @@ import pytest
 
 import raftkv
 import raftkv.client
+from raftkv.client.recipes.base.claims import SharedLease
+from raftkv.client.threads.watch import NativeWatch
 
 LIBRARY = str(Path(raftkv.client.__file__).parent)
 
@@ -237,3 +239,15 @@ def test_what_an_interrupted_program_held_is_not_kept_alive(cluster, kept, holde
                 break
     assert place > 30
     assert len(stays) <= 3, f"only between the call of __exit__ and its first `try`, not at {stays}"
+
+
+@pytest.mark.parametrize(
+    ("kind", "attributes"), [(NativeWatch, {}), (NativeWatch, {"_closed": None}), (SharedLease, {})]
+)
+def test_an_object_whose_construction_was_interrupted_ends_quietly(monkeypatch, kind, attributes):
+    reported = []
+    monkeypatch.setattr(sys, "unraisablehook", reported.append)
+    made = kind.__new__(kind)
+    vars(made).update(attributes)
+    del made
+    assert reported == []

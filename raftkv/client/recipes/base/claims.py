@@ -50,7 +50,7 @@ class SharedLease:
         self.tokens: set[tuple[str, Revision]] = set()  # with the id of the job: claims of one batch share a token
 
     def __del__(self) -> None:
-        lease = self._current.get(os.getpid())
+        lease = getattr(self, "_current", {}).get(os.getpid())  # `__init__` may have been interrupted
         if lease is not None and lease.is_own and not self.tokens:
             lease.kept._drop()
 
