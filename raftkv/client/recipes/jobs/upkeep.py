@@ -7,7 +7,7 @@ older leader. `NAME/tended` has the time of the last upkeep by a worker. That is
 causes an additional upkeep. What has to be done is decided by keys and leases alone.
 
 Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys
-that belong to them (table.py).
+that belong to them (keys.py).
 """
 
 import json
