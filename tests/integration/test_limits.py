@@ -8,6 +8,7 @@ answering others.
 
 import base64
 import contextlib
+import functools
 import gzip
 import http.client
 import itertools
@@ -663,11 +664,17 @@ def _(node):
     puts = [put(2 * number + 1) for number in range(100)]
     read = prefixed(rpc.RangeRequest(key=b"k").SerializeToString())
     reads = [head(2 * number + 1, b"/etcdserverpb.KV/Range") + body(2 * number + 1, read) for number in range(100)]
-    for calls, name in ((puts, "pending_writes_max"), (reads, "pending_reads_max")):
+
+    def are_too_many(calls):
         with raw(node) as connection:
             connection.sendall(GREETING + b"".join(calls))
-            assert b"etcdserver: too many requests" in read_all(connection, seconds=0.3)
-        assert f"({name} is 50)" in node.daemon.log_text()
+            return b"etcdserver: too many requests" in read_all(connection, seconds=0.3)
+
+    for calls, name in ((puts, "pending_writes_max"), (reads, "pending_reads_max")):
+        # A member parses a connection's calls in slices of time, and answers between them. If it is descheduled in a
+        # slice, fewer than 50 calls are in progress at once, and it rightly serves all. So the burst is repeated.
+        wait_until(functools.partial(are_too_many, calls), f"a burst that exceeds {name}")
+        wait_until(lambda name=name: f"({name} is 50)" in node.daemon.log_text(), "the limit in the log")
     assert call(node, "KV/Put", rpc.PutRequest(key=b"k"))[0] == "OK"
 
 
