@@ -17,6 +17,8 @@
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 | `back/`, `counted/` | see workers.py and failures.py |
+| `raftkv.drained/MACHINE` | the machine starts no job of this queue |
+| `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see fleet/records.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
 version 0.3.0 neither write nor read `u`: they hold up no job, and they do not wait for the worker before them.
@@ -55,6 +57,9 @@ class JobKeys:
 
     def delay_key(self, job_id: str) -> bytes:
         return self.prefix + b"d/" + job_id.encode()
+
+    def drained_key(self, machine: str) -> bytes:
+        return self.prefix + b"raftkv.drained/" + machine.encode()
 
     def claims_prefix(self, job_id: str) -> bytes:
         return self.prefix + b"c/" + job_id.encode() + b"/"

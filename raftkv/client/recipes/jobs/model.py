@@ -72,6 +72,10 @@ LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
         *("returns", "unmet", "follows", "retry_timed_out", "progress_limit", "keep_failed", "priority_before"),
         *("resources", "failed_on"),
     ),
+    "raftkv++": (
+        "tenant",
+        "priority_class",
+    ),
 }
 
 _QUEUE_NAME: Final = re.compile(rb"\d{10}/\d{20}/.", re.DOTALL)
@@ -129,6 +133,8 @@ class Job:
     priority_before: int | None = None
     resources: dict[str, Any] = field(default_factory=dict)
     failed_on: list[str] = field(default_factory=list)
+    tenant: str = ""
+    priority_class: str = ""
 
     def json(self) -> Any:
         """The payload, parsed as JSON, such as the dict that was submitted. Raises ValueError if it is not JSON."""
@@ -137,6 +143,11 @@ class Job:
     @property
     def has_ended(self) -> bool:
         return self.state in ENDED
+
+    @property
+    def owner(self) -> str:
+        """Whom the job belongs to: its `tenant`, or else the user who has submitted it. Empty if it has neither."""
+        return self.tenant or (self.history[0].get("user", "") if self.history else "")
 
     @property
     def has_run(self) -> bool:
