@@ -81,6 +81,9 @@ def parse_args(
                 values[option.name] = no_value(option, inline)
                 continue
             if inline is None:
+                if arguments and arguments[0] in option.bare_in and not is_value(option, words[position:]):
+                    values[option.name] = None
+                    continue
                 if position == len(words):
                     raise UsageError(f"{option.name} needs a value ({option.metavar})")
                 inline = words[position]
@@ -91,6 +94,15 @@ def parse_args(
 
 def is_option(word: str) -> bool:
     return len(word) > 1 and word[0] == "-" and not word[1].isdigit()
+
+
+def is_value(option: Option, following: Sequence[str]) -> bool:
+    """Whether the next word is a value of the option."""
+    try:
+        option.convert(following[0])
+    except (ValueError, IndexError):
+        return False
+    return True
 
 
 def option_table(options: Sequence[Option]) -> dict[str, Option]:

@@ -34,6 +34,8 @@ class Option(NamedTuple):
     short: str = ""
     convert: Callable[[str], Any] = str
     """Converts the text. Raises ValueError with the end of a sentence that starts with "--option VALUE"."""
+    bare_in: tuple[str, ...] = ()
+    """The actions after which its value can be left out. Then the value is None."""
 
     def of(self, actions: str) -> "Option":
         """The same option, with a help that names the actions that have it."""

@@ -20,6 +20,7 @@ from raftkv.errors import FencingTokenStale, JobNotFound, JobState, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
+from raftkv_cli.commands.job_machines import drain, reinstate, workers
 from raftkv_cli.held_command import Outcome, data_variables, is_runnable
 from raftkv_cli.holding import (
     LEFTOVERS,
@@ -107,6 +108,13 @@ def duration(text: str) -> float:
     return seconds
 
 
+def not_empty(text: str) -> str:
+    """An empty name is usually an unset variable."""
+    if not text:
+        raise ValueError("is empty")
+    return text
+
+
 def duration_option(name: str, text: str) -> Option:
     return Option(name, text, "DURATION", convert=duration)
 
@@ -143,6 +151,8 @@ def submit(call: Call) -> None:
         "workers": call.number("--workers", 1),
         "labels": labels(call),
         "resources": resources(call),
+        "tenant": call.text("--tenant"),
+        "priority_class": call.text("--class"),
         "hold": call.flag("--hold"),
         "retry_timed_out": call.flag("--retry-timed-out"),
         "needs": call.parts("--needs"),
@@ -180,9 +190,17 @@ def run_again(call: Call, job_id: str) -> str:
 
 
 def list_(call: Call) -> None:
-    found = jobs_of(call).list(state=call.options.get("--state"), labels=labels(call), limit=call.number("--limit"))
+    found = jobs_of(call).list(**filters(call), limit=call.number("--limit"))
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
-    call.show(map(asdict, found), table=(headings, map(table_row, found)))
+    documents = (asdict(job) | {"owner": job.owner} for job in found)
+    if any(job.owner for job in found):  # the last column, so that scripts find the others where they were
+        call.show(documents, table=((*headings, "owner"), ((*table_row(job), job.owner) for job in found)))
+    else:
+        call.show(documents, table=(headings, map(table_row, found)))
+
+
+def filters(call: Call) -> dict[str, Any]:
+    return {"state": call.options.get("--state"), "labels": labels(call), "owner": call.options.get("--owner")}
 
 
 def table_row(job: Job) -> tuple[str, ...]:
@@ -206,13 +224,14 @@ def show(call: Call) -> None:
     jobs = jobs_of(call)
     job, why = jobs.show(call.arguments["ID"]), jobs.explain(call.arguments["ID"])
     if call.output == "json":
-        write_json(asdict(job) | {"why": why})
+        write_json(asdict(job) | {"why": why, "owner": job.owner})
         return
     write_line(f"{job.id} {job.state}, attempt {job.attempt} of {job.attempts_max}")
     if why and job.has_ended and job.state != "succeeded" and not job.every:
         why = f"{why} {run_again(call, job.id)}."
     waits = situation(job) if job.state == "submitted" else ""
     rows = {"waits": waits, "why": why, "progress": job.progress, "link": job.link}
+    rows |= {"owner": job.owner, "class": job.priority_class}
     rows |= {"result": job.result, "error": job.error}
     for name, text in rows.items():
         if text:
@@ -338,12 +357,12 @@ def nack(call: Call) -> None:
 
 
 def change(call: Call) -> int:
-    """cancel, release, retry or remove: one job, or all with --state and --label. Exit code 3 if there is none."""
-    action, chosen_by = call.arguments["ACTION"], {"--state", "--label"} & call.options.keys()
+    """cancel, release, retry or remove: one job, or all that the options choose. Exit code 3 if there is none."""
+    action, chosen_by = call.arguments["ACTION"], {"--state", "--label", "--owner"} & call.options.keys()
     if bool(chosen_by) == ("ID" in call.arguments):
-        raise UsageError(f"{action} needs either ID, or --state or --label for all such jobs")
+        raise UsageError(f"{action} needs either ID, or --state or --label or --owner for all such jobs")
     if chosen_by:
-        changed = jobs_of(call).change_all(action, state=call.options.get("--state"), labels=labels(call))  # type: ignore[arg-type]
+        changed = jobs_of(call).change_all(action, **filters(call))  # type: ignore[arg-type]
         call.show(changed, changed)
         return exit_codes.OK if changed else exit_codes.NOT_FOUND
     job: Job | None = getattr(jobs_of(call), action)(call.arguments["ID"])
@@ -366,28 +385,6 @@ def show_state(call: Call, job: Job) -> None:
 def pause(call: Call) -> None:
     """pause or resume: the whole queue."""
     getattr(jobs_of(call), call.arguments["ACTION"])()
-    call.show_ok()
-
-
-def workers(call: Call) -> None:
-    found = jobs_of(call).workers()
-    rows = [
-        (
-            worker.name,
-            "set aside" if worker.is_set_aside else "busy" if worker.jobs else "idle",
-            worker.failures,
-            ",".join(worker.jobs),
-            ",".join(f"{name}={value}" for name, value in worker.resources.items()),
-        )
-        for worker in found
-    ]
-    call.show(
-        [worker._asdict() for worker in found], table=(("worker", "state", "failures", "jobs", "resources"), rows)
-    )
-
-
-def reinstate(call: Call) -> None:
-    jobs_of(call).reinstate(call.arguments["WORKER"])
     call.show_ok()
 
 
@@ -419,10 +416,11 @@ ACTIONS = {
         options=(
             *("--id", "--priority", "--attempts", "--workers", "--label", "--hold"),
             *("--after", "--at", "--needs", "--follows", "--lines", "--retry-timed-out", "--resources", *DURATIONS),
+            *("--tenant", "--class"),
         ),
         command=True,
     ),
-    "list": Action(list_, options=("--state", "--label", "--limit")),
+    "list": Action(list_, options=("--state", "--label", "--owner", "--limit")),
     "show": Action(show, ("ID",)),
     "claim": Action(
         claim, options=("--wait", CONFLICT.name, "--ttl", "--grace", LEFTOVERS.name, "--resources"), command=True
@@ -432,13 +430,14 @@ ACTIONS = {
     "fail": Action(fail, ("ID", "TOKEN"), ("ERROR",), options=("--no-retry",)),
     "nack": Action(nack, ("ID", "TOKEN"), options=("--delay",)),
     **{
-        name: Action(change, (), ("ID",), options=("--state", "--label"))
+        name: Action(change, (), ("ID",), options=("--state", "--label", "--owner"))
         for name in ("cancel", "release", "retry", "remove")
     },
     "prioritize": Action(prioritize, ("ID", "PRIORITY")),
     "pause": Action(pause),
     "resume": Action(pause),
     "workers": Action(workers),
+    "drain": Action(drain, ("MACHINE",), options=("--wait", "--reason")),
     "reinstate": Action(reinstate, ("WORKER",)),
     "watch": Action(watch, (), ("ID",)),
     "wait": Action(wait, ("ID",)),
@@ -459,18 +458,18 @@ VERB = Verb(
         "An outdated token is refused. wait ID waits for the end of a job, and prints its result; exit code 1: "
         "it has not succeeded. pause starts no more jobs of the queue until resume. workers lists the workers, and "
         "which machines are set aside because jobs have failed there and then succeeded elsewhere; "
-        "reinstate WORKER gives one jobs again."
+        "drain MACHINE lets a machine finish its jobs and start no more; reinstate WORKER gives either jobs again."
     ),
     actions=ACTIONS,
     arguments=(
         Argument(
             "ACTION",
             "submit, list, show, claim, heartbeat, complete, fail, nack, cancel, release, retry, remove, prioritize, "
-            "watch, wait, pause, resume, workers or reinstate",
+            "watch, wait, pause, resume, workers, drain or reinstate",
         ),
         Argument(
             "NAME",
-            "submit: the payload (- reads standard input); reinstate: a worker; others: the id of the job",
+            "submit: the payload (- reads standard input); drain, reinstate: a machine; others: the id of the job",
             required=False,
         ),
         Argument(
@@ -481,7 +480,7 @@ VERB = Verb(
         Argument("MORE", "heartbeat: progress; complete: result; fail: error message", required=False),
     ),
     options=(
-        Option("--queue", "name of the job queue (default jobs)", "NAME"),
+        Option("--queue", "name of the job queue (default jobs); drain, reinstate: also several, as A,B", "NAME"),
         Option("--worker", "name of this worker in the history (default host:pid)", "NAME"),
         Option("--id", "submit: id of the job; submitting the same id again does not create a second job", "ID"),
         Option("--priority", "submit: jobs with a larger priority run first (default 0)", "NUMBER", convert=PRIORITY),
@@ -512,6 +511,15 @@ VERB = Verb(
             "submit: labels of the job; list, cancel, release, retry, remove: all jobs with these labels",
             "NAME=VALUE,...",
         ),
+        Option(
+            "--tenant",
+            "submit: the owner of the job; with users, the user (default) or one of its roles",
+            "NAME",
+            convert=not_empty,
+        ),
+        Option("--class", "submit: the job's priority class in the pool of its worker", "NAME", convert=not_empty),
+        Option("--owner", "list, cancel, release, retry, remove: all jobs of this owner", "NAME", convert=not_empty),
+        Option("--reason", "drain: why; `workers` and the console show it", "TEXT"),
         Option("--hold", "submit: keep the job on hold until `release ID`"),
         duration_option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d"),
         Option(
@@ -544,7 +552,10 @@ VERB = Verb(
             "STATE",
             convert=OneOf(*STATES),
         ),
-        WAIT.of("claim"),
+        WAIT._replace(
+            help=f"claim: {WAIT.help}; drain: wait until the machine has no job, and SECONDS can be left out",
+            bare_in=("drain",),
+        ),
         CONFLICT,
         ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim"),
         grace_option("the claim is lost").of("claim"),
@@ -559,6 +570,7 @@ VERB = Verb(
         ("raftkv job submit train --resources gpu=a100 --run-limit 2h --retry-timed-out", "for workers that have one"),
         ("raftkv job submit --lines --label run=7 < commands.txt", "a job for each line"),
         ("raftkv job retry --state failed --label run=7", "runs all of them again that have failed"),
+        ("raftkv job drain gpu-7 --wait --reason 'new driver'", "returns when the machine has finished its jobs"),
         ("raftkv job watch 1f00c0de", "prints each change until the job has ended"),
         ("raftkv job wait merge && ./deploy.sh", "only if the job has succeeded"),
     ),

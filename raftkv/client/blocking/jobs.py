@@ -7,6 +7,7 @@ from typing import Callable, Iterable, Iterator, Mapping, Sequence, cast
 from raftkv.client.blocking.claims import Hold, WorkQueue
 from raftkv.client.recipes.base.adapter import iterate, run
 from raftkv.client.recipes.jobs.bulk import Action
+from raftkv.client.recipes.jobs.drain import DrainedMachine
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.jobs.model import Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
@@ -134,13 +135,16 @@ class Jobs(WorkQueue):
         retry_timed_out: bool = False,
         progress_limit: float = 0.0,
         resources: Mapping[str, object] | None = None,
+        tenant: str = "",
+        priority_class: str = "",
     ) -> Job:
         """Submit a job. It is queued at once, unless it has to wait for something.
 
         `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.json()`.
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
         options. Raises InvalidRequest, also when another job has that id or `needs` names a recurring job, or
-        JobNotFound when there is no job with an id in `needs` or `follows`.
+        JobNotFound when there is no job with an id in `needs` or `follows`. Raises PermissionDenied when `tenant` is
+        neither the user nor one of its roles.
         """
         return run(
             self._async.submit(
@@ -162,6 +166,8 @@ class Jobs(WorkQueue):
                 retry_timed_out=retry_timed_out,
                 progress_limit=progress_limit,
                 resources=resources,
+                tenant=tenant,
+                priority_class=priority_class,
             )
         )
 
@@ -209,20 +215,27 @@ class Jobs(WorkQueue):
         return run(self._async.explain(job_id))
 
     def list(
-        self, *, state: State | None = None, labels: Mapping[str, str] | None = None, limit: int = 0
+        self,
+        *,
+        state: State | None = None,
+        labels: Mapping[str, str] | None = None,
+        owner: str | None = None,
+        limit: int = 0,
     ) -> builtins.list[Job]:
-        """The jobs in the order of submission, optionally only those in `state` and with all of `labels`.
+        """The jobs in the order of submission, optionally only those in `state`, with all of `labels`, and of `owner`.
 
         With `limit`, only so many, the first ones. Raises InvalidRequest.
         """
-        return run(self._async.list(state=state, labels=labels, limit=limit))
+        return run(self._async.list(state=state, labels=labels, owner=owner, limit=limit))
 
-    def scan(self, *, state: State | None = None, labels: Mapping[str, str] | None = None) -> Iterator[Job]:
+    def scan(
+        self, *, state: State | None = None, labels: Mapping[str, str] | None = None, owner: str | None = None
+    ) -> Iterator[Job]:
         """Yield the jobs that `list` returns, page by page and in any order, for queues that do not fit into memory.
 
         Raises InvalidRequest.
         """
-        return iterate(self._async.scan(state=state, labels=labels))
+        return iterate(self._async.scan(state=state, labels=labels, owner=owner))
 
     def remove(self, job_id: str) -> None:
         """Delete a job that has ended. Raises JobNotFound, or JobState when it has not ended.
@@ -232,14 +245,19 @@ class Jobs(WorkQueue):
         run(self._async.remove(job_id))
 
     def change_all(
-        self, action: Action, *, state: State | None = None, labels: Mapping[str, str] | None = None
+        self,
+        action: Action,
+        *,
+        state: State | None = None,
+        labels: Mapping[str, str] | None = None,
+        owner: str | None = None,
     ) -> Sequence[str]:
-        """Cancel, release, retry or remove all jobs in `state` and with all of `labels` for which that is possible.
+        """Cancel, release, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
-        Returns their ids, in the order of submission. Raises InvalidRequest, also without `state` and `labels`.
+        Returns their ids, in the order of submission. Raises InvalidRequest, also without any filter.
         """
-        return run(self._async.change_all(action, state=state, labels=labels))
+        return run(self._async.change_all(action, state=state, labels=labels, owner=owner))
 
     def prioritize(self, job_id: str, priority: int) -> Job:
         """Give a job another priority. For a running one it holds from its next attempt on.
@@ -267,8 +285,29 @@ class Jobs(WorkQueue):
         run(self._async._expect_back(job_id, token))
 
     def reinstate(self, worker: str) -> None:
-        """Let the machine of a worker that was set aside claim jobs again, as after its repair."""
+        """Let the machine of a worker that was drained or set aside claim jobs again, as after its repair."""
         run(self._async.reinstate(worker))
+
+    def drain(self, machine: str, *, reason: str = "") -> bool:
+        """Let a machine start no more jobs of this queue until `reinstate`, also after its restart.
+
+        Its running jobs go on. `machine` is the name of a worker, with or without `:NUMBER`. `reason` is shown with it.
+        Returns False, and logs a warning, if the queue has no worker there: the machine is down, or its name is
+        misspelled. It is drained all the same. Raises InvalidRequest for an empty name.
+        """
+        return run(self._async.drain(machine, reason=reason))
+
+    def wait_drained(self, machine: str, timeout: float | None = None) -> None:
+        """Wait through any outage until a drained machine has no job of this queue.
+
+        Raises NotAcquired after `timeout` seconds (None: no limit), and JobState if the machine is not drained, or is
+        reinstated meanwhile.
+        """
+        run(self._async.wait_drained(machine, timeout))
+
+    def drained(self) -> Sequence[DrainedMachine]:
+        """The drained machines by name, also those that have no worker now."""
+        return run(self._async.drained())
 
     def is_paused(self) -> bool:
         """Whether the queue is paused."""

@@ -186,7 +186,7 @@ class _Page:
         self._deadline = self._deadline or time.monotonic() + PAGE_S
         if job is None or (self.state is not None and job.state != self.state):
             return
-        texts = (job.id, job.payload, job.error, job.progress, job.result, *job.owners, *job.labels.values())
+        texts = (job.id, job.owner, job.payload, job.error, job.progress, job.result, *job.owners, *job.labels.values())
         if not self.search or any(self.search in text.casefold() for text in texts):
             self.rows.append(_row(job))
 
@@ -297,6 +297,7 @@ def _row(job: Job) -> Json:
         "job": readable(job.id.encode()),
         "id": to_id(job.id.encode()),
         "state": job.state,
+        "owner": job.owner or None,
         "submitted": job.history[0]["when"] if job.history else None,
         "started": started[-1]["when"] if started else None,
         "ended": job.history[-1]["when"] if job.has_ended and job.history else None,
@@ -325,6 +326,7 @@ async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
         "payload": job.payload,
         "result": job.result,
         "labels": job.labels,
+        "priority_class": job.priority_class or None,
         "run_limit_s": job.run_limit or None,
         "workers": job.workers,
         "resources": job.resources,

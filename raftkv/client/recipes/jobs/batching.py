@@ -17,6 +17,7 @@ from raftkv.client.recipes.jobs.model import Job
 from raftkv.client.recipes.jobs.read_ahead import Partition, ReadAhead
 from raftkv.client.recipes.jobs.table import Attempt, Change, JobTable, Written
 from raftkv.client.results import KeyValue, RangeResult
+from raftkv.client.sansio.txn import Compare
 from raftkv.common.units import Revision
 from raftkv.errors import InvalidRequest, NoSpace, OutcomeUnknown, RaftKVError
 
@@ -64,6 +65,8 @@ class Slots(Protocol):
 
 class Claims(Protocol):
     """What a batch needs of JobClaimer."""
+
+    is_not_drained: Compare
 
     def claim_of(self, job: Job, lease: LeaseHandle) -> tuple[Change, bytes]: ...
 
@@ -189,7 +192,7 @@ class Batcher:
                 part.is_done = True
 
     async def _exchange(self, parts: Sequence[_Part]) -> bool:
-        """One transaction. False if it has done nothing, because the queue is paused or has a more urgent job."""
+        """One transaction. False if it has done nothing, because of a pause, a drain or a more urgent job."""
         reporting = [part for part in parts if part.end is not None]
         ends = [part.end for part in parts if part.end is not None]
         if self._ahead is not None and (self._ahead.has_ended or self._is_stopped()):
@@ -212,7 +215,7 @@ class Batcher:
             try:
                 written = await self._table.write_batch(
                     [*ends, *(change for change, _ in claims)],
-                    *(ahead.conditions if claims else ()),
+                    *((*ahead.conditions, self._claims.is_not_drained) if claims else ()),
                     also=ahead.reads(self._size),
                 )
             except RaftKVError as error:

@@ -50,6 +50,8 @@ class QueueView(NamedTuple):
     """The resources of the jobs that this worker has passed, because it does not have them."""
     is_outranked: bool
     """Whether many of those jobs may have a higher priority than these."""
+    is_drained: bool
+    """This machine starts no job (drain.py)."""
 
     @property
     def is_for_any(self) -> bool:
@@ -96,11 +98,12 @@ class SkippedJobs:
 class JobChoice(EntryChoice):
     """The choices of one worker."""
 
-    def __init__(self, table: JobTable, resources: Mapping[str, Any], failures_key: bytes) -> None:
+    def __init__(self, table: JobTable, resources: Mapping[str, Any], failures_key: bytes, drained_key: bytes) -> None:
         super().__init__(table.prefix)
         self._table = table
         self._resources = resources
         self._failures_key = failures_key
+        self._drained_key = drained_key
         self.kinds = QueuedKinds(table)
         self._tidy = Deadline(TIDY_S)
         self._prefix = table.prefix + b"q/"
@@ -153,7 +156,7 @@ class JobChoice(EntryChoice):
         """
         start = b"" if from_start else self._start
         kv, likely = self._table.kv, self.take(self._jobs_read)
-        own = (self._table.prefix + LAST_UPKEEP_KEY, self._table.paused_key, self._failures_key)
+        own = (self._table.prefix + LAST_UPKEEP_KEY, self._table.paused_key, self._failures_key, self._drained_key)
         reads = [*map(Get, own), *self._reads_of(likely)]
         # The write that wakes a coordinator has usually queued one job. Its document saves a further request.
         is_guessing = bool(from_start and woken_at) and kv._finds_changes_quickly
@@ -167,7 +170,7 @@ class JobChoice(EntryChoice):
             .else_(*reads, page(self._prefix, limit=QUEUED_READ))
         )
         done = await read_since(kv, txn, woken_at)
-        last_upkeep, paused, failures, *found = ranges_of(done)
+        last_upkeep, paused, failures, drained, *found = ranges_of(done)
         just_written = found.pop(len(likely)).kvs if is_guessing else []
         documents, (first, *behind) = found[: len(likely)], found[len(likely) :]
         others = [*self._others] if done.succeeded and start else []
@@ -195,7 +198,9 @@ class JobChoice(EntryChoice):
         count = failures_in(failures.kvs[0]) if failures.kvs else 0
         last = last_upkeep.kvs[0] if last_upkeep.kvs else None
         is_outranked = not self._first.startswith(self._passed_priority)
-        return QueueView(queued, shared, job, last, done.revision, bool(paused.kvs), count, others, is_outranked)
+        return QueueView(
+            queued, shared, job, last, done.revision, bool(paused.kvs), count, others, is_outranked, bool(drained.kvs)
+        )
 
     async def _read_on(
         self, found: RangeResult, skipped: SkippedJobs, others: list[Mapping[str, Any]], *, wants_all_kinds: bool

@@ -12,6 +12,7 @@ and either confirms the end of its work or loses its lease.
 """
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, Sequence
 
@@ -25,6 +26,7 @@ from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.batching import Batcher, StartedJob
 from raftkv.client.recipes.jobs.choice import JobChoice, QueueView, SkippedJobs
+from raftkv.client.recipes.jobs.drain import drained_among
 from raftkv.client.recipes.jobs.failures import FAILURES_MAX
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job, unpack_job
 from raftkv.client.recipes.jobs.read_ahead import starts_in_batch
@@ -33,9 +35,9 @@ from raftkv.client.recipes.jobs.upkeep import Upkeep
 from raftkv.client.recipes.jobs.work_call import WorkCall, claiming_for, is_claiming_stopped
 from raftkv.client.recipes.jobs.workers import Wanted, WorkerTable
 from raftkv.client.results import KeyValue
-from raftkv.client.sansio.txn import Compare, Delete, Get, Put, missing
+from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, Put, missing
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted, NotAcquired, RequestTooLarge, ValueTooLarge
+from raftkv.errors import Compacted, NoSpace, NotAcquired, RequestTooLarge, ValueTooLarge
 
 RACES_MAX: Final = 20
 """A claim with a timeout of 0 gives up after so many failed tries."""
@@ -45,6 +47,8 @@ COMPARED_MAX: Final = 100
 """A transaction has a limited number of comparisons. Each further worker also writes the compared document."""
 ASIDE_POLL_S: Final = 5.0
 """How often a worker whose machine is set aside checks whether that is still so."""
+DRAINED_POLL_S: Final = 2.0
+"""How often a worker whose machine is drained checks whether it was stopped."""
 PATIENCE_S: Final = 5.0
 """How long a worker waits for others although there seem to be too few: those between two jobs may not be counted."""
 
@@ -79,7 +83,10 @@ class JobClaimer:
         self._worker_name = worker_name
         self._default_names: dict[int, str] = {}
         """By process id. Each claim needs the name three times, and that of the host costs a system call."""
-        self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker))
+        self._drained_key = table.drained_key(job_model.machine_of(self.worker))
+        self.is_not_drained = missing(self._drained_key)
+        """A condition of every claim."""
+        self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker), self._drained_key)
         self.has_failures = False
         """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
         self.held: dict[tuple[str, Revision], Held] = {}
@@ -122,6 +129,11 @@ class JobClaimer:
             _check_not_stopped()  # a later stop writes the wake-up key after this read, which ends the wait below
             queued = [] if view.is_paused else view.queued
             self.has_failures = view.failures > 0
+
+            if view.is_drained:
+                await self._wait_while_drained(idle, view)
+                skipped.clear()
+                continue
 
             # A machine on which job after job fails claims only what no other machine can do, for a while.
             if view.failures >= FAILURES_MAX and await self._leave_if_set_aside(idle, view, skipped):
@@ -227,6 +239,19 @@ class JobClaimer:
                 is_worked_on = True
         return is_worked_on
 
+    async def _wait_while_drained(self, idle: IdleWorker, view: QueueView) -> None:
+        """Wait for a while, or until this machine is reinstated. Raises NotAcquired after the deadline."""
+        self.choice.forget()
+        was_idle = idle.is_counted
+        await idle.leave()  # otherwise it would be woken for jobs that it does not claim
+        if was_idle and view.queued:
+            with suppress(NoSpace):  # the coordinator also polls while jobs stay queued
+                await self._kv.txn().then(wake_workers(self._prefix)).commit()  # it may have been woken for one of them
+        if idle.deadline.has_passed:
+            raise NotAcquired(f"{job_model.machine_of(self.worker)} is drained: `reinstate` lets it claim jobs again")
+        until = idle.deadline.at_most(DRAINED_POLL_S)
+        await wait_keys(self._kv, [self._drained_key], until="deleted", deadline=until, lease=idle.lease)
+
     async def _leave_if_set_aside(self, idle: IdleWorker, view: QueueView, skipped: SkippedJobs) -> bool:
         """If this machine is set aside, skip the jobs that others can do, and wait for a while if none is left.
 
@@ -285,7 +310,8 @@ class JobClaimer:
         key = self._new_claim_key(job, lease)
         owners = [claim.value.decode(errors="replace") for claim in claims]
         begun = job.begun([*owners, self.worker], self.worker)
-        conditions = [*more_conditions, missing(self._table.paused_key), *map(is_claim, claims[:COMPARED_MAX])]
+        conditions = [*more_conditions, missing(self._table.paused_key), self.is_not_drained]
+        conditions += map(is_claim, claims[:COMPARED_MAX])
         if not claims:  # otherwise `_join` has checked it, apart from these claims
             conditions.append(self._table.is_nobody_at_work(job.id))
         try:
@@ -361,11 +387,12 @@ class JobClaimer:
         job_id = self.choice.id_of(entry.key)
         at_work_keys = page(self._table.at_work_prefix(job_id), keys_only=True)
         reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id)), at_work_keys]
+        reads.append(page(self._table.drained_key(""), keys_only=True))
         done = await self._kv.txn().then(*presence, *worker_counts(self._prefix), *reads).commit()
         keys = sum(found.count for found in ranges_of(done)[: -len(reads)])
         workers: int | None = None
         while True:
-            documents, found, at_work = ranges_of(done)[-len(reads) :]
+            documents, found, at_work, drains = ranges_of(done)[-len(reads) :]
             job = unpack_job(documents.kvs[0]) if documents.kvs else None
             if job is None or job.state != QUEUED:
                 return None
@@ -374,8 +401,16 @@ class JobClaimer:
             if (earlier or at_work.more) and await self._is_still_worked_on(job, claims):
                 skipped.add_one(entry.key)
                 return None
+            drained = drained_among(self._table, drains.kvs)
+            if job_model.machine_of(self.worker) in drained:
+                return None
             if len(claims) + 1 >= job.workers:  # this worker is the last one
-                return await self._start(job, claims, lease)
+                if any(job_model.machine_of(claim.value.decode(errors="replace")) in drained for claim in claims):
+                    skipped.add_one(entry.key)  # that worker is about to leave the job, and then wakes the others
+                    return None
+                # One condition covers the machines of all workers, however many they are.
+                no_new_drain = CreateRevision(self._table.drained_key(""), prefix=True) < done.revision + 1
+                return await self._start(job, claims, lease, no_new_drain)
             # Only a worker that would wait needs the census. The last one must not keep the others waiting for it.
             if workers is None:
                 workers = await self._workers.count(job.resources, job.workers, keys) + (not idle.is_counted)
@@ -383,7 +418,8 @@ class JobClaimer:
                 skipped.add(entry.key, workers)
                 return None
             key = self._new_claim_key(job, lease)
-            conditions = [self._table.unchanged(job), missing(key), *map(is_claim, claims[:COMPARED_MAX])]
+            conditions = [self._table.unchanged(job), missing(key), self.is_not_drained]
+            conditions += map(is_claim, claims[:COMPARED_MAX])
             # Write the document unchanged: its new revision shows the others that a claim was added.
             same = Put(self._table.job_key(job.id), job.pack())
             writes = *self._claim_puts(job, key, lease), same, wake_workers(self._prefix)
@@ -404,9 +440,9 @@ class JobClaimer:
         job_key, running_key = self._table.job_key(job_id), self._table.running_key(job_id)
         patience = Deadline(PATIENCE_S)
         while True:
-            reads = [Get(job_key), Get(key), Get(running_key)]
+            reads = [Get(job_key), Get(key), Get(running_key), Get(self._drained_key)]
             done = await self._kv.txn().then(*reads, *worker_counts(self._prefix)).commit()
-            documents, own, running, claimed, *free = ranges_of(done)
+            documents, own, running, drained, claimed, *free = ranges_of(done)
             if not documents.kvs or not own.kvs:
                 await self._table.end_work(self._table.at_work_key(job_id, key))
                 return None
@@ -422,7 +458,7 @@ class JobClaimer:
             if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have ended
                 patience = Deadline(PATIENCE_S)
             is_over = deadline.has_passed or patience.has_passed or is_claiming_stopped()
-            if is_over or await self._is_needed_before(job, workers, idle):
+            if is_over or drained.kvs or await self._is_needed_before(job, workers, idle):
                 if await self._leave(job, key):
                     return None
                 continue  # the job has changed, and may have started with this worker

@@ -32,12 +32,14 @@ from raftkv.client.recipes.base.idle_workers import IdleWorker, wake_workers
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.base.reports import as_text, failure, is_interrupt, is_success, warn
 from raftkv.client.recipes.base.waiting import check_duration
+from raftkv.client.recipes.jobs import drain as drains
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.batching import Batcher, Slots, StartedJob
 from raftkv.client.recipes.jobs.bulk import IS_POSSIBLE, Action, BulkChange
 from raftkv.client.recipes.jobs.choice import JobChoice
 from raftkv.client.recipes.jobs.claiming import Held, JobClaimer
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, retried
+from raftkv.client.recipes.jobs.drain import DrainedMachine
 from raftkv.client.recipes.jobs.model import SUCCEEDED, Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
 from raftkv.client.recipes.jobs.reason import reason
@@ -329,13 +331,16 @@ class AsyncJobs(AsyncWorkQueue):
         retry_timed_out: bool = False,
         progress_limit: float = 0.0,
         resources: Mapping[str, object] | None = None,
+        tenant: str = "",
+        priority_class: str = "",
     ) -> Job:
         """Submit a job. It is queued at once, unless it has to wait for something.
 
         `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.json()`.
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
         options. Raises InvalidRequest, also when another job has that id or `needs` names a recurring job, or
-        JobNotFound when there is no job with an id in `needs` or `follows`.
+        JobNotFound when there is no job with an id in `needs` or `follows`. Raises PermissionDenied when `tenant` is
+        neither the user nor one of its roles.
         """
         job = NewJob(
             payload,
@@ -356,6 +361,8 @@ class AsyncJobs(AsyncWorkQueue):
             retry_timed_out=retry_timed_out,
             progress_limit=progress_limit,
             resources=resources,
+            tenant=tenant,
+            priority_class=priority_class,
         )
         return (await self.submit_all([job]))[0]
 
@@ -408,24 +415,31 @@ class AsyncJobs(AsyncWorkQueue):
         return await reason(self.kv, self._prefix, await self.show(job_id))
 
     async def list(
-        self, *, state: State | None = None, labels: Mapping[str, str] | None = None, limit: int = 0
+        self,
+        *,
+        state: State | None = None,
+        labels: Mapping[str, str] | None = None,
+        owner: str | None = None,
+        limit: int = 0,
     ) -> builtins.list[Job]:
-        """The jobs in the order of submission, optionally only those in `state` and with all of `labels`.
+        """The jobs in the order of submission, optionally only those in `state`, with all of `labels`, and of `owner`.
 
         With `limit`, only so many, the first ones. Raises InvalidRequest.
         """
         if limit < 0:
             raise InvalidRequest(f"limit must be 0 (no limit) or more, not {limit}")
         _check_state(state)
-        return await self._listing.first(state, labels, limit)
+        return await self._listing.first(state, labels, limit, owner)
 
-    async def scan(self, *, state: State | None = None, labels: Mapping[str, str] | None = None) -> AsyncIterator[Job]:
+    async def scan(
+        self, *, state: State | None = None, labels: Mapping[str, str] | None = None, owner: str | None = None
+    ) -> AsyncIterator[Job]:
         """Yield the jobs that `list` returns, page by page and in any order, for queues that do not fit into memory.
 
         Raises InvalidRequest.
         """
         _check_state(state)
-        async for job in self._listing.scan(state, labels):
+        async for job in self._listing.scan(state, labels, owner):
             yield job
 
     async def remove(self, job_id: str) -> None:
@@ -442,18 +456,25 @@ class AsyncJobs(AsyncWorkQueue):
                 return await self._table.tell_waiting(job_id, SUCCEEDED if job.state == SUCCEEDED else None)
 
     async def change_all(
-        self, action: Action, *, state: State | None = None, labels: Mapping[str, str] | None = None
+        self,
+        action: Action,
+        *,
+        state: State | None = None,
+        labels: Mapping[str, str] | None = None,
+        owner: str | None = None,
     ) -> Sequence[str]:
-        """Cancel, release, retry or remove all jobs in `state` and with all of `labels` for which that is possible.
+        """Cancel, release, retry or remove all jobs in `state`, with all of `labels` and of `owner`, where possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
-        Returns their ids, in the order of submission. Raises InvalidRequest, also without `state` and `labels`.
+        Returns their ids, in the order of submission. Raises InvalidRequest, also without any filter.
         """
         if action not in IS_POSSIBLE:
             raise InvalidRequest(f"the action must be one of {', '.join(IS_POSSIBLE)}, not {action!r}")
-        if state is None and not labels:
-            raise InvalidRequest(f"{action} needs a state or labels, so that it does not change all jobs by mistake")
-        return await BulkChange(self._table, action, self._worker).apply(self.scan(state=state, labels=labels))
+        if state is None and not labels and not owner:
+            raise InvalidRequest(f"{action} needs a state or labels or an owner, so that no mistake changes all jobs")
+        return await BulkChange(self._table, action, self._worker).apply(
+            self.scan(state=state, labels=labels, owner=owner)
+        )
 
     async def prioritize(self, job_id: str, priority: int) -> Job:
         """Give a job another priority. For a running one it holds from its next attempt on.
@@ -482,8 +503,41 @@ class AsyncJobs(AsyncWorkQueue):
         await self._workers.expect_back(job_id, token)
 
     async def reinstate(self, worker: str) -> None:
-        """Let the machine of a worker that was set aside claim jobs again, as after its repair."""
-        await self._workers.reinstate(as_text(worker))
+        """Let the machine of a worker that was drained or set aside claim jobs again, as after its repair."""
+        name = job_model.shortened(as_text(worker), job_model.NAME_BYTES_MAX)
+        await drains.end_drain(self._table, job_model.machine_of(name))
+        await self._workers.forget_failures(name)
+
+    async def drain(self, machine: str, *, reason: str = "") -> bool:
+        """Let a machine start no more jobs of this queue until `reinstate`, also after its restart.
+
+        Its running jobs go on. `machine` is the name of a worker, with or without `:NUMBER`. `reason` is shown with it.
+        Returns False, and logs a warning, if the queue has no worker there: the machine is down, or its name is
+        misspelled. It is drained all the same. Raises InvalidRequest for an empty name.
+        """
+        name = drains.machine_named(as_text(machine))
+        known = {worker.machine for worker in await self._workers.list()}
+        await drains.drain(self._table, name, as_text(reason), self._worker)
+        if name not in known:
+            from difflib import get_close_matches
+
+            short = [other for other in sorted(known) if other.partition(".")[0] == name.partition(".")[0]]
+            similar = "".join(f" (did you mean {other!r}?)" for other in short[:1] or get_close_matches(name, known, 1))
+            queue = self._prefix[:-1].decode(errors="replace")
+            warn("queue %r has no worker on %r%s; it is drained all the same, until `reinstate`", queue, name, similar)
+        return name in known
+
+    async def wait_drained(self, machine: str, timeout: float | None = None) -> None:
+        """Wait through any outage until a drained machine has no job of this queue.
+
+        Raises NotAcquired after `timeout` seconds (None: no limit), and JobState if the machine is not drained, or is
+        reinstated meanwhile.
+        """
+        await drains.wait_drained(self._table, drains.machine_named(as_text(machine)), timeout)
+
+    async def drained(self) -> Sequence[DrainedMachine]:
+        """The drained machines by name, also those that have no worker now."""
+        return [*(await drains.read_drained(self._table)).values()]
 
     async def is_paused(self) -> bool:
         """Whether the queue is paused."""

@@ -17,7 +17,7 @@
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 | `back/`, `counted/` | see workers.py and failures.py |
-| `raftkv.drained/MACHINE` | the machine starts no job of this queue |
+| `raftkv.drained/MACHINE` | the machine starts no job of this queue: see drain.py |
 | `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see fleet/records.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to

@@ -116,23 +116,27 @@ class Listing:
         self._may_write = may_write
         self._last_upkeep = monotonic()
 
-    async def scan(self, state: str | None, labels: Mapping[str, str] | None) -> AsyncIterator[Job]:
-        """The jobs in `state` and with `labels`, at one revision. In the order of submission for INDEXED_STATES."""
+    async def scan(
+        self, state: str | None, labels: Mapping[str, str] | None, owner: str | None = None
+    ) -> AsyncIterator[Job]:
+        """The jobs in `state` with `labels` and of `owner`, at one revision. In their order for INDEXED_STATES."""
         async for jobs in self._pages(state):
             for job in jobs:
-                if job is not None and not job_model.is_filtered(job, state, labels):
+                if job is not None and not job_model.is_filtered(job, state, labels, owner):
                     yield job
 
-    async def first(self, state: str | None, labels: Mapping[str, str] | None, limit: int) -> list[Job]:
+    async def first(
+        self, state: str | None, labels: Mapping[str, str] | None, limit: int, owner: str | None = None
+    ) -> list[Job]:
         """The first `limit` of these jobs (0: all), in the order of submission."""
         if limit and state == QUEUED:
-            return await self._first_queued(labels, limit)
+            return await self._first_queued(labels, owner, limit)
         is_unindexed = state != RUNNING and state not in INDEXED_STATES
-        if limit and is_unindexed and (created := await self._first_created(state, labels, limit)) is not None:
+        if limit and is_unindexed and (created := await self._first_created(state, labels, owner, limit)) is not None:
             return created
         found: list[Job] = []
         async for jobs in self._pages(state):
-            found += _matching(jobs, state, labels)
+            found += _matching(jobs, state, labels, owner)
             if limit and len(found) >= limit and state in INDEXED_STATES:
                 break
             if limit and len(found) >= 3 * limit:
@@ -168,7 +172,7 @@ class Listing:
 
     # Queued jobs.
 
-    async def _first_queued(self, labels: Mapping[str, str] | None, limit: int) -> list[Job]:
+    async def _first_queued(self, labels: Mapping[str, str] | None, owner: str | None, limit: int) -> list[Job]:
         """The index is grouped by priority. The earliest jobs are among the first of each group."""
         table, revision = self._table, await self._revision()
         prefix, start = table.prefix + b"q/", b""
@@ -183,8 +187,8 @@ class Listing:
             for group, members in groupby(names, lambda name: (prefix + name)[: len(table.prefix) + PRIORITY_BYTES]):
                 ids = [job_model.id_of_queue_name(name) for name in members]
                 while ids and (wanted := limit - taken.get(group, 0)) > 0:
-                    count = DOCUMENTS_READ if labels else min(wanted, DOCUMENTS_READ)
-                    jobs = _matching(await table.find_all(ids[:count], revision), QUEUED, labels)
+                    count = DOCUMENTS_READ if labels or owner is not None else min(wanted, DOCUMENTS_READ)
+                    jobs = _matching(await table.find_all(ids[:count], revision), QUEUED, labels, owner)
                     taken[group] = taken.get(group, 0) + len(jobs)
                     found, ids = found + jobs, ids[count:]
                 if taken[group] >= limit:
@@ -196,7 +200,9 @@ class Listing:
 
     # All jobs, and those that have succeeded.
 
-    async def _first_created(self, state: str | None, labels: Mapping[str, str] | None, limit: int) -> list[Job] | None:
+    async def _first_created(
+        self, state: str | None, labels: Mapping[str, str] | None, owner: str | None, limit: int
+    ) -> list[Job] | None:
         """The first jobs, found by the create revisions of their documents. None if it is better to read all jobs.
 
         The jobs of a batch have one create revision, so only complete revisions count. Submissions that overlap in time
@@ -214,7 +220,7 @@ class Listing:
             documents = await self._read_slowly(wanted, counted.count)
             last = documents.kvs[-1].create_revision if documents.more else None
             complete = [kv for kv in documents.kvs if kv.create_revision != last]
-            found = self._with_earliest(found, complete, state, labels, limit)
+            found = self._with_earliest(found, complete, state, labels, owner, limit)
             if last is None:
                 return found
             further = documents.kvs[-OVERLAP_JOBS:]
@@ -231,11 +237,12 @@ class Listing:
         documents: list[KeyValue],
         state: str | None,
         labels: Mapping[str, str] | None,
+        owner: str | None,
         limit: int,
     ) -> list[Job]:
         """The first `limit` of `found` and of the wanted jobs in `documents`. Decodes no more of them than it needs."""
         candidates = sorted((kv for kv in documents if state is None or state.encode() in kv.value), key=order_of)
-        jobs = (job for kv in candidates for job in _matching([self._table.job_of(kv)], state, labels))
+        jobs = (job for kv in candidates for job in _matching([self._table.job_of(kv)], state, labels, owner))
         # A job that was removed and submitted again between two pages is there twice.
         return _earliest({job.id: job for job in (*found, *islice(jobs, limit))}.values(), limit)
 
@@ -454,8 +461,10 @@ def _with_missing(snapshot: Snapshot, entries: RangeResult, start: bytes, end: b
     return sorted({*(entry.key for entry in entries.kvs), *_between(snapshot.missing, start, end)})
 
 
-def _matching(jobs: Iterable[Job | None], state: str | None, labels: Mapping[str, str] | None) -> list[Job]:
-    return [job for job in jobs if job is not None and not job_model.is_filtered(job, state, labels)]
+def _matching(
+    jobs: Iterable[Job | None], state: str | None, labels: Mapping[str, str] | None, owner: str | None
+) -> list[Job]:
+    return [job for job in jobs if job is not None and not job_model.is_filtered(job, state, labels, owner)]
 
 
 def _earliest(jobs: Iterable[Job], count: int) -> list[Job]:

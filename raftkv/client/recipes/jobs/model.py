@@ -61,6 +61,7 @@ TEXTS: Final = ("progress", "result", "error")
 ARGUMENTS: Final = (
     *("payload", "attempts_max", "run_limit", "workers", "pause", "keep", "needs", "every"),
     *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
+    *("tenant", "priority_class"),
 )
 """What a job is submitted with, but for its priority, which can change, and its labels."""
 TRACE: Final = frozenset({"traceparent", "tracestate"})
@@ -97,6 +98,7 @@ class Job:
     `every`. `link`: where its worker says that more can be seen. `returns`: how often it was given back since its last
     attempt that counts. `unmet`: the jobs that it still waited for when it ended. `priority_before`: that with which it
     was submitted, if it was changed. `failed_on`: the machines of its failed attempts, by `machine_of`.
+    `tenant`, `priority_class`: as it was submitted. `owner` says whose job it is; `owners` are its present workers.
     """
 
     id: str
@@ -147,7 +149,12 @@ class Job:
     @property
     def owner(self) -> str:
         """Whom the job belongs to: its `tenant`, or else the user who has submitted it. Empty if it has neither."""
-        return self.tenant or (self.history[0].get("user", "") if self.history else "")
+        return self.tenant or self.submitter
+
+    @property
+    def submitter(self) -> str:
+        """The user who has submitted it, or the recurring job that it was made of. Empty without users."""
+        return str(self.history[0].get("user", "")) if self.history and _is_submission(self.history[0]) else ""
 
     @property
     def has_run(self) -> bool:
@@ -178,7 +185,7 @@ class Job:
         if len(data) <= DOCUMENT_BYTES_MAX:
             return data
         return replace(
-            self, history=self.history[-SHORT_HISTORY:], error=shortened(self.error, TEXT_BYTES_MAX)
+            self, history=cut_history(self.history, SHORT_HISTORY), error=shortened(self.error, TEXT_BYTES_MAX)
         )._encode()
 
     def _encode(self) -> bytes:
@@ -220,7 +227,9 @@ class Job:
         if note:
             line["note"] = shortened(note, NOTE_BYTES_MAX)
         draft = _Draft(*_all_values(self))
-        draft.state, draft.history = state, [*self.history, line][-HISTORY_MAX:]
+        draft.state, draft.history = state, [*self.history, line]
+        if len(draft.history) > HISTORY_MAX:
+            draft.history = cut_history(draft.history, HISTORY_MAX)
         return _frozen(draft, changes)
 
     def signed(self, user: str, old: "Job | None") -> "Job":
@@ -413,6 +422,18 @@ def _replace(job: Job, **changes: Any) -> Job:
     return _frozen(_Draft(*_all_values(job)), changes)
 
 
+def _is_submission(line: Mapping[str, Any]) -> bool:
+    """Whether a history begins with this entry. Clients up to version 0.3.1 cut it off, and leave that of a worker."""
+    return line.get("state") == SUBMITTED and not line.get("attempt") and "note" not in line
+
+
+def cut_history(history: list[dict[str, Any]], entries_max: int) -> list[dict[str, Any]]:
+    """The last entries of a history. The first one stays if it names the user that the job belongs to."""
+    if len(history) > entries_max and "user" in history[0] and _is_submission(history[0]):
+        return [history[0], *history[-max(entries_max - 1, 1) :]]
+    return history[-entries_max:]
+
+
 def new_queued(job_id: str, payload: str, history: list[dict[str, Any]], order: int, revision: Revision) -> Job:
     """A queued job without options, in a third of the time that `Job(...)` takes."""
     return _frozen(_Draft(job_id, payload, QUEUED, history=history, order=order, revision=revision), {})
@@ -421,6 +442,7 @@ def new_queued(job_id: str, payload: str, history: list[dict[str, Any]], order: 
 def size_bytes_max(job: Job) -> int:
     """A bound for the size of the document and its index entries that is quicker than `pack`."""
     texts = [job.payload, job.progress, job.result, job.error, job.link, *job.labels, *job.labels.values()]
+    texts += job.tenant, job.priority_class
     names = [*job.needs, *job.follows, *job.waits_for, *job.unmet, *job.owners, *job.failed_on]
     letters = sum(map(len, (*texts, *names))) + len(str(job.resources)) + KEYS_PER_JOB_MAX * len(job.id)
     # JSON takes up to six bytes for a letter, and a label that holds JSON is escaped twice.
@@ -517,7 +539,10 @@ def run_of(job: Job, who: str) -> Job:
     made = replace(
         job, id=run_id(replace(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
     )
-    return made.submitted(who).moved(QUEUED, who)
+    made = made.submitted(who)
+    if job.submitter:  # the run belongs to the same user, whoever makes it
+        made.history[0]["user"] = job.submitter
+    return made.moved(QUEUED, who)
 
 
 def pack_needs(workers: int, run_limit: float) -> bytes:
@@ -575,8 +600,8 @@ def id_of_delay_name(name: bytes) -> str:
     return as_id(name.partition(b"/")[2]) if _DELAY_NAME.match(name) else ""
 
 
-def is_filtered(job: Job, state: str | None, labels: Mapping[str, str] | None) -> bool:
+def is_filtered(job: Job, state: str | None, labels: Mapping[str, str] | None, owner: str | None = None) -> bool:
     """Whether the filter excludes the job."""
-    if state is not None and job.state != state:
+    if (state is not None and job.state != state) or (owner is not None and job.owner != owner):
         return True
     return any(job.labels.get(name) != value for name, value in as_labels(labels).items())

@@ -25,6 +25,9 @@ class NewJob:
     one are claimed first. `attempts`: the most that it can have. `workers`: how many work on it at once. `labels`: to
     find it by.
 
+    Whose it is. `tenant`: its owner, for lists, for the usage, and for the quotas of a pool. With users it must be the
+    user, which is the default, or one of its roles. `priority_class`: its class in the pool of its worker.
+
     When it starts. `hold`: it waits for `release`. `after`: it waits for so long. `needs`: it waits until the jobs with
     these ids have succeeded. `follows`: it waits until these have ended, also without success. `every`: it does not run
     itself, but so often a new job is made of it, unless the last one has not ended yet. `resources`: what its worker
@@ -55,6 +58,8 @@ class NewJob:
     retry_timed_out: bool = False
     progress_limit: float = 0.0
     resources: Mapping[str, object] | None = None
+    tenant: str = ""
+    priority_class: str = ""
 
     if TYPE_CHECKING:  # the argument `payload` has a wider type than the attribute
 
@@ -79,6 +84,8 @@ class NewJob:
             retry_timed_out: bool = False,
             progress_limit: float = 0.0,
             resources: Mapping[str, object] | None = None,
+            tenant: str = "",
+            priority_class: str = "",
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -108,6 +115,8 @@ class NewJob:
             retry_timed_out=bool(self.retry_timed_out),
             progress_limit=float(self.progress_limit),
             resources=checked_resources(self.resources),
+            tenant=_checked_name(self.tenant, "tenant"),
+            priority_class=_checked_name(self.priority_class, "priority_class"),
         )
         if self.hold and not job.is_on_hold:
             raise InvalidRequest("hold cannot be combined with after, every, needs or follows")
@@ -140,6 +149,15 @@ _DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
 def plain_job(job_id: str, payload: Payload) -> Job:
     """As `NewJob(payload).made(job_id)` with a valid id, without the time for checking the default options."""
     return _checked_size(Job(job_id, _payload_text(payload)))
+
+
+def _checked_name(name: object, what: str) -> str:
+    """Raises InvalidRequest."""
+    if not isinstance(name, str) or not name.isprintable() or len(name.encode()) > job_model.NAME_BYTES_MAX:
+        raise InvalidRequest(f"{what} must be printable text of at most {job_model.NAME_BYTES_MAX} bytes, not {name!r}")
+    if name == "*":
+        raise InvalidRequest(f"{what} cannot be '*', which stands for all others in the settings of a pool")
+    return name
 
 
 def _checked_size(job: Job) -> Job:

@@ -5,6 +5,7 @@ from typing import Final, NamedTuple, Sequence
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
+from raftkv.client.recipes.jobs.drain import read_drained
 from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job, queue_name
 from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
@@ -44,6 +45,8 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
             return (
                 f"No worker has what it needs: {', '.join(f'{name}={value}' for name, value in job.resources.items())}."
             )
+        drained = sorted({worker.machine for worker in able} & (await read_drained(table)).keys())
+        able = [worker for worker in able if worker.machine not in drained]
         aside = sorted({worker.machine for worker in able if worker.is_set_aside})
         # A machine that is set aside still does a job for which the others are too few.
         is_left = bool(aside) and sum(not worker.is_set_aside for worker in able) >= job.workers
@@ -52,11 +55,14 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
             workers = workers._replace(total=workers.total + sum(one.is_set_aside and not one.jobs for one in able))
         is_one_left_out = is_left and any(worker.is_set_aside and not worker.jobs for worker in able)
         (before,) = await read(kv, Range(prefix + b"q/", prefix + b"q/" + queue_name(job), count_only=True))
-        why = _why_queued(job, before.count, workers, "available " if is_one_left_out else "")
+        why = _why_queued(job, before.count, workers, "available " if is_one_left_out or drained else "")
         if job.failed_on and await others.has_other(job, job.failed_on[-1]):
             why += f" It has failed on {', '.join(job.failed_on)}, and is left to other machines for {ELSEWHERE_S:g} s."
         if is_left:
             why += f" Set aside, because jobs have failed there and then succeeded elsewhere: {', '.join(aside)}."
+        if drained:
+            more = f" and {len(drained) - NAMES_LISTED} more" if len(drained) > NAMES_LISTED else ""
+            why += f" Drained: {', '.join(drained[:NAMES_LISTED])}{more}."
         return why
     if job.state == SUBMITTED and job.waits_for:
         return _why_needing(job, await table.find_all(job.waits_for[:NEEDED_READ]))
@@ -81,7 +87,7 @@ async def _workers_for(table: JobTable, job: Job, census: Census) -> Workers:
 
 
 def _why_queued(job: Job, before: int, workers: Workers, available: str = "") -> str:
-    """`available`: the word for these workers if there are further ones, which are set aside."""
+    """`available`: the word for these workers if there are further ones, which are set aside or drained."""
     which = " with its resources" if job.resources else ""
     place = f"{before} {'job comes' if before == 1 else 'jobs come'} before it" if before else "It is the next one"
     if not workers.total and job.resources:

@@ -92,7 +92,7 @@ class Reporter:
                 await self._workers.failures.on_success(job)
             if self._claimer.has_failures:
                 with suppress(RaftKVError):  # the job has succeeded all the same, and the next success tries again
-                    await self._workers.reinstate(self._claimer.worker)
+                    await self._workers.forget_failures(self._claimer.worker)
                     self._claimer.has_failures = False
             return job
 
@@ -207,7 +207,7 @@ class Reporter:
             if changed.result != job.result:
                 raise
             error = job_model.shortened(changed.error, BRIEF_BYTES_MAX)
-            brief = replace(changed, history=changed.history[-1:], progress="", error=error)
+            brief = replace(changed, history=job_model.cut_history(changed.history, 1), progress="", error=error)
             written = await table.write(job, brief, *conditions, also=also, claims=claims, ends_claim=True)
         if written is None:
             choice.forget()  # the jobs that were to be read with it would be left out

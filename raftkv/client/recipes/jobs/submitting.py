@@ -23,6 +23,7 @@ from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job, text_
 from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.stencil import Draft, Stencil
 from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
+from raftkv.client.recipes.jobs.tenants import check_tenants
 from raftkv.client.results import TxnResult
 from raftkv.client.sansio.txn import Compare, Operation, Put, Value, exists, missing, nested
 from raftkv.common.limits import DEFAULT_LIMITS, KIB
@@ -79,6 +80,7 @@ class Submitter:
                 _check_same(stored[job.id], job)
             elif (first := new.setdefault(job.id, job)) is not job and not first.is_same(job):
                 raise InvalidRequest(f"two different jobs of this call have the id {job.id!r}: nothing was submitted")
+        await check_tenants(self._table.kv, (job.tenant for job in new.values()))
         jobs = await self._with_waits(list(new.values()))
         self._begin_histories(jobs, held, who)
         try:

@@ -6,7 +6,8 @@
 | `back/MACHINE/LEASE` | a worker of the shell is expected back after a job. The value is that of its `v/` key |
 
 A worker leaves a job to others if the job has just failed on its machine, or if that machine is set aside
-(failures.py). All this is advice: a job is never kept from the only worker that can do it.
+(failures.py). All this is advice: a job is never kept from the only worker that can do it. A drained
+machine (drain.py) starts no job at all, so nothing is left to it, and no job for several workers counts on it.
 """
 
 import builtins
@@ -18,6 +19,7 @@ from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.idle_workers import COORDINATOR_KEY, IdleWorker, is_idle_worker
 from raftkv.client.recipes.base.paging import after, page, ranges_of, read
+from raftkv.client.recipes.jobs.drain import drained_among
 from raftkv.client.recipes.jobs.failures import FailureTable, failures_in, is_aside_key
 from raftkv.client.recipes.jobs.model import Job, machine_of
 from raftkv.client.recipes.jobs.resources import checked_resources, has_all
@@ -85,6 +87,7 @@ class WorkerTable:
         self._table = table
         self.resources = checked_resources(resources)
         self.failures = FailureTable(table)
+        self._drained_part = table.drained_key("")[len(table.prefix) :]
         self._registered = 0
         """The lease with which this worker was registered."""
 
@@ -92,7 +95,7 @@ class WorkerTable:
         """The key that counts the failures of a worker's machine."""
         return self.failures.keys_of(machine_of(worker))[0]
 
-    async def reinstate(self, worker: str) -> None:
+    async def forget_failures(self, worker: str) -> None:
         """Forget the failures of a worker's machine."""
         await self.failures.reinstate(machine_of(worker))
 
@@ -165,9 +168,11 @@ class WorkerTable:
         """What follows the letter of the table in a key."""
         return entry.key[len(self._table.prefix) + 2 :].decode(errors="replace")
 
-    async def list(self, *, with_expected: bool = True) -> builtins.list[Worker]:
+    async def list(self, *, with_expected: bool = True, with_drained: bool = True) -> builtins.list[Worker]:
         """All of them, by name. A worker of version 0.1 is seen only while it has a job."""
-        registered, claims, counts, aside, back = await self._read(b"v/", b"c/", b"f/", b"a/", b"back/")
+        parts = b"v/", b"c/", b"f/", b"a/", b"back/", self._drained_part
+        registered, claims, counts, aside, back, drains = await self._read(*parts)
+        drained = drained_among(self._table, drains)
         failures = {self._name_in(entry): failures_in(entry) for entry in counts}
         set_aside = {self._name_in(entry) for entry in aside if is_aside_key(entry)}
         jobs: dict[int, list[str]] = {}
@@ -176,7 +181,7 @@ class WorkerTable:
             jobs.setdefault(claim.lease, []).append(self._name_in(claim).partition("/")[0])
             named[claim.lease] = _About(claim.value.decode(errors="replace"), {})
         named |= self._by_lease(registered)
-        if {machine_of(name) for name, _ in named.values()} <= set_aside:
+        if {machine_of(name) for name, _ in named.values()} - drained.keys() <= set_aside:
             set_aside = set()  # there is no better machine
         if with_expected:
             named = dict(filter(None, map(self._expected, back))) | named
@@ -190,21 +195,26 @@ class WorkerTable:
                 machine in set_aside,
             )
             for lease, (name, resources) in named.items()
+            if with_drained or machine_of(name) not in drained
         )
         return sorted(workers, key=lambda worker: (worker.name, worker.jobs))
 
     async def census(self, resources: Mapping[str, Any]) -> Census:
-        """The workers with these resources that have a claim, wait for one, or are expected back."""
+        """The workers with these resources that have a claim, wait for one, or are expected back, unless drained."""
         # Any worker can do a job without resources, also one of version 0.1, which does not register.
-        parts = b"c/", b"idle/", COORDINATOR_KEY, b"back/", *([b"v/"] if resources else [])
-        claims, idle, coordinator, back, *registered = await self._read(*parts)
+        parts = b"c/", b"idle/", COORDINATOR_KEY, b"back/", self._drained_part, *([b"v/"] if resources else [])
+        claims, idle, coordinator, back, drains, *registered = await self._read(*parts)
         prefix, claims = self._table.prefix, self._table.claims_among(claims)
         idle = [entry for entry in (*idle, *coordinator) if is_idle_worker(prefix, entry)]
         present = {entry.lease for entry in (*claims, *idle)}
         able = present
         if resources:
             able = {lease for lease, has in self._by_lease(registered[0]).items() if has_all(has.resources, resources)}
-        expected = filter(None, map(self._expected, back))
+        drained = drained_among(self._table, drains)
+        if drained:
+            names = self._by_lease((registered or await self._read(b"v/"))[0])
+            able = able - {lease for lease, about in names.items() if machine_of(about.name) in drained}
+        expected = [one for one in map(self._expected, back) if one and machine_of(one[1].name) not in drained]
         return Census(
             [self._name_in(claim).partition("/")[0] for claim in claims if claim.lease in able],
             sum(entry.lease in able for entry in idle),
@@ -215,7 +225,9 @@ class WorkerTable:
         """How many workers there are for a job that needs so many. `keys` is the sum of `worker_counts`."""
         if resources or needed <= DECODED_WORKERS_MAX:
             return (await self.census(resources)).total
-        (back,) = await self._read(b"back/")
+        back, drains = await self._read(b"back/", self._drained_part)
+        if drains:  # the number of keys includes the workers of these machines
+            return (await self.census(resources)).total
         return keys + sum(self._expected(entry) is not None for entry in back)
 
     # Leaving jobs to others.
@@ -230,7 +242,7 @@ class WorkerTable:
             return False
         return any(
             not other.is_set_aside and other.machine not in job.failed_on and has_all(other.resources, job.resources)
-            for other in await self.list(with_expected=False)
+            for other in await self.list(with_expected=False, with_drained=False)
         )
 
     async def replacements(self, worker: str) -> Sequence[Mapping[str, Any]]:
@@ -238,7 +250,7 @@ class WorkerTable:
         machine = machine_of(worker)
         if await self._table.kv.get_kv(self.failures.keys_of(machine)[1]) is None:
             return []
-        workers = await self.list(with_expected=False)
+        workers = await self.list(with_expected=False, with_drained=False)
         if not any(other.is_set_aside and other.machine == machine for other in workers):
             return []
         return [other.resources for other in workers if not other.is_set_aside]
@@ -255,7 +267,11 @@ class WorkerTable:
                 await idle.wake_others(len(leases), leases)
 
     async def _able_for_each(self, wanted: Sequence[Wanted]) -> builtins.list[frozenset[int]]:
-        workers = self._by_lease((await self._read(b"v/"))[0])
+        registered, drains = await self._read(b"v/", self._drained_part)
+        drained = drained_among(self._table, drains)
+        workers = {
+            lease: one for lease, one in self._by_lease(registered).items() if machine_of(one.name) not in drained
+        }
         return [
             frozenset(
                 lease

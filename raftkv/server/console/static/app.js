@@ -11,6 +11,7 @@ import { Login } from "./pages/login.js";
 import { Pools } from "./pages/pools.js";
 import { Queues } from "./pages/queues.js";
 import { Training } from "./pages/training.js";
+import { Workers } from "./pages/workers.js";
 
 const CLUSTER_MS = 3000;
 const HIDDEN_CLUSTER_MS = 60_000;
@@ -23,6 +24,7 @@ const PAGES = {
   keys: ["Keys", "keys", Keys],
   locks: ["Locks", "locks", Locks],
   queues: ["Jobs", "queues", Queues],
+  workers: ["Workers", "workers", Workers],
   pools: ["Pools", "pools", Pools],
   training: ["Training", "training", Training],
 };

@@ -32,6 +32,7 @@ const JOBS = [
   { title: "Job", long: true, cell: (row) => html`<code>${row.job}</code>` },
   { title: "Payload", long: true, cell: (row) => html`<${Cut} text=${row.summary} />` },
   { title: "State", cell: (row) => html`<${State} name=${row.state} />` },
+  { title: "Owner", long: true, extra: true, cell: (row) => row.owner ?? "" },
   { title: "Worker", long: true, extra: true, cell: (row) => row.worker ?? "" },
   { title: "Progress", long: true, extra: true, cell: (row) => html`<${Cut} text=${row.error || row.progress} />` },
   { title: "Attempts", number: true, extra: true, cell: (row) => count(row.attempts) },
@@ -124,6 +125,8 @@ const Job = ({ data, path }) =>
     <${Facts} entries=${[
       ["Waits for", data.waits_for?.length > 0 && html`<${JobLinks} jobs=${data.waits_for} path=${path} />`],
       ["Progress", data.progress],
+      ["Owner", data.owner],
+      ["Class", data.priority_class],
       ["Worker", data.worker],
       ["Log", data.link && html`<${Address} text=${data.link} />`],
       ["Attempts", data.attempts_max ? `${count(data.attempts)} of ${count(data.attempts_max)}` : count(data.attempts)],

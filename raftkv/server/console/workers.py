@@ -1,0 +1,149 @@
+"""The machines that work on job queues: what they have, what they do, and whether they are drained or set aside.
+
+Each queue knows only its own workers. A machine's row combines the queues that the user may read.
+"""
+
+import asyncio
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftkv.client.recipes.jobs.drain import DrainedMachine, read_drained
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
+from raftkv.errors import InvalidRequest, KeyNotFound
+from raftkv.server.console.call import Json, RouteCall, from_id, may_read, page, readable, to_id
+from raftkv.server.console.catalog import JOBS
+from raftkv.wire.commands import prefix_range_end
+
+ACTIONS: Final = ("drain", "reinstate")
+JOBS_LISTED: Final = 200
+
+
+@dataclass
+class _Machine:
+    """What the queues say about one machine. The tables are by the name of the queue."""
+
+    name: str
+    workers: dict[bytes, list[Worker]] = field(default_factory=dict)
+    drains: dict[bytes, DrainedMachine] = field(default_factory=dict)
+    resources: dict[str, Any] = field(default_factory=dict)
+    free: dict[str, float] = field(default_factory=dict)
+    """Only `job work` counts what its jobs use."""
+    pool: str = ""
+
+    @property
+    def queues(self) -> list[bytes]:
+        return sorted(self.workers.keys() | self.drains.keys())
+
+    @property
+    def jobs(self) -> list[tuple[bytes, str]]:
+        return sorted({(queue, job) for queue, found in self.workers.items() for one in found for job in one.jobs})
+
+    def is_set_aside(self, queue: bytes) -> bool:
+        return any(worker.is_set_aside for worker in self.workers.get(queue, ()))
+
+    def state_in(self, *queues: bytes) -> str:
+        is_busy = any(worker.jobs for queue in queues for worker in self.workers.get(queue, ()))
+        if all(queue in self.drains for queue in queues):
+            return "draining" if is_busy else "drained"
+        if any(queue in self.drains for queue in queues):
+            return "partly_drained"
+        return "set_aside" if any(map(self.is_set_aside, queues)) else "busy" if is_busy else "idle"
+
+
+async def _read_machines(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
+    """The machines by name, and whether all queues were found."""
+    catalog, machines = call.console.catalog, dict[str, _Machine]()
+    is_complete = await catalog.open(JOBS)
+    for queue in list(catalog.queues(None)):
+        await asyncio.sleep(0)  # a read of this member's own state does not let other requests go on
+        if not may_read(call.console.api.service, call.caller, queue.prefix, prefix_range_end(queue.prefix)):
+            continue
+        table = JobTable(call.kv, queue.prefix)
+        for worker in await WorkerTable(table, None).list():
+            machine = machines.setdefault(worker.machine, _Machine(worker.machine))
+            machine.workers.setdefault(queue.name, []).append(worker)
+            machine.resources |= worker.resources
+        for name, record in (await read_drained(table)).items():
+            machines.setdefault(name, _Machine(name)).drains[queue.name] = record
+    return machines, is_complete
+
+
+async def list_(call: RouteCall) -> Json:
+    """The machines by name, optionally those with `search` in their name, their state or one of their queues."""
+    machines, is_complete = await _read_machines(call)
+    search, after, limit = call.query.get("search", "").casefold(), call.after.decode(errors="replace"), call.limit
+    names = [name for name in sorted(machines) if search in _text_of(machines[name])]
+    following = [name for name in names if name > after]
+    last = following[limit - 1].encode() if len(following) > limit else None
+    return page((_row(machines[name]) for name in following[:limit]), last, len(names)) | {"complete": is_complete}
+
+
+def _text_of(machine: _Machine) -> str:
+    state = machine.state_in(*machine.queues).replace("_", " ")
+    return "\n".join([machine.name, state, *map(readable, machine.queues)]).casefold()
+
+
+def _row(machine: _Machine) -> Json:
+    return {
+        "name": readable(machine.name.encode()),
+        "id": to_id(machine.name.encode()),
+        "state": machine.state_in(*machine.queues),
+        "is_absent": not machine.workers,
+        "queues": [_queue_row(machine, queue) for queue in machine.queues],
+        "resources": machine.resources,
+        "free": machine.free,
+        "used": {name: round(machine.resources[name] - free, 6) for name, free in machine.free.items()},
+        "pool": machine.pool or None,
+        "jobs_total": len(machine.jobs),
+    }
+
+
+def _queue_row(machine: _Machine, queue: bytes) -> Json:
+    record = machine.drains.get(queue)
+    return {
+        "name": readable(queue),
+        "id": to_id(b"jobs:" + queue),
+        "state": machine.state_in(queue),
+        "drained": record and {"reason": record.reason, "who": record.who, "since": record.since or None},
+    }
+
+
+async def _find(call: RouteCall, machine_id: str) -> _Machine:
+    """Raises KeyNotFound."""
+    name = from_id(machine_id)
+    machine = (await _read_machines(call))[0].get(name.decode(errors="replace"))
+    if machine is None:
+        raise KeyNotFound(f"no queue has a worker on {readable(name)!r}")
+    return machine
+
+
+async def show(call: RouteCall, machine_id: str) -> Json:
+    """One machine, with its jobs and the actions that are possible."""
+    machine = await _find(call, machine_id)
+    allowed = {
+        "drain": len(machine.drains) < len(machine.queues),
+        "reinstate": bool(machine.drains) or any(map(machine.is_set_aside, machine.queues)),
+    }
+    jobs = [
+        {"job": readable(job.encode()), "id": to_id(job.encode())}
+        | {"queue": readable(queue), "queue_id": to_id(b"jobs:" + queue)}
+        for queue, job in machine.jobs[:JOBS_LISTED]
+    ]
+    return _row(machine) | {"jobs": jobs, "actions": [action for action in ACTIONS if allowed[action]]}
+
+
+async def change(call: RouteCall, machine_id: str) -> Json:
+    """Drain or reinstate a machine in all its queues. The answer names them."""
+    action, reason = call.body.get("action"), call.body.get("reason", "")
+    if action not in ACTIONS or not isinstance(reason, str):
+        raise InvalidRequest(f"action must be one of {', '.join(ACTIONS)}, and reason must be text")
+    machine = await _find(call, machine_id)
+    for queue in machine.queues:
+        jobs = AsyncJobs(call.kv, queue, worker=f"console {call.caller.user or ''}".strip())
+        if action == "reinstate":
+            await jobs.reinstate(machine.name)
+        elif queue not in machine.drains:
+            await jobs.drain(machine.name, reason=reason)
+    return {"queues": [readable(queue) for queue in machine.queues]}
