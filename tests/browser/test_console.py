@@ -13,7 +13,7 @@ from raftkv_jepsen.machines.waiting import wait_until
 
 pytestmark = pytest.mark.browser
 
-PAGES = ("#/", "#/keys", "#/locks", "#/queues", "#/pools", "#/training")
+PAGES = ("#/", "#/keys", "#/locks", "#/queues", "#/workers", "#/pools", "#/training")
 HOSTILE = ("\"><img src=x onerror='alert(1)'>", "javascript:alert(1)", "<svg onload='alert(1)'>", "${alert(1)}")
 TTL_S = 60.0
 
@@ -99,6 +99,18 @@ def test_why_a_job_waits_and_its_end(cluster, kv, open_page):
     expect(row(page, "second")).to_contain_text("cancelled")
     assert kv.jobs("train").show("second").state == "cancelled"
     expect(page.get_by_role("button", name="Run again")).to_be_enabled()
+
+
+def test_a_machine_is_drained_and_reinstated(cluster, kv, open_page):
+    page = open_page(cluster.nodes[0], "#/workers")
+    expect(row(page, "gpu-1")).to_contain_text("busy")
+    page.get_by_role("link", name="gpu-1").click()
+    expect(detail(page).get_by_role("link", name="first")).to_be_visible()
+    for action, state, drained in (("Drain", "draining", ["gpu-1"]), ("Reinstate", "busy", [])):
+        page.get_by_role("button", name=action).click()
+        page.get_by_role("dialog").get_by_role("button", name=action).click()
+        expect(row(page, "gpu-1")).to_contain_text(state)
+        assert [one.machine for one in kv.jobs("train").drained()] == drained
 
 
 def test_a_queue_that_is_paused_says_so(cluster, kv, open_page):

@@ -73,6 +73,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "job pause": (KEYS, "--queue a/jobs"),
     "job resume": (KEYS, "--queue a/jobs"),
     "job workers": (KEYS, "--queue a/jobs"),
+    "job drain": (KEYS, "machine --queue a/jobs"),
     "job reinstate": (KEYS, "machine --queue a/jobs"),
     "rendezvous list": (THE_ROLE_ROOT, ""),
     "rendezvous show": (THE_ROLE_ROOT, "run"),

@@ -201,6 +201,32 @@ def test_a_paused_queue_and_a_machine_that_is_set_aside(kv, browser):
         assert (shown["paused"], shown["set_aside"]) == (True, ["gpu-1"])
 
 
+def test_a_machine_with_its_queues_is_drained_and_reinstated(kv, browser):
+    options = {"worker": "rack-1:7", "resources": {"gpu": 8}}
+    with kv.jobs("console/one", **options) as one, kv.jobs("console/two", **options) as two:
+        for jobs in (one, two):
+            jobs.submit("x", job_id="a", tenant="speech")
+            jobs.claim(20)
+        one.drain("rack-2", reason="no power")
+        queue = browser.until_listed("queues", "console/two")["id"]
+        assert browser.get(f"queues/{queue}/jobs?search=speech")["items"][0]["owner"] == "speech"
+        first = browser.get("workers?search=rack-&limit=1")
+        (absent,) = browser.get(f"workers?search=rack-&after={first['next']}")["items"]
+        assert (absent["name"], absent["state"], absent["is_absent"]) == ("rack-2", "drained", True)
+        assert absent["queues"][0]["drained"]["reason"] == "no power"
+        path = f"workers/{first['items'][0]['id']}"
+        shown = browser.get(path)
+        assert (shown["state"], shown["resources"], shown["actions"]) == ("busy", {"gpu": 8}, ["drain"])
+        assert [(job["queue"], job["job"]) for job in shown["jobs"]] == [("console/one", "a"), ("console/two", "a")]
+        one.drain("rack-1")
+        assert browser.get(path)["state"] == "partly_drained"
+        for action, state in (("drain", "draining"), ("reinstate", "busy")):
+            assert browser.ask(f"/api/v1/{path}", {"action": action})[1]["queues"] == ["console/one", "console/two"]
+            assert browser.get(path)["state"] == state
+        assert browser.ask(f"/api/v1/{path}", {"action": "reboot"})[0] == 400
+        assert browser.ask(f"/api/v1/workers/{to_id('rack-3')}", {"action": "drain"})[0] == 404
+
+
 def test_the_pages_of_a_state_begin_with_the_newest_job(kv, browser):
     with kv.jobs("console/held") as jobs:
         held = [job.id for job in jobs.submit_all([raftkv.NewJob("x", hold=True)] * 7)]

@@ -7,8 +7,8 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftkv.client.recipes.jobs.drain import DrainedMachine, read_drained
-from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.drain import DrainedMachine, drain, end_drain, read_drained
+from raftkv.client.recipes.jobs.failures import FailureTable
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
 from raftkv.errors import InvalidRequest, KeyNotFound
@@ -141,9 +141,10 @@ async def change(call: RouteCall, machine_id: str) -> Json:
         raise InvalidRequest(f"action must be one of {', '.join(ACTIONS)}, and reason must be text")
     machine = await _find(call, machine_id)
     for queue in machine.queues:
-        jobs = AsyncJobs(call.kv, queue, worker=f"console {call.caller.user or ''}".strip())
+        table = JobTable(call.kv, queue + b"/")
         if action == "reinstate":
-            await jobs.reinstate(machine.name)
+            await end_drain(table, machine.name)
+            await FailureTable(table).reinstate(machine.name)
         elif queue not in machine.drains:
-            await jobs.drain(machine.name, reason=reason)
+            await drain(table, machine.name, reason, "console")
     return {"queues": [readable(queue) for queue in machine.queues]}

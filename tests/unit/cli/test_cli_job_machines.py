@@ -1,0 +1,48 @@
+"""`raftkv job`: owners, and draining machines."""
+
+import pytest
+
+
+def test_the_owner_is_shown_and_chooses_jobs(cli, cluster):
+    cli("job", "submit", "x", "--id", "a")
+    assert b"owner" not in cli("job", "list", "-o", "table").stdout.lower()
+    cli("job", "submit", "x", "--id", "b", "--tenant", "speech", "--class", "batch")
+    assert b"owner: speech\nclass: batch\n" in cli("job", "show", "b").stdout
+    assert cli("job", "list").stdout.split()[-1] == b"speech"
+    listed = cli("job", "list", "--owner", "speech", "-o", "json").document
+    assert [(job["id"], job["owner"]) for job in listed] == [("b", "speech")]
+    assert cli("job", "cancel", "--owner", "speech").stdout == b"b\n"
+
+
+@pytest.mark.parametrize(
+    "words", [("cancel", "--owner", ""), ("claim", "--wait"), ("drain", "a", "--wait", "soon"), ("drain", "--wait")]
+)
+def test_what_is_refused(bad_usage, words):
+    assert bad_usage("job", *words)
+
+
+def test_drain_waits_for_the_jobs_of_all_its_queues(cli, cluster):
+    first, second = (cluster.kv.jobs(name, worker="gpu-1:7", ttl=300) for name in "AB")
+    for jobs in (first, second):
+        jobs.submit("x", job_id="a")
+    first.claim(0).complete()
+    claim = second.claim(0)
+    late = cli("job", "drain", "gpu-1", "--queue", "A,B", "--reason", "new driver", "--wait", "0")
+    assert late.code == 4 and "has not finished job 'a'" in late.stderr
+    shown = cli("job", "workers", "--queue", "B").stdout
+    assert b"draining" in shown and b"new driver" in shown
+    claim.complete()
+    for words in (("gpu-1", "--wait"), ("--wait", "gpu-1")):
+        assert cli("job", "drain", *words, "--queue", "A,B") == (0, b"OK\n", "")
+    assert len(first.drained()) == len(second.drained()) == 1
+    assert cli("job", "reinstate", "gpu-1", "--queue", "A,B").code == 0
+    assert first.drained() == second.drained() == []
+
+
+def test_a_machine_that_is_down_is_drained_and_listed(cli, cluster):
+    jobs = cluster.kv.jobs("a,b")
+    jobs.submit("x")
+    drained = cli("job", "drain", "gpu-1", "--queue", "a,b")
+    assert drained.code == 0 and "queue 'a,b' has no worker on 'gpu-1'" in drained.stderr
+    (listed,) = cli("job", "workers", "--queue", "a,b", "-o", "json").document
+    assert (listed["machine"], listed["is_absent"], listed["drained"]["reason"]) == ("gpu-1", True, "")
