@@ -125,6 +125,9 @@ def jobs(kv: Client, name: str) -> None:
             claim.heartbeat("half")
             claim.complete("done")
         assert work.show("1").state == "succeeded"
+        work.drain("machine")
+        work.wait_drained("machine", 5)
+        work.reinstate("machine")
 
 
 def pool_settings(kv: Client, name: str) -> None:
@@ -220,6 +223,21 @@ def test_the_listed_rights_are_enough_and_needed(guarded, row):
                     assert refused.value.code == "permission_denied"
                 else:
                     story(kv, user)
+
+
+def test_the_tenant_of_a_job_is_the_user_or_one_of_its_roles(guarded):
+    with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as root:
+        root.user_add("ann", "x")
+        root.role_add("speech")
+        root.user_grant_role("ann", "speech")
+        allow(root, "speech", "readwrite", "NAME/*", "owned")
+        assert root.jobs("owned").submit("x", tenant="vision").owner == "vision"
+    with raftkv.Client(guarded.endpoints, user="ann", password="x", timeout=10) as kv:
+        work = kv.jobs("owned")
+        assert [work.submit("x", tenant=name).owner for name in ("", "ann", "speech")] == ["ann", "ann", "speech"]
+        with pytest.raises(raftkv.PermissionDenied, match="tenant 'vision': name 'ann' or 'speech'"):
+            work.submit_all(["x", raftkv.NewJob("x", tenant="vision")])
+        assert len(work.list()) == 4
 
 
 def test_the_right_to_use_one_pool_is_enough_for_it_and_shows_no_other(guarded):

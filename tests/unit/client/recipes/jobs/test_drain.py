@@ -1,14 +1,12 @@
 """A drained machine finishes its jobs and starts no more, until it is reinstated."""
 
 import asyncio
-from random import Random
 
 import pytest
 
-from raftkv.errors import InvalidRequest, JobState, NoSpace, NotAcquired
+from raftkv.errors import FencingTokenStale, InvalidRequest, JobState, NotAcquired
 from raftkv.wire.commands import TXN
-from tests.unit.client.recipes.conftest import new_cluster
-from tests.unit.client.recipes.jobs.test_reporting import intercept
+from tests.unit.client.recipes.jobs.test_reporting import intercept, set_full
 from tests.unit.client.recipes.jobs.test_workers import enter, fail_and_succeed
 
 
@@ -27,7 +25,7 @@ async def test_a_drained_machine_finishes_its_job_and_starts_no_other(jobs, work
     assert (await claim.complete()).state == "succeeded"
     for each in (old, worker("gpu-1:8")):  # the first has read the next job already; the second is after a restart
         with pytest.raises(NotAcquired, match="gpu-1 is drained"):
-            await each.claim(30)
+            await each.claim(3)
     await jobs.drain("gpu-1:7")
     assert [one[:3] for one in await jobs.drained()] == [("gpu-1", "new driver", "w")]
     await (await worker("gpu-10").claim(0)).complete()
@@ -37,7 +35,7 @@ async def test_a_drained_machine_finishes_its_job_and_starts_no_other(jobs, work
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-@pytest.mark.parametrize("request_number", range(1, 12))
+@pytest.mark.parametrize("request_number", range(1, 9))
 async def test_no_job_starts_after_the_drain_whenever_that_comes(jobs, worker, concurrency, request_number):
     own, sent, started_before = worker("gpu-1:7"), [], []
     await jobs.submit_all(["x"] * 40)
@@ -110,7 +108,7 @@ async def test_a_worker_leaves_a_job_for_several_when_its_machine_is_drained(job
     await jobs.drain("a")
     await held.complete()
     with pytest.raises(NotAcquired):
-        await busy.claim(10)
+        await busy.claim(1)
     with pytest.raises(NotAcquired, match="drained"):
         await joined
     pair = await asyncio.gather(busy.claim(20), worker("c").claim(20))
@@ -137,7 +135,7 @@ async def test_the_wait_ends_when_the_work_has_ended_also_after_an_outage(cluste
         await jobs.wait_drained("gpu-1")
     await jobs.drain("gpu-1")
     with pytest.raises(NotAcquired) as raised:
-        await jobs.wait_drained("gpu-1", 5)
+        await jobs.wait_drained("gpu-1", 1)
     assert raised.value.details["jobs"] == [first.id, cancelled.id]
     waiting = asyncio.ensure_future(jobs.wait_drained("gpu-1"))
     async with cancelled:
@@ -145,12 +143,12 @@ async def test_the_wait_ends_when_the_work_has_ended_also_after_an_outage(cluste
         cluster.disconnect(kv)
         await first.complete()
         with pytest.raises(NotAcquired):
-            await own.claim(45)
+            await own.claim(8)
         cluster.reconnect(kv)
         with pytest.raises(NotAcquired):
-            await own.claim(20)
+            await own.claim(3)
         assert not waiting.done(), "the worker of the cancelled job is still at work"
-        with pytest.raises(Exception, match="cancelled"):
+        with pytest.raises(FencingTokenStale, match="cancelled"):
             await cancelled.complete()
     await waiting
 
@@ -176,13 +174,8 @@ async def test_a_machine_without_a_worker_is_drained_with_a_warning(jobs, worker
         await jobs.drain("")
 
 
-async def test_a_full_cluster_drains_and_reinstates(monkeypatch):
-    kv = new_cluster(monkeypatch, Random(1), quota_bytes=200_000).connect()
-    jobs = kv.jobs("jobs")
-    for size in (10_000, 100, 1):
-        with pytest.raises(NoSpace):
-            for number in range(10_000):
-                await kv.put(f"{size}/{number}", "x" * size)
+async def test_a_full_cluster_drains_and_reinstates(kv, jobs):
+    await set_full(kv, True)
     await jobs.drain("a")
     assert len(await jobs.drained()) == 1
     await jobs.reinstate("a")

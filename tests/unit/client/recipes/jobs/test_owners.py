@@ -35,8 +35,10 @@ async def test_the_owner_outlasts_a_long_history_and_a_full_document(ann, bob):
 
 @pytest.mark.parametrize(("tenant", "owner"), [("", "ann"), ("speech", "speech")])
 async def test_the_runs_of_a_recurring_job_have_its_owner_and_class(cluster, ann, bob, tenant, owner):
+    # The cluster requires no login, so any tenant is allowed.
     await ann.submit("x", job_id="nightly", every=60, tenant=tenant, priority_class="batch")
-    run = (await bob.claim(120)).job
+    cluster.advance(70)
+    run = (await bob.claim(0)).job
     assert (run.id, run.owner, run.submitter, run.priority_class) == ("nightly.1", owner, "ann", "batch")
 
 
