@@ -13,14 +13,14 @@ and either confirms the end of its work or loses its lease.
 
 import os
 from dataclasses import dataclass, replace
-from typing import Final, Sequence
+from typing import Awaitable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, WAKE_UP_KEY, IdleWorker, wake_workers, worker_counts
 from raftkv.client.recipes.base.names import process_name
-from raftkv.client.recipes.base.paging import page, ranges_of
+from raftkv.client.recipes.base.paging import page, ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.batching import Batcher, StartedJob
@@ -32,8 +32,8 @@ from raftkv.client.recipes.jobs.table import Attempt, Change, JobTable, is_claim
 from raftkv.client.recipes.jobs.upkeep import Upkeep
 from raftkv.client.recipes.jobs.work_call import WorkCall, claiming_for, is_claiming_stopped
 from raftkv.client.recipes.jobs.workers import Wanted, WorkerTable
-from raftkv.client.results import KeyValue
-from raftkv.client.sansio.txn import Compare, Delete, Get, Put, missing
+from raftkv.client.results import KeyValue, RangeResult, TxnResult
+from raftkv.client.sansio.txn import Compare, Delete, Get, Operation, Put, Txn, missing
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, NotAcquired, RequestTooLarge, ValueTooLarge
 
@@ -59,6 +59,15 @@ class Held:
     """That of the call of `work` which has claimed it."""
     has_returned: bool = False
     """Whether its handler has returned, so that its slot is free for the next job."""
+
+
+class Joined(NamedTuple):
+    """The state of a claim of a job for several workers. The claim is lost if it has neither job."""
+
+    waiting: Job | None = None
+    """The job, if it still waits for other workers."""
+    started: StartedJob | None = None
+    started_at: Revision = 0
 
 
 def _check_not_stopped() -> None:
@@ -134,7 +143,7 @@ class JobClaimer:
                 continue
 
             # A job waits until the worker of its last attempt has ended its work.
-            if view.job is not None and view.job.has_run and await self._is_still_worked_on(view.job):
+            if view.job is not None and view.job.has_run and await self.is_still_worked_on(view.job):
                 skipped.add_one(self.choice.entry_of(view.job))
                 continue
 
@@ -156,7 +165,7 @@ class JobClaimer:
                 if races % RACES_BEFORE_CHECK == 0:
                     await self.choice.skip_if_stale(queued[0], skipped)
                     # A new job can have the id of a removed one whose worker is still at work.
-                    if view.job is not None and await self._is_still_worked_on(view.job):
+                    if view.job is not None and await self.is_still_worked_on(view.job):
                         skipped.add_one(self.choice.entry_of(view.job))
                 # A timeout of 0 is over at once, yet one lost race does not prove that no job is free.
                 if deadline.has_passed and (deadline.timeout_s or races > RACES_MAX):
@@ -192,7 +201,7 @@ class JobClaimer:
 
     def claim_of(self, job: Job, lease: LeaseHandle) -> tuple[Change, bytes]:
         """The change by which this worker alone starts a job, and the key of its claim."""
-        key, worker = self._new_claim_key(job, lease), self.worker
+        key, worker = self.new_claim_key(job, lease), self.worker
         conditions = [self._table.is_nobody_at_work(job.id)]
         return Change(job, job.begun([worker], worker), conditions, self._claim_puts(job, key, lease)), key
 
@@ -209,11 +218,11 @@ class JobClaimer:
                 self.choice.forget()
                 return None
             # If a job was queued since the read, that one may come first, and the condition fails.
-            if (started := await self._start(job, [], lease, self.choice.is_unchanged)) is not None:
+            if (started := await self.start(job, [], lease, self.choice.is_unchanged)) is not None:
                 return started
         return None
 
-    async def _is_still_worked_on(self, job: Job, claims: Sequence[KeyValue] = ()) -> bool:
+    async def is_still_worked_on(self, job: Job, claims: Sequence[KeyValue] = ()) -> bool:
         """Whether a worker of an earlier attempt is at work. `claims` are those for the next attempt."""
         tokens, is_worked_on = {claim.create_revision for claim in claims}, False
         for entry in await self._table.at_work(job.id):
@@ -273,23 +282,36 @@ class JobClaimer:
         """
         if view.shared is not None:
             return await self._join(view.shared, view.revision, idle, skipped)
-        started = None if view.job is None else await self._start(view.job, [], idle.lease)
+        started = None if view.job is None else await self.start(view.job, [], idle.lease)
         if started is None:
             self.choice.on_lost()
         return started
 
-    async def _start(
-        self, job: Job, claims: Sequence[KeyValue], lease: LeaseHandle, *more_conditions: Compare
+    async def start(
+        self,
+        job: Job,
+        claims: Sequence[KeyValue],
+        lease: LeaseHandle,
+        *more_conditions: Compare,
+        key: bytes = b"",
+        also: Sequence[Operation] = (),
+        amounts: Mapping[str, float] | None = None,
     ) -> StartedJob | None:
-        """Claim a job as the last of its workers; `claims` are those of the others. None if the job has changed."""
-        key = self._new_claim_key(job, lease)
+        """Claim a job as the last of its workers; `claims` are those of the others. None if the job has changed.
+
+        `key`: that of the claim, if the caller has chosen it. `also` is written with the claim. `amounts`: what the
+        attempt uses of each of its machines, for its history.
+        """
+        key = key or self.new_claim_key(job, lease)
         owners = [claim.value.decode(errors="replace") for claim in claims]
         begun = job.begun([*owners, self.worker], self.worker)
+        if amounts is not None:
+            begun = replace(begun, history=[*begun.history[:-1], {**begun.history[-1], "amounts": dict(amounts)}])
         conditions = [*more_conditions, missing(self._table.paused_key), *map(is_claim, claims[:COMPARED_MAX])]
         if not claims:  # otherwise `_join` has checked it, apart from these claims
             conditions.append(self._table.is_nobody_at_work(job.id))
         try:
-            written = await self._table.write(job, begun, *conditions, also=self._claim_puts(job, key, lease))
+            written = await self._table.write(job, begun, *conditions, also=[*self._claim_puts(job, key, lease), *also])
             if written is not None:
                 lease.check()  # it may have expired before the answer arrived
                 self.choice.on_claimed()
@@ -308,7 +330,7 @@ class JobClaimer:
         worker, lease_id = self.worker.encode(), lease.id
         return [Put(key, worker, lease=lease_id), Put(self._table.at_work_key(job.id, key), worker, lease=lease_id)]
 
-    def _new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
+    def new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
         return self._table.claims_prefix(job.id) + lease.new_name().encode()
 
     def _started(
@@ -345,7 +367,7 @@ class JobClaimer:
                 if await self._table.write(job, back, is_claim(own), also=[Delete(at_work_key)]) is not None:
                     return None
             # This gives the job a new revision, so a write that arrives later fails.
-            elif await self._leave(job, key):
+            elif await self.leave(job, key):
                 return None
 
     # Jobs for several workers.
@@ -371,24 +393,20 @@ class JobClaimer:
                 return None
             claims = await self._table.all_claims(job.id, found, done.revision)
             earlier = {entry.create_revision for entry in at_work.kvs} - {claim.create_revision for claim in claims}
-            if (earlier or at_work.more) and await self._is_still_worked_on(job, claims):
+            if (earlier or at_work.more) and await self.is_still_worked_on(job, claims):
                 skipped.add_one(entry.key)
                 return None
             if len(claims) + 1 >= job.workers:  # this worker is the last one
-                return await self._start(job, claims, lease)
+                return await self.start(job, claims, lease)
             # Only a worker that would wait needs the census. The last one must not keep the others waiting for it.
             if workers is None:
                 workers = await self._workers.count(job.resources, job.workers, keys) + (not idle.is_counted)
             if deadline.has_passed or workers < job.workers:  # waiting could not start the job
                 skipped.add(entry.key, workers)
                 return None
-            key = self._new_claim_key(job, lease)
-            conditions = [self._table.unchanged(job), missing(key), *map(is_claim, claims[:COMPARED_MAX])]
-            # Write the document unchanged: its new revision shows the others that a claim was added.
-            same = Put(self._table.job_key(job.id), job.pack())
-            writes = *self._claim_puts(job, key, lease), same, wake_workers(self._prefix)
+            key = self.new_claim_key(job, lease)
             try:
-                done = await self._kv.txn().if_(*conditions).then(*writes).else_(*reads).commit()
+                done = await self._new_claim(job, claims, key, lease).else_(*reads).commit()
                 if done.succeeded:
                     skipped.clear()  # if this worker leaves the job, it considers all jobs again
                     await idle.leave()
@@ -397,47 +415,93 @@ class JobClaimer:
                 await self._withdraw_after(error, job, key, lease)
                 raise
 
+    def _new_claim(
+        self,
+        job: Job,
+        claims: Sequence[KeyValue],
+        key: bytes,
+        lease: LeaseHandle,
+        *more_conditions: Compare,
+        also: Sequence[Operation] = (),
+    ) -> Txn[Awaitable[TxnResult]]:
+        """The transaction that adds a claim to those of a job which needs further workers."""
+        conditions = [*more_conditions, self._table.unchanged(job), missing(key), *map(is_claim, claims[:COMPARED_MAX])]
+        # Write the document unchanged: its new revision shows the others that a claim was added.
+        same = Put(self._table.job_key(job.id), job.pack())
+        writes = *self._claim_puts(job, key, lease), same, wake_workers(self._prefix), *also
+        return self._kv.txn().if_(*conditions).then(*writes)
+
+    async def add_claim(
+        self,
+        job: Job,
+        claims: Sequence[KeyValue],
+        key: bytes,
+        lease: LeaseHandle,
+        *more_conditions: Compare,
+        also: Sequence[Operation],
+    ) -> bool:
+        """Claim a job that needs further workers, without waiting for them. False if the job has changed."""
+        try:
+            return (await self._new_claim(job, claims, key, lease, *more_conditions, also=also).commit()).succeeded
+        except BaseException as error:
+            await self._withdraw_after(error, job, key, lease)
+            raise
+
+    async def read_joined(self, job_id: str, key: bytes, lease: LeaseHandle) -> Joined:
+        """What has become of a job for several workers since this one has added its claim."""
+        return await self._joined(job_id, key, lease, await read(self._kv, *self._reads_of_joined(job_id, key)))
+
+    def _reads_of_joined(self, job_id: str, key: bytes) -> list[Operation]:
+        return [Get(self._table.job_key(job_id)), Get(key), Get(self._table.running_key(job_id))]
+
+    async def _joined(self, job_id: str, key: bytes, lease: LeaseHandle, found: Sequence[RangeResult]) -> Joined:
+        documents, own, running = found
+        if not documents.kvs or not own.kvs:
+            await self._table.end_work(self._table.at_work_key(job_id, key))
+            return Joined()
+        job = unpack_job(documents.kvs[0])
+        if job.state != RUNNING or not running.kvs:
+            return Joined(waiting=job)
+        started_at = running.kvs[0].create_revision
+        claims = await self.claims_at(job_id, started_at)
+        rank = next(rank for rank, claim in enumerate(claims) if claim.key == key)
+        lease.check()
+        return Joined(None, self._started(job, key, own.kvs[0].create_revision, rank, lease, started_at), started_at)
+
     async def _wait_for_others(
         self, job_id: str, key: bytes, lease: LeaseHandle, deadline: Deadline
     ) -> StartedJob | None:
         """Wait until the last worker starts the job. None if this worker has left the job, or has lost its claim."""
-        job_key, running_key = self._table.job_key(job_id), self._table.running_key(job_id)
+        job_key = self._table.job_key(job_id)
         patience = Deadline(PATIENCE_S)
         while True:
-            reads = [Get(job_key), Get(key), Get(running_key)]
+            reads = self._reads_of_joined(job_id, key)
             done = await self._kv.txn().then(*reads, *worker_counts(self._prefix)).commit()
-            documents, own, running, claimed, *free = ranges_of(done)
-            if not documents.kvs or not own.kvs:
-                await self._table.end_work(self._table.at_work_key(job_id, key))
-                return None
-            job = unpack_job(documents.kvs[0])
-            if job.state == RUNNING and running.kvs:
-                started = running.kvs[0].create_revision
-                claims = await self._claims_at(job_id, started)
-                rank = next(rank for rank, claim in enumerate(claims) if claim.key == key)
-                lease.check()
-                return self._started(job, key, own.kvs[0].create_revision, rank, lease, started)
+            job, started, _ = await self._joined(job_id, key, lease, ranges_of(done)[: len(reads)])
+            if job is None:
+                return started
+            claimed, *free = ranges_of(done)[len(reads) :]
             idle = sum(found.count for found in free)
             workers = await self._workers.count(job.resources, job.workers, claimed.count + idle)
             if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have ended
                 patience = Deadline(PATIENCE_S)
             is_over = deadline.has_passed or patience.has_passed or is_claiming_stopped()
             if is_over or await self._is_needed_before(job, workers, idle):
-                if await self._leave(job, key):
+                if await self.leave(job, key):
                     return None
                 continue  # the job has changed, and may have started with this worker
             # The wake-up key announces new jobs, one of which may come before this one.
             keys, until = [job_key, self._prefix + WAKE_UP_KEY], deadline.at_most(UPKEEP_S)
             await wait_keys(self._kv, keys, until="differs", any=True, after=done.revision, deadline=until, lease=lease)
 
-    async def _leave(self, job: Job, key: bytes) -> bool:
+    async def leave(self, job: Job, key: bytes) -> bool:
         """Delete a claim of a job that has not started. False when the job has changed."""
         same = Put(self._table.job_key(job.id), job.pack())
         deletes = Delete(key), Delete(self._table.at_work_key(job.id, key))
         left = self._kv.txn().if_(self._table.unchanged(job)).then(*deletes, same, wake_workers(self._prefix))
         return (await reserve.commit(self._kv, left, ends_work=True)).succeeded
 
-    async def _claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
+    async def claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
         """The claims with which a job started: some may be lost since."""
         try:
             return await self._table.claims(job_id, revision)

@@ -1,0 +1,263 @@
+"""The placer's requests of a pool, on behalf of the queued jobs.
+
+A request belongs to a kind of job, not to one job: the first job of that kind starts with the first grant. So a sweep
+of any size has few requests, and a job that is cancelled or overtaken costs its tenant no place in the pool.
+
+Each request has a lease of its own, which is renewed by whoever needs it: by the placer while it waits, by the next
+placer after a failure, and by the job's machines from the start on. The key `g/KIND/LEASE` decides between a start and
+a withdrawal: the start writes a value into it, and the withdrawal deletes it only if it has none.
+"""
+
+import asyncio
+import math
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Iterable, Mapping, Sequence
+
+from raftkv.client.process.clock import monotonic
+from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.outages import through_outages
+from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs.fleet.amounts import used_by
+from raftkv.client.recipes.jobs.fleet.mirror import Mirror
+from raftkv.client.recipes.jobs.fleet.records import FleetKeys, GrantRecord, Kind, request_id
+from raftkv.client.recipes.pool import AsyncGrant, AsyncPool, PoolInfo
+from raftkv.client.sansio.requests import draw_lease_id
+from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, Put, Value, missing
+from raftkv.common.units import Revision
+from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, NotAcquired, RaftKVError
+
+JOBS: Final = "jobs"
+"""Each job takes one of this resource, if the pool has it."""
+KIND_AHEAD_MAX: Final = 8
+"""So many requests of one kind are made in advance. When a large job ends, its tenant's small ones can use the room."""
+TENANT_AHEAD_MAX: Final = 64
+REFUSED_S: Final = 10.0
+"""How long the placer waits after a refusal until it asks again for that kind."""
+
+
+def demand_of(kind: Kind, pool: PoolInfo) -> dict[str, int]:
+    """What a job takes of the resources that the pool counts. If that is nothing, it needs no grant."""
+    amounts = used_by(dict(kind.resources))
+    demand = {name: math.ceil(amount * kind.workers) for name, amount in amounts.items() if name in pool.capacity}
+    if JOBS in pool.capacity:
+        demand.setdefault(JOBS, 1)
+    return demand
+
+
+def wanted_requests(startable: Mapping[Kind, int], placed: Mapping[Kind, int]) -> dict[Kind, int]:
+    """How many requests each kind should have. `startable` counts its jobs, and `placed` those that have room.
+
+    The kinds are in the order of their first jobs. Each gets one request before any of its tenant gets a second one.
+    """
+    wanted = {kind: placed.get(kind, 0) for kind in startable}
+    ahead: Counter[str] = Counter()
+    for _ in range(KIND_AHEAD_MAX):
+        for kind, jobs in startable.items():
+            if wanted[kind] < jobs and ahead[kind.tenant] < TENANT_AHEAD_MAX:
+                wanted[kind] += 1
+                ahead[kind.tenant] += 1
+    return wanted
+
+
+async def share_lease(kv: ClientOperations, lease_id: int, ttl: float) -> LeaseHandle:
+    """Keep the lease of a request alive beside others. `end` of the result stops that, and does not revoke it."""
+    return await LeaseHandle.enter(kv, kv.lease(ttl, shared_id=lease_id), "the grant of a job")
+
+
+async def revoke(kv: ClientOperations, lease_id: int) -> None:
+    with suppress(LeaseNotFound):
+        await kv.lease_revoke(lease_id)
+
+
+async def withdraw_unused_requests(kv: ClientOperations, keys: FleetKeys) -> None:
+    """For a machine that stops: if it was the last one of its queue, no placer will take over the requests."""
+    no_machine = CreateRevision(keys.machines, prefix=True) == 0
+    for entry in await kv.get_prefix(keys.requests):
+        if entry.lease and not entry.value:
+            is_unused = kv.txn().if_(no_machine, Value(entry.key) == b"").then(Delete(entry.key))
+            if not (await is_unused.commit()).succeeded:
+                return
+            await revoke(kv, entry.lease)
+
+
+@dataclass
+class Request:
+    """A request of the pool that no job has started with."""
+
+    kind_id: str
+    lease: int
+    is_recorded: bool = False
+    """Whether the mirror has had its key."""
+    task: "asyncio.Task[None] | None" = None
+    avoid: Sequence[str] = ()
+    token: Revision = 0
+    """0 while it waits."""
+    machine: str = ""
+    is_over: bool = False
+    """Whether it was refused, has ended, or is not needed any more."""
+
+    @property
+    def grant(self) -> GrantRecord:
+        return GrantRecord(self.kind_id, self.lease, self.token)
+
+
+class Requests:
+    """The requests of one placer. `is_placer` is the condition of its writes, and `changed` is set after a change."""
+
+    def __init__(
+        self, pool: AsyncPool, keys: FleetKeys, is_placer: Compare, ttl: float, changed: asyncio.Event
+    ) -> None:
+        self._kv = pool._kv
+        self._pool = pool
+        self._keys = keys
+        self._is_placer = is_placer
+        self._ttl = ttl
+        self._changed = changed
+        self._requests: dict[int, Request] = {}
+        """By lease, the oldest one first."""
+        self._withdrawn: set[int] = set()
+        """Those whose keys the mirror may still have."""
+        self._refused_at: dict[str, float] = {}
+        self.refusals: dict[str, str] = {}
+        """Why the last request of a kind was refused, by the id of the kind."""
+
+    def follow(self, mirror: Mirror) -> None:
+        """Take over the requests of earlier placers, and forget those with which jobs have started."""
+        for lease, request in list(self._requests.items()):
+            entry = mirror.requests.get(lease)
+            if entry is not None and entry.value:
+                self._forget(request)
+            elif entry is not None:
+                request.is_recorded = True
+            elif request.is_recorded:
+                request.is_over = True
+        self._withdrawn.intersection_update(mirror.requests)
+        for lease, entry in sorted(mirror.requests.items(), key=lambda item: item[1].create_revision):
+            if not entry.value and lease not in self._requests and lease not in self._withdrawn:
+                kind_id = entry.key[len(self._keys.requests) :].partition(b"/")[0].decode(errors="replace")
+                self._requests[lease] = Request(kind_id, lease, is_recorded=True)
+
+    def by_kind(self) -> dict[str, list[Request]]:
+        """The requests by the id of their kind: first the granted ones in their turns, then the oldest ones."""
+        found: dict[str, list[Request]] = {}
+        granted = sorted((one for one in self._requests.values() if one.token), key=lambda one: (one.token, one.lease))
+        for request in (*granted, *(one for one in self._requests.values() if not one.token)):
+            if not request.is_over:
+                found.setdefault(request.kind_id, []).append(request)
+        return found
+
+    def refuse(self, request: Request, reason: str) -> None:
+        """Give up a request, and make no other one of its kind for a while."""
+        request.is_over = True
+        self.refusals[request.kind_id], self._refused_at[request.kind_id] = reason, monotonic()
+
+    async def adjust(
+        self, wanted: Mapping[Kind, int], avoid: Mapping[Kind, Sequence[str]], pool: PoolInfo, *, withdraws: bool
+    ) -> None:
+        """Make requests until each kind has as many as wanted. With `withdraws`, withdraw those that are too many."""
+        present, ids = self.by_kind(), {kind: kind.id for kind, count in wanted.items() if count}
+        for kind_id in self.refusals.keys() - ids.values():
+            del self.refusals[kind_id], self._refused_at[kind_id]
+        # One request of each kind in turn, because a pool with room grants them in the order in which they arrive.
+        for number in range(max(wanted.values(), default=0)):
+            for kind, kind_id in ids.items():
+                own = present.setdefault(kind_id, [])
+                if number >= wanted[kind]:
+                    continue
+                if number >= len(own):
+                    # After a refusal, a single request finds out whether its cause is gone.
+                    if kind_id in self.refusals and (own or monotonic() < self._refused_at[kind_id] + REFUSED_S):
+                        continue
+                    own.append(Request(kind_id, draw_lease_id()))
+                    self._requests[own[-1].lease] = own[-1]
+                self._ask(own[number], kind, avoid.get(kind, ()), pool)
+        if withdraws:
+            counts = {kind_id: wanted[kind] for kind, kind_id in ids.items()}
+            for kind_id, own in present.items():
+                for request in own[counts.get(kind_id, 0) :]:
+                    request.is_over = True
+        await self._withdraw([request for request in self._requests.values() if request.is_over])
+
+    async def close(self) -> None:
+        """Stop renewing the requests. They stay for the next placer until their leases end."""
+        tasks = [request.task for request in self._requests.values() if request.task is not None]
+        for request in list(self._requests.values()):
+            self._forget(request)
+        if tasks:
+            await asyncio.wait(tasks)
+
+    def _forget(self, request: Request) -> None:
+        del self._requests[request.lease]
+        if request.task is not None:
+            request.task.cancel()
+
+    async def _withdraw(self, requests: Iterable[Request]) -> None:
+        for request in requests:
+            request.is_over = True
+            if request.task is not None:
+                request.task.cancel()
+                await asyncio.wait([request.task])
+            key = self._keys.request(request.kind_id, request.lease)
+            unused = self._kv.txn().if_(Value(key) == b"").then(Delete(key))
+            done = await self._kv.txn().if_(self._is_placer).then(unused, Get(key)).commit()
+            if not done.succeeded:
+                raise LockLost("another machine is the placer now")
+            if not ranges_of(done)[0].kvs:  # otherwise a job has started with it
+                await revoke(self._kv, request.lease)
+            self._withdrawn.add(request.lease)
+            self._forget(request)
+
+    def _ask(self, request: Request, kind: Kind, avoid: Sequence[str], pool: PoolInfo) -> None:
+        """Send the request, unless that was done. One that waits keeps its place when the avoided machines change."""
+        if request.task is not None:
+            if request.token or request.avoid == avoid:
+                return
+            request.task.cancel()
+        request.avoid = avoid
+        request.task = asyncio.create_task(self._hold(request, kind, pool))
+
+    async def _hold(self, request: Request, kind: Kind, pool: PoolInfo) -> None:
+        """Wait for the grant, and keep it until the pool ends it or this task is cancelled."""
+        kv, name, forever, what = self._kv, request_id(request.lease), Deadline(None), f"a grant of {pool.name!r}"
+        options: dict[str, Any] = {"tenant": kind.tenant, "class": kind.priority_class, "weight": 0}
+        if request.avoid:
+            options["avoid"] = list(request.avoid)
+        lease = grant = None
+        try:
+            if kind.workers > 1 and pool.settings.get("machines"):
+                raise InvalidRequest(f"pool {pool.name!r} has machines, so it grants nothing for several machines")
+            lease = await through_outages(kv, forever, what, partial(share_lease, kv, request.lease, self._ttl))
+            if not request.is_recorded:
+                key = self._keys.request(request.kind_id, request.lease)
+                record = kv.txn().if_(self._is_placer, missing(key)).then(Put(key, b"", lease=request.lease))
+                await through_outages(kv, forever, what, record.commit)
+            demands = {pool.name: demand_of(kind, pool)}
+            ask = partial(self._pool._ask, name, lease, demands, options, is_repeatable=True)
+            token, machines = await through_outages(kv, forever, what, ask)
+            self._on_accepted(request)
+            if not token:
+                token, machines = await self._pool._wait(name, lease, forever)
+            grant = AsyncGrant(name, token, lease, machines, pool.name)
+            request.token, request.machine = token, grant.machine
+            self._changed.set()
+            await grant.preempted.wait()
+            request.is_over = True
+        except (NotAcquired, LockLost, LeaseNotFound):  # the pool's `max_wait`, an operator or an outage has ended it
+            request.is_over = True
+        except RaftKVError as error:
+            self.refuse(request, error.message)
+        finally:
+            self._changed.set()
+            if grant is not None:
+                grant._close()
+            if lease is not None:
+                await lease.end()
+
+    def _on_accepted(self, request: Request) -> None:
+        if self.refusals.pop(request.kind_id, None) is not None:
+            del self._refused_at[request.kind_id]
+            self._changed.set()

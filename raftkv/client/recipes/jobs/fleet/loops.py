@@ -1,0 +1,51 @@
+"""The parts of a machine's loops: they go on through any error, and end together."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Awaitable, Callable, Coroutine
+
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.outages import PAUSE_S, pause
+from raftkv.client.recipes.base.waiting import OutageLog
+from raftkv.errors import ClientClosed, RaftKVError
+
+
+async def keep_trying(
+    kv: ClientOperations,
+    what: str,
+    attempt: Callable[[], Awaitable[None]],
+    unless: type[RaftKVError] = ClientClosed,
+) -> None:
+    """Repeat `attempt` until it returns. Raises only ClientClosed and `unless`.
+
+    A refusal is repeated, too: an operator can mend a missing right, and the machine's jobs must go on meanwhile.
+    """
+    log = OutageLog(f"still trying to {what}")
+    while True:
+        try:
+            return await attempt()
+        except (ClientClosed, unless):
+            raise
+        except RaftKVError as error:
+            log.on_failure(error)
+            await pause(kv, PAUSE_S)
+
+
+async def side_by_side(*coroutines: Coroutine[Any, Any, object]) -> None:
+    """Run them until the first one ends, then cancel the others and wait for them. Raises what that one has raised."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for task in ended:
+        task.result()
+
+
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
+    """Wait until it is set, or for so long (None: no limit)."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

@@ -1,0 +1,347 @@
+"""A machine that runs as many jobs of its queues as fit, each on its own devices.
+
+It goes through the offers of all its queues in the order of their turns. It starts each one for which it has room. One
+that does not fit keeps its amounts from the later ones, so that it starts when enough jobs have ended.
+"""
+
+import asyncio
+import socket
+from contextlib import suppress
+from functools import partial
+from typing import Any, Awaitable, Callable, Final, Mapping, NamedTuple, Sequence
+
+from raftkv.client.process.clock import monotonic
+from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
+from raftkv.client.recipes.base.holding import enter_lease
+from raftkv.client.recipes.base.idle_workers import IDLE_S, UPKEEP_S
+from raftkv.client.recipes.base.outages import through_outages, while_valid
+from raftkv.client.recipes.base.paging import page, read
+from raftkv.client.recipes.base.reports import warn
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs.fleet.amounts import CPU, GPU, Amounts, fits, numbers_of, without
+from raftkv.client.recipes.jobs.fleet.grants import withdraw_unused_requests
+from raftkv.client.recipes.jobs.fleet.loops import keep_trying, side_by_side, wait_for_event
+from raftkv.client.recipes.jobs.fleet.placer import serve_as_placer
+from raftkv.client.recipes.jobs.fleet.records import FleetKeys, MachineRecord, Offer, pack, read_machines, unpack_offer
+from raftkv.client.recipes.jobs.fleet.starting import Interruption, Start, Started
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.resources import checked_resources
+from raftkv.client.recipes.pool import AsyncPool
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Get, Operation, Put
+from raftkv.errors import InvalidRequest, LeaseNotFound, LockLost, RaftKVError
+
+__all__ = ["Interruption", "Machine", "Started"]
+
+TTL_S: Final = 300.0
+PRESENCE_S: Final = 10.0
+QUEUES_MAX: Final = 32
+"""The records for all queues are written in one transaction."""
+GATHER_S: Final = 0.1
+"""With several queues, a machine waits so long for the offers of all placers, so that their turns decide."""
+RACE_PAUSE_S: Final = 0.05
+"""After a claim that has lost a race. It is doubled each time."""
+STOP_S: Final = 2.0
+"""How long a machine that stops tries to clean up. What is left ends with its leases."""
+
+RunJob = Callable[[Started], Awaitable[None]]
+
+
+class _Offered(NamedTuple):
+    queue: str
+    offer: Offer
+    entry: KeyValue
+
+    @property
+    def job(self) -> tuple[str, str]:
+        return self.queue, self.offer.job_id
+
+
+class Machine:
+    """One machine. It works with the asyncio client only.
+
+    `name`: that of the worker; by default HOST:PID. `resources`: what it has. `devices`: the names of its GPUs, by
+    default their numbers. `address`: where the other machines of a job reach it. `pool`: jobs start only with a grant
+    of this pool. `ttl`: the seconds for which its jobs go on without the cluster. Raises InvalidRequest.
+    """
+
+    def __init__(
+        self,
+        kv: ClientOperations,
+        queues: Sequence[str],
+        *,
+        name: str = "",
+        resources: Mapping[str, Any] | None = None,
+        devices: Sequence[str] = (),
+        address: str = "",
+        pool: str = "",
+        ttl: float = TTL_S,
+    ) -> None:
+        if not 0 < len(set(queues)) <= QUEUES_MAX:
+            raise InvalidRequest(f"a machine can have 1 to {QUEUES_MAX} queues, not {len(set(queues))}")
+        self._kv = kv
+        self._resources = {CPU: 1} | checked_resources(resources)
+        self._capacity = numbers_of(self._resources)
+        gpus = self._capacity.get(GPU, 0)
+        self._devices = list(devices) or [str(number) for number in range(int(gpus))]
+        if gpus != int(gpus) or len(set(self._devices)) != len(self._devices) or len(self._devices) < gpus:
+            raise InvalidRequest(f"gpu={gpus:g} needs so many different devices, not {self._devices}")
+        self._queues = {
+            queue: AsyncJobs(kv, queue, ttl=ttl, worker=name, resources=self._resources) for queue in queues
+        }
+        self._keys = {queue: FleetKeys(jobs._prefix) for queue, jobs in self._queues.items()}
+        self._address = address
+        self._pool = pool
+        self._ttl = ttl
+        self._starts: dict[tuple[str, str], Start] = {}
+        """By queue and id: the jobs that hold a part of this machine. They run, or wait for their other machines."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._published: dict[str, bytes] = {}
+        self._changed = asyncio.Event()
+        self._stopped = asyncio.Event()
+        self._busy_at = 0.0
+
+    def stop(self) -> None:
+        """Start no more jobs. The running ones are not told."""
+        self._stopped.set()
+
+    async def run(self, run_job: RunJob, idle_timeout: float | None = None) -> None:
+        """Call `run_job` for each job, inside of its claim's block. A job has its devices until that call returns.
+
+        Returns after `stop`, or when there was no job for `idle_timeout` seconds, once all calls have returned.
+        Raises RaftKVError if a queue or the pool cannot be used at the start. Later, it goes on through all errors.
+        """
+        try:
+            await side_by_side(self._serve(run_job, idle_timeout), self._stopped.wait())
+            await self._leave()
+            if self._tasks:
+                await asyncio.wait(self._tasks)
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+            for jobs in self._queues.values():
+                await jobs.close()
+
+    async def _serve(self, run_job: RunJob, idle_timeout: float | None) -> None:
+        kv = self._kv
+        await through_outages(kv, Deadline(None), "the queues", self._check)
+        self._busy_at = monotonic()
+
+        async def while_present() -> None:
+            presence = await enter_lease(kv, min(PRESENCE_S, self._ttl), None, "the presence of this machine")
+            self._published = {}
+            try:
+                loops = [keep_trying(kv, "start jobs", partial(self._take_offers, presence, run_job), LeaseNotFound)]
+                for queue, jobs in self._queues.items():
+                    placer = partial(serve_as_placer, jobs, presence, self._pool, self._ttl)
+                    loops.append(keep_trying(kv, f"place the jobs of {queue!r}", placer))
+                    loops.append(keep_trying(kv, f"watch {queue!r}", partial(self._watch_offers, queue, presence)))
+                await side_by_side(*loops, presence.lost.wait())
+                raise LockLost("the presence of this machine has expired")
+            finally:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(STOP_S):
+                        await presence.end()
+
+        await side_by_side(keep_trying(kv, "reach the queues", while_present), self._until_idle(idle_timeout))
+
+    async def _check(self) -> None:
+        """Raises RaftKVError."""
+        if self._pool:
+            await AsyncPool(self._kv, self._pool).info()
+        for queue, jobs in self._queues.items():
+            # One machine without the pool would start the jobs that wait for a grant.
+            for other in (await read_machines(self._kv, jobs._prefix)).values():
+                if other.pool != self._pool:
+                    theirs, ours = (f"pool {pool!r}" if pool else "no pool" for pool in (other.pool, self._pool))
+                    raise InvalidRequest(
+                        f"{other.name} works on queue {queue!r} with {theirs}, and this machine has {ours}: "
+                        "all machines of a queue need the same one, so stop the others first"
+                    )
+            await self._register(jobs)
+
+    async def _register(self, jobs: AsyncJobs) -> None:
+        await jobs._workers.register(await jobs._shared_lease.enter(), jobs._worker)
+
+    async def _until_idle(self, seconds: float | None) -> None:
+        if seconds is None:
+            await asyncio.Future()
+            return
+        await asyncio.sleep(max(seconds, 1.0))  # the first offers take a moment
+        while (left_s := max(seconds, 1.0) + self._busy_at - monotonic()) > 0 or self._starts:
+            await asyncio.sleep(max(left_s, 0.1))
+
+    async def _leave(self) -> None:
+        """Leave the jobs that have not started, and the pool."""
+        with suppress(TimeoutError, RaftKVError):
+            async with asyncio.timeout(STOP_S):
+                for job, start in list(self._starts.items()):
+                    if start.has_joined:
+                        await self._end(job)
+                for keys in self._keys.values() if self._pool else ():
+                    await withdraw_unused_requests(self._kv, keys)
+
+    # Offers.
+
+    async def _watch_offers(self, queue: str, presence: LeaseHandle) -> None:
+        async with self._kv.watch(prefix=self._keys[queue].offers_to(presence.id)) as watch:
+            self._changed.set()  # for the offers that were written before the watch began
+            async for _ in watch.batches():
+                self._changed.set()
+
+    async def _take_offers(self, presence: LeaseHandle, run_job: RunJob) -> None:
+        race_pause_s = RACE_PAUSE_S
+        while True:
+            self._changed.clear()
+            if await self._start_all(presence, run_job):
+                race_pause_s = RACE_PAUSE_S
+                # The placer withdraws the offers of a job that has started, but it may have failed.
+                has_joined = any(start.has_joined for start in self._starts.values())
+                await wait_for_event(self._changed, UPKEEP_S if has_joined else IDLE_S)
+            else:
+                await wait_for_event(self._changed, race_pause_s)
+                race_pause_s = min(2 * race_pause_s, UPKEEP_S)
+
+    async def _start_all(self, presence: LeaseHandle, run_job: RunJob) -> bool:
+        """Start the offered jobs that fit, and publish what is left. False if one of them has to be tried again."""
+        offers = await self._read_offers(presence)
+        if len(self._queues) > 1 and any(one.job not in self._starts for one in self._fitting(offers)):
+            await self._publish(presence, offers)
+            await asyncio.sleep(GATHER_S)
+            offers = await self._read_offers(presence)
+
+        # A job that waits for its other machines gives way to an earlier one. All machines sort the offers alike, so
+        # two such jobs cannot wait for each other.
+        staying = {one.job: one.offer for one in self._fitting(offers)}
+        for job, start in list(self._starts.items()):
+            if start.has_joined:
+                await start.settle(stays=staying.get(job) == start.offer)
+                await self._go_on(job, presence, run_job)
+
+        is_done = True
+        for one in self._fitting(offers):
+            if one.job in self._starts:
+                continue
+            # Only this check keeps a device from being given twice.
+            if not fits(one.offer.amounts, self._free(with_joined=True)):
+                is_done = False
+                break
+            start = self._starts[one.job] = self._new_start(one)
+            try:
+                # The records are part of the start, so that the placer never sees the job gone and its room free.
+                records = self._records(offers, starting=one)
+                await start.claim(one.entry, self._puts(presence, records), self._ttl)
+            except BaseException:
+                self._published = {}
+                await self._end(one.job)
+                raise
+            if start.job is not None and start.job.attempt.job.workers == 1:
+                self._published = records
+            is_done &= await self._go_on(one.job, presence, run_job)
+        await self._publish(presence, offers)
+        return is_done
+
+    async def _read_offers(self, presence: LeaseHandle) -> list[_Offered]:
+        """The offers of all queues, in the order of their turns."""
+        reads: list[Operation] = []
+        for queue, jobs in self._queues.items():
+            await self._register(jobs)  # again, if the lease of the claims has ended
+            reads += [page(self._keys[queue].offers_to(presence.id)), Get(jobs._workers.failures_key(jobs._worker))]
+        found = await read(self._kv, *reads)
+        offers = []
+        for (queue, jobs), entries, failures in zip(self._queues.items(), found[::2], found[1::2], strict=True):
+            jobs._claimer.has_failures = bool(failures.kvs)
+            offers += [_Offered(queue, offer, entry) for entry in entries.kvs if (offer := unpack_offer(entry))]
+        return sorted(offers, key=lambda one: one.offer.turn)
+
+    def _is_running(self, job: tuple[str, str]) -> bool:
+        return job in self._starts and self._starts[job].job is not None
+
+    def _free(self, *, with_joined: bool = False) -> Amounts:
+        starts = (start for start in self._starts.values() if with_joined or start.job is not None)
+        return without(self._capacity, (start.offer.amounts for start in starts))
+
+    def _fitting(self, offers: Sequence[_Offered]) -> list[_Offered]:
+        """The offers for which there is room, after the running jobs and all earlier offers."""
+        free, fitting = self._free(), []
+        for one in offers:
+            if not self._is_running(one.job):
+                if fits(one.offer.amounts, free):
+                    fitting.append(one)
+                free = without(free, [one.offer.amounts])
+        return fitting
+
+    def _records(self, offers: Sequence[_Offered], starting: _Offered | None = None) -> dict[str, bytes]:
+        """The value of this machine's key in each queue, now or after the start of one more job."""
+        free = without(self._free(), [] if starting is None else [starting.offer.amounts])
+        waiting = [one for one in offers if one is not starting and not self._is_running(one.job)]
+        records = {}
+        for queue, jobs in self._queues.items():
+            promised = [(one.offer.turn, one.offer.amounts) for one in waiting if one.queue != queue]
+            record = MachineRecord(jobs._worker, self._resources, free, list(self._queues), self._pool, promised)
+            records[queue] = pack(record)
+        return records
+
+    def _puts(self, presence: LeaseHandle, records: Mapping[str, bytes]) -> list[Operation]:
+        return [
+            Put(self._keys[queue].machine(presence.id), value, lease=presence.id)
+            for queue, value in records.items()
+            if self._published.get(queue) != value
+        ]
+
+    async def _publish(self, presence: LeaseHandle, offers: Sequence[_Offered]) -> None:
+        records = self._records(offers)
+        if puts := self._puts(presence, records):
+            self._published = {}  # until the answer says that they were written
+            await self._kv.txn().then(*puts).commit()
+            self._published = records
+
+    # Jobs.
+
+    def _new_start(self, one: _Offered) -> Start:
+        used = {device for start in self._starts.values() for device in start.devices}
+        devices = [device for device in self._devices if device not in used][: int(one.offer.amounts.get(GPU, 0))]
+        ports = {start.port for start in self._starts.values()}
+        while (port := _free_port()) in ports:
+            pass
+        return Start(one.queue, self._queues[one.queue], one.offer, devices, self._address, port)
+
+    async def _go_on(self, job: tuple[str, str], presence: LeaseHandle, run_job: RunJob) -> bool:
+        """Run a job that has started, and free the room of one that has no claim. Returns whether it has a claim."""
+        start = self._starts[job]
+        if start.job is not None:
+            task = asyncio.create_task(self._run(job, presence.id, run_job))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        elif not start.has_joined:
+            await self._end(job)
+            return False
+        return True
+
+    async def _run(self, job: tuple[str, str], presence: int, run_job: RunJob) -> None:
+        start = self._starts[job]
+        assert start.job is not None, "it has started"
+        try:
+            what = f"find the other machines of job {job[1]}"
+            started = await while_valid(self._kv, start.job.lease, what, partial(start.started, presence))
+            async with started.claim:
+                await run_job(started)
+        except Exception as error:  # the block has reported it, if the claim was still valid
+            warn("job %s of queue %s has ended with %s: %s", job[1], job[0], type(error).__name__, error)
+        finally:
+            self._busy_at = monotonic()
+            await self._end(job)
+
+    async def _end(self, job: tuple[str, str]) -> None:
+        start = self._starts.pop(job)
+        if start.job is not None:
+            self._changed.set()
+        await start.end()
+
+
+def _free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("", 0))
+        port: int = probe.getsockname()[1]
+        return port

@@ -1,0 +1,197 @@
+"""The placer's copy of a queue: its queued jobs, machines and offers, kept current by one watch.
+
+It has a few fields of each queued job, and nothing of the others. The documents of a long queue are read piece by
+piece, in the order of the queue, so that its first jobs start while the rest is read.
+"""
+
+import asyncio
+from bisect import bisect_left, insort
+from itertools import islice
+from typing import Final, Iterator, NamedTuple
+
+from raftkv.client.recipes.base.paging import pages, ranges_of, read
+from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.failures import is_aside_key
+from raftkv.client.recipes.jobs.fleet.records import (
+    FLEET,
+    FleetKeys,
+    Kind,
+    MachineRecord,
+    Turn,
+    kind_of,
+    unpack_machine,
+)
+from raftkv.client.recipes.jobs.model import QUEUED
+from raftkv.client.recipes.jobs.reading import DOCUMENTS_READ
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Get
+from raftkv.common.units import Revision
+
+READS_AT_ONCE: Final = 16
+"""So many requests for documents are made between two plans."""
+WITHOUT_GRANT: Final = 1
+"""The first number of a job's turn. Jobs with a grant have a lower one."""
+
+
+class Queued(NamedTuple):
+    """A queued job."""
+
+    turn: Turn
+    id: str
+    kind: Kind
+    since_s: float
+    """The time of its last change of state, by the clock of the client that has made it."""
+
+
+class Mirror:
+    """A copy of one queue. `changed` is set after each change."""
+
+    def __init__(self, table: JobTable, changed: asyncio.Event) -> None:
+        self._table = table
+        self._keys = FleetKeys(table.prefix)
+        self._changed = changed
+        self.revision: Revision = 0
+        self.machines: dict[int, MachineRecord] = {}
+        self.offers: dict[bytes, bytes] = {}
+        self.refusals: dict[bytes, bytes] = {}
+        self.requests: dict[int, KeyValue] = {}
+        """The keys of the requests of the pool, by their leases."""
+        self.drained: set[str] = set()
+        self.set_aside: set[str] = set()
+        self.is_paused = False
+        self.by_kind: dict[Kind, list[Queued]] = {}
+        self._jobs: dict[str, Queued] = {}
+        self._entries: dict[str, KeyValue] = {}
+        """The key of each job in the index of queued jobs."""
+        self._unread: dict[str, None] = {}
+        self._at_work: dict[str, dict[bytes, Revision]] = {}
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the documents of all queued jobs were read."""
+        return not self._unread
+
+    def startable(self, kind: Kind) -> Iterator[Queued]:
+        """The jobs of a kind in their order, but for those on which a worker of the last attempt is still at work."""
+        for job in self.by_kind.get(kind, ()):
+            queued_at = self._entries[job.id].create_revision
+            if all(claimed_at > queued_at for claimed_at in self._at_work.get(job.id, {}).values()):
+                yield job
+
+    async def load(self) -> None:
+        """Read all but the documents. Raises Compacted."""
+        table, prefix = self._table, self._table.prefix
+        done = await table.kv.txn().then(Get(table.paused_key)).commit()
+        self.revision, self.is_paused = done.revision, bool(ranges_of(done)[0].kvs)
+        for part in (prefix + FLEET, table.drained_key(""), prefix + b"a/", prefix + b"u/", prefix + b"q/"):
+            async for entries in pages(table.kv, part, revision=done.revision):
+                for entry in entries:
+                    self._apply(entry, exists=True)
+
+    async def follow(self) -> None:
+        """Apply the changes since `load`, until it is cancelled. Raises WatchCompacted."""
+        table = self._table
+        async with table.kv.watch(prefix=table.prefix, start_revision=self.revision + 1) as watch:
+            async for batch in watch.batches():
+                # The documents come last, because they count only for the jobs that are in the index by then.
+                for event in sorted(batch.events, key=lambda event: event.key.startswith(table.job_key(""))):
+                    self._apply(event.kv, exists=event.type == "put")
+                self.revision = batch.revision
+                self._changed.set()
+
+    async def read_documents(self) -> None:
+        """Read some of the documents that are missing."""
+        table = self._table
+        for _ in range(READS_AT_ONCE):
+            ids = list(islice(self._unread, DOCUMENTS_READ))
+            if not ids:
+                return
+            found = await read(table.kv, *(Get(table.job_key(job_id)) for job_id in ids))
+            for job_id, documents in zip(ids, found, strict=True):
+                if job_id in self._unread:  # otherwise the watch has brought a change meanwhile
+                    del self._unread[job_id]
+                    for document in documents.kvs:
+                        self._on_document(job_id, document)
+
+    def _apply(self, entry: KeyValue, *, exists: bool) -> None:
+        table, keys, key = self._table, self._keys, entry.key
+        part, _, name = key[len(table.prefix) :].partition(b"/")
+        if part == b"j":
+            if exists and (job_id := job_model.as_id(name)) in self._entries:
+                self._unread.pop(job_id, None)
+                self._on_document(job_id, entry)
+        elif part == b"q":
+            if job_model.is_queue_name(name) and (job_id := job_model.as_id(name.split(b"/", 2)[2])):
+                self._on_entry(job_id, entry, exists=exists)
+        elif part == b"u":
+            job_id = job_model.as_id(name.partition(b"/")[0])
+            if key.startswith(table.at_work_prefix(job_id)):
+                workers = self._at_work.setdefault(job_id, {})
+                workers[key] = entry.create_revision
+                if not exists:
+                    del workers[key]
+                if not workers:
+                    del self._at_work[job_id]
+        elif part == b"a":
+            _set_member(self.set_aside, name.decode(errors="replace"), exists and is_aside_key(entry))
+        elif key == table.paused_key:
+            self.is_paused = exists
+        elif key.startswith(table.drained_key("")):
+            _set_member(self.drained, name.decode(errors="replace"), exists)
+        elif key.startswith((keys.offers, keys.refusals)):
+            values = self.offers if key.startswith(keys.offers) else self.refusals
+            values[key] = entry.value
+            if not exists:
+                del values[key]
+        elif key.startswith(keys.machines):
+            self.machines.pop(_lease_in(key), None)
+            if exists and (record := unpack_machine(entry)) is not None:
+                self.machines[entry.lease] = record
+        elif key.startswith(keys.requests):
+            self.requests.pop(_lease_in(key), None)
+            if exists and entry.lease == _lease_in(key) != 0:
+                self.requests[entry.lease] = entry
+
+    def _on_entry(self, job_id: str, entry: KeyValue, *, exists: bool) -> None:
+        known = self._entries.get(job_id)
+        # A change of priority adds one entry and deletes another one, in any order.
+        if not exists and (known is None or known.key != entry.key):
+            return
+        self._forget(job_id)
+        if exists:
+            self._entries[job_id], self._unread[job_id] = entry, None
+        else:
+            del self._entries[job_id]
+            self._unread.pop(job_id, None)
+
+    def _on_document(self, job_id: str, document: KeyValue) -> None:
+        self._forget(job_id)
+        job = self._table.job_of(document)
+        if job is None or job.state != QUEUED:
+            return
+        turn = (WITHOUT_GRANT, -job.priority, document.create_revision, job.order)
+        queued = self._jobs[job_id] = Queued(turn, job_id, kind_of(job), job.history[-1]["when"] if job.history else 0)
+        insort(self.by_kind.setdefault(queued.kind, []), queued)
+
+    def _forget(self, job_id: str) -> None:
+        if (job := self._jobs.pop(job_id, None)) is not None:
+            others = self.by_kind[job.kind]
+            del others[bisect_left(others, job)]
+            if not others:
+                del self.by_kind[job.kind]
+
+
+def _set_member(names: set[str], name: str, is_member: bool) -> None:
+    if is_member:
+        names.add(name)
+    else:
+        names.discard(name)
+
+
+def _lease_in(key: bytes) -> int:
+    """The lease that the last part of a key names; 0 if it names none."""
+    try:
+        return int(key.rpartition(b"/")[2], 16)
+    except ValueError:
+        return 0

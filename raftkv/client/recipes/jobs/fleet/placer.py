@@ -1,0 +1,198 @@
+"""The placer of a queue: after each change it makes a plan, and writes how that differs from the present offers.
+
+Each machine of the queue is a candidate. The one that holds the key `placer` is elected until its presence ends. All
+offers are on that lease, so the next placer begins without any.
+"""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from itertools import islice
+from typing import Final, Iterable, Iterator, Mapping, Sequence
+
+from raftkv.client.process.clock import monotonic, time
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.idle_workers import UPKEEP_S
+from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.base.waiting import Deadline, wait_keys
+from raftkv.client.recipes.jobs.fleet.grants import KIND_AHEAD_MAX, Request, Requests, demand_of, wanted_requests
+from raftkv.client.recipes.jobs.fleet.loops import keep_trying, side_by_side, wait_for_event
+from raftkv.client.recipes.jobs.fleet.mirror import WITHOUT_GRANT, Mirror, Queued
+from raftkv.client.recipes.jobs.fleet.plan import Candidate, Fleet, Placement, plan
+from raftkv.client.recipes.jobs.fleet.records import FleetKeys, Kind, pack
+from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.upkeep import LAST_UPKEEP_KEY
+from raftkv.client.recipes.jobs.workers import ELSEWHERE_S
+from raftkv.client.recipes.pool import AsyncPool, PoolInfo
+from raftkv.client.sansio.txn import CreateRevision, Delete, Get, Operation, Put, missing
+from raftkv.common.units import Revision
+from raftkv.errors import LockLost, PoolNotFound
+
+WRITES_MAX: Final = 100
+"""In one transaction."""
+POOL_READ_S: Final = 10.0
+"""How often the placer reads which resources and machines the pool has."""
+IDLE_FACTOR: Final = 3.0
+"""After a plan the placer pauses so many times as long, because it shares the event loop with its machine."""
+
+
+async def serve_as_placer(jobs: AsyncJobs, presence: LeaseHandle, pool: str, ttl: float) -> None:
+    """Wait until this machine is elected, and place jobs until it is cancelled. Raises RaftKVError."""
+    kv, key = jobs.kv, FleetKeys(jobs._prefix).placer
+    while True:
+        elect = kv.txn().if_(missing(key)).then(Put(key, jobs._worker, lease=presence.id), Get(key)).else_(Get(key))
+        (holder,) = ranges_of(await elect.commit())[0].kvs
+        if holder.lease == presence.id:
+            break
+        await wait_keys(kv, [key], until="deleted", deadline=Deadline(None), lease=presence)
+    await _Placer(jobs, presence, holder.create_revision, pool, ttl).run()
+
+
+class _Placer:
+    def __init__(self, jobs: AsyncJobs, presence: LeaseHandle, elected_at: Revision, pool: str, ttl: float) -> None:
+        self._jobs = jobs
+        self._kv = jobs.kv
+        self._presence = presence
+        self._keys = FleetKeys(jobs._prefix)
+        self._is_placer = CreateRevision(self._keys.placer) == elected_at
+        self._changed = asyncio.Event()
+        self._mirror = Mirror(jobs._table, self._changed)
+        self._written: Revision = 0
+        self._pool_name = pool
+        self._pool: PoolInfo | None = None
+        self._pool_read_at = float("-inf")
+        self._requests: Requests | None = None
+        if pool:
+            self._requests = Requests(AsyncPool(jobs.kv, pool), self._keys, self._is_placer, ttl, self._changed)
+
+    async def run(self) -> None:
+        await self._mirror.load()
+        try:
+            upkeep = keep_trying(self._kv, "look after the queue", self._keep_up)
+            await side_by_side(self._mirror.follow(), self._place_always(), upkeep)
+        finally:
+            if self._requests is not None:
+                await self._requests.close()
+
+    async def _keep_up(self) -> None:
+        """Do what other workers do between their claims, because the leader of the cluster may not."""
+        upkeep = self._jobs._upkeep
+        while True:
+            last = await self._kv.get_kv(self._jobs._prefix + LAST_UPKEEP_KEY)
+            if upkeep.is_due(last, UPKEEP_S, is_busy=False):
+                await upkeep.run(last)
+            await asyncio.sleep(UPKEEP_S)
+
+    async def _place_always(self) -> None:
+        mirror = self._mirror
+        while True:
+            self._changed.clear()
+            if mirror.revision >= self._written:  # otherwise the plan would not know its own last offers
+                await keep_trying(self._kv, "place jobs", self._place, unless=LockLost)
+            # Without a change, only the time can alter the plan: a job stops avoiding a machine, or a refusal ends.
+            if mirror.is_complete or mirror.revision < self._written:
+                await wait_for_event(self._changed, UPKEEP_S if mirror.by_kind else None)
+
+    async def _place(self) -> None:
+        mirror = self._mirror
+        await mirror.read_documents()
+        await self._read_pool()
+        began_s = monotonic()
+        usable = {
+            lease: record
+            for lease, record in mirror.machines.items()
+            if record.pool == self._pool_name and record.machine not in mirror.drained and not mirror.is_paused
+        }
+        fleet = Fleet(usable, mirror.set_aside)
+        offered: dict[str, list[int]] = {}
+        for key in mirror.offers:
+            presence, _, job_id = key[len(self._keys.offers) :].partition(b"/")
+            with suppress(ValueError):
+                offered.setdefault(job_id.decode(), []).append(int(presence, 16))
+
+        if self._requests is None or self._pool is None:
+            placements = plan(fleet, {kind: self._candidates(kind) for kind in mirror.by_kind}, offered)
+            planned_s = monotonic() - began_s
+            await self._write(placements, {})
+        else:
+            pool, requests = self._pool, self._requests
+            requests.follow(mirror)
+            # The kinds that need a grant, in the order of their first jobs. A grant that no machine can use would
+            # keep its share of the pool from others.
+            kinds = [kind for kind in mirror.by_kind if demand_of(kind, pool)]
+            candidates = {kind: self._candidates(kind) for kind in mirror.by_kind.keys() - kinds}
+            kinds = [kind for kind in kinds if len(fleet.able(kind)) >= kind.workers]
+            kinds.sort(key=lambda kind: mirror.by_kind[kind][0])
+            by_kind = requests.by_kind()
+            for kind in kinds:
+                candidates[kind] = self._with_grants(kind, self._usable(fleet, kind, by_kind.get(kind.id, ())))
+            placements = plan(fleet, candidates, offered)
+            placed = Counter(one.kind for one in placements if one.fits_now)
+            startable = {
+                kind: sum(1 for _ in islice(mirror.startable(kind), placed[kind] + KIND_AHEAD_MAX)) for kind in kinds
+            }
+            wanted = wanted_requests(startable, placed)
+            avoid = {kind: self._avoided(fleet, kind, pool) for kind, count in wanted.items() if count}
+            planned_s = monotonic() - began_s
+            await self._write(placements, requests.refusals)
+            await requests.adjust(wanted, avoid, pool, withdraws=mirror.is_complete)
+        await asyncio.sleep(IDLE_FACTOR * planned_s)
+
+    async def _read_pool(self) -> None:
+        if self._requests is None or monotonic() < self._pool_read_at + POOL_READ_S:
+            return
+        try:
+            self._pool = await AsyncPool(self._kv, self._pool_name).info()
+        except PoolNotFound:
+            if self._pool is None:
+                raise  # otherwise the requests are refused, and `explain` says why
+        self._pool_read_at = monotonic()
+
+    def _candidates(self, kind: Kind) -> Iterator[Candidate]:
+        return (Candidate(job.turn, job.id, _avoids_failed(job)) for job in self._mirror.startable(kind))
+
+    def _with_grants(self, kind: Kind, granted: Iterable[Request]) -> Iterator[Candidate]:
+        """The first jobs of a kind, each with a grant. The pool has decided their turns."""
+        for job, request in zip(self._mirror.startable(kind), granted, strict=False):
+            turn = (WITHOUT_GRANT - 1, request.token, request.lease)
+            yield Candidate(turn, job.id, _avoids_failed(job), request.grant, request.machine)
+
+    def _usable(self, fleet: Fleet, kind: Kind, requests: Iterable[Request]) -> list[Request]:
+        """The granted requests. Gives up those for which the pool has chosen a machine that cannot do the job."""
+        assert self._requests is not None
+        granted = [request for request in requests if request.token]
+        if any(request.machine for request in granted):
+            able = {fleet.machines[lease].machine for lease in fleet.able(kind)}
+            for request in granted:
+                if request.machine not in able:
+                    self._requests.refuse(request, f"it grants machine {request.machine}, which cannot start the job")
+        return [request for request in granted if not request.is_over]
+
+    def _avoided(self, fleet: Fleet, kind: Kind, pool: PoolInfo) -> Sequence[str]:
+        """The machines of the pool that it should not grant for this kind."""
+        listed = pool.settings.get("machines")
+        if not listed:
+            return ()
+        able = fleet.able(kind, avoids_failed=_avoids_failed(self._mirror.by_kind[kind][0]))
+        return tuple(sorted(listed.keys() - {fleet.machines[lease].machine for lease in able}))
+
+    async def _write(self, placements: Iterable[Placement], refusals: Mapping[str, str]) -> None:
+        """Raises LockLost if another machine is the placer."""
+        keys, present = self._keys, self._mirror.offers | self._mirror.refusals
+        wanted = {keys.refusal(kind_id): text.encode(errors="replace") for kind_id, text in refusals.items()}
+        for placement in placements:
+            for presence in placement.machines:
+                wanted[keys.offers_to(presence) + placement.offer.job_id.encode()] = pack(placement.offer)
+        writes: list[Operation] = [Delete(key) for key in present if key not in wanted]
+        writes += [Put(key, new, lease=self._presence.id) for key, new in wanted.items() if present.get(key) != new]
+        for first in range(0, len(writes), WRITES_MAX):
+            # With this put the transaction has a revision of its own, even if the deleted keys are gone already.
+            touch = Put(keys.placer, self._jobs._worker, lease=self._presence.id)
+            done = await self._kv.txn().if_(self._is_placer).then(*writes[first : first + WRITES_MAX], touch).commit()
+            if not done.succeeded:
+                raise LockLost("another machine is the placer now")
+            self._written = done.revision
+
+
+def _avoids_failed(job: Queued) -> bool:
+    return bool(job.kind.failed_on) and 0 <= time() - job.since_s < ELSEWHERE_S

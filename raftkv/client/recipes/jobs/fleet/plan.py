@@ -1,0 +1,162 @@
+"""Which job is offered to which machine: a pure function of the machines and the waiting jobs.
+
+Jobs are considered in the order of their turns.
+
+1. A job that fits goes to a machine whose GPUs it does not waste, then to one that is in use already, and then to the
+   one on which it leaves the least. So whole machines stay free for large jobs.
+2. A job that does not fit is offered to the machine on which the least is missing. That machine keeps what becomes
+   free for it, so a large job does not starve. The later jobs of its kind wait.
+3. Such reservations cover at most a quarter of the machines that can do a job, but the first job always has one. A job
+   with a grant has one, too, because its share of the pool is idle until it starts.
+4. An offer moves only to a machine on which the job can start at once, or on which less is missing.
+"""
+
+from collections import Counter
+from heapq import heapify, heappop, heappush
+from typing import Any, Collection, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
+
+from raftkv.client.recipes.jobs.fleet.amounts import GPU, Amounts, fits, numbers_of, shortfall, used_by, without
+from raftkv.client.recipes.jobs.fleet.records import GrantRecord, Kind, MachineRecord, Offer, Turn
+from raftkv.client.recipes.jobs.resources import has_all
+
+RESERVED_FRACTION: Final = 0.25
+BLOCKED_KINDS_MAX: Final = 100
+"""Behind so many kinds that do not fit on the same machines, no further one is tried. This bounds a plan's time."""
+
+
+class Candidate(NamedTuple):
+    """A job that may start."""
+
+    turn: Turn
+    job_id: str
+    avoids_failed: bool = False
+    """Whether it is still left to other machines than those on which it has failed."""
+    grant: GrantRecord | None = None
+    only: str = ""
+    """The machine that a pool with machines has granted."""
+
+
+class Placement(NamedTuple):
+    """A job and its machines, by the leases of their presence."""
+
+    kind: Kind
+    offer: Offer
+    machines: Sequence[int]
+    fits_now: bool
+
+
+class Fleet:
+    """The machines that may start jobs of a queue. `set_aside` has the names of those on which jobs have failed."""
+
+    def __init__(self, machines: Mapping[int, MachineRecord], set_aside: Collection[str] = ()) -> None:
+        self.machines = machines
+        self._set_aside = set_aside
+        # Most machines are alike, so each job is compared with few sets of resources.
+        alike: dict[tuple[tuple[str, Any], ...], list[int]] = {}
+        for lease, record in sorted(machines.items(), key=lambda item: item[1].name):
+            alike.setdefault(tuple(sorted(record.resources.items())), []).append(lease)
+        self._groups = [(dict(resources), leases) for resources, leases in alike.items()]
+
+    def groups_for(self, kind: Kind) -> tuple[int, ...]:
+        """The numbers of the groups of machines that are large enough for this kind."""
+        wanted = dict(kind.resources)
+        wanted |= used_by(wanted)
+        return tuple(number for number, (resources, _) in enumerate(self._groups) if has_all(resources, wanted))
+
+    def able(self, kind: Kind, *, avoids_failed: bool = False) -> list[int]:
+        """The machines for this kind. Those on which jobs have failed are left out if the others are enough."""
+        leases = [lease for number in self.groups_for(kind) for lease in self._groups[number][1]]
+        for avoided in (self._set_aside, kind.failed_on if avoids_failed else ()):
+            if avoided:
+                others = [lease for lease in leases if self.machines[lease].machine not in avoided]
+                leases = others if len(others) >= kind.workers else leases
+        return leases
+
+
+def plan(
+    fleet: Fleet, candidates: Mapping[Kind, Iterable[Candidate]], offered: Mapping[str, Collection[int]]
+) -> list[Placement]:
+    """Place the candidates, which are sorted within each kind. `offered`: the machines of the present offers by job."""
+    room = _Room(fleet)
+    heads: list[tuple[Candidate, int, Kind, Iterator[Candidate]]] = []
+    for number, (kind, jobs) in enumerate(candidates.items()):
+        if (first := next(rest := iter(jobs), None)) is not None:
+            heads.append((first, number, kind, rest))
+    heapify(heads)
+    placements: list[Placement] = []
+    blocked: Counter[tuple[int, ...]] = Counter()
+    while heads:
+        job, number, kind, rest = heappop(heads)
+        groups = fleet.groups_for(kind)
+        if blocked[groups] >= BLOCKED_KINDS_MAX:
+            continue
+        placement = room.place(kind, job, offered.get(job.job_id, ()))
+        if placement is not None:
+            placements.append(placement)
+        if job.grant is None and (placement is None or not placement.fits_now):
+            blocked[groups] += 1
+        elif (following := next(rest, None)) is not None:
+            heappush(heads, (following, number, kind, rest))
+    return placements
+
+
+class _Room:
+    """What is left of each machine while a plan is made."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._free: dict[int, Amounts] = {lease: record.free for lease, record in fleet.machines.items()}
+        self._capacity = {lease: numbers_of(record.resources) for lease, record in fleet.machines.items()}
+        self._reserved: set[int] = set()
+        promises = ((turn, lease, each) for lease, record in fleet.machines.items() for turn, each in record.promised)
+        self._promises = sorted(promises, key=lambda promise: promise[0], reverse=True)
+
+    def place(self, kind: Kind, job: Candidate, offered: Collection[int]) -> Placement | None:
+        """Take the room for a job, whose turn is not before that of any earlier call. None if it gets no offer."""
+        while self._promises and self._promises[-1][0] < job.turn:  # a job of another queue comes first there
+            _, lease, promised = self._promises.pop()
+            self._take(lease, promised)
+
+        amounts, free = used_by(dict(kind.resources)), self._free
+        if job.only:
+            machines = self._fleet.machines
+            able = [lease for lease in self._fleet.able(kind) if machines[lease].machine == job.only]
+        else:
+            able = self._fleet.able(kind, avoids_failed=job.avoids_failed)
+        if len(able) < kind.workers:
+            return None
+
+        fitting = [lease for lease in able if fits(amounts, free[lease])]
+        fits_now = len(fitting) >= kind.workers
+        if fits_now:
+            chosen = sorted(fitting, key=lambda lease: (lease not in offered, *self._waste(lease, amounts)))
+        elif job.grant is not None or len(self._reserved.intersection(able)) < RESERVED_FRACTION * len(able):
+            chosen = sorted(
+                able,
+                key=lambda lease: (
+                    self._wastes_gpus(lease, amounts),
+                    max(0, shortfall(amounts, free[lease])),
+                    lease not in offered,
+                ),
+            )
+        else:
+            return None
+        del chosen[kind.workers :]
+        for lease in chosen:
+            self._take(lease, amounts)
+        if not fits_now:
+            self._reserved.update(chosen)
+        return Placement(kind, Offer(job.job_id, job.turn, amounts, job.grant), chosen, fits_now)
+
+    def _take(self, lease: int, amounts: Amounts) -> None:
+        self._free[lease] = without(self._free[lease], [amounts])
+
+    def _wastes_gpus(self, lease: int, amounts: Amounts) -> bool:
+        resources = self._fleet.machines[lease].resources
+        return GPU not in amounts and bool(resources.get(GPU))
+
+    def _waste(self, lease: int, amounts: Amounts) -> tuple[float, ...]:
+        """Sorts the machines on which a job fits, the best one first."""
+        free = self._free[lease]
+        left = [free[name] - amounts[name] for name in sorted(amounts, key=lambda name: (name != GPU, name))]
+        return self._wastes_gpus(lease, amounts), free == self._capacity[lease], *left

@@ -1,0 +1,180 @@
+"""The keys of a queue's machines, all below `NAME/raftkv.fleet/`. Their values are JSON.
+
+| key | is | on the lease of |
+|---|---|---|
+| `m/LEASE` | a machine: `MachineRecord` | its presence, which is LEASE |
+| `placer` | the name of the machine that places jobs | that machine's presence |
+| `o/LEASE/ID` | job ID is offered to the machine with this presence: `Offer` | the placer's presence |
+| `g/KIND/LEASE` | a request of the pool for a job of this kind. Empty until a job has started with it | the request |
+| `n/KIND` | why the pool refuses requests for this kind, as text | the placer's presence |
+| `r/ID/CLAIM` | one of the machines of a job for several: `Rank` | its claim |
+
+A machine has two leases. Its presence is short, so that no jobs are offered to a machine that has failed. The lease of
+its claims is long, so that its jobs go on through an outage.
+"""
+
+import json
+from hashlib import blake2b
+from typing import Any, Final, Mapping, NamedTuple, Sequence, TypeAlias
+
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.jobs.fleet.amounts import Amounts
+from raftkv.client.recipes.jobs.model import Job, machine_of
+from raftkv.client.results import KeyValue
+from raftkv.common.units import Revision
+
+FLEET: Final = b"raftkv.fleet/"
+
+Turn: TypeAlias = tuple[int, ...]
+"""Sorts the jobs of all queues of a cluster: the lowest one starts first."""
+
+
+class FleetKeys:
+    """The names of the keys, for the queue with this prefix."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.machines = prefix + FLEET + b"m/"
+        self.placer = prefix + FLEET + b"placer"
+        self.offers = prefix + FLEET + b"o/"
+        self.requests = prefix + FLEET + b"g/"
+        self.refusals = prefix + FLEET + b"n/"
+        self._ranks = prefix + FLEET + b"r/"
+
+    def machine(self, presence: int) -> bytes:
+        return self.machines + b"%x" % presence
+
+    def offers_to(self, presence: int) -> bytes:
+        return self.offers + b"%x/" % presence
+
+    def requests_of(self, kind_id: str) -> bytes:
+        return self.requests + kind_id.encode() + b"/"
+
+    def request(self, kind_id: str, lease: int) -> bytes:
+        return self.requests_of(kind_id) + b"%x" % lease
+
+    def refusal(self, kind_id: str) -> bytes:
+        return self.refusals + kind_id.encode()
+
+    def ranks_of(self, job_id: str) -> bytes:
+        return self._ranks + job_id.encode() + b"/"
+
+    def rank(self, job_id: str, claim_key: bytes) -> bytes:
+        return self.ranks_of(job_id) + claim_key.rpartition(b"/")[2]
+
+
+class Kind(NamedTuple):
+    """What a job asks of machines and of the pool. Jobs of one kind differ only in their turn."""
+
+    tenant: str
+    priority_class: str
+    workers: int
+    resources: tuple[tuple[str, Any], ...]
+    failed_on: tuple[str, ...]
+
+    @property
+    def id(self) -> str:
+        """Its name in keys."""
+        return blake2b(json.dumps(self).encode(), digest_size=8).hexdigest()
+
+
+def kind_of(job: Job) -> Kind:
+    resources = tuple(sorted(job.resources.items()))
+    return Kind(job.owner, job.priority_class, job.workers, resources, tuple(job.failed_on))
+
+
+def request_id(lease: int) -> str:
+    """The id in the pool of the request with this lease."""
+    return f"job-{lease:x}"
+
+
+class MachineRecord(NamedTuple):
+    """A machine, as it describes itself to one of its queues."""
+
+    name: str
+    """That of its worker."""
+    resources: Mapping[str, Any]
+    free: Amounts
+    """What the running jobs of all its queues leave."""
+    queues: Sequence[str]
+    pool: str
+    promised: Sequence[tuple[Turn, Amounts]] = ()
+    """The offers of its other queues that have not started."""
+
+    @property
+    def machine(self) -> str:
+        return machine_of(self.name)
+
+
+class GrantRecord(NamedTuple):
+    """The grant with which an offered job starts."""
+
+    kind_id: str
+    lease: int
+    token: Revision
+
+
+class Offer(NamedTuple):
+    """A job that a machine starts as soon as it has room. Until then, it keeps that room from later offers."""
+
+    job_id: str
+    turn: Turn
+    amounts: Amounts
+    grant: GrantRecord | None
+
+
+class Rank(NamedTuple):
+    """What the other machines of a job have to know about one of them."""
+
+    address: str
+    port: int
+    grant_lease: int
+    """0 without a grant."""
+
+
+def pack(record: MachineRecord | Offer | Rank) -> bytes:
+    return json.dumps(record._asdict(), sort_keys=True).encode()
+
+
+# The functions below return None for a key that holds something else, and ignore the fields of later versions.
+
+
+def _fields(entry: KeyValue) -> Any:
+    try:
+        return json.loads(entry.value) if entry.lease else None
+    except (ValueError, RecursionError):
+        return None
+
+
+def unpack_machine(entry: KeyValue) -> MachineRecord | None:
+    match _fields(entry):
+        case {
+            "name": str(name),
+            "resources": dict(resources),
+            "free": dict(free),
+            "queues": list(queues),
+            "pool": str(pool),
+            "promised": list(promised),
+        } if entry.key.endswith(FLEET + b"m/%x" % entry.lease):
+            return MachineRecord(name, resources, free, queues, pool, [(tuple(turn), each) for turn, each in promised])
+    return None
+
+
+def unpack_offer(entry: KeyValue) -> Offer | None:
+    match _fields(entry):
+        case {"job_id": str(job_id), "turn": list(turn), "amounts": dict(amounts), "grant": None | [_, _, _] as grant}:
+            return Offer(job_id, tuple(turn), amounts, None if grant is None else GrantRecord(*grant))
+    return None
+
+
+def unpack_rank(entry: KeyValue) -> Rank | None:
+    match _fields(entry):
+        case {"address": str(address), "port": int(port), "grant_lease": int(grant_lease)}:
+            return Rank(address, port, grant_lease)
+    return None
+
+
+async def read_machines(kv: ClientOperations, prefix: bytes) -> dict[int, MachineRecord]:
+    """The machines of the queue with this prefix, by the lease of their presence, in the order in which they came."""
+    found = await kv.range(prefix=FleetKeys(prefix).machines)
+    entries = sorted(found.kvs, key=lambda entry: entry.create_revision)
+    return {entry.lease: record for entry in entries if (record := unpack_machine(entry)) is not None}

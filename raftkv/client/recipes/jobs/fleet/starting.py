@@ -1,0 +1,220 @@
+"""How a machine claims an offered job, and what it gives back at the end.
+
+The claim is that of any worker (claiming.py), with further conditions: the offer and the grant still exist, and the
+machine is not drained. For a job for several machines, each one adds its claim, and the last one starts the job.
+"""
+
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, Sequence
+
+from raftkv.client.recipes.base.adapter import LeaseHandle
+from raftkv.client.recipes.base.block import free_eventually
+from raftkv.client.recipes.base.outages import Expiring
+from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.jobs.batching import StartedJob
+from raftkv.client.recipes.jobs.fleet.amounts import used_by
+from raftkv.client.recipes.jobs.fleet.grants import revoke, share_lease
+from raftkv.client.recipes.jobs.fleet.loops import side_by_side
+from raftkv.client.recipes.jobs.fleet.records import FleetKeys, Offer, Rank, pack, request_id, unpack_rank
+from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
+from raftkv.client.recipes.jobs.model import QUEUED, machine_of
+from raftkv.client.recipes.pool import AsyncGrant
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import (
+    Compare,
+    CreateRevision,
+    Delete,
+    Get,
+    ModRevision,
+    Operation,
+    Put,
+    Range,
+    Value,
+    missing,
+)
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted
+from raftkv.wire.pools import grant_key
+
+
+class Interruption(NamedTuple):
+    """Why the work on a job has to end."""
+
+    reason: str
+    is_lost: bool
+    """Whether the claim is lost, so that no report on the job counts any more."""
+    seconds: float | None
+    """How long the pool's grant is still valid. None if the claim is lost."""
+
+
+@dataclass(frozen=True)
+class Started:
+    """A job that has started on this machine."""
+
+    queue: str
+    claim: AsyncJobClaim
+    amounts: dict[str, float]
+    devices: Sequence[str]
+    addresses: Sequence[str]
+    """Those of all its machines, by rank. Empty for a worker that is not a machine."""
+    port: int
+    """A port that was free on the machine of rank 0."""
+    leases: Sequence[int]
+    """Whoever knows that the machine's process and this job have ended may revoke these, to free the job at once."""
+    grant: AsyncGrant | None
+
+    async def interrupted(self) -> Interruption:
+        """Wait until the claim or the grant is lost, or the grant has reached the pool's `max_run`."""
+        grant = self.grant
+        await side_by_side(self.claim.lost.wait(), *([] if grant is None else [grant.preempted.wait()]))
+        if grant is None or self.claim.lost.is_set():
+            return Interruption("its claim is lost", is_lost=True, seconds=None)
+        if grant.lost.is_set():
+            return Interruption("its grant of the pool has ended", is_lost=False, seconds=0.0)
+        return Interruption("it has reached the max_run of the pool", is_lost=False, seconds=grant.ends_in)
+
+
+class Start:
+    """This machine's part in one attempt of a job, from the offer to the end. Call `end` in every case."""
+
+    def __init__(
+        self, queue: str, jobs: AsyncJobs, offer: Offer, devices: Sequence[str], address: str, port: int
+    ) -> None:
+        self.queue = queue
+        self.offer = offer
+        self.devices = devices
+        self.port = port
+        self.has_joined = False
+        """Whether it has a claim of a job for several machines that has not started."""
+        self.job: StartedJob | None = None
+        self._jobs = jobs
+        self._kv = jobs.kv
+        self._keys = FleetKeys(jobs._prefix)
+        self._rank = Rank(address, port, 0 if offer.grant is None else offer.grant.lease)
+        self._lease: LeaseHandle | None = None
+        self._claim_key = b""
+        self._started_at: Revision = 0
+        self._is_shared = False
+        self._grant_lease: LeaseHandle | None = None
+        self._grant: AsyncGrant | None = None
+        self._is_handed_over = False
+        """Whether an AsyncJobClaim reports the end of the claim."""
+
+    async def claim(self, entry: KeyValue, also: Sequence[Operation], ttl: float) -> None:
+        """Try to claim the job that `entry` offers. Afterwards `job` or `has_joined` is set, unless it has changed.
+
+        `also` is written with the start of a job for one machine.
+        """
+        jobs, offer = self._jobs, self.offer
+        table, claimer = jobs._table, jobs._claimer
+        (job,) = await table.find_all([offer.job_id])
+        if job is None or job.state != QUEUED or used_by(job.resources) != offer.amounts:
+            return
+        lease = self._lease = await jobs._shared_lease.enter()
+        key = self._claim_key = claimer.new_claim_key(job, lease)
+        conditions = [
+            ModRevision(entry.key) == entry.mod_revision,
+            missing(table.drained_key(machine_of(jobs._worker))),
+        ]
+        at_start: list[Operation] = [Delete(entry.key)]
+        if (grant := offer.grant) is not None:
+            self._grant_lease = await share_lease(self._kv, grant.lease, ttl)
+            request = self._keys.request(grant.kind_id, grant.lease)
+            conditions += [Value(request) == b"", _is_granted(grant.lease, grant.token)]
+            at_start.append(Put(request, key, lease=grant.lease))
+        claims: Sequence[KeyValue] = []
+        if job.workers == 1:
+            at_start += also
+        else:
+            self._is_shared = True
+            claims = await table.claims(job.id)
+            if await claimer.is_still_worked_on(job, claims):
+                return
+            rank = Put(self._keys.rank(job.id, key), pack(self._rank), lease=lease.id)
+            if len(claims) + 1 < job.workers:
+                self.has_joined = await claimer.add_claim(job, claims, key, lease, *conditions, also=[rank])
+                return
+            at_start.append(rank)
+        self.job = await claimer.start(job, claims, lease, *conditions, key=key, also=at_start, amounts=offer.amounts)
+        self._started_at = 0 if self.job is None else self.job.attempt.job.revision
+
+    async def settle(self, *, stays: bool) -> None:
+        """After `has_joined`: find out whether the job has started. If not, leave it unless this machine `stays`."""
+        assert self._lease is not None, "it has joined"
+        claimer, job_id, key = self._jobs._claimer, self.offer.job_id, self._claim_key
+        while self.has_joined:
+            waiting, self.job, self._started_at = await claimer.read_joined(job_id, key, self._lease)
+            if waiting is not None and stays:
+                return
+            self.has_joined = waiting is not None and not await claimer.leave(waiting, key)
+
+    async def started(self, presence: int) -> Started:
+        """After `job`: all that its work has to know. The caller reports the end of the claim."""
+        assert self.job is not None, "it has started"
+        ranks = await self._read_ranks() if self._is_shared else [self._rank]
+        leases = [self.job.lease.id, presence]
+        if self.offer.grant is not None and self._grant_lease is not None:
+            _, lease_id, token = self.offer.grant
+            self._grant = AsyncGrant(request_id(lease_id), token, self._grant_lease, {}, "")
+            leases.append(lease_id)
+        claim = AsyncJobClaim(self._jobs, self.job)
+        self._is_handed_over = True
+        addresses, amounts = [rank.address for rank in ranks], dict(self.offer.amounts)
+        return Started(self.queue, claim, amounts, self.devices, addresses, ranks[0].port, leases, self._grant)
+
+    async def _read_ranks(self) -> list[Rank]:
+        job_id, keys = self.offer.job_id, self._keys
+        claims = await self._jobs._claimer.claims_at(job_id, self._started_at)
+        try:  # at the start, because another machine may have ended its part since
+            found = await self._kv.range(prefix=keys.ranks_of(job_id), revision=self._started_at)
+        except Compacted:
+            found = await self._kv.range(prefix=keys.ranks_of(job_id))
+        ranks = {entry.key: unpack_rank(entry) for entry in found.kvs}
+        return [ranks.get(keys.rank(job_id, claim.key)) or Rank("", 0, 0) for claim in claims] or [self._rank]
+
+    async def end(self) -> None:
+        """Give back all that is left of it. Requests that fail are repeated in the background."""
+        lease, grant_lease, job_id = self._lease, self._grant_lease, self.offer.job_id
+        if self._grant is not None:
+            self._grant._close()
+        if lease is None:
+            return
+        if not self._is_handed_over and (self.job is not None or self.has_joined):
+            withdraw = partial(self._jobs._claimer.withdraw, job_id, self._claim_key)
+            await free_eventually(self._kv, lease, f"give back job {job_id}", withdraw)
+        if grant_lease is not None or self._is_shared:
+            # The rank ends with the lease of the claim, and the grant when its own lease is not renewed any more.
+            valid = Expiring(grant_lease.valid_for) if grant_lease is not None and not self._is_shared else lease
+            try:
+                await free_eventually(self._kv, valid, f"release the grant of job {job_id}", self._release)
+            finally:
+                if grant_lease is not None:
+                    await grant_lease.end()
+
+    async def _release(self) -> None:
+        """Delete the rank, and revoke the grant if this attempt has used it and its other machines have ended."""
+        grant, keys, job_id = self.offer.grant, self._keys, self.offer.job_id
+        operations: list[Operation] = []
+        if grant is not None:
+            operations += [Get(keys.request(grant.kind_id, grant.lease))]
+        if self._is_shared:
+            operations += [Delete(keys.rank(job_id, self._claim_key)), Range(prefix=keys.ranks_of(job_id))]
+        done = await self._kv.txn().then(*operations).commit()
+        if grant is None:
+            return
+        request, *ranks = ranges_of(done)
+        # The value is the key of the claim that has started a job with it. The placer may have offered it to another.
+        starter = request.kvs[0].value if request.kvs else b""
+        if self._is_shared:
+            others = (unpack_rank(entry) for entry in ranks[0].kvs)
+            is_used = any(other is not None and other.grant_lease == grant.lease for other in others)
+            is_own = starter.startswith(self._jobs._table.claims_prefix(job_id)) and not is_used
+        else:
+            is_own = starter == self._claim_key
+        if is_own:
+            await revoke(self._kv, grant.lease)
+
+
+def _is_granted(lease: int, token: Revision) -> Compare:
+    return CreateRevision(grant_key(request_id(lease))) == token
