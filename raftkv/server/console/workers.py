@@ -5,10 +5,12 @@ Each queue knows only its own workers. A machine's row combines the queues that 
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Iterable
 
 from raftkv.client.recipes.jobs.drain import DrainedMachine, drain, end_drain, read_drained
 from raftkv.client.recipes.jobs.failures import FailureTable
+from raftkv.client.recipes.jobs.fleet.amounts import Amounts, numbers_of, without
+from raftkv.client.recipes.jobs.fleet.records import MachineRecord, read_machines
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
 from raftkv.errors import InvalidRequest, KeyNotFound
@@ -28,9 +30,8 @@ class _Machine:
     workers: dict[bytes, list[Worker]] = field(default_factory=dict)
     drains: dict[bytes, DrainedMachine] = field(default_factory=dict)
     resources: dict[str, Any] = field(default_factory=dict)
-    free: dict[str, float] = field(default_factory=dict)
-    """Only `job work` counts what its jobs use."""
-    pool: str = ""
+    records: dict[str, MachineRecord] = field(default_factory=dict)
+    """By the name of the worker. Only `job work` counts what its jobs use, and it tells all its queues the same."""
 
     @property
     def queues(self) -> list[bytes]:
@@ -52,7 +53,7 @@ class _Machine:
         return "set_aside" if any(map(self.is_set_aside, queues)) else "busy" if is_busy else "idle"
 
 
-async def _read_machines(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
+async def _read_all(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
     """The machines by name, and whether all queues were found."""
     catalog, machines = call.console.catalog, dict[str, _Machine]()
     is_complete = await catalog.open(JOBS)
@@ -65,6 +66,9 @@ async def _read_machines(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
             machine = machines.setdefault(worker.machine, _Machine(worker.machine))
             machine.workers.setdefault(queue.name, []).append(worker)
             machine.resources |= worker.resources
+        for counted in (await read_machines(call.kv, queue.prefix)).values():
+            if counted.machine in machines:
+                machines[counted.machine].records[counted.name] = counted
         for name, record in (await read_drained(table)).items():
             machines.setdefault(name, _Machine(name)).drains[queue.name] = record
     return machines, is_complete
@@ -72,7 +76,7 @@ async def _read_machines(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
 
 async def list_(call: RouteCall) -> Json:
     """The machines by name, optionally those with `search` in their name, their state or one of their queues."""
-    machines, is_complete = await _read_machines(call)
+    machines, is_complete = await _read_all(call)
     search, after, limit = call.query.get("search", "").casefold(), call.after.decode(errors="replace"), call.limit
     names = [name for name in sorted(machines) if search in _text_of(machines[name])]
     following = [name for name in names if name > after]
@@ -86,18 +90,29 @@ def _text_of(machine: _Machine) -> str:
 
 
 def _row(machine: _Machine) -> Json:
+    # Several processes of `job work` on one machine have each their own share of it.
+    records = machine.records.values()
+    capacity, free = _sum(numbers_of(one.resources) for one in records), _sum(one.free for one in records)
     return {
         "name": readable(machine.name.encode()),
         "id": to_id(machine.name.encode()),
         "state": machine.state_in(*machine.queues),
         "is_absent": not machine.workers,
         "queues": [_queue_row(machine, queue) for queue in machine.queues],
-        "resources": machine.resources,
-        "free": machine.free,
-        "used": {name: round(machine.resources[name] - free, 6) for name, free in machine.free.items()},
-        "pool": machine.pool or None,
+        "resources": machine.resources | capacity,
+        "free": {name: free.get(name, 0) for name in capacity},
+        "used": without(capacity, [free]),
+        "pool": ", ".join(sorted({one.pool for one in records} - {""})) or None,
         "jobs_total": len(machine.jobs),
     }
+
+
+def _sum(parts: Iterable[Amounts]) -> dict[str, float]:
+    total: dict[str, float] = {}
+    for amounts in parts:
+        for name, amount in numbers_of(amounts).items():
+            total[name] = total.get(name, 0) + amount
+    return total
 
 
 def _queue_row(machine: _Machine, queue: bytes) -> Json:
@@ -113,7 +128,7 @@ def _queue_row(machine: _Machine, queue: bytes) -> Json:
 async def _find(call: RouteCall, machine_id: str) -> _Machine:
     """Raises KeyNotFound."""
     name = from_id(machine_id)
-    machine = (await _read_machines(call))[0].get(name.decode(errors="replace"))
+    machine = (await _read_all(call))[0].get(name.decode(errors="replace"))
     if machine is None:
         raise KeyNotFound(f"no queue has a worker on {readable(name)!r}")
     return machine
