@@ -1,5 +1,6 @@
 """The JSON routes of the console: what they show of a real cluster, from any member, and what they let a user do."""
 
+import asyncio
 import http.client
 import json
 import os
@@ -16,6 +17,7 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.fleet.machine import Machine
 from raftkv.client.recipes.jobs.options import NewJob
 from raftkv.client.recipes.rendezvous.runs import TorchrunRecord
 from raftkv.client.sansio.txn import Put
@@ -225,6 +227,28 @@ def test_a_machine_with_its_queues_is_drained_and_reinstated(kv, browser):
             assert browser.get(path)["state"] == state
         assert browser.ask(f"/api/v1/{path}", {"action": "reboot"})[0] == 400
         assert browser.ask(f"/api/v1/workers/{to_id('rack-3')}", {"action": "drain"})[0] == 404
+
+
+async def test_what_a_machine_uses_and_a_queue_of_it_that_has_had_no_job(kv, browser):
+    has_started, may_end = asyncio.Event(), asyncio.Event()
+
+    async def run_job(started):
+        has_started.set()
+        await may_end.wait()
+
+    async with raftkv.AsyncClient(kv.endpoints) as own, asyncio.timeout(30):
+        machine = Machine(own, ["console/new", "console/used"], name="counted:1", resources={"gpu": 8, "kind": "a"})
+        await own.jobs("console/used").submit("x", resources={"gpu": 2})
+        running = asyncio.create_task(machine.run(run_job))
+        await has_started.wait()
+        while not (listed := browser.get("workers?search=counted"))["complete"]:
+            await asyncio.sleep(0.05)
+        may_end.set()
+        machine.stop()
+        await running
+    (row,) = listed["items"]
+    assert [queue["name"] for queue in row["queues"]] == ["console/new", "console/used"]
+    assert (row["used"], row["free"]) == ({"cpu": 0, "gpu": 2}, {"cpu": 1, "gpu": 6})
 
 
 def test_the_pages_of_a_state_begin_with_the_newest_job(kv, browser):

@@ -44,6 +44,8 @@ _QUEUE_KEYS: Final = (b"/bell", b"/n")
 # The tables of a queue that can have a key for each job or item, by the shape of these keys (client/recipes/queue.py
 # and jobs/keys.py).
 _LARGE_TABLE: Final = re.compile(rb"/[dj]/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)|/e/raftkv\.")
+# The key of a worker or of a drained machine (jobs/workers.py, jobs/drain.py). Its queue may never have had a job.
+_MACHINE_KEY: Final = re.compile(rb"/v/w[0-9a-f]{1,16}\Z|/raftkv\.drained/")
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
 
@@ -72,6 +74,7 @@ class Catalog:
         self._bells: set[bytes] = set()  # a key of each queue that comes before those of its workers
         self._locks: list[Name] = []
         self._queues: list[Name] = []
+        self._machine_keys: dict[bytes, Name] = {}  # the queue of each
         self._revision: Revision = 0  # the names are those of this revision, or later
         self._task: asyncio.Task[None] | None = None
         self._search: asyncio.Task[None] | None = None
@@ -113,6 +116,10 @@ class Catalog:
         """As `locks`."""
         return _behind(self._queues, after)
 
+    def queues_of_machines(self) -> list[Name]:
+        """All queues, and those that have a worker or a drained machine, but have had no job yet."""
+        return sorted({*self._queues, *self._machine_keys.values()})
+
     def count(self, what: str) -> int:
         """How many names LOCKS or JOBS have."""
         return len(self._locks if what == LOCKS else self._queues)
@@ -149,6 +156,7 @@ class Catalog:
         for event in self._has_found.values():
             event.clear()
         self._owners, self._counts, self._bells, self._locks, self._queues = {}, {}, set(), [], []
+        self._machine_keys = {}
 
     async def _find_all(self) -> None:
         try:
@@ -200,7 +208,7 @@ class Catalog:
         while start is not None:
             keys, following = await self._api.view.list_keys(start)
             for key in keys:
-                if key.endswith(_QUEUE_KEYS):
+                if key.endswith(_QUEUE_KEYS) or _MACHINE_KEY.search(key):
                     self._add(key)
             start = following and await self._behind_large_table(start, following, tables)
             await asyncio.sleep(0)
@@ -246,6 +254,8 @@ class Catalog:
     def _add(self, key: bytes) -> None:
         if key in self._owners or key.startswith(_NO_NAMES):
             return
+        if (found := _MACHINE_KEY.search(key, 1)) is not None:
+            self._machine_keys[key] = Name(key[: found.start()], QUEUE)
         name = self._find(key)
         if name is None:
             return
@@ -277,6 +287,7 @@ class Catalog:
         return Name(parent, LOCK)
 
     def _remove(self, key: bytes) -> None:
+        self._machine_keys.pop(key, None)
         name = self._owners.pop(key, None)
         if name is None:
             return
@@ -298,6 +309,8 @@ class Catalog:
             return POOLS
         if key.startswith(_TRAINING_PREFIXES):
             return TRAINING
+        if _MACHINE_KEY.search(key):
+            return JOBS
         slash = key.find(b"/")
         while slash >= 0:
             if Name(key[:slash], QUEUE) in self._counts:

@@ -57,7 +57,7 @@ async def _read_all(call: RouteCall) -> tuple[dict[str, _Machine], bool]:
     """The machines by name, and whether all queues were found."""
     catalog, machines = call.console.catalog, dict[str, _Machine]()
     is_complete = await catalog.open(JOBS)
-    for queue in list(catalog.queues(None)):
+    for queue in catalog.queues_of_machines():
         await asyncio.sleep(0)  # a read of this member's own state does not let other requests go on
         if not may_read(call.console.api.service, call.caller, queue.prefix, prefix_range_end(queue.prefix)):
             continue

@@ -52,6 +52,15 @@ async def test_the_search_for_queues_skips_their_jobs():
     assert view.pages <= 2 * 2 * 4 + 2, "two for each large table"
 
 
+async def test_a_queue_that_has_had_no_job_is_found_by_its_machines():
+    found, _, _ = catalog_of(queue_keys(b"a", 1) | {b"b/v/wa1": 0xA1, b"c/d/raftkv.drained/gpu-1": 0})
+    await found._find_all()
+    assert [queue.name for queue in found.queues_of_machines()] == [b"a", b"b", b"c/d"]
+    assert [queue.name for queue in found.queues(None)] == [b"a"]
+    found._remove(b"b/v/wa1")
+    assert [queue.name for queue in found.queues_of_machines()] == [b"a", b"c/d"]
+
+
 async def test_only_the_tables_of_a_queue_are_skipped():
     foreign = {b"b/j/%03d" % number: 0 for number in range(100)}
     keys = queue_keys(b"a", 0) | queue_keys(b"a/j", 100) | queue_keys(b"a/q/x", 100) | queue_keys(b"b/j/z", 1)

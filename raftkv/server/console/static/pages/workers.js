@@ -18,7 +18,7 @@ const queuesOf = (machine) => machine.queues.map((queue) => queue.name).join(", 
 
 const COLUMNS = [
   { title: "Machine", long: true, cell: (row) => row.name },
-  { title: "State", cell: (row) => html`<${State} name=${row.state} />${row.is_absent && html` <small>no worker</small>`}` },
+  { title: "State", cell: (row) => html`<${State} name=${row.state} />${row.is_absent && html`<br /><small>no worker</small>`}` },
   { title: "Queues", long: true, extra: true, cell: queuesOf },
   { title: "Resources", cell: (row) => html`<${Resources} machine=${row} />` },
   { title: "Jobs", number: true, cell: (row) => count(row.jobs_total) },
