@@ -227,15 +227,15 @@ def test_the_listed_rights_are_enough_and_needed(guarded, row):
 
 def test_the_tenant_of_a_job_is_the_user_or_one_of_its_roles(guarded):
     with raftkv.Client(guarded.endpoints, user=ROOT[0], password=ROOT[1]) as root:
-        root.user_add("ann", "x")
+        root.user_add("eva", "x")
         root.role_add("speech")
-        root.user_grant_role("ann", "speech")
+        root.user_grant_role("eva", "speech")
         allow(root, "speech", "readwrite", "NAME/*", "owned")
         assert root.jobs("owned").submit("x", tenant="vision").owner == "vision"
-    with raftkv.Client(guarded.endpoints, user="ann", password="x", timeout=10) as kv:
+    with raftkv.Client(guarded.endpoints, user="eva", password="x", timeout=10) as kv:
         work = kv.jobs("owned")
-        assert [work.submit("x", tenant=name).owner for name in ("", "ann", "speech")] == ["ann", "ann", "speech"]
-        with pytest.raises(raftkv.PermissionDenied, match="tenant 'vision': name 'ann' or 'speech'"):
+        assert [work.submit("x", tenant=name).owner for name in ("", "eva", "speech")] == ["eva", "eva", "speech"]
+        with pytest.raises(raftkv.PermissionDenied, match="tenant 'vision': name 'eva' or 'speech'"):
             work.submit_all(["x", raftkv.NewJob("x", tenant="vision")])
         assert len(work.list()) == 4
 
