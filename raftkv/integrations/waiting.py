@@ -13,7 +13,7 @@ from typing import Any, AsyncIterator, Callable, Final, Iterator, Mapping
 import raftkv
 from raftkv.client.aio.home_loop import running_loop
 from raftkv.client.process import clock
-from raftkv.client.recipes.pool import describe_shares
+from raftkv.client.recipes.pool import describe_latest_start, describe_shares, reason_figures
 from raftkv.errors import NotHeld, RaftKVError
 
 FIRST_REPORT_S: Final = 1.0
@@ -40,10 +40,12 @@ async def report(kv: raftkv.AsyncClient, name: str, request_id: str, log: Log) -
             ahead = request.ahead or 0
             if request.reason is not None and (request.reason, request.ahead) != reported:
                 reported = request.reason, request.ahead
-                details = "".join(f", {what} {value}" for what, value in request.details.items() if what != "shares")
+                details = "".join(f", {what} {value}" for what, value in reason_figures(request).items())
                 log(f"{request_id} waits: {request.reason}{details}; weight {request.weight:g}, {request.ahead} ahead")
                 for sentence in describe_shares(request):
                     log(sentence)
+                if request.starts_within is not None:
+                    log(describe_latest_start(request))
         # An explanation costs a member more in a long queue, so requests far back in it ask less often.
         await clock.sleep_async(REPORT_S * max(1, ahead // AHEAD_PER_REPORT))
 

@@ -22,7 +22,10 @@
 | POOL_REQUEST, POOL_ASK, POOL_ASK_LARGE | revision, token of the grant (0: it waits), {pool: machine} if one of the pools has machines and it was granted |
 | POOLS | revision, [a map per pool: its settings, used, granted, waiting, and for one with machines `machines_used`] |
 | POOL_QUEUE, POOL_QUEUE_HEAD | revision, [a map per request, the granted ones first, then in the order of the queue] |
-| POOL_WHY | revision, the map of the request, with why it waits |
+| POOL_WHY | revision, the map of the request, with why it waits and, from 0.3.2 on, `latest_start` |
+
+`latest_start` has `wait_ms`, the most that `waited_ms` can reach, and the request's `max_wait_ms`. Or it has `unknown`
+with the cause, and for NO_RUN_LIMIT the id of a `grant` or a `waiting` request if that is in one of the request's pools.
 
 Amounts, weights and times are whole numbers: what every member computes has to be the same. Weights are in points, per
 hour where time counts.
@@ -51,6 +54,11 @@ POOL_WRITES: Final = frozenset(
     {POOL_SET, POOL_DELETE, POOL_REQUEST, POOL_RELEASE, POOL_SET_MACHINES, POOL_ASK, POOL_CONFIGURE, POOL_ASK_LARGE}
 )
 POOL_READS: Final = frozenset({POOLS, POOL_QUEUE, POOL_WHY, POOL_QUEUE_HEAD})
+
+# Why the latest start of a request is unknown.
+NO_RUN_LIMIT: Final = "no_run_limit"
+TOO_MANY_REQUESTS: Final = "too_many_requests"
+NEVER_STARTS: Final = "never_starts"
 
 CREATE: Final = 1
 REPLACE: Final = 2

@@ -101,6 +101,7 @@ def check_reads(pair: Pair, *, has_teams: bool) -> None:
     for row in waiting:
         why = pair.members[1].read([POOL_WHY, 0, row["id"]])[2]
         why.pop("shares", None)
+        assert why.pop("latest_start") == pair.members[0].read([POOL_WHY, 0, row["id"]])[2]["latest_start"]
         assert why == row
 
 

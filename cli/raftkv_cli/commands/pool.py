@@ -10,7 +10,15 @@ from typing import Any, Iterator, Mapping
 
 from raftkv.client.blocking.pool import Grant
 from raftkv.client.recipes.base.adapter import blocking, run
-from raftkv.client.recipes.pool import PoolRequest, describe_shares, first_requests, list_pools, list_requests
+from raftkv.client.recipes.pool import (
+    PoolRequest,
+    describe_latest_start,
+    describe_shares,
+    first_requests,
+    list_pools,
+    list_requests,
+    reason_figures,
+)
 from raftkv.errors import LockLost, RaftKVError
 from raftkv.wire.pools import MACHINES_MAX
 from raftkv_cli.call import Call
@@ -324,10 +332,12 @@ def explanation(row: PoolRequest) -> Iterator[str]:
         place = "".join(f" on {machine}" for machine in row.machines.values())
         yield f"{row.state}{place} with token {row.token}, after {row.waited:.1f} s"
     else:
-        details = ", ".join(f"{name} {value}" for name, value in row.details.items() if name != "shares")
+        details = ", ".join(f"{name} {value}" for name, value in reason_figures(row).items())
         yield f"waiting for {row.waited:.1f} s: {row.reason}" + (f" ({details})" if details else "")
         yield f"weight {row.weight:g}, {row.ahead} ahead"
         yield from describe_shares(row)
+        if latest := describe_latest_start(row):
+            yield latest
 
 
 _SETTINGS = (*SETTINGS, "--class", "--quota", "--machines", "--share", "--tenant-weight")

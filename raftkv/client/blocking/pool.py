@@ -158,7 +158,7 @@ class Pool(Blocking):
         return run(self._async.queue(limit=limit))
 
     def explain(self, request_id: str) -> PoolRequest:
-        """The state of a request, and why it waits. Raises PoolRequestNotFound."""
+        """The state of a request, why it waits, and its latest start. Raises PoolRequestNotFound."""
         return run(self._async.explain(request_id))
 
     why = explain

@@ -12,6 +12,7 @@ and of the end by waiting on that key.
 """
 
 import json
+import math
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence, TypedDict, Unpack
@@ -44,7 +45,16 @@ from raftkv.errors import (
 )
 from raftkv.wire.commands import Answer
 from raftkv.wire.pool_changes import changed_settings
-from raftkv.wire.pools import FIRST_MACHINES_MAX, check_configure, check_pool_name, grant_key, request_key
+from raftkv.wire.pools import (
+    FIRST_MACHINES_MAX,
+    NEVER_STARTS,
+    NO_RUN_LIMIT,
+    TOO_MANY_REQUESTS,
+    check_configure,
+    check_pool_name,
+    grant_key,
+    request_key,
+)
 
 if TYPE_CHECKING:
     import asyncio
@@ -122,8 +132,8 @@ class PoolRequest(NamedTuple):
     details: dict[str, Any]
     """The figures behind `reason`: what is missing of which resource, or which request is first.
 
-    In a pool with `share`, it also has `shares`. Once it is granted, `machines` has the machine that it got, by pool,
-    if one of its pools has machines.
+    From `explain` it also has `latest_start`, and in a pool with `share`, `shares`. Once it is granted, `machines` has
+    the machine that it got, by pool, if one of its pools has machines.
     """
 
     @property
@@ -138,6 +148,52 @@ class PoolRequest(NamedTuple):
         Each has `tenant`, its dominant `resource` ("" if it holds nothing), `used`, `capacity` and `weight`.
         """
         return list(self.details.get("shares", ()))
+
+    @property
+    def starts_within(self) -> float | None:
+        """From `explain`: the seconds in which it starts at the latest, if no request arrives and nothing is changed.
+
+        None if run limits give no bound, if it is granted, or if the member is older than 0.3.2.
+        """
+        wait_ms = self.details.get("latest_start", {}).get("wait_ms")
+        return None if wait_ms is None else max(0.0, round(wait_ms / 1000 - self.waited, 3))
+
+
+def reason_figures(request: PoolRequest) -> dict[str, Any]:
+    """The details of a waiting request, without those that are described in sentences."""
+    return {name: value for name, value in request.details.items() if name not in ("shares", "latest_start")}
+
+
+def describe_latest_start(request: PoolRequest) -> str:
+    """When a waiting request from `explain` starts at the latest, or why that is unknown. "" if it was not told."""
+    latest, seconds = request.details.get("latest_start", {}), request.starts_within
+    if seconds is not None:
+        sentence = (
+            f"It starts in {_rounded_up(seconds)} at the latest, if no new request gets ahead of it, "
+            "the pools and run limits stay as they are, and the cluster stays available."
+        )
+        if 0 < latest["max_wait_ms"] <= latest["wait_ms"]:
+            left = _rounded_up(max(0.0, latest["max_wait_ms"] / 1000 - request.waited))
+            sentence += f" But it fails in {left} if it still waits then (max_wait)."
+        return sentence
+    cause = latest.get("unknown")
+    if cause == NO_RUN_LIMIT:
+        who = "a request in a pool that is linked to its own"
+        if "grant" in latest:
+            who = f"grant {latest['grant']}"
+        elif "waiting" in latest:
+            who = f"request {latest['waiting']}, which may start before it,"
+        return f"Its latest start is unknown: {who} has no max_run."
+    if cause == TOO_MANY_REQUESTS:
+        return "Its latest start is unknown: it depends on too many grants and requests."
+    return "It does not start unless its pool is changed." if cause == NEVER_STARTS else ""
+
+
+def _rounded_up(seconds: float) -> str:
+    if seconds <= 120:
+        return f"{math.ceil(seconds)} s"
+    hours, minutes = divmod(math.ceil(seconds / 60), 60)
+    return " ".join(f"{count} {unit}" for count, unit in ((hours, "h"), (minutes, "min")) if count)
 
 
 def describe_shares(request: PoolRequest) -> list[str]:
@@ -211,7 +267,7 @@ def first_requests(requests: list[PoolRequest], limit: int | None) -> list[PoolR
 def pool_request(row: Mapping[str, Any]) -> PoolRequest:
     weight = row.get("weight_milli")
     machines = {"machines": row["machines"]} if row.get("machines") else {}
-    shares = {"shares": row["shares"]} if row.get("shares") else {}
+    explained = {name: row[name] for name in ("shares", "latest_start") if row.get(name)}
     return PoolRequest(
         row["id"],
         row["state"],
@@ -222,7 +278,7 @@ def pool_request(row: Mapping[str, Any]) -> PoolRequest:
         None if weight is None else weight / 1000,
         row.get("ahead"),
         row.get("reason"),
-        {**row.get("details", machines), **shares},
+        {**row.get("details", machines), **explained},
     )
 
 
@@ -471,7 +527,7 @@ class AsyncPool(Remade):
         return first_requests([pool_request(row) for row in answer[2]], limit)
 
     async def explain(self, request_id: str) -> PoolRequest:
-        """The state of a request, and why it waits. Raises PoolRequestNotFound."""
+        """The state of a request, why it waits, and its latest start. Raises PoolRequestNotFound."""
         return pool_request((await self._kv._read(pool_requests.why(request_id), False, None))[2])
 
     why = explain

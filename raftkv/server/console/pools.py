@@ -9,6 +9,7 @@ from raftkv.client.recipes.pool import (
     AsyncPool,
     PoolInfo,
     PoolRequest,
+    describe_latest_start,
     describe_shares,
     list_pools,
     pool_info,
@@ -21,7 +22,7 @@ from raftkv.server.store.pools.schedule import BEHIND, BELOW_THRESHOLD, HEAD, OV
 from raftkv.wire.pools import request_key
 
 WAITING_SHOWN_MAX: Final = 200
-SHARES_SHOWN_MAX: Final = 10
+EXPLAINED_MAX: Final = 10
 
 
 async def list_(call: RouteCall) -> Json:
@@ -44,8 +45,7 @@ async def show(call: RouteCall, pool_id: str) -> Json:
     requests = await AsyncPool(call.kv, name).queue(limit=WAITING_SHOWN_MAX)
     machines = pool_machines(found, requests)
     waiting = [request for request in requests if not request.token]
-    if found.get("share"):
-        await _add_shares(AsyncPool(call.kv, name), waiting)
+    await _add_explanations(AsyncPool(call.kv, name), waiting)
     # A user with the rights of one pool may read these keys only one by one.
     keys = await asyncio.gather(*(call.kv.get_kv(request_key(request.id)) for request in waiting))
     rows = [
@@ -61,14 +61,18 @@ async def show(call: RouteCall, pool_id: str) -> Json:
     }
 
 
-async def _add_shares(pool: AsyncPool, waiting: list[PoolRequest]) -> None:
-    """Add the figures of fair shares, which a listing lacks, to the first request of each of the first tenants."""
+async def _add_explanations(pool: AsyncPool, waiting: list[PoolRequest]) -> None:
+    """Add shares and latest starts, which a listing lacks: to the first request of each tenant, then to the next."""
     firsts: dict[str, PoolRequest] = {}
     for request in waiting:
         firsts.setdefault(request.tenant, request)
-    for request in list(firsts.values())[:SHARES_SHOWN_MAX]:
+    others = [request for request in waiting if request is not firsts[request.tenant]]
+    for request in [*firsts.values(), *others][:EXPLAINED_MAX]:
         with suppress(PoolRequestNotFound):  # it has ended since the listing
-            request.details["shares"] = (await pool.explain(request.id)).shares
+            explained = await pool.explain(request.id)
+            request.details["latest_start"] = explained.details.get("latest_start", {})
+            if request is firsts[request.tenant]:
+                request.details["shares"] = explained.shares
 
 
 def _pool(pool: PoolInfo) -> Json:
@@ -100,7 +104,7 @@ def _row(request: PoolRequest, pool: str, since: float | None) -> Json:
 
 def explain_wait(request: PoolRequest) -> str:
     """Why a request waits, in sentences."""
-    return " ".join([_reason(request), *describe_shares(request)])
+    return " ".join([_reason(request), *describe_shares(request), describe_latest_start(request)]).rstrip()
 
 
 def _reason(request: PoolRequest) -> str:

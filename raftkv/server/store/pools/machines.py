@@ -5,7 +5,7 @@ of machines are bits (ladder.py), numbered in the order of the names.
 """
 
 from bisect import bisect_left, insort
-from typing import Any, Final, Iterable, Mapping
+from typing import Any, Final, Iterable, Iterator, Mapping
 
 from raftkv.common.units import Milliseconds
 from raftkv.server.store.pools.ladder import Bits, Ladder
@@ -25,6 +25,9 @@ class Ends:
 
     def __bool__(self) -> bool:
         return bool(self._grants)
+
+    def __iter__(self) -> Iterator[tuple[Milliseconds, str, Amounts]]:
+        return iter(self._grants)
 
     @property
     def first_ms(self) -> Milliseconds:

@@ -9,6 +9,7 @@ from typing import Any, Final, Mapping, Sequence
 from raftkv.common.units import Milliseconds, Revision
 from raftkv.errors import PoolNotFound, PoolRequestNotFound
 from raftkv.server.store.pools.ladder import Item, numbers
+from raftkv.server.store.pools.latest import latest_start
 from raftkv.server.store.pools.line import Line
 from raftkv.server.store.pools.model import Pool, Request, settings_of, weight_milli
 from raftkv.server.store.pools.pools import Pools
@@ -155,6 +156,7 @@ def _why(requests: Requests, request: Request, clock_ms: Milliseconds, store_for
         if line.name in request.demand:
             competing |= line.order.all
     found = _waiting_map(requests.pools, request, clock_ms, (before & competing).bit_count(), decision.reason(request))
+    found["latest_start"] = latest_start(decision, request, before)
     if lane.pool.share:
         others = before & lane.order.all & ~lane.tenants[request.tenant].waiting
         found["shares"] = [_share_map(lane, request.tenant)]

@@ -116,6 +116,14 @@ class Requests:
         """The waiting requests that have reached the threshold, and are not larger than a pool or a quota."""
         return self._numbers & ~(self._unable | self._early.all)
 
+    def ever_able(self) -> Bits:
+        """Those that are `able`, and those that will be when they have reached the threshold."""
+        return self.able() | self._early.below((NEVER_MS,)) & ~self._unable
+
+    def end_ms(self, grant: Request) -> Milliseconds:
+        """When a grant with a run limit must end."""
+        return self._ends_ms[grant.id]
+
     def linked(self, name: str) -> list[Line]:
         """A pool and all that are connected to it by waiting requests for several pools."""
         found = {name: self.lines[name]}

@@ -247,4 +247,5 @@ def test_a_later_clock_changes_the_time_waited_and_no_reason() -> None:
     why = bench.store.read([POOL_WHY, 0, "light"])[2]
     later = {**why, "waited_ms": 6_000}
     assert bench.store.read([POOL_WHY, 0, "light"], bench.store.clock_ms + 6_000)[2] == later
+    del later["latest_start"]  # a listing does not have it
     assert bench.store.read([POOL_QUEUE, 0, ""], bench.store.clock_ms + 6_000)[2] == [later]

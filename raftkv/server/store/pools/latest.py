@@ -1,0 +1,362 @@
+"""The latest time at which a waiting request starts, if no request arrives and no pool or limit is changed.
+
+Running the scheduler with each grant at its limit would give no bound: a grant that ends early changes who gets which
+machine, who is backfilled, and the shares, and that can delay a request. These two bounds hold whenever grants end:
+
+- `_in_order`, for a request whose predecessors are known and are never passed over. It extends the start that backfill
+  computes for a head (rule 6 of schedule.py) to each request in turn.
+- `_in_any_order`, for all others. A request only waits while a pool or its tenant's quota is full, and the grants and
+  the requests that may come first can keep those full only for so long.
+
+Each gives up after STEPS_MAX steps. This is a read: apply does not depend on it.
+"""
+
+from heapq import heapify, heappop, heappush, merge
+from typing import Any, Final, Iterator, NamedTuple
+
+from raftkv.common.units import Milliseconds
+from raftkv.server.store.pools.ladder import Bits, numbers
+from raftkv.server.store.pools.line import Line
+from raftkv.server.store.pools.machines import NEVER_MS
+from raftkv.server.store.pools.model import Amounts, Request, eligible_ms, grace_ms
+from raftkv.server.store.pools.schedule import Decision
+from raftkv.wire.pools import NEVER_STARTS, NO_RUN_LIMIT, TOO_MANY_REQUESTS
+
+STEPS_MAX = 5_000  # a step looks at one request, grant or machine
+_WHOLE: Final = 1 << 40  # the load that fills one machine, or a pool without machines, or a quota
+
+
+class _Unknown(Exception):
+    """There is no bound. `unlimited` is the grant or request without a run limit. None: it takes too many steps."""
+
+    def __init__(self, unlimited: Request | None = None) -> None:
+        self.unlimited = unlimited
+
+
+class _Planned(NamedTuple):
+    """A predecessor in one pool: its latest end, and the machines that it may get."""
+
+    ends_ms: Milliseconds
+    id: str
+    machines: Bits
+    amounts: Amounts
+
+
+def latest_start(decision: Decision, request: Request, before: Bits) -> dict[str, Any]:
+    """The field `latest_start` of POOL_WHY (wire/pools.py). `before`: the requests whose turn comes first now."""
+    requests = decision.requests
+    from_ms = eligible_ms(request, requests.pools)
+    if from_ms is None or not requests.ever_able() >> requests.number_of[request.id] & 1:
+        return {"unknown": NEVER_STARTS}
+    bounds = _Bounds(decision, request, before, max(from_ms, decision.now_ms))
+    starts_ms, unlimited = bounds.compute()
+    if starts_ms < NEVER_MS:
+        return {"wait_ms": starts_ms - request.submitted_ms, "max_wait_ms": request.max_wait_ms}
+    if unlimited is None:
+        return {"unknown": TOO_MANY_REQUESTS}
+    if request.demand.keys().isdisjoint(unlimited.demand):  # the user may have no right to see that pool
+        return {"unknown": NO_RUN_LIMIT}
+    return {"unknown": NO_RUN_LIMIT, "waiting" if unlimited.waits else "grant": unlimited.id}
+
+
+class _Bounds:
+    """The bounds of one request that reaches the threshold at `from_ms`, or has reached it."""
+
+    def __init__(self, decision: Decision, request: Request, before: Bits, from_ms: Milliseconds) -> None:
+        self._requests = requests = decision.requests
+        self._lines = decision.lines
+        self._has_teams = decision.has_teams
+        self._request = request
+        self._from_ms = from_ms
+        self._bit = 1 << requests.number_of[request.id]
+        self._all = 0  # the waiting requests that can ever be granted
+        for line in self._lines:
+            self._all |= line.order.all & requests.ever_able()
+        self._before = before & self._all
+        self._steps = 0
+
+    def compute(self) -> tuple[Milliseconds, Request | None]:
+        """The lower of the bounds, or NEVER_MS and the grant or request without a limit, if that is the cause."""
+        starts_ms, unlimited = NEVER_MS, None
+        for bound in (self._in_order, self._in_any_order):
+            self._steps = 0
+            try:
+                starts_ms = min(starts_ms, bound())
+            except _Unknown as unknown:
+                unlimited = unlimited or unknown.unlimited
+                continue
+            if starts_ms < NEVER_MS and not self._before:  # the start of a head is exact
+                break
+        return starts_ms, unlimited
+
+    def _spend(self, steps: int) -> None:
+        self._steps += steps
+        if self._steps > STEPS_MAX:
+            raise _Unknown
+
+    def _listed(self, bits: Bits) -> list[Request]:
+        self._spend(bits.bit_count())
+        return [self._requests.waiting[number] for number in numbers(bits)]
+
+    def _run_ms(self, request: Request) -> Milliseconds:
+        return request.max_run_ms + grace_ms(request, self._requests.pools) if request.max_run_ms else NEVER_MS
+
+    # Who can be granted before the request.
+
+    def _keeps_place(self) -> bool:
+        """Whether the order up to the request stays as it is."""
+        lines = self._lines
+        # In FIRST_FORMAT weights are rounded, and backfill does not know the ends of the grants of the same decision.
+        if not self._has_teams or not self._bit & self._requests.able():
+            return False
+        if not any(line.pool.share for line in lines):
+            return len({line.slope for line in lines if line.ranked}) == 1
+        if len(lines) > 1 or self._before or not self._request.keeps_turn:
+            return False
+        # The head of other machines can begin to keep its turn, too. Then the weights decide between the two.
+        return self._blocks_all(lines[0]) or 1 << lines[0].order.first(self._all)[-1] == self._bit
+
+    def _blocks_all(self, line: Line) -> bool:
+        wanted, machines = self._request.demand.get(line.name), line.machines
+        return wanted is not None and machines.large_enough(wanted, self._request.avoid) == machines.all
+
+    def _rivals(self) -> Bits:
+        """The request, and all that may be granted while it waits."""
+        first = self._before | self._bit
+        is_barrier = all(self._blocks_all(line) and not (line.pool.backfill or line.pool.share) for line in self._lines)
+        if is_barrier and self._keeps_place():
+            if all(self._within_quota(line, self._request.tenant, first) for line in self._lines):
+                return first
+        return self._all
+
+    def _within_quota(self, line: Line, name: str, among: Bits) -> bool:
+        """Whether a tenant's quota has room for all of its requests in a set at once."""
+        quota, tenant = line.pool.quota_of(name), line.tenants.get(name)
+        if not quota or tenant is None:
+            return True
+        left = {resource: limit - tenant.used.get(resource, 0) for resource, limit in quota.items()}
+        for number in numbers(tenant.waiting & among):
+            self._spend(1)
+            for resource, amount in self._requests.waiting[number].demand[line.name].items():
+                if resource in left:
+                    left[resource] -= amount
+                    if left[resource] < 0:
+                        return False
+        return True
+
+    # The first bound.
+
+    def _in_order(self) -> Milliseconds:
+        """Each request starts once its predecessors have started and it has room. NEVER_MS: this does not apply.
+
+        Later requests do not count. Backfill only grants them what no predecessor needs, or until a predecessor's
+        latest start.
+        """
+        requests, now_ms = self._requests, self._from_ms
+        if not self._keeps_place() or self._before & ~requests.able():
+            return NEVER_MS
+        rivals, queue = self._rivals(), self._listed(self._before | self._bit)
+        for name, tenant in {(name, one.tenant) for one in queue for name in one.demand}:
+            if not self._within_quota(requests.lines[name], tenant, rivals):
+                return NEVER_MS
+
+        def turn(one: Request) -> tuple[Any, ...]:
+            return requests.lane(one).place(one, 0)
+
+        planned: dict[str, list[_Planned]] = {line.name: [] for line in self._lines}
+        counted = {line.name: _Counted(line) for line in self._lines if not line.pool.machines}
+        for one in sorted(queue, key=turn):
+            for name, wanted in one.demand.items():
+                line = requests.lines[name]
+                if name in counted:
+                    now_ms = max(now_ms, counted[name].room_ms(wanted))
+                else:
+                    now_ms = self._machine_ms(line, one, planned[name], now_ms)
+                if now_ms >= NEVER_MS:
+                    raise _Unknown(self._unlimited(line, one, planned[name]))
+            ends_ms = min(NEVER_MS, now_ms + self._run_ms(one))
+            for name, wanted in one.demand.items():
+                machines = requests.lines[name].machines.large_enough(wanted, one.avoid)
+                heappush(planned[name], _Planned(ends_ms, one.id, machines, wanted))
+                if name in counted:
+                    counted[name].take(ends_ms, one.id, wanted)
+        return now_ms
+
+    def _machine_ms(self, line: Line, request: Request, planned: list[_Planned], now_ms: Milliseconds) -> Milliseconds:
+        """When a machine has room, whichever ones the predecessors have got.
+
+        A *place* is room for the request on a machine. It needs one more than the predecessors can take away.
+        """
+        machines, wanted = line.machines, request.demand[line.name]
+        among, capacity = machines.large_enough(wanted, request.avoid), machines.capacity
+
+        def places(free: Amounts) -> int:
+            return max(0, min(free[resource] // amount for resource, amount in wanted.items()))
+
+        while planned and planned[0].ends_ms <= now_ms:
+            heappop(planned)
+        self._spend(len(planned))
+        most = places({name: capacity.of[capacity.largest([(name, NEVER_MS)], among)][name] for name in wanted})
+        taken = {
+            one.id: min(most, max(-(-one.amounts.get(name, 0) // amount) for name, amount in wanted.items()))
+            for one in planned
+            if one.machines & among
+        }
+        missing = 1 + sum(taken.values())
+        for number in numbers(machines.free.enough(wanted, among)):
+            self._spend(1)
+            missing -= places(machines.free.of[number])
+            if missing <= 0:
+                return now_ms
+        free_on: dict[str, Amounts] = {}
+        planned_ends = sorted((one.ends_ms, one.id, "", one.amounts) for one in planned if one.id in taken)
+        for ends_ms, request_id, machine, amounts in merge(_ends(line), planned_ends):
+            self._spend(1)
+            if request_id in taken:
+                missing -= taken[request_id]
+            elif machine in machines.number_of and among >> machines.number_of[machine] & 1:
+                free = free_on.setdefault(machine, dict(machines.free.of[machines.number_of[machine]]))
+                missing += places(free)
+                for resource in wanted:
+                    free[resource] += amounts.get(resource, 0)
+                missing -= places(free)
+            if missing <= 0:
+                return max(now_ms, ends_ms)
+        return NEVER_MS
+
+    def _unlimited(self, line: Line, blocked: Request, planned: list[_Planned]) -> Request | None:
+        """A grant or predecessor without a run limit that holds what a request needs."""
+        wanted = blocked.demand[line.name]
+        among = line.machines.large_enough(wanted, blocked.avoid)
+        holders = [one for one in _grants(line) if not one.max_run_ms and _is_on(line, one, among)]
+        holders += [self._requests[one.id] for one in planned if one.ends_ms == NEVER_MS and _meet(one.machines, among)]
+        return _largest([one for one in holders if not wanted.keys().isdisjoint(one.demand[line.name])], line, wanted)
+
+    # The second bound.
+
+    def _in_any_order(self) -> Milliseconds:
+        """While the request waits, its tenant's quota is full, or the first of the blocked requests does not fit."""
+        request, rivals = self._request, self._rivals()
+        self._spend(sum(line.granted + (rivals & line.order.all).bit_count() for line in self._lines))
+        starts_ms = self._from_ms
+        for line in self._lines:
+            machines, grants = line.machines, list(_grants(line))
+            waiting = [self._requests.waiting[number] for number in numbers(rivals & line.order.all)]
+            by_machines: dict[Bits, list[Request]] = {}  # a pool without machines has one entry, for 0
+            for one in waiting:
+                by_machines.setdefault(machines.large_enough(one.demand[line.name], one.avoid), []).append(one)
+            self._spend(max(0, len(by_machines) - 1) * (len(grants) + len(waiting)))
+            for among, blocked in by_machines.items():
+                capacity, levels = line.pool.capacity, machines.capacity
+                if among:
+                    wanted = {name for one in blocked for name in one.demand[line.name]}
+                    capacity = {name: levels.of[levels.smallest([name], among)][name] for name in wanted}
+                holders = [one for one in grants if _is_on(line, one, among)]
+                holders += [one for others, some in by_machines.items() if _meet(others, among) for one in some]
+                starts_ms += self._full_ms(line, capacity, among.bit_count() or 1, blocked, holders)
+            if line.name in request.demand and not self._within_quota(line, request.tenant, rivals):
+                own = [one for one in grants + waiting if one.tenant == request.tenant]
+                quota = line.pool.quota_of(request.tenant) or {}
+                starts_ms += self._full_ms(line, quota, 1, [one for one in own if one.waits], own)
+        return starts_ms
+
+    def _full_ms(
+        self, line: Line, capacity: Amounts, count: int, blocked: list[Request], holders: list[Request]
+    ) -> Milliseconds:
+        """For how long in all `holders` can leave `count` machines of `capacity` without room for one of `blocked`."""
+        full: Amounts = {}  # the least use of each resource at which one of them does not fit
+        for one in blocked:
+            for resource, amount in one.demand[line.name].items():
+                if resource in capacity:
+                    full[resource] = min(full.get(resource, NEVER_MS), capacity[resource] - amount + 1)
+        runs: list[tuple[Milliseconds, int]] = []  # with the load: the loads on a full machine add up to _WHOLE
+        for one in holders:
+            load = 0
+            for resource, amount in one.demand[line.name].items():
+                if resource in full:
+                    load = max(load, -(-amount * _WHOLE // full[resource]))
+            if load and one is not self._request:
+                runs.append((self._left_ms(one), min(load, _WHOLE)))
+        # To keep all full for a time T takes count * _WHOLE * T, and each holder adds load * min(its run, T) to that.
+        # `work` is that of the holders that have ended by T, and `lack` the load that the others leave to them.
+        work, lack = 0, count * _WHOLE - sum(load for _, load in runs)
+        for run_ms, load in sorted(runs):
+            if lack > 0 and (run_ms == NEVER_MS or work < lack * run_ms):
+                break
+            if run_ms == NEVER_MS:
+                unlimited = [one for one in holders if not one.max_run_ms and one is not self._request]
+                raise _Unknown(_largest(unlimited, line, full))
+            work += load * run_ms
+            lack += load
+        return work // lack
+
+    def _left_ms(self, request: Request) -> Milliseconds:
+        """For how long a grant or request can run from `from_ms` on."""
+        if request.waits or not request.max_run_ms:
+            return self._run_ms(request)
+        return max(0, self._requests.end_ms(request) - self._from_ms)
+
+
+class _Counted:
+    """A pool without machines in which each grant runs to its limit. Its time only moves forward."""
+
+    def __init__(self, line: Line) -> None:
+        self._free = {name: amount - line.used.get(name, 0) for name, amount in line.pool.capacity.items()}
+        self._ends = [end for ends in line.ends.values() for end in ends]
+        heapify(self._ends)
+
+    def room_ms(self, wanted: Amounts) -> Milliseconds:
+        """End grants until `wanted` is free. Returns the last of those ends, or 0."""
+        ends_ms = 0
+        while any(amount > self._free[resource] for resource, amount in wanted.items()):
+            if not self._ends:
+                return NEVER_MS
+            ends_ms, _, amounts = heappop(self._ends)
+            for resource, amount in amounts.items():
+                self._free[resource] = self._free.get(resource, 0) + amount
+        return ends_ms
+
+    def take(self, ends_ms: Milliseconds, request_id: str, amounts: Amounts) -> None:
+        heappush(self._ends, (ends_ms, request_id, amounts))
+        for resource, amount in amounts.items():
+            self._free[resource] -= amount
+
+
+def _ends(line: Line) -> Iterator[tuple[Milliseconds, str, str, Amounts]]:
+    """The grants with a run limit by their ends, with id, machine and amounts. Only those that are read are sorted."""
+    heap: list[tuple[Milliseconds, str, str, Amounts]] = []
+    for first_ms, machine in line.first_ends:
+        while heap and heap[0][0] < first_ms:
+            yield heappop(heap)
+        for ends_ms, request_id, amounts in line.ends[machine]:
+            heappush(heap, (ends_ms, request_id, machine, amounts))
+    while heap:
+        yield heappop(heap)
+
+
+def _grants(line: Line) -> Iterator[Request]:
+    return (grant for tenant in line.tenants.values() for _, _, grant in tenant.grants)
+
+
+def _is_on(line: Line, grant: Request, among: Bits) -> bool:
+    """Whether a grant is on one of the machines. In a pool without machines all are."""
+    if not line.pool.machines:
+        return True
+    number = line.machines.number_of.get(grant.machines[line.name])
+    return number is not None and bool(among >> number & 1)
+
+
+def _meet(machines: Bits, others: Bits) -> bool:
+    """Whether two requests may get the same machine. In a pool without machines both sets are empty."""
+    return machines == others or bool(machines & others)
+
+
+def _largest(holders: list[Request], line: Line, resources: Amounts) -> Request | None:
+    """The holder to name, the same on each member: a grant if there is one, and the one with most of the resources."""
+    names = sorted(resources)
+
+    def rank(one: Request) -> tuple[Any, ...]:
+        amounts = one.demand[line.name]
+        return resources.keys().isdisjoint(amounts), one.waits, [-amounts.get(name, 0) for name in names], one.id
+
+    return min(holders, key=rank, default=None)
