@@ -169,7 +169,7 @@ def describe_latest_start(request: PoolRequest) -> str:
     latest, seconds = request.details.get("latest_start", {}), request.starts_within
     if seconds is not None:
         sentence = (
-            f"It starts in {_rounded_up(seconds)} at the latest, if no new request gets ahead of it, "
+            f"It starts in {_rounded_up(seconds)} at the latest, if no new request comes before it, "
             "the pools and run limits stay as they are, and the cluster stays available."
         )
         if 0 < latest["max_wait_ms"] <= latest["wait_ms"]:

@@ -22,7 +22,7 @@ from raftkv.server.store.pools.model import Amounts, Request, eligible_ms, grace
 from raftkv.server.store.pools.schedule import Decision
 from raftkv.wire.pools import NEVER_STARTS, NO_RUN_LIMIT, TOO_MANY_REQUESTS
 
-STEPS_MAX = 5_000  # a step looks at one request, grant or machine
+STEPS_MAX = 2_000  # a step looks at one request, grant or machine
 _WHOLE: Final = 1 << 40  # the load that fills one machine, or a pool without machines, or a quota
 
 
@@ -124,10 +124,10 @@ class _Bounds:
         """The request, and all that may be granted while it waits."""
         first = self._before | self._bit
         is_barrier = all(self._blocks_all(line) and not (line.pool.backfill or line.pool.share) for line in self._lines)
-        if is_barrier and self._keeps_place():
-            if all(self._within_quota(line, self._request.tenant, first) for line in self._lines):
-                return first
-        return self._all
+        if not is_barrier or not self._keeps_place():
+            return self._all
+        may_be_passed_over = not all(self._within_quota(line, self._request.tenant, first) for line in self._lines)
+        return self._all if may_be_passed_over else first
 
     def _within_quota(self, line: Line, name: str, among: Bits) -> bool:
         """Whether a tenant's quota has room for all of its requests in a set at once."""
@@ -196,6 +196,8 @@ class _Bounds:
         while planned and planned[0].ends_ms <= now_ms:
             heappop(planned)
         self._spend(len(planned))
+        if not planned:
+            return max(now_ms, line.room_ms(wanted, among))
         most = places({name: capacity.of[capacity.largest([(name, NEVER_MS)], among)][name] for name in wanted})
         taken = {
             one.id: min(most, max(-(-one.amounts.get(name, 0) // amount) for name, amount in wanted.items()))
