@@ -1,0 +1,61 @@
+"""Why a queued job has not started on the machines of its queue."""
+
+from typing import Mapping
+
+from raftkv.client.recipes.base.paging import pages, read
+from raftkv.client.recipes.jobs.fleet.amounts import used_by
+from raftkv.client.recipes.jobs.fleet.plan import Fleet
+from raftkv.client.recipes.jobs.fleet.records import FleetKeys, MachineRecord, kind_of, read_machines, request_id
+from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.recipes.pool import AsyncPool, describe_latest_start, describe_shares
+from raftkv.client.sansio.txn import Get, Range
+from raftkv.errors import PermissionDenied, PoolRequestNotFound
+
+
+async def why_not_placed(table: JobTable, job: Job, drained: Mapping[str, object]) -> str:
+    """The reason as sentences; "" if no machine could start it, so that other workers may."""
+    keys, kind = FleetKeys(table.prefix), kind_of(job)
+    machines = await read_machines(table.kv, table.prefix)
+    fleet = Fleet({lease: record for lease, record in machines.items() if record.machine not in drained})
+    able = fleet.able(kind)
+    if not able:
+        return ""
+    if len(able) < job.workers:
+        return f"It needs {job.workers} machines at once, and only {len(able)} can do it."
+
+    offered: list[MachineRecord] = []
+    async for entries in pages(table.kv, keys.offers, keys_only=True):
+        offers = {entry.key for entry in entries}
+        offered += [machines[lease] for lease in able if keys.offers_to(lease) + job.id.encode() in offers]
+    amounts = ", ".join(f"{name}={amount:g}" for name, amount in sorted(used_by(job.resources).items()))
+    if offered:
+        names = ", ".join(sorted(record.machine for record in offered))
+        return f"It is the next one on {names}, and starts when {amounts} is free there."
+
+    pool = machines[able[0]].pool
+    if pool and (why := await _why_without_grant(table, keys, kind.id, pool)):
+        return why
+    where = f"{len(able)} machines" if len(able) > 1 else machines[able[0]].machine
+    return f"It waits for {amounts} on {where}, behind the jobs that come before it."
+
+
+async def _why_without_grant(table: JobTable, keys: FleetKeys, kind_id: str, pool: str) -> str:
+    refusals, requests = await read(table.kv, Get(keys.refusal(kind_id)), Range(prefix=keys.requests_of(kind_id)))
+    if refusals.kvs:
+        return f"Pool {pool} gives it no grant: {refusals.kvs[0].value.decode(errors='replace')}."
+    waits = f"It waits for a grant of pool {pool}"
+    for entry in sorted(requests.kvs, key=lambda entry: entry.create_revision):
+        if entry.value:
+            continue  # another job has started with it
+        try:
+            request = await AsyncPool(table.kv, pool).explain(request_id(entry.lease))
+        except PoolRequestNotFound:
+            continue
+        except PermissionDenied:
+            return f"{waits}, which this user may not see."
+        if not request.token:
+            # The request is that of the next job with this owner, class and resources, which may be another one.
+            first = f"{waits}. The next request for jobs like it, {request.id}, is {request.reason}."
+            return " ".join(filter(None, [first, *describe_shares(request), describe_latest_start(request)]))
+    return ""

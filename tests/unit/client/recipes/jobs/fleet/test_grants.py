@@ -1,0 +1,165 @@
+"""Machines with a pool: a job starts only with a grant."""
+
+import asyncio
+from collections import Counter
+from random import Random
+
+import pytest
+
+from .simulated import in_virtual_time, live
+from .test_machine import job, with_machines
+
+
+async def pool_of(site, capacity=None, **settings):
+    pool = site.kv.pool("p")
+    await pool.create(capacity, **settings)
+    return pool
+
+
+@in_virtual_time
+async def test_a_job_over_its_quota_holds_no_machine(site):
+    pool = await pool_of(site, {"gpu": 8}, quotas={"speech": {"gpu": 4}})
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job(f"s{n}", 20, gpu=4, tenant="speech") for n in range(30)])
+    await asyncio.sleep(2)
+    await site.jobs.submit_all([job("v", gpu=4, tenant="vision")])
+    await asyncio.sleep(2)
+    assert site.places() == {"s0": "a", "v": "a"}
+    assert (await site.jobs.show("s1")).state == "queued"
+    assert "is over the quota of its tenant" in await site.jobs.explain("s1")
+    assert Counter(request.state for request in await pool.queue()) == {"granted": 2, "waiting": 8}
+    await site.until(lambda: site.places() == {"s1": "a", "v": "a"}, 20)
+
+
+@in_virtual_time
+async def test_jobs_and_other_requests_share_a_pool(site):
+    pool = await pool_of(site, {"gpu": 8}, classes={"urgent": 100})
+    await with_machines(site, "a", pool="p")
+    async with pool.acquire({"gpu": 8}):
+        await site.jobs.submit_all([job("plain", 3, gpu=8)])
+        await asyncio.sleep(1)
+        await site.jobs.submit_all([job("urgent", 3, gpu=8, priority_class="urgent"), job("uncounted", 1)])
+        await asyncio.sleep(3)
+        assert [run.id for run in site.runs] == ["uncounted"]
+    await site.jobs.wait("plain")
+    assert [run.id for run in site.runs] == ["uncounted", "urgent", "plain"]
+    await asyncio.sleep(1)
+    assert await pool.queue() == []
+
+
+@in_virtual_time
+async def test_the_requests_of_cancelled_jobs_are_withdrawn(site):
+    pool = await pool_of(site, {"gpu": 8, "jobs": 1})
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job(str(n), labels={"sweep": "s"}) for n in range(4)])
+    await asyncio.sleep(2)
+    assert len(await pool.queue()) == 4
+    await site.jobs.change_all("cancel", labels={"sweep": "s"})
+    await asyncio.sleep(2)
+    assert await pool.queue() == []
+    assert await site.kv.get_prefix("q/raftkv.fleet/g/") == []
+
+
+@in_virtual_time
+async def test_a_job_that_no_machine_can_do_takes_no_grant(site):
+    pool = await pool_of(site, {"gpu": 64})
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job("large", gpu=16), job("several", gpu=1, workers=2)])
+    await asyncio.sleep(2)
+    assert await pool.queue() == []
+    assert await site.jobs.explain("large") == "No worker has what it needs: gpu=16."
+    assert await site.jobs.explain("several") == "It needs 2 machines at once, and only 1 can do it."
+
+
+@in_virtual_time
+async def test_a_refused_job_says_why_and_starts_when_the_pool_is_changed(site):
+    pool = await pool_of(site, {"gpu": 8}, quotas={"speech": {"gpu": 2}})
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job("x", gpu=4, tenant="speech"), job("y", gpu=1, priority_class="typo")])
+    await asyncio.sleep(3)
+    assert await site.jobs.explain("x") == (
+        "Pool p gives it no grant: tenant 'speech' may have 2 of gpu in pool 'p', not 4."
+    )
+    assert await site.jobs.explain("y") == "Pool p gives it no grant: pool 'p' has no class 'typo'."
+    await pool.set(quotas={"speech": {"gpu": 4}})
+    await site.until(lambda: "x" in site.places(), 15)
+
+
+@in_virtual_time
+async def test_the_next_placer_takes_over_the_requests(site):
+    pool = await pool_of(site, {"gpu": 8})
+    await with_machines(site, "a", pool="p")
+    await with_machines(site, "b", pool="p")
+    async with pool.acquire({"gpu": 8}):
+        await site.jobs.submit_all([job(str(n), gpu=4) for n in range(3)])
+        await asyncio.sleep(2)
+        before = [request.id for request in await pool.queue()]
+        await site.kill("a")
+        await asyncio.sleep(15)
+        assert [request.id for request in await pool.queue()] == before
+    await site.until(lambda: site.places() == {"0": "b", "1": "b"}, 3)
+
+
+@in_virtual_time
+async def test_the_grant_of_a_job_for_several_machines_lasts_until_the_last_one_has_ended(site):
+    pool = await pool_of(site, {"gpu": 16})
+    await with_machines(site, "a", "b", pool="p")
+    await site.jobs.submit_all([job("x", 5, gpu=8, workers=2)])
+    await site.until(lambda: len(site.running) == 2)
+    assert (await pool.info()).used == {"gpu": 16}
+    first = site.running[0]
+    await first.started.claim.complete()
+    site.end(first)
+    await asyncio.sleep(2)
+    assert (await pool.info()).used == {"gpu": 16}
+    await site.jobs.wait("x")
+    await asyncio.sleep(1)
+    assert await pool.queue() == []
+
+
+@in_virtual_time
+async def test_a_job_is_told_of_the_pools_run_limit(site):
+    await pool_of(site, {"gpu": 8}, max_run=10, grace=5)
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job("x", gpu=8, attempts=1), job("y", gpu=8)])
+    await asyncio.sleep(2)
+    assert "It starts in 14 s at the latest" in await site.jobs.explain("y")
+    assert (await site.jobs.wait("x")).state == "failed"
+    reason, is_lost, seconds = site.runs[0].interruption
+    assert (reason, is_lost, round(seconds)) == ("it has reached the max_run of the pool", False, 5)
+
+
+@in_virtual_time
+async def test_a_pool_with_machines_chooses_among_those_that_are_present(site):
+    await pool_of(site, machines={"absent": {"gpu": 2}, "a": {"gpu": 8}, "b": {"gpu": 4}})
+    await with_machines(site, "a", "b", pool="p")
+    await site.jobs.submit_all([job(str(n), gpu=2) for n in range(7)] + [job("several", gpu=1, workers=2)])
+    await asyncio.sleep(3)
+    assert site.places() == {"0": "b", "1": "b", "2": "a", "3": "a", "4": "a", "5": "a"}
+    assert "has machines" in await site.jobs.explain("several")
+    await with_machines(site, "absent", pool="p")
+    await site.until(lambda: site.places().get("6") == "absent", 3)
+
+
+@pytest.mark.parametrize(("seed", "seconds"), [(1, 120), *(pytest.param(n, 900, marks=pytest.mark.long) for n in (2, 3))])
+def test_tenants_use_the_machines_by_their_weights(monkeypatch, seed, seconds):
+    weights, chance = {"a": 3, "b": 2, "c": 1}, Random(seed)
+
+    async def scenario(site):
+        await pool_of(site, {"gpu": 24}, share=True, tenant_weights=weights)
+        for tenant, weight in weights.items():
+            sizes = [chance.choice([1, 1, 2]) for _ in range(weight * seconds // 7 + 30)]
+            jobs = [job(f"{tenant}{n}", chance.uniform(10, 40), gpu=gpu, tenant=tenant) for n, gpu in enumerate(sizes)]
+            await site.jobs.submit_all(jobs)
+        await with_machines(site, "m1", "m2", "m3", pool="p")
+        await asyncio.sleep(40)
+        used = Counter()
+        for _ in range(seconds - 40):
+            await asyncio.sleep(1)
+            for run in site.running:
+                used[run.job.tenant] += len(run.started.devices)
+        assert used.total() > 0.85 * 24 * (seconds - 40), "the machines are kept busy"
+        shares = {tenant: used[tenant] / used.total() for tenant in weights}
+        assert shares == pytest.approx({tenant: weight / 6 for tenant, weight in weights.items()}, rel=0.1)
+
+    live(monkeypatch, scenario, seed)

@@ -1,0 +1,263 @@
+"""Which jobs the machines of a queue start, and where."""
+
+import asyncio
+
+import pytest
+
+from raftkv import InvalidRequest, NewJob, PoolNotFound
+from raftkv.client.recipes.jobs.fleet.machine import Machine
+from tests.unit.client.recipes.faults import FAULTS, TTL_S, at_each_request
+
+from .simulated import Site, in_virtual_time, use_virtual_ports
+
+GPUS = {"cpu": 16, "gpu": 8}
+
+
+def job(job_id, seconds=1000, **options):
+    resources = {name: options.pop(name) for name in ("gpu", "cpu", "model") if name in options}
+    return NewJob(str(seconds), job_id=job_id, resources=resources, **options)
+
+
+async def with_machines(site, *names, resources=GPUS, **options):
+    for name in names:
+        site.add(name, resources, **options)
+    await asyncio.sleep(1)
+
+
+@in_virtual_time
+async def test_a_machine_runs_as_many_jobs_as_fit_on_their_own_devices(site):
+    await site.jobs.submit_all([job("a", 10, gpu=4), job("b", gpu=2.5), job("c", gpu=1), job("d", gpu=4)])
+    await with_machines(site, "m", devices=list("stuvwxyz"))
+    assert {run.id: "".join(run.started.devices) for run in site.running} == {"a": "stuv", "b": "wxy", "c": "z"}
+    await asyncio.sleep(10)
+    assert {run.id: "".join(run.started.devices) for run in site.running} == {"d": "stuv", "b": "wxy", "c": "z"}
+    done = await site.jobs.show("a")
+    assert done.state == "succeeded"
+    assert done.history[-2]["amounts"] == {"gpu": 4}
+
+
+@in_virtual_time
+async def test_a_job_without_numbers_takes_a_core_and_texts_are_matched(site):
+    await with_machines(site, "a", resources={"cpu": 2, "model": "a100"})
+    await site.jobs.submit_all([job("other", model="h100"), job("1", model="a100"), job("2"), job("3")])
+    await asyncio.sleep(1)
+    assert site.places() == {"1": "a", "2": "a"}
+
+
+@in_virtual_time
+async def test_jobs_without_gpus_leave_the_gpu_machines_while_they_can(site):
+    await with_machines(site, "a-gpu")
+    await with_machines(site, "b-cpu", resources={"cpu": 2})
+    await site.jobs.submit_all([job(name) for name in "123"])
+    await asyncio.sleep(1)
+    assert site.places() == {"1": "b-cpu", "2": "b-cpu", "3": "a-gpu"}
+
+
+@in_virtual_time
+async def test_small_jobs_fill_a_machine_before_they_begin_the_next(site):
+    await with_machines(site, "a", "b", "c")
+    for number in range(9):
+        await site.jobs.submit_all([job(str(number), gpu=1)])
+        await asyncio.sleep(0.5)
+    assert sorted(site.places().values()) == ["a"] * 8 + ["b"]
+
+
+@pytest.mark.parametrize("queue", ["q", "other"])
+def test_a_large_job_does_not_starve(monkeypatch, queue):
+    @in_virtual_time
+    async def scenario(site):
+        await with_machines(site, "a", "b", queues=["q", "other"])
+        await site.jobs.submit_all([job(f"first-{n}", 5 + n % 8 + n // 8 / 2, gpu=1) for n in range(16)])
+        await asyncio.sleep(2)
+        await site.kv.jobs(queue).submit_all([job("large", gpu=8)])
+        await site.jobs.submit_all([job(f"later-{n}", 5 + n % 7, gpu=1) for n in range(100)])
+        await site.until(lambda: "large" in site.places(), 20)
+        assert any(run.id.startswith("later") for run in site.runs), "the other machine was not kept idle"
+
+    scenario(monkeypatch)
+
+
+@in_virtual_time
+async def test_priorities_hold_across_the_queues_of_a_machine(site):
+    await with_machines(site, "a", queues=["q", "other"], resources={"gpu": 1})
+    await site.jobs.submit_all([job("first", 5, gpu=1), job("low", 1, gpu=1)])
+    await asyncio.sleep(1)
+    await site.kv.jobs("other").submit_all([job(f"high-{n}", 1, gpu=1, priority=1) for n in range(3)])
+    await site.until(lambda: len(site.runs) == 5)
+    assert [run.id for run in site.runs] == ["first", "high-0", "high-1", "high-2", "low"]
+
+
+@in_virtual_time
+async def test_a_job_for_several_machines_gets_ranks_and_addresses(site):
+    await with_machines(site, "a", "b", "c")
+    await site.jobs.submit_all([job("x", 5, gpu=8, workers=3)])
+    await site.until(lambda: len(site.running) == 3)
+    runs = sorted(site.running, key=lambda run: run.started.claim.rank)
+    assert [run.started.claim.rank for run in runs] == [0, 1, 2]
+    assert all(run.started.addresses == [f"at-{each.machine}" for each in runs] for run in runs)
+    assert len({run.started.port for run in runs}) == 1
+    assert (await site.jobs.wait("x")).state == "succeeded"
+    await asyncio.sleep(1)
+    assert await site.kv.get_prefix("q/raftkv.fleet/r/") == []
+
+
+@in_virtual_time
+async def test_jobs_for_several_machines_in_two_queues_do_not_wait_for_each_other(site):
+    await with_machines(site, "a", "b", "c", queues=["q", "other"])
+    await site.jobs.submit_all([job(f"small-{n}", 3 + 4 * n, gpu=8) for n in range(3)])
+    await asyncio.sleep(1)
+    for number in range(4):
+        for queue in ("q", "other"):
+            await site.kv.jobs(queue).submit_all([job(f"{queue}-{number}", 2, gpu=8, workers=3, priority=number)])
+            await asyncio.sleep(1)
+    await site.until(lambda: len(site.runs) == 3 + 8 * 3 and not site.running)
+
+
+@in_virtual_time
+async def test_a_failed_job_goes_to_another_machine(site):
+    await with_machines(site, "a", "b", "c")
+    await site.jobs.submit("fail", job_id="x")
+    assert (await site.jobs.wait("x")).state == "failed"
+    assert sorted(run.machine for run in site.runs) == ["a", "b", "c"]
+
+
+@in_virtual_time
+async def test_a_paused_queue_and_a_drained_machine_start_nothing(site):
+    await with_machines(site, "a", "b")
+    await site.kv.put(site.jobs._table.drained_key("a"), "")
+    await site.jobs.pause()
+    await site.jobs.submit_all([job("1", gpu=8), job("2", gpu=8)])
+    await asyncio.sleep(5)
+    assert not site.runs
+    await site.jobs.resume()
+    await asyncio.sleep(1)
+    assert site.places() == {"1": "b"}
+    await site.kv.delete(site.jobs._table.drained_key("a"))
+    await asyncio.sleep(1)
+    assert site.places() == {"1": "b", "2": "a"}
+
+
+@in_virtual_time
+async def test_a_cancelled_job_is_interrupted_and_its_room_is_used_again(site):
+    await with_machines(site, "a")
+    await site.jobs.submit_all([job("1", gpu=8), job("2", gpu=8), job("3", gpu=8)])
+    await asyncio.sleep(2)
+    await site.jobs.prioritize("3", 5)
+    await site.jobs.cancel("1")
+    await site.until(lambda: site.places() == {"3": "a"}, 2)
+    assert site.runs[0].interruption.is_lost
+
+
+@in_virtual_time
+async def test_jobs_are_placed_and_run_again_after_the_placer_has_failed(site):
+    await with_machines(site, "a", ttl=30)
+    await with_machines(site, "b", "c", ttl=30)
+    await site.jobs.submit_all([job("1", gpu=8)])
+    await site.until(lambda: site.places() == {"1": "a"})
+    await site.kill("a")
+    await site.jobs.submit_all([job("2", gpu=8)])
+    await site.until(lambda: "2" in site.places(), 12)
+    await site.until(lambda: "1" in site.places(), 35)
+
+
+@pytest.mark.parametrize("seconds", [3, 20, 140])
+def test_jobs_go_on_through_an_outage(monkeypatch, seconds):
+    @in_virtual_time
+    async def scenario(site):
+        await site.kv.pool("p").create({"gpu": 8})
+        await with_machines(site, "a", pool="p")
+        await site.jobs.submit_all([job("ends", 3, gpu=4), job("stays", seconds + 30, gpu=4), job("next", 1, gpu=4)])
+        await site.until(lambda: len(site.running) == 2)
+        site.world.cluster.disconnect()
+        await asyncio.sleep(seconds)
+        site.world.cluster.reconnect()
+        await site.until(lambda: len(site.runs) == 3, 15)
+        await site.until(lambda: not site.running, 40)
+        await asyncio.sleep(1)
+        assert [(one.state, one.attempt) for one in await site.jobs.list()] == [("succeeded", 1)] * 3
+
+    scenario(monkeypatch)
+
+
+@in_virtual_time
+async def test_stop_waits_for_the_running_jobs_and_leaves_nothing_behind(site):
+    await site.kv.pool("p").create({"gpu": 8})
+    await with_machines(site, "a", pool="p")
+    await site.jobs.submit_all([job("1", 5, gpu=8), job("2", gpu=8), job("3", gpu=8)])
+    await site.until(lambda: site.running)
+    machine, _, task = site.machines["a"]
+    machine.stop()
+    await task
+    assert [one.state for one in await site.jobs.list()] == ["succeeded", "queued", "queued"]
+    assert await site.kv.pool("p").queue() == []
+    assert await site.kv.get_prefix("q/raftkv.fleet/") == []
+
+
+@in_virtual_time
+async def test_the_idle_timeout_counts_from_the_end_of_the_last_job(site):
+    await site.jobs.submit_all([job("1", 20)])
+    began = site.world.now
+    await site.add("a", GPUS, idle_timeout=5)
+    assert 25 <= site.world.now - began < 27
+
+
+@in_virtual_time
+async def test_idle_machines_write_nothing(site):
+    await with_machines(site, "a", "b", "c")
+    await asyncio.sleep(10)
+    before = (await site.kv.range(prefix="q/")).revision
+    await asyncio.sleep(120)
+    assert (await site.kv.range(prefix="q/")).revision == before
+
+
+@in_virtual_time
+async def test_a_machine_refuses_what_cannot_work(site):
+    for options in ({"resources": {"gpu": 2}, "devices": ["0"]}, {"resources": {"gpu": 1.5}}, {"devices": ["0", "0"]}):
+        with pytest.raises(InvalidRequest, match="devices"):
+            Machine(site.kv, ["q"], **options)
+    with pytest.raises(PoolNotFound):
+        await Machine(site.kv, ["q"], pool="p").run(None)
+    await site.kv.pool("p").create({"gpu": 8})
+    await with_machines(site, "a", pool="p")
+    with pytest.raises(InvalidRequest, match="a:1 works on queue 'q' with pool 'p', and this machine has no pool"):
+        await Machine(site.kv, ["q"]).run(None)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(fault, marks=[] if str(fault) == "answer lost for 2.5 s" else pytest.mark.long)
+        for fault in FAULTS
+        if not fault.cancels
+    ],
+    ids=str,
+)
+def test_a_fault_at_each_request_of_a_machine(monkeypatch, fault):
+    """The victim is the placer, runs a job alone and takes part in one for two machines."""
+    use_virtual_ports(monkeypatch)
+
+    async def scenario(world):
+        site = Site(world)
+        pool = site.kv.pool("p")
+        await pool.create({"gpu": 16})
+        await site.jobs.submit_all([job("one", 0.5, gpu=8, attempts=9), job("two", 0.5, gpu=8, workers=2, attempts=9)])
+        world.victim._kv_engine.cluster_view.was_reached = True  # otherwise the machine gives up at its start
+        site.add("a", GPUS, kv=world.victim, pool="p", ttl=TTL_S)
+        await asyncio.sleep(0.5)
+        site.add("b", GPUS, pool="p", ttl=TTL_S)
+        for job_id in ("one", "two"):
+            assert (await site.jobs.wait(job_id)).state == "succeeded"
+        await world.settle()
+        await asyncio.sleep(TTL_S if fault.ends_leases else 0)
+        assert await pool.queue() == []
+        assert [
+            entry.key
+            for part in ("raftkv.fleet/o", "raftkv.fleet/r", "c", "u")
+            for entry in await site.kv.get_prefix(f"q/{part}/")
+        ] == []
+        await site.close()
+        assert not site.doubles
+        if not fault.ends_leases:
+            assert [one.attempt for one in await site.jobs.list()] == [1, 1]
+
+    assert at_each_request(monkeypatch, fault, scenario) > 30
