@@ -6,6 +6,7 @@ from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.jobs.drain import read_drained
+from raftkv.client.recipes.jobs.fleet.reason import why_not_placed
 from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job, queue_name
 from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
@@ -38,6 +39,9 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
             return "The queue is paused."
         if job.has_run and (names := await _still_at_work(table, job)):
             return f"Its last attempt was told to stop, but has not ended yet on {', '.join(names[:NAMES_LISTED])}."
+        drains = await read_drained(table)
+        if why := await why_not_placed(table, job, drains):
+            return why
         others = WorkerTable(table, {})
         census = await others.census(job.resources)
         able = [worker for worker in await others.list() if has_all(worker.resources, job.resources)]
@@ -45,7 +49,7 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
             return (
                 f"No worker has what it needs: {', '.join(f'{name}={value}' for name, value in job.resources.items())}."
             )
-        drained = sorted({worker.machine for worker in able} & (await read_drained(table)).keys())
+        drained = sorted({worker.machine for worker in able} & drains.keys())
         able = [worker for worker in able if worker.machine not in drained]
         aside = sorted({worker.machine for worker in able if worker.is_set_aside})
         # A machine that is set aside still does a job for which the others are too few.

@@ -1,7 +1,7 @@
 """How a machine claims an offered job, and what it gives back at the end.
 
-The claim is that of any worker (claiming.py), with further conditions: the offer and the grant still exist, and the
-machine is not drained. For a job for several machines, each one adds its claim, and the last one starts the job.
+The claim is that of any worker (claiming.py), with further conditions: the offer and the grant still exist.
+For a job for several machines, each one adds its claim, and the last one starts the job.
 """
 
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ from raftkv.client.recipes.jobs.fleet.grants import revoke, share_lease
 from raftkv.client.recipes.jobs.fleet.loops import side_by_side
 from raftkv.client.recipes.jobs.fleet.records import FleetKeys, Offer, Rank, pack, request_id, unpack_rank
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
-from raftkv.client.recipes.jobs.model import QUEUED, machine_of
+from raftkv.client.recipes.jobs.model import QUEUED
 from raftkv.client.recipes.pool import AsyncGrant
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import (
@@ -31,7 +31,6 @@ from raftkv.client.sansio.txn import (
     Put,
     Range,
     Value,
-    missing,
 )
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted
@@ -113,10 +112,7 @@ class Start:
             return
         lease = self._lease = await jobs._shared_lease.enter()
         key = self._claim_key = claimer.new_claim_key(job, lease)
-        conditions = [
-            ModRevision(entry.key) == entry.mod_revision,
-            missing(table.drained_key(machine_of(jobs._worker))),
-        ]
+        conditions = [ModRevision(entry.key) == entry.mod_revision]
         at_start: list[Operation] = [Delete(entry.key)]
         if (grant := offer.grant) is not None:
             self._grant_lease = await share_lease(self._kv, grant.lease, ttl)

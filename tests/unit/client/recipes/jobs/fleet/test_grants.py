@@ -107,9 +107,7 @@ async def test_the_grant_of_a_job_for_several_machines_lasts_until_the_last_one_
     await site.jobs.submit_all([job("x", 5, gpu=8, workers=2)])
     await site.until(lambda: len(site.running) == 2)
     assert (await pool.info()).used == {"gpu": 16}
-    first = site.running[0]
-    await first.started.claim.complete()
-    site.end(first)
+    site.end(site.running[0])
     await asyncio.sleep(2)
     assert (await pool.info()).used == {"gpu": 16}
     await site.jobs.wait("x")
@@ -141,7 +139,9 @@ async def test_a_pool_with_machines_chooses_among_those_that_are_present(site):
     await site.until(lambda: site.places().get("6") == "absent", 3)
 
 
-@pytest.mark.parametrize(("seed", "seconds"), [(1, 120), *(pytest.param(n, 900, marks=pytest.mark.long) for n in (2, 3))])
+@pytest.mark.parametrize(
+    ("seed", "seconds"), [(1, 120), *(pytest.param(n, 900, marks=pytest.mark.long) for n in (2, 3))]
+)
 def test_tenants_use_the_machines_by_their_weights(monkeypatch, seed, seconds):
     weights, chance = {"a": 3, "b": 2, "c": 1}, Random(seed)
 

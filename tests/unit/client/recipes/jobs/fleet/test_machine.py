@@ -124,7 +124,7 @@ async def test_a_failed_job_goes_to_another_machine(site):
 @in_virtual_time
 async def test_a_paused_queue_and_a_drained_machine_start_nothing(site):
     await with_machines(site, "a", "b")
-    await site.kv.put(site.jobs._table.drained_key("a"), "")
+    await site.jobs.drain("a")
     await site.jobs.pause()
     await site.jobs.submit_all([job("1", gpu=8), job("2", gpu=8)])
     await asyncio.sleep(5)
@@ -132,7 +132,8 @@ async def test_a_paused_queue_and_a_drained_machine_start_nothing(site):
     await site.jobs.resume()
     await asyncio.sleep(1)
     assert site.places() == {"1": "b"}
-    await site.kv.delete(site.jobs._table.drained_key("a"))
+    assert await site.jobs.explain("2") == "It is the next one on b, and starts when gpu=8 is free there."
+    await site.jobs.reinstate("a")
     await asyncio.sleep(1)
     assert site.places() == {"1": "b", "2": "a"}
 
@@ -223,15 +224,8 @@ async def test_a_machine_refuses_what_cannot_work(site):
         await Machine(site.kv, ["q"]).run(None)
 
 
-@pytest.mark.parametrize(
-    "fault",
-    [
-        pytest.param(fault, marks=[] if str(fault) == "answer lost for 2.5 s" else pytest.mark.long)
-        for fault in FAULTS
-        if not fault.cancels
-    ],
-    ids=str,
-)
+@pytest.mark.long
+@pytest.mark.parametrize("fault", [fault for fault in FAULTS if not fault.cancels], ids=str)
 def test_a_fault_at_each_request_of_a_machine(monkeypatch, fault):
     """The victim is the placer, runs a job alone and takes part in one for two machines."""
     use_virtual_ports(monkeypatch)
