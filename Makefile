@@ -97,6 +97,9 @@ test-damage: $(STAMP) ## bits flip in the files of members under load (FLIPS=100
 test-merges: $(STAMP) ## the merge platform of examples/, while schedulers, machines and members fail; ten minutes
 	$(LONG_PYTEST) -m long tests/integration/test_merge_platform.py
 
+test-week: $(STAMP) ## three teams on eight machines of `job work`, while workers, machines and members fail; ten minutes
+	$(LONG_PYTEST) -rP -m long tests/integration/test_week.py
+
 TIMES ?= 20
 steady: $(STAMP) ## `test-processes` TIMES=20 times while every core is busy, until it fails; three hours
 	@trap 'kill $$busy' EXIT; trap 'exit 1' INT TERM; \
