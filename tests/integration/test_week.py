@@ -9,6 +9,7 @@ import random
 import signal
 import time
 from collections import Counter
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -99,6 +100,10 @@ def sweep(platform, team, chance):
     ]
 
 
+def is_at_quota(pool, team):
+    return any(request.tenant == team and "over the quota" in (request.reason or "") for request in pool.queue())
+
+
 def live_a_day(platform, day, chance, begins_at):
     def at(fraction):
         time.sleep(max(0.0, begins_at + fraction * DAY_S - time.time()))
@@ -145,14 +150,7 @@ def test_a_week(cluster, tmp_path):
                 queues[team].submit_all(sweep(platform, team, chance))
             for team in WEIGHTS:
                 queues[team].resume()
-                wait_until(
-                    lambda team=team: any(
-                        "over the quota" in (one.reason or "") and one.tenant == team for one in pool.queue()
-                    ),
-                    f"{team} to reach its quota",
-                    deadline_s=60,
-                    interval_s=0.5,
-                )
+                wait_until(partial(is_at_quota, pool, team), f"{team} to reach its quota", deadline_s=60, interval_s=1)
                 queues[team].pause()
             for team in WEIGHTS:
                 queues[team].resume()
