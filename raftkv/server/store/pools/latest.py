@@ -155,6 +155,10 @@ class _Bounds:
         requests, now_ms = self._requests, self._from_ms
         if not self._keeps_place() or self._before & ~requests.able():
             return NEVER_MS
+        ahead = self._before.bit_count()
+        # With machines, each request looks at the predecessors that still run. Do not begin what cannot be finished.
+        if any(line.pool.machines and ahead * min(ahead // 2, line.granted) > STEPS_MAX for line in self._lines):
+            raise _Unknown
         rivals, queue = self._rivals(), self._listed(self._before | self._bit)
         for name, tenant in {(name, one.tenant) for one in queue for name in one.demand}:
             if not self._within_quota(requests.lines[name], tenant, rivals):
