@@ -290,7 +290,10 @@ def test_pools_and_why_a_request_waits(kv, browser):
         found = browser.get(f"pools/{row['id']}")
         assert [holder["owner"] for holder in found["holders"]] == ["ann"]
         (waiter,) = found["queue"]
-        assert waiter["why"] == "It is the first in line: it wants 4 gpu, and 2 are free in pool console."
+        assert waiter["why"] == (
+            "It is the first in line: it wants 4 gpu, and 2 are free in pool console. "
+            f"Its latest start is unknown: grant {found['holders'][0]['request_id']} has no max_run."
+        )
     wanting.join(20)
     pool.delete()
 
@@ -308,7 +311,10 @@ def test_the_machines_of_a_pool(kv, browser):
             {"name": "m1", "capacity": {"mem": 8}, "used": {"mem": 6}, "requests": ["console-a"]},
             {"name": "m2", "capacity": {"mem": 4}, "used": {"mem": 0}, "requests": []},
         ]
-        assert found["queue"][0]["why"] == "It is the first in line: it wants 5 mem, and 2 are free on m1."
+        assert found["queue"][0]["why"] == (
+            "It is the first in line: it wants 5 mem, and 2 are free on m1. "
+            "Its latest start is unknown: grant console-a has no max_run."
+        )
     wanting.join(20)
     pool.delete()
 
