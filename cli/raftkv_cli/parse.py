@@ -85,7 +85,8 @@ def parse_args(
                     raise UsageError(f"{option.name} needs a value ({option.metavar})")
                 inline = words[position]
                 position += 1
-            values[option.name] = converted(option.name, inline, option.convert)
+            value = converted(option.name, inline, option.convert)
+            values[option.name] = [*values.get(option.name, ()), value] if option.repeats else value
     return ParsedArgs(values, arguments, list(words[position:]))
 
 

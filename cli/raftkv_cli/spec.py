@@ -34,6 +34,8 @@ class Option(NamedTuple):
     short: str = ""
     convert: Callable[[str], Any] = str
     """Converts the text. Raises ValueError with the end of a sentence that starts with "--option VALUE"."""
+    repeats: bool = False
+    """It can be given several times, and its value is the list of all."""
 
     def of(self, actions: str) -> "Option":
         """The same option, with a help that names the actions that have it."""

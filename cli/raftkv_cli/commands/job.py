@@ -51,6 +51,8 @@ from raftkv_cli.waiting import CONFLICT, WAIT, wait_to_acquire
 
 DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", "--keep-failed")
 PRIORITY = integer_at_least(-(10**9), 10**9)
+TTL = ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim")
+GRACE = grace_option("the claim is lost").of("claim")
 RESULT_BYTES_MAX = 1024 * 1024
 STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
 
@@ -94,6 +96,20 @@ def named_values(call: Call, option: str) -> dict[str, str]:
             raise UsageError(f"{option} {part!r} is not NAME=VALUE")
         found[name] = value
     return found
+
+
+def variable(text: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if not (name and equals):
+        raise ValueError("is not NAME=VALUE")
+    return name, value
+
+
+def directory(text: str) -> str:
+    """A relative path begins where the job is submitted, and ~ is the home directory of the worker."""
+    if not text:
+        raise ValueError("is empty")
+    return text if text.startswith("~") else os.path.abspath(text)
 
 
 def duration(text: str) -> float:
@@ -143,6 +159,8 @@ def submit(call: Call) -> None:
         "workers": call.number("--workers", 1),
         "labels": labels(call),
         "resources": resources(call),
+        "directory": call.text("--directory"),
+        "env": dict(call.options.get("--env", ())),
         "hold": call.flag("--hold"),
         "retry_timed_out": call.flag("--retry-timed-out"),
         "needs": call.parts("--needs"),
@@ -213,10 +231,11 @@ def show(call: Call) -> None:
         why = f"{why} {run_again(call, job.id)}."
     waits = situation(job) if job.state == "submitted" else ""
     rows = {"waits": waits, "why": why, "progress": job.progress, "link": job.link}
-    rows |= {"result": job.result, "error": job.error}
+    rows |= {"directory": job.directory, "result": job.result, "error": job.error}
     for name, text in rows.items():
         if text:
             write_line(f"{name}: {text}")
+    show_logs(job)
     history = [
         (clock(line["when"]), line["state"], line["attempt"], line["who"], line.get("note", "")) for line in job.history
     ]
@@ -226,6 +245,23 @@ def show(call: Call) -> None:
         write_table((*columns, "user"), [(*row, user) for row, user in zip(history, users, strict=True)])
     else:
         write_table(columns, history)
+
+
+def show_logs(job: Job) -> None:
+    for log in job.logs:
+        rank = f", rank {log['rank']}" if job.workers > 1 else ""
+        problem = f" (output is missing: {log['problem']})" if "problem" in log else ""
+        write_line(f"log of attempt {log['attempt']}{rank}: {log['machine']}:{log['path']}{problem}")
+        for line in log.get("last_lines", "").splitlines():
+            write_line(f"  | {line.expandtabs()}")
+
+
+def work_on_machine(call: Call) -> None:
+    if os.name != "posix":
+        raise Failed("work needs Linux or macOS: use `raftkv job claim -- COMMAND` in a loop")
+    from raftkv_cli.job_work import worker  # only now, because the other actions would have to wait for asyncio
+
+    worker.work(call, resources(call))
 
 
 def claim(call: Call) -> int:
@@ -419,6 +455,7 @@ ACTIONS = {
         options=(
             *("--id", "--priority", "--attempts", "--workers", "--label", "--hold"),
             *("--after", "--at", "--needs", "--follows", "--lines", "--retry-timed-out", "--resources", *DURATIONS),
+            *("--directory", "--env"),
         ),
         command=True,
     ),
@@ -426,6 +463,13 @@ ACTIONS = {
     "show": Action(show, ("ID",)),
     "claim": Action(
         claim, options=("--wait", CONFLICT.name, "--ttl", "--grace", LEFTOVERS.name, "--resources"), command=True
+    ),
+    "work": Action(
+        work_on_machine,
+        options=(
+            *("--logs", "--resources", "--pool", "--name", "--address", "--state-dir"),
+            *("--ttl", "--grace", "--idle-timeout"),
+        ),
     ),
     "heartbeat": Action(heartbeat, ("ID", "TOKEN"), ("PROGRESS",), options=("--link",)),
     "complete": Action(complete, ("ID", "TOKEN"), ("RESULT",)),
@@ -447,6 +491,8 @@ ACTIONS = {
 VERB = Verb(
     description=(
         "submit PAYLOAD creates a job and prints its id; submit -- COMMAND quotes the words of COMMAND for the shell. "
+        "work stays and runs the payloads of jobs as commands, as many at once as fit this machine, each with its own "
+        "GPUs and log file. "
         "claim -- COMMAND claims the next job and runs COMMAND with RAFTKV_JOB (the payload, "
         "unless it has more than 100,000 bytes), RAFTKV_JOB_FILE (the path of a file with the payload), "
         "RAFTKV_JOB_ID, RAFTKV_JOB_TOKEN, RAFTKV_JOB_ATTEMPT and RAFTKV_JOB_RANK in its environment. If COMMAND exits "
@@ -465,8 +511,8 @@ VERB = Verb(
     arguments=(
         Argument(
             "ACTION",
-            "submit, list, show, claim, heartbeat, complete, fail, nack, cancel, release, retry, remove, prioritize, "
-            "watch, wait, pause, resume, workers or reinstate",
+            "submit, list, show, work, claim, heartbeat, complete, fail, nack, cancel, release, retry, remove, "
+            "prioritize, watch, wait, pause, resume, workers or reinstate",
         ),
         Argument(
             "NAME",
@@ -481,7 +527,7 @@ VERB = Verb(
         Argument("MORE", "heartbeat: progress; complete: result; fail: error message", required=False),
     ),
     options=(
-        Option("--queue", "name of the job queue (default jobs)", "NAME"),
+        Option("--queue", "name of the job queue (default jobs); work: one or several, as A,B", "NAME"),
         Option("--worker", "name of this worker in the history (default host:pid)", "NAME"),
         Option("--id", "submit: id of the job; submitting the same id again does not create a second job", "ID"),
         Option("--priority", "submit: jobs with a larger priority run first (default 0)", "NUMBER", convert=PRIORITY),
@@ -497,7 +543,7 @@ VERB = Verb(
         Option(
             "--resources",
             "submit: what the worker must have, a text or at least a number, as gpu=a100,mem_gb=40; claim: "
-            "what this worker has",
+            "what this worker has; work: the same, where it differs from the cpu, mem_gb, gpu and gpu_model found",
             "NAME=VALUE,...",
         ),
         Option(
@@ -511,6 +557,12 @@ VERB = Verb(
             "--label",
             "submit: labels of the job; list, cancel, release, retry, remove: all jobs with these labels",
             "NAME=VALUE,...",
+        ),
+        Option(
+            "--directory", "submit: where `work` runs the command (default: where it runs)", "DIR", convert=directory
+        ),
+        Option(
+            "--env", "submit: a variable for the command; can be repeated", "NAME=VALUE", convert=variable, repeats=True
         ),
         Option("--hold", "submit: keep the job on hold until `release ID`"),
         duration_option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d"),
@@ -546,14 +598,29 @@ VERB = Verb(
         ),
         WAIT.of("claim"),
         CONFLICT,
-        ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim"),
-        grace_option("the claim is lost").of("claim"),
+        TTL._replace(help=f"{TTL.help}; work: the same, and so long jobs go on in an outage (default 300)"),
+        GRACE._replace(help=f"{GRACE.help}; work: the same for every job that is stopped (default 30)"),
+        Option("--logs", "work: directory for the output of jobs", "DIR"),
+        Option("--pool", "work: start a job only with a grant of this pool (default: none)", "NAME"),
+        Option("--name", "work: name of this machine (default: its host name)", "NAME"),
+        Option(
+            "--address",
+            "work: where the other machines of a job reach this one (default: its address towards the cluster)",
+            "HOST",
+        ),
+        Option(
+            "--state-dir",
+            "work: local directory in which it notes the running jobs (default ~/.local/state/raftkv/workers/NAME)",
+            "DIR",
+        ),
+        duration_option("--idle-timeout", "work: end when no job has run for so long (default: never)"),
         LEFTOVERS.of("claim"),
         Option("--no-retry", "fail: do not try the job again"),
     ),
     examples=(
         ("raftkv job submit 'train --config a.yaml' --attempts 5 --run-limit 3600", "prints the id of the job"),
         ("raftkv job submit -- train --name 'my run'", "a command line, without further quotes"),
+        ("raftkv job work --queue train,eval --logs /var/log/jobs", "runs jobs on this machine until it is stopped"),
         ("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),
         ("raftkv job submit merge --needs a,b,c --pause 1m", "runs when a, b and c have succeeded"),
         ("raftkv job submit train --resources gpu=a100 --run-limit 2h --retry-timed-out", "for workers that have one"),

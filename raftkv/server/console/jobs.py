@@ -328,6 +328,8 @@ async def show(call: RouteCall, queue_id: str, job_id: str) -> Json:
         "run_limit_s": job.run_limit or None,
         "workers": job.workers,
         "resources": job.resources,
+        "directory": job.directory,
+        "logs": job.logs,
         "why": await _why(call, name + b"/", job),
         "waits_for": list(job.waits_for) if job.state == SUBMITTED else [],
         "history": [

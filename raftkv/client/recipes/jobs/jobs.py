@@ -329,6 +329,8 @@ class AsyncJobs(AsyncWorkQueue):
         retry_timed_out: bool = False,
         progress_limit: float = 0.0,
         resources: Mapping[str, object] | None = None,
+        directory: str | os.PathLike[str] = "",
+        env: Mapping[str, object] | None = None,
     ) -> Job:
         """Submit a job. It is queued at once, unless it has to wait for something.
 
@@ -356,6 +358,8 @@ class AsyncJobs(AsyncWorkQueue):
             retry_timed_out=retry_timed_out,
             progress_limit=progress_limit,
             resources=resources,
+            directory=directory,
+            env=env,
         )
         return (await self.submit_all([job]))[0]
 

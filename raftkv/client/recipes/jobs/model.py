@@ -61,6 +61,7 @@ TEXTS: Final = ("progress", "result", "error")
 ARGUMENTS: Final = (
     *("payload", "attempts_max", "run_limit", "workers", "pause", "keep", "needs", "every"),
     *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
+    *("directory", "env"),
 )
 """What a job is submitted with, but for its priority, which can change, and its labels."""
 TRACE: Final = frozenset({"traceparent", "tracestate"})
@@ -75,6 +76,7 @@ LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
     "raftkv++": (
         "tenant",
         "priority_class",
+        *("directory", "env", "logs"),
     ),
 }
 
@@ -97,6 +99,9 @@ class Job:
     `every`. `link`: where its worker says that more can be seen. `returns`: how often it was given back since its last
     attempt that counts. `unmet`: the jobs that it still waited for when it ended. `priority_before`: that with which it
     was submitted, if it was changed. `failed_on`: the machines of its failed attempts, by `machine_of`.
+
+    `logs`: where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
+    `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file.
     """
 
     id: str
@@ -135,6 +140,9 @@ class Job:
     failed_on: list[str] = field(default_factory=list)
     tenant: str = ""
     priority_class: str = ""
+    directory: str = ""
+    env: dict[str, str] = field(default_factory=dict)
+    logs: list[dict[str, Any]] = field(default_factory=list)
 
     def json(self) -> Any:
         """The payload, parsed as JSON, such as the dict that was submitted. Raises ValueError if it is not JSON."""
@@ -173,12 +181,12 @@ class Job:
         return self.workers + DEMAND * demand(self.resources, needs_new_worker=is_new)
 
     def pack(self) -> bytes:
-        """The document. If it is too large to be stored, it has a shorter history and error."""
+        """The document. If it is too large to be stored, it has a shorter history and error, and no logs."""
         data = self._encode()
         if len(data) <= DOCUMENT_BYTES_MAX:
             return data
         return replace(
-            self, history=self.history[-SHORT_HISTORY:], error=shortened(self.error, TEXT_BYTES_MAX)
+            self, history=self.history[-SHORT_HISTORY:], error=shortened(self.error, TEXT_BYTES_MAX), logs=[]
         )._encode()
 
     def _encode(self) -> bytes:
@@ -423,6 +431,8 @@ def size_bytes_max(job: Job) -> int:
     texts = [job.payload, job.progress, job.result, job.error, job.link, *job.labels, *job.labels.values()]
     names = [*job.needs, *job.follows, *job.waits_for, *job.unmet, *job.owners, *job.failed_on]
     letters = sum(map(len, (*texts, *names))) + len(str(job.resources)) + KEYS_PER_JOB_MAX * len(job.id)
+    if job.directory or job.env or job.logs:
+        letters += len(job.directory) + len(str(job.env)) + len(str(job.logs))
     # JSON takes up to six bytes for a letter, and a label that holds JSON is escaped twice.
     return 7 * letters + 16 * (len(texts) + len(names)) + KIB * (len(job.history) + 2)
 

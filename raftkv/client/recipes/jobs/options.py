@@ -1,6 +1,7 @@
 """What a job is submitted with, and which of that is allowed."""
 
 import json
+import os
 from dataclasses import KW_ONLY, dataclass, fields
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Mapping, Sequence, TypeAlias
@@ -14,6 +15,9 @@ from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest
 
 Payload: TypeAlias = str | Mapping[str, Any] | list[Any] | tuple[Any, ...] | float
+
+RUNS_COMMANDS: Final = {"runs": "commands"}
+"""The resource of the workers that use the directory and the variables of a job."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +38,10 @@ class NewJob:
     longer, if one is left. `progress_limit`: an attempt has failed when its worker reports no progress for so long.
     `pause`: the time between a failed attempt and the next one, doubled each time. `keep`: it is removed so long after
     it has succeeded or was cancelled, `keep_failed`: after it has failed or timed out.
+
+    For `raftkv job work`, whose payload is a line for the shell or a list of words. `directory`: where the command
+    runs. `env`: its further variables, which all who can read the job see. Other workers would ignore these two, so a
+    job with one of them also asks for the resource `runs="commands"`, which that worker has.
     """
 
     payload: str
@@ -55,6 +63,8 @@ class NewJob:
     retry_timed_out: bool = False
     progress_limit: float = 0.0
     resources: Mapping[str, object] | None = None
+    directory: str | os.PathLike[str] = ""
+    env: Mapping[str, object] | None = None
 
     if TYPE_CHECKING:  # the argument `payload` has a wider type than the attribute
 
@@ -79,6 +89,8 @@ class NewJob:
             retry_timed_out: bool = False,
             progress_limit: float = 0.0,
             resources: Mapping[str, object] | None = None,
+            directory: str | os.PathLike[str] = "",
+            env: Mapping[str, object] | None = None,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -107,7 +119,9 @@ class NewJob:
             keep_failed=float(self.keep_failed),
             retry_timed_out=bool(self.retry_timed_out),
             progress_limit=float(self.progress_limit),
-            resources=checked_resources(self.resources),
+            resources=checked_resources(self.resources) | (RUNS_COMMANDS if self.directory or self.env else {}),
+            directory=_checked_directory(self.directory),
+            env=_checked_variables(self.env),
         )
         if self.hold and not job.is_on_hold:
             raise InvalidRequest("hold cannot be combined with after, every, needs or follows")
@@ -140,6 +154,28 @@ _DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
 def plain_job(job_id: str, payload: Payload) -> Job:
     """As `NewJob(payload).made(job_id)` with a valid id, without the time for checking the default options."""
     return _checked_size(Job(job_id, _payload_text(payload)))
+
+
+def _checked_directory(directory: object) -> str:
+    path = os.fspath(directory) if isinstance(directory, os.PathLike) else directory
+    if not isinstance(path, str) or "\0" in path:
+        raise InvalidRequest(f"the directory of a job must be a path, not {directory!r}")
+    return path
+
+
+def _checked_variables(env: object) -> dict[str, str]:
+    if env is None:
+        return {}
+    if not isinstance(env, Mapping):
+        raise InvalidRequest(f"env must be a dict of names and values, not a {type(env).__name__}")
+    for name, value in env.items():
+        if not isinstance(name, str) or not name or "=" in name or "\0" in name:
+            raise InvalidRequest(f"{name!r} cannot be the name of a variable")
+        if name == "CUDA_VISIBLE_DEVICES" or name.startswith("RAFTKV_JOB_"):
+            raise InvalidRequest(f"the worker sets {name}: leave it out, and ask for GPUs by the resource gpu")
+        if not isinstance(value, (str, int, float, os.PathLike)) or "\0" in str(value):
+            raise InvalidRequest(f"the variable {name} must be a number, or a text without a zero byte")
+    return {name: str(value) for name, value in env.items()}
 
 
 def _checked_size(job: Job) -> Job:

@@ -207,7 +207,7 @@ class Reporter:
             if changed.result != job.result:
                 raise
             error = job_model.shortened(changed.error, BRIEF_BYTES_MAX)
-            brief = replace(changed, history=changed.history[-1:], progress="", error=error)
+            brief = replace(changed, history=changed.history[-1:], progress="", error=error, logs=[])
             written = await table.write(job, brief, *conditions, also=also, claims=claims, ends_claim=True)
         if written is None:
             choice.forget()  # the jobs that were to be read with it would be left out

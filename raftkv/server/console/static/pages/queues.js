@@ -130,6 +130,7 @@ const Job = ({ data, path }) =>
       ["Priority", data.priority ? count(data.priority) : null],
       ["Labels", pairs(data.labels)],
       ["Resources", pairs(data.resources)],
+      ["Directory", data.directory],
       ["Workers needed", data.workers > 1 && count(data.workers)],
       ["Time limit", data.run_limit_s && duration(data.run_limit_s)],
       ["Submitted", data.submitted && html`<${When} time=${data.submitted} />`],
@@ -139,10 +140,19 @@ const Job = ({ data, path }) =>
     ]} />
     <h3>Payload</h3><pre tabindex="0">${data.payload || html`<em>empty</em>`}</pre>
     ${data.result && html`<h3>Result</h3><pre tabindex="0">${data.result}</pre>`}
+    ${data.logs?.length > 0 && html`<h3>Output</h3>
+      ${data.logs.map((log) => html`<${Output} log=${log} hasRanks=${data.workers > 1} />`)}`}
     ${data.history?.length > 0 && html`<h3>History</h3>
       <ol class="timeline">${data.history.map((entry) => html`<li>
         <${State} name=${entry.state} /><span>${[entry.user ? `${entry.who} (user ${entry.user})` : entry.who, entry.text].filter(Boolean).join(": ")}</span>
         <${Ago} time=${entry.time} /></li>`)}</ol>`}`;
+
+/** Where the output of one attempt is, and its last lines after a failure. */
+const Output = ({ log, hasRanks }) =>
+  html`
+    <p>Attempt ${log.attempt}${hasRanks && `, rank ${log.rank}`}: <code>${log.machine}:${log.path}</code>
+      ${log.problem && ` (output is missing: ${log.problem})`}</p>
+    ${log.last_lines && html`<pre tabindex="0">${log.last_lines}</pre>`}`;
 
 /** A worker's link. Only web addresses become one: others could run a script. */
 const Address = ({ text }) =>

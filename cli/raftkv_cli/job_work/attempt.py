@@ -1,0 +1,170 @@
+"""One attempt of a job on this machine: its supervisor is started, told when to stop, and its ending is reported."""
+
+import asyncio
+import json
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Callable, Final, Mapping, NamedTuple, Sequence
+
+import raftkv_cli
+from raftkv.client.recipes.jobs.fleet.machine import Interruption, Started
+from raftkv.client.recipes.jobs.logs import store_log
+from raftkv.errors import RaftKVError
+from raftkv_cli.job_work import launch
+from raftkv_cli.job_work.causes import cause_of, last_lines
+from raftkv_cli.job_work.state import Record
+from raftkv_cli.job_work.supervisor import Ending, Order
+from raftkv_cli.process_tree import MARK_VARIABLE, with_mark
+
+SUPERVISOR: Final = "import sys; sys.path.append(sys.argv[1]); from raftkv_cli.job_work.supervisor import main; main()"
+ENDING_BYTES_MAX: Final = 1024 * 1024
+RANKS_LISTED_MAX: Final = 8
+"""Further ranks store the path of their log only after a failure, because all of them write to one key."""
+
+
+class Setup(NamedTuple):
+    """What is the same for all jobs of a worker."""
+
+    machine: str
+    logs: str
+    state: Path
+    endpoints: Sequence[str]
+    variables: Mapping[str, str]
+    grace_seconds: float
+    orphan_grace_seconds: float
+    memory_events_path: str
+    stopping: asyncio.Event
+    say: Callable[[str], None]
+
+
+class Attempt:
+    """`run` returns only when no process of the job is left, because its devices are free from then on."""
+
+    def __init__(self, setup: Setup, started: Started) -> None:
+        self._setup = setup
+        self._started = started
+        self._claim = started.claim
+        self._record = Record(setup.state, os.urandom(8).hex())
+        self._log_path = launch.log_path(setup.logs, started)
+        self._interruption: Interruption | None = None
+
+    async def run(self) -> None:
+        try:
+            await self._run_and_report()
+        except RaftKVError as error:  # the job was cancelled or has timed out, or an outage has outlasted the claim
+            self._say(f"its end was not recorded: {error.message}")
+        # Only now: a worker that is killed while it reports leaves the leases to the next one.
+        await asyncio.to_thread(self._record.remove)
+
+    async def _run_and_report(self) -> None:
+        try:
+            words = launch.command_of(self._claim.job.payload)
+        except ValueError as error:
+            self._say(f"failed: {error}")
+            await self._claim.fail(str(error), retry=False)
+            return
+        if self._setup.stopping.is_set():
+            await self._claim.nack()
+            return
+        self._say(f"attempt {self._claim.job.attempt} starts, with its output in {self._log_path}")
+        # The command does not wait for this, so an outage does not delay it.
+        listing = asyncio.create_task(self._store_log() if self._claim.rank < RANKS_LISTED_MAX else asyncio.sleep(0))
+        try:
+            ending = await self._supervised(words)
+        finally:
+            await listing
+        await self._report(ending)
+
+    async def _supervised(self, words: list[str]) -> Ending:
+        setup, record = self._setup, self._record
+        try:
+            descriptor = await asyncio.to_thread(record.create, setup.endpoints, self._started.leases)
+        except OSError as error:  # the supervisor ends the job of a killed worker all the same
+            self._say(f"cannot write to {setup.state}: {error.strerror}; after a crash, the job waits for --ttl")
+            descriptor = -1
+        try:
+            supervisor = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-I", "-S", "-c", SUPERVISOR, str(Path(raftkv_cli.__file__).parent.parent)),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                env=setup.variables,
+                pass_fds=[descriptor] if descriptor >= 0 else [],
+                start_new_session=True,
+                limit=ENDING_BYTES_MAX,
+            )
+        except OSError as error:
+            return Ending(problem=f"the worker cannot start a process: {error.strerror}")
+        finally:
+            if descriptor >= 0:
+                os.close(descriptor)
+        assert supervisor.stdin is not None
+        assert supervisor.stdout is not None
+        supervisor.stdin.write(json.dumps(self._order(words, descriptor)).encode() + b"\n")
+        stoppers = [asyncio.create_task(each(supervisor.stdin)) for each in (self._stop_with_worker, self._interrupt)]
+        try:
+            line = await supervisor.stdout.readline()
+        finally:
+            for task in stoppers:
+                task.cancel()
+            supervisor.stdin.close()
+        if not line.endswith(b"\n"):
+            await asyncio.to_thread(record.end_processes, setup.grace_seconds)
+            return Ending(problem=f"the process that supervises the job has ended with {await supervisor.wait()}")
+        with suppress(TimeoutError):  # it may hang on the disk of the log
+            await asyncio.wait_for(supervisor.wait(), 1.0)
+        return Ending(*json.loads(line))
+
+    def _order(self, words: list[str], descriptor: int) -> Order:
+        setup, directory = self._setup, os.path.expanduser(self._claim.job.directory)
+        environment = {
+            **setup.variables,
+            **({"PWD": os.path.abspath(directory)} if directory else {}),
+            **launch.job_variables(self._started),
+            "RAFTKV_JOB_RESULT_FILE": str(self._record.result_path),
+            MARK_VARIABLE: with_mark(self._record.mark),
+        }
+        graces = (setup.grace_seconds, setup.orphan_grace_seconds)
+        return Order(words, directory, environment, self._log_path, *graces, descriptor, setup.memory_events_path)
+
+    async def _stop_with_worker(self, orders: asyncio.StreamWriter) -> None:
+        await self._setup.stopping.wait()
+        orders.write(b"%f\n" % self._setup.grace_seconds)
+
+    async def _interrupt(self, orders: asyncio.StreamWriter) -> None:
+        self._interruption = interruption = await self._started.interrupted()
+        if not interruption.is_lost and interruption.seconds is not None:
+            orders.write(b"%f\n" % interruption.seconds)
+            await self._claim.lost.wait()
+        orders.write(b"%f\n" % self._setup.grace_seconds)
+
+    async def _report(self, ending: Ending) -> None:
+        claim, interruption, cause = self._claim, self._interruption, cause_of(ending)
+        if ending.log_problem:
+            self._say(f"output is missing in {self._log_path}: {ending.log_problem}")
+        # The code does not say who wanted the end: a stopped training may exit with 0.
+        if ending.was_stopped and interruption is not None and not interruption.is_lost:
+            cause = interruption.reason
+        elif ending.was_stopped or (cause and self._setup.stopping.is_set()):
+            self._say(f"was stopped: {interruption.reason if interruption else 'the worker stops'}")
+            await claim.nack()
+            return
+        result = await asyncio.to_thread(self._record.result)
+        if cause or ending.log_problem:
+            await self._store_log(last_lines(ending.tail) if cause else "", ending.log_problem)
+        if cause:
+            self._say(f"failed: {cause}")
+            await claim.fail(f"{cause}: {result}" if result else cause)
+        else:
+            await claim.complete(result)
+            self._say("succeeded")
+
+    async def _store_log(self, lines: str = "", problem: str = "") -> None:
+        try:
+            await store_log(self._claim, self._setup.machine, self._log_path, last_lines=lines, problem=problem)
+        except RaftKVError as error:  # as above the quota; the job's state matters more, and is reported next
+            self._say(f"the path and the last lines of its output were not stored: {error.message}")
+
+    def _say(self, text: str) -> None:
+        self._setup.say(f"job {self._claim.id} of {self._started.queue}: {text}")

@@ -1,0 +1,41 @@
+"""Why a command has failed, in one line, and the last lines of its output."""
+
+import re
+import signal
+from typing import Final
+
+from raftkv_cli.job_work.supervisor import Ending
+
+LINES_MAX: Final = 20
+LINE_LETTERS_MAX: Final = 500
+SIGNALLED: Final = 128
+OF_THE_SHELL: Final = {126: "a command is not executable", 127: "a command was not found"}
+
+_COLOURS: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+_GPU_MEMORY: Final = re.compile(
+    r"(CUDA|HIP)( error:)? out of memory|CUDA_ERROR_OUT_OF_MEMORY|CUBLAS_STATUS_ALLOC_FAILED|RESOURCE_EXHAUSTED: Out of"
+)
+# What launchers, data loaders and shells print when a child was killed, before they exit with a code of their own.
+_CHILD_KILLED: Final = re.compile(r"SIGKILL|\bKilled\b")
+
+
+def cause_of(ending: Ending) -> str:
+    """Empty after a success."""
+    if ending.problem or not ending.code:
+        return ending.problem
+    number = -ending.code if ending.code < 0 else ending.code - SIGNALLED
+    name = signal.Signals(number).name if number in set(signal.Signals) else ""
+    how = f"killed by {name or f'signal {number}'}" if ending.code < 0 else f"exit code {ending.code}"
+    if ending.had_memory_kill and (name == "SIGKILL" or _CHILD_KILLED.search(ending.tail)):
+        return f"out of memory: the kernel has killed a process ({how})"
+    if _GPU_MEMORY.search(ending.tail):
+        return f"out of GPU memory ({how})"
+    if ending.code in OF_THE_SHELL:
+        return f"{how} ({OF_THE_SHELL[ending.code]})"
+    return f"{how} (as after {name})" if name and ending.code > 0 else how
+
+
+def last_lines(tail: str) -> str:
+    """As a terminal would show them: of a progress bar only its last state."""
+    lines = [line.rstrip("\r").rpartition("\r")[2] for line in _COLOURS.sub("", tail).rstrip().split("\n")]
+    return "\n".join(line[:LINE_LETTERS_MAX] for line in lines[-LINES_MAX:])

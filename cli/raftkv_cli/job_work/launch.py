@@ -1,0 +1,102 @@
+"""What a job is started with: the words of its command, its variables, and the name of its log file."""
+
+import json
+import os
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final, Mapping
+from urllib.parse import quote, unquote
+
+from raftkv_cli.held_command import ENVIRONMENT_BYTES_MAX
+from raftkv_cli.process_tree import MARK_VARIABLE
+from raftkv_cli.settings import Settings
+
+if TYPE_CHECKING:
+    from raftkv.client.recipes.jobs.fleet.machine import Started
+
+NAME_LETTERS_MAX: Final = 150
+OWN_PREFIXES: Final = ("RAFTKV_", "ETCDCTL_")
+"""Any of these variables may be a login of the worker, or name a file with one."""
+OF_THE_SERVICE: Final = ("CREDENTIALS_DIRECTORY", "NOTIFY_SOCKET", "STATE_DIRECTORY", "JOURNAL_STREAM")
+
+
+def command_of(payload: str) -> list[str]:
+    """Text is a line for the shell, and a JSON list has the words of a command. Raises ValueError for all else."""
+    try:
+        value = json.loads(payload)
+    except (ValueError, RecursionError):
+        value = payload
+    if isinstance(value, list) and value and all(type(word) in (str, int, float) for word in value):
+        words = [str(word) for word in value]
+    elif isinstance(value, (str, bool)) and payload.strip():  # `true` is JSON, but also a command
+        words = ["/bin/sh", "-c", payload]
+    else:
+        raise ValueError("the payload is not a command: submit a line for the shell, or a list of words")
+    if any("\0" in word or len(os.fsencode(word)) > ENVIRONMENT_BYTES_MAX for word in words):
+        raise ValueError(
+            f"the command has a zero byte, or a word or line of more than {ENVIRONMENT_BYTES_MAX} bytes: "
+            "put it into a script"
+        )
+    return words
+
+
+def shared_variables(environment: Mapping[str, str], settings: Settings, password: str) -> dict[str, str]:
+    """The variables of the worker that all jobs get. They say where the cluster is, but have no login."""
+
+    def has_password(value: str) -> bool:
+        logins = (password, f"{settings.user}:{password}")
+        return bool(password) and (value in logins or any(f":{password}@" in url for url in (value, unquote(value))))
+
+    found = {
+        name: value
+        for name, value in environment.items()
+        if name == MARK_VARIABLE or not (name.startswith(OWN_PREFIXES) or name in OF_THE_SERVICE or has_password(value))
+    }
+    found["RAFTKV_ENDPOINTS"] = ",".join(settings.endpoints)
+    if settings.cluster_name:
+        found["RAFTKV_CLUSTER_NAME"] = settings.cluster_name
+    if settings.tls is not None and settings.tls.ca_file:
+        found["RAFTKV_CACERT"] = os.path.abspath(settings.tls.ca_file)
+    if settings.tls is not None and not settings.tls.verify:
+        found["RAFTKV_INSECURE_SKIP_TLS_VERIFY"] = "true"
+    # A Python program that is killed would otherwise take its last lines with it.
+    return {"PYTHONUNBUFFERED": "1", **found}
+
+
+def job_variables(started: "Started") -> dict[str, str]:
+    claim, job = started.claim, started.claim.job
+    # A job for one machine gets a port, too: two of them on one machine would both take torch's default port.
+    torch = {"MASTER_ADDR": started.addresses[0] if job.workers > 1 else "127.0.0.1", "MASTER_PORT": started.port}
+    found = {
+        **torch,
+        **{f"PET_{name}": value for name, value in torch.items()},
+        "PET_NNODES": job.workers,
+        "PET_NODE_RANK": claim.rank,
+        "PET_NPROC_PER_NODE": len(started.devices) or 1,
+        **job.env,
+        "CUDA_VISIBLE_DEVICES": ",".join(started.devices),
+        "RAFTKV_JOB_ID": job.id,
+        "RAFTKV_JOB_QUEUE": started.queue,
+        "RAFTKV_JOB_ATTEMPT": job.attempt,
+        "RAFTKV_JOB_TOKEN": claim.token,
+        "RAFTKV_JOB_RANK": claim.rank,
+        "RAFTKV_JOB_WORKERS": job.workers,
+        "RAFTKV_JOB_ADDRESSES": ",".join(started.addresses),
+    }
+    return {name: str(value) for name, value in found.items()}
+
+
+def log_path(logs: str, started: "Started") -> str:
+    """The token makes it unique, because the number of an attempt comes again after a retry."""
+    claim = started.claim
+    rank = f".rank{claim.rank}" if claim.job.workers > 1 else ""
+    name = f"{file_name(claim.id)}.{claim.job.attempt}{rank}.{claim.token}.log"
+    return os.path.join(logs, file_name(started.queue), name)
+
+
+def file_name(text: str) -> str:
+    """One part of a path for any text. It is neither hidden nor like an option, and differs for different texts."""
+    data = text.encode(errors="surrogateescape")
+    name = quote(data, safe="")
+    if name.startswith((".", "-", "~")):
+        name = f"%{ord(name[0]):02X}{name[1:]}"
+    return name if len(name) <= NAME_LETTERS_MAX else f"{name[:100]}+{blake2b(data, digest_size=8).hexdigest()}"

@@ -1,0 +1,112 @@
+"""The worker's state directory: a lock, and a record of each running job, by which the next worker cleans up.
+
+A record is named after the mark of the job's processes (process_tree.py). Its first line has the job's leases, and the
+second one the pid and the identity of the command. The job's supervisor holds a lock on it for as long as it runs.
+"""
+
+import fcntl
+import json
+import os
+import signal
+import time
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, Iterator, Sequence
+
+from raftkv_cli import process_tree
+from raftkv_cli.exit_codes import Failed
+from raftkv_cli.job_work.supervisor import identity_of
+
+RESULT_BYTES_MAX: Final = 1024 * 1024
+
+
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Makes the directory, and keeps other workers out of it. Raises Failed."""
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        raise Failed(f"cannot use the state directory {directory}: {error.strerror}; use --state-dir") from None
+    try:
+        if not try_lock(lock):
+            raise Failed(
+                f"another worker uses the state directory {directory}: stop it, or give this worker its own --name, "
+                "--state-dir and devices"
+            )
+        yield
+    finally:
+        os.close(lock)
+
+
+def try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def records_in(directory: Path) -> "list[Record]":
+    return [Record(directory, path.stem) for path in directory.glob("*.job") if path.stem.isalnum()]
+
+
+class Record:
+    """That of one attempt. All methods wait for the disk."""
+
+    def __init__(self, directory: Path, mark: str) -> None:
+        self.mark = mark
+        self._path = directory / f"{mark}.job"
+        self.result_path = directory / f"{mark}.result"
+
+    def create(self, endpoints: Sequence[str], leases: Sequence[int]) -> int:
+        """Returns its descriptor, which has the lock. Raises OSError."""
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        try:
+            try_lock(descriptor)
+            os.write(descriptor, json.dumps({"endpoints": endpoints, "leases": list(leases)}).encode() + b"\n")
+        except OSError:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+    def leases(self, endpoints: Sequence[str]) -> list[int]:
+        """The job's leases. There are none if it belonged to another cluster, where the ids mean something else."""
+        with suppress(OSError, ValueError, LookupError, TypeError):  # a power cut leaves any part of a file
+            found = json.loads(self._path.read_bytes().splitlines()[0])
+            if set(found["endpoints"]) & set(endpoints):
+                return [int(lease) for lease in found["leases"]]
+        return []
+
+    def is_supervised(self) -> bool:
+        """Whether its supervisor still runs."""
+        with suppress(FileNotFoundError), open(self._path, "r+b") as file:
+            return not try_lock(file.fileno())
+        return False
+
+    def end_processes(self, grace_seconds: float) -> None:
+        """Ends a job whose supervisor may have been killed, and returns when no process of it is left."""
+        process_tree.terminate(group := self._group(), self.mark, grace_seconds)
+        # A killed process can take seconds to free its memory and its devices.
+        while process_tree.send(group, self.mark, signal.SIGKILL):
+            time.sleep(process_tree.POLL_SECONDS)
+
+    def _group(self) -> int:
+        """The job's process group. 0 unless the command still runs, because another process may have its pid now."""
+        with suppress(OSError, ValueError, LookupError):
+            pid, identity = self._path.read_text().splitlines()[1].split()
+            if identity_of(int(pid)) == identity:
+                return int(pid)
+        return 0
+
+    def result(self) -> str:
+        """What the job has written to its result file. More than the cluster takes is not read."""
+        with suppress(OSError), open(os.open(self.result_path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            return (file.read(RESULT_BYTES_MAX + 1) or b"").decode(errors="replace").strip()
+        return ""
+
+    def remove(self) -> None:
+        for path in (self.result_path, self._path):
+            with suppress(OSError):
+                path.unlink()

@@ -1,0 +1,177 @@
+"""The worker's process: it cleans up after its predecessor, then runs the jobs that its `Machine` gets."""
+
+import asyncio
+import logging
+import os
+import queue
+import signal
+import socket
+import threading
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Callable, Final, Iterator, Mapping
+
+import raftkv
+from raftkv.client.recipes.base.outages import is_temporary
+from raftkv.client.recipes.jobs.fleet.machine import Machine
+from raftkv.client.recipes.jobs.options import RUNS_COMMANDS
+from raftkv.errors import RaftKVError
+from raftkv_cli import exit_codes
+from raftkv_cli.call import Call
+from raftkv_cli.connect import client_arguments, is_etcd
+from raftkv_cli.exit_codes import Failed, UsageError
+from raftkv_cli.job_work import hardware, launch, state
+from raftkv_cli.job_work.attempt import Attempt, Setup
+from raftkv_cli.job_work.supervisor import prctl
+from raftkv_cli.output import printable
+from raftkv_cli.stop_signals import STOPPING
+
+TTL_SECONDS: Final = 300.0
+GRACE_SECONDS: Final = 30.0
+MESSAGES_MAX: Final = 1000
+PR_SET_DUMPABLE: Final = 4
+
+
+def work(call: Call, given: Mapping[str, object]) -> None:
+    """`given`: the resources of the command line. Raises UsageError, Failed and RaftKVError."""
+    queues = list(dict.fromkeys(call.parts("--queue"))) if "--queue" in call.options else ["jobs"]
+    if not queues or not all(queues):
+        raise UsageError("--queue is empty")
+    if not call.text("--logs"):
+        raise UsageError("work needs --logs DIR, the directory for the output of jobs")
+    name = call.text(call.at_most_one("--name", "--worker")) or socket.gethostname()
+    ttl, grace = call.seconds("--ttl", TTL_SECONDS), call.seconds("--grace", GRACE_SECONDS)
+    resources, devices = hardware.find_resources(given, os.environ)
+    arguments = client_arguments(call.settings)
+    if arguments["password"]:
+        prctl(PR_SET_DUMPABLE, 0)  # jobs run as the same user, who could otherwise read /proc/PID/environ
+    if is_etcd(call.settings):
+        os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # as in connect.py
+    options = {
+        "name": f"{name}:{os.getpid()}",
+        "resources": {**resources, **RUNS_COMMANDS},
+        "devices": devices,
+        "address": call.text("--address") or hardware.own_address(call.settings.endpoints),
+        "pool": call.text("--pool"),
+        "ttl": ttl,
+    }
+    directory = state_directory(call.text("--state-dir"), name)
+    with state.locked(directory), messages() as say:
+        setup = Setup(
+            machine=name,
+            logs=log_directory(call.text("--logs")),
+            state=directory,
+            endpoints=call.settings.endpoints,
+            variables=launch.shared_variables(os.environ, call.settings, arguments["password"]),
+            grace_seconds=grace,
+            # The lease of a killed worker lasts for about two thirds of its time to live.
+            orphan_grace_seconds=min(grace, ttl / 2),
+            memory_events_path=hardware.memory_events_path(),
+            stopping=asyncio.Event(),
+            say=say,
+        )
+        has = ",".join(f"{each}={amount}" for each, amount in resources.items())
+        say(f"worker {options['name']} has {has} for the jobs of {','.join(queues)}")
+        asyncio.run(serve(setup, arguments, queues, options, call.options.get("--idle-timeout")))
+
+
+def state_directory(given: str, name: str) -> Path:
+    """By default it is not below the logs, whose disk may be full, missing, or shared with other machines."""
+    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(given or Path(home, "raftkv", "workers", launch.file_name(name))).absolute()
+
+
+def log_directory(given: str) -> str:
+    """Makes it. Raises Failed, because a misspelled path would lose the output of every job."""
+    try:
+        os.makedirs(given, exist_ok=True)
+    except OSError as error:
+        raise Failed(f"cannot make --logs {given}: {error.strerror}") from None
+    if not os.access(given, os.W_OK | os.X_OK):
+        raise Failed(f"cannot write to --logs {given}: give this user the right, or name another directory")
+    return os.path.abspath(given)
+
+
+async def serve(
+    setup: Setup, arguments: dict[str, Any], queues: list[str], options: dict[str, Any], idle_timeout: float | None
+) -> None:
+    records = await end_old_jobs(setup)  # first, because it does not need the cluster
+    async with raftkv.AsyncClient(**arguments, lease_process=False) as kv:
+        await free_old_jobs(kv, setup, records)
+        machine = Machine(kv, queues, **options)
+
+        def stop(number: int) -> None:
+            if setup.stopping.is_set():
+                os._exit(exit_codes.SIGNALLED + number)  # the supervisors end the jobs
+            setup.say("stopping the jobs to give them back; a second signal ends this process at once")
+            setup.stopping.set()
+            machine.stop()
+
+        for number in STOPPING:
+            if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+                asyncio.get_running_loop().add_signal_handler(number, stop, number)
+        await machine.run(lambda started: Attempt(setup, started).run(), idle_timeout=idle_timeout)
+
+
+async def end_old_jobs(setup: Setup) -> list[state.Record]:
+    """Returns the records that an earlier worker has left, when no process of their jobs runs any more."""
+    records = state.records_in(setup.state)
+    if records:
+        setup.say(f"the last worker has left {len(records)} jobs: waiting until their processes have ended")
+    for record in records:
+        while record.is_supervised():
+            await asyncio.sleep(0.05)
+    await asyncio.gather(*(asyncio.to_thread(each.end_processes, setup.orphan_grace_seconds) for each in records))
+    return records
+
+
+async def free_old_jobs(kv: raftkv.AsyncClient, setup: Setup, records: list[state.Record]) -> None:
+    """Revokes their leases, so that they need not wait for --ttl. It waits through an outage."""
+    is_said = False
+    for lease in {lease for record in records for lease in record.leases(setup.endpoints)}:
+        while True:
+            try:
+                await kv.lease_revoke(lease)
+            except RaftKVError as error:  # a lease that has ended, or is another user's, needs nothing
+                if is_temporary(error):
+                    if not is_said:
+                        setup.say(f"{error.code}: {error.message}; still trying to free the jobs of the last worker")
+                    is_said = True
+                    await asyncio.sleep(1.0)
+                    continue
+            break
+    for record in records:
+        record.remove()
+
+
+@contextmanager
+def messages() -> Iterator[Callable[[str], None]]:
+    """Yields a function that writes a line to standard error, where the client's warnings go, too.
+
+    A thread writes them, and too many are dropped: a reader that has stopped must not keep leases from being renewed.
+    """
+    lines: queue.Queue[str] = queue.Queue(MESSAGES_MAX)
+
+    def say(text: str) -> None:
+        with suppress(queue.Full):
+            lines.put_nowait(f"raftkv job: {printable(text)}\n")
+
+    def write() -> None:
+        while line := lines.get():
+            with suppress(OSError):
+                os.write(2, line.encode())
+
+    class Warnings(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            say(record.getMessage())
+
+    writer, warnings = threading.Thread(target=write, daemon=True), Warnings(logging.WARNING)
+    writer.start()
+    logging.getLogger("raftkv.client").addHandler(warnings)
+    try:
+        yield say
+    finally:
+        logging.getLogger("raftkv.client").removeHandler(warnings)
+        with suppress(queue.Full):
+            lines.put_nowait("")
+        writer.join(1.0)

@@ -1,0 +1,52 @@
+"""Where the output of a job's attempts is, and its last lines after a failure: the entries of `Job.logs`."""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from raftkv.client.recipes.jobs.jobs import AsyncJobClaim
+from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, NOTE_BYTES_MAX, TEXT_BYTES_MAX, Job, shortened
+from raftkv.client.recipes.jobs.table import is_claim
+from raftkv.common.limits import KIB
+
+LOGS_MAX: Final = 32
+TAILS_MAX: Final = 2
+"""Only so many entries keep their last lines, because each change of the job writes all of them."""
+TAIL_BYTES_MAX: Final = 3 * KIB
+
+
+async def store_log(claim: AsyncJobClaim, machine: str, path: str, *, last_lines: str = "", problem: str = "") -> None:
+    """Add the entry of a claim to its job, or replace it. `problem`: why output is missing in the file.
+
+    It is repeated through an outage while the claim is valid. Raises FencingTokenStale, JobNotFound, NoSpace, and
+    InvalidRequest if the job would become too large.
+    """
+    entry: dict[str, Any] = {
+        "attempt": claim.job.attempt,
+        "rank": claim.rank,
+        "machine": shortened(machine, NAME_BYTES_MAX),
+        "path": shortened(path, TEXT_BYTES_MAX),
+    }
+    if last_lines:
+        escaped = shortened(last_lines[-TAIL_BYTES_MAX:], 10 * TAIL_BYTES_MAX)
+        entry["last_lines"] = escaped.encode()[-TAIL_BYTES_MAX:].decode(errors="ignore")
+    if problem:
+        entry["problem"] = shortened(problem, NOTE_BYTES_MAX)
+    table = claim._jobs._table
+
+    async def write() -> Job:
+        while True:
+            attempt = await table.read_attempt(claim.id, claim.token)
+            written = await table.write(attempt.job, with_log(attempt.job, entry), is_claim(attempt.claim))
+            if written is not None:
+                return written
+
+    await claim._reporter.send(claim.id, claim.token, write)
+
+
+def with_log(job: Job, entry: dict[str, Any]) -> Job:
+    """The job with this entry as its last one, and without the oldest ones if they are too many."""
+    others = [old for old in job.logs if (old["machine"], old["path"]) != (entry["machine"], entry["path"])]
+    logs = [dict(each) for each in (*others, entry)][-LOGS_MAX:]
+    for old in [each for each in logs if "last_lines" in each][:-TAILS_MAX]:
+        del old["last_lines"]
+    return replace(job, logs=logs)
