@@ -53,10 +53,11 @@ def test_the_password_in_the_file_of_systemd_is_not_for_all_to_read() -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
-def test_systemd_knows_all_settings_of_the_unit(tmp_path: Path) -> None:
-    unit = (PROJECT / "deploy" / "raftkv.service").read_text().replace("/opt/raftkv/bin/raftkv", "/bin/true")
-    (tmp_path / "raftkv.service").write_text(unit)
-    command = ["systemd-analyze", "verify", str(tmp_path / "raftkv.service")]
+@pytest.mark.parametrize("name", ["raftkv.service", "raftkv-worker.service"])
+def test_systemd_knows_all_settings_of_the_unit(tmp_path: Path, name: str) -> None:
+    unit = (PROJECT / "deploy" / name).read_text().replace("/opt/raftkv/bin/raftkv", "/bin/true")
+    (tmp_path / name).write_text(unit)
+    command = ["systemd-analyze", "verify", str(tmp_path / name)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 

@@ -1,0 +1,230 @@
+"""`raftkv job work` with real commands: what they get, what is kept of them, and that none outlives its claim."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from raftkv.errors import NotAcquired
+from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
+from raftkv_jepsen.machines.waiting import wait_until
+
+from .in_process import raftkv_
+from .shell import state_of
+
+pytestmark = pytest.mark.integration
+
+# The daemon has left the group, the session and the variables of its job, and ignores SIGTERM.
+WITH_DAEMON = """
+(env -i setsid sh -c 'trap "" TERM; echo $$ > daemon.tmp; mv daemon.tmp daemon; exec sleep 600' &)
+trap 'echo saving; touch saved; exit 0' TERM
+echo $PPID > supervisor; sleep 600 & wait
+"""
+ONCE = f"[ -e daemon ] && exec test ! -e /proc/$(cat daemon)\n{WITH_DAEMON}"
+"""Its second attempt succeeds if no process of the first one is left."""
+
+
+class Site:
+    """A queue and its workers."""
+
+    def __init__(self, cluster, kv, folder):
+        self.cluster, self.folder, self.queue = cluster, folder, f"work/{folder.name}"
+        self.jobs = kv.jobs(self.queue)
+        self.workers = []
+
+    def worker(self, *more, name="m1", **variables):
+        words = ["job", "work", "--queue", self.queue, "--logs", "logs", "--name", name, "--address", "127.0.0.1"]
+        words += ["--resources", "cpu=8,gpu=2", "--grace", "0.3", *more]
+        variables |= {"RAFTKV_ENDPOINTS": self.cluster.endpoints, "XDG_STATE_HOME": str(self.folder)}
+        environment = raftkv_environment({"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", **variables})
+        log = self.folder / f"worker{len(self.workers)}"
+        self.workers.append(Process([*RAFTKV, *words], log, environment=environment))
+        return self.workers[-1]
+
+    def submit(self, payload, **options):
+        return self.jobs.submit(payload, **{"directory": self.folder, **options}).id
+
+    def ended(self, job_id, deadline_s=60):
+        wait_until(lambda: self.jobs.show(job_id).has_ended, f"the end of {job_id}", deadline_s=deadline_s)
+        return self.jobs.show(job_id)
+
+    def pid(self, name):
+        path = self.folder / name
+        return int(wait_until(lambda: path.exists() and path.read_text(), f"the file {name}", deadline_s=60))
+
+    def close(self):
+        for worker in self.workers:
+            worker.kill()
+            print(worker.log_text())
+
+
+@pytest.fixture
+def site(healthy, kv, tmp_path):
+    made = Site(healthy, kv, tmp_path)
+    yield made
+    made.close()
+
+
+def test_what_jobs_get_and_what_is_kept_of_them(site):
+    line = (
+        'echo "$PWD $A $B $RAFTKV_JOB_ID $RAFTKV_JOB_QUEUE $RAFTKV_JOB_ATTEMPT <$CUDA_VISIBLE_DEVICES$RAFTKV_PASSWORD>"'
+    )
+    options = ("--queue", site.queue, "--directory", str(site.folder), "--env", "A=1,2", "--env", "B=x=y")
+    assert raftkv_(site.cluster, "job", "submit", line, "--id", "..", *options)[0] == 0
+    with pytest.raises(NotAcquired):  # another kind of worker would run it in the wrong directory
+        site.jobs.claim(0)
+    meet = (
+        'touch $CUDA_VISIBLE_DEVICES; until [ -e GPU-a -a -e GPU-b ]; do sleep 0.02; done; echo "$CUDA_VISIBLE_DEVICES"'
+    )
+    pair = [site.submit(f'{meet} > "$RAFTKV_JOB_RESULT_FILE"', resources={"gpu": 1}) for _ in range(2)]
+    failures = {
+        site.submit(["sh", "-c", r"seq 100; printf '<b>\a\n' >&2; exit 3"], job_id="code", attempts=2): "exit code 3",
+        site.submit("kill -9 $$", attempts=1): "killed by SIGKILL",
+        site.submit(["no such", 1], attempts=1): "cannot run no such: No such file",
+        site.submit("true", directory=site.folder / "gone", attempts=1): "cannot enter the directory",
+        site.submit({"lr": 1}, job_id="dict"): "the payload is not a command",
+    }
+    site.worker(RAFTKV_PASSWORD="secret")
+
+    [log] = site.ended("..").logs
+    assert Path(log["path"]).read_text() == f"{site.folder} 1,2 x=y .. {site.queue} 1 <>\n"
+    assert Path(log["path"]).parent.parent == site.folder / "logs"
+    assert {site.ended(each).result for each in pair} == {"GPU-a", "GPU-b"}
+    for job_id, cause in failures.items():
+        assert site.ended(job_id).error.startswith(cause)
+    assert site.ended("dict").attempt == 1
+    first, second = site.ended("code").logs
+    shown = raftkv_(site.cluster, "job", "show", "code", "--queue", site.queue)[1]
+    assert f"log of attempt 1: m1:{first['path']}\n  | 82\n" in shown
+    assert f"log of attempt 2: m1:{second['path']}\n" in shown
+    assert "  | 100\n  | <b>\\x07\n" in shown
+
+
+def test_the_devices_of_a_cancelled_job_are_free_when_all_its_processes_have_ended(site):
+    first = site.submit(WITH_DAEMON, resources={"gpu": 2})
+    site.worker()
+    second = site.submit(f"test -e saved -a ! -e /proc/{site.pid('daemon')}", resources={"gpu": 2}, attempts=1)
+    site.pid("supervisor")
+    site.jobs.cancel(first)
+    assert site.ended(second).state == "succeeded"
+    assert site.ended(first).state == "cancelled"
+
+
+def test_a_killed_worker_leaves_no_process_and_its_successor_frees_the_job(site):
+    job_id, worker = site.submit(ONCE), site.worker("--ttl", "3600")
+    site.pid("daemon"), site.pid("supervisor")
+    worker.kill()
+    site.worker("--ttl", "3600")
+    job = site.ended(job_id)
+    assert (job.state, job.attempt) == ("succeeded", 2)
+    assert (site.folder / "saved").exists(), "it could still write its output and its checkpoint"
+
+
+def test_a_stopped_worker_gives_back_a_job_that_exits_with_0(site):
+    job_id, worker = site.submit(WITH_DAEMON), site.worker()
+    daemon, _ = site.pid("daemon"), site.pid("supervisor")
+    worker.send(signal.SIGTERM)
+    assert worker.wait_exit(30) == 0
+    job = site.jobs.show(job_id)
+    assert (job.state, job.attempt, state_of(daemon)) == ("queued", 0, "")
+    assert Path(job.logs[0]["path"]).read_text().endswith("saving\n")
+
+
+@pytest.mark.long
+def test_a_second_worker_is_refused_and_an_idle_one_ends(site):
+    site.worker()
+    site.ended(site.submit("true"))
+    assert site.worker().wait_exit(30) == 1
+    assert "another worker uses the state directory" in site.workers[1].log_text()
+    assert site.worker("--idle-timeout", "0.5", name="m2").wait_exit(30) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("with_worker", [False, True])
+def test_a_killed_supervisor_leaves_no_process(site, with_worker):
+    line = "[ -e child ] && exit; echo $PPID > supervisor; setsid sleep 600 & echo $! > child; wait"
+    job_id, worker = site.submit(line), site.worker()
+    child, supervisor = site.pid("child"), site.pid("supervisor")
+    if with_worker:
+        worker.send(signal.SIGSTOP)
+    os.kill(supervisor, signal.SIGKILL)
+    if with_worker:
+        worker.kill()
+        site.worker()
+    assert (site.ended(job_id).state, site.ended(job_id).attempt) == ("succeeded", 2)
+    assert state_of(child) in ("", "Z")
+
+
+@pytest.mark.long
+def test_a_job_ends_with_what_it_leaves_running_or_at_its_limit(site):
+    site.worker()
+    job = site.ended(site.submit("setsid env -i sleep 600 & echo $! > child"))
+    assert (job.state, state_of(site.pid("child"))) == ("succeeded", "")
+    assert site.ended(site.submit(WITH_DAEMON, run_limit=2)).state == "timed_out"
+    wait_until(lambda: not state_of(site.pid("daemon")), "the end of the daemon")
+
+
+@pytest.mark.long
+def test_a_job_goes_on_without_the_directories_of_its_worker(site):
+    site.worker("--state-dir", "state")
+    site.ended(site.submit("true"))
+    for name in ("logs", "state"):
+        (site.folder / name).rename(site.folder / f"{name}.old")
+        (site.folder / name).touch()
+    job = site.ended(site.submit("seq 1000000; exit 4", attempts=1))
+    assert job.error.startswith("exit code 4")
+    assert (job.logs[0]["problem"], job.logs[0]["last_lines"][-7:]) == ("Not a directory", "1000000")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("outlasts_ttl", [False, True])
+def test_an_outage(make_cluster, tmp_path, outlasts_ttl):
+    cluster = make_cluster(size=1).start()
+    with raftkv.Client(cluster.endpoints, timeout=30) as kv:
+        site = Site(cluster, kv, tmp_path)
+        try:
+            job_id = site.submit("echo $$ > pid; until [ -e go ]; do sleep 0.05; done")
+            worker = site.worker("--ttl", "4" if outlasts_ttl else "120", "--timeout", "1")
+            pid = site.pid("pid")
+            cluster.nodes[0].kill()
+            if not outlasts_ttl:
+                (tmp_path / "go").touch()
+                wait_until(lambda: "still trying to report" in worker.log_text(), "a repeated report", deadline_s=30)
+            wait_until(lambda: not state_of(pid), "the end of the job", deadline_s=30)
+            (tmp_path / "go").touch()
+            cluster.start()
+            job = site.ended(job_id)
+            assert (job.state, len(job.logs), worker.exit_code) == ("succeeded", 1 + outlasts_ttl, None)
+        finally:
+            site.close()
+
+
+TORCH = Path(sys.prefix, "torch")
+"""Where `make test-torch` installs it."""
+TRAIN = """
+import torch, torch.distributed as dist
+dist.init_process_group("gloo")
+total = torch.tensor([dist.get_rank() + 1])
+dist.all_reduce(total)
+print(f"total={total.item()}")
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not TORCH.is_dir(), reason="PyTorch is not installed")
+def test_torchrun_runs_unchanged_on_two_machines(site):
+    (site.folder / "train.py").write_text(TRAIN)
+    site.worker(name="m1"), site.worker(name="m2")
+    words = [sys.executable, "-m", "torch.distributed.run", "train.py"]  # this module is torchrun
+    variables = {"PYTHONPATH": TORCH, "GLOO_SOCKET_IFNAME": "lo"}
+    job = site.ended(site.submit(words, workers=2, resources={"gpu": 2}, env=variables, attempts=1), deadline_s=240)
+    assert job.state == "succeeded", job.logs
+    assert sorted((log["rank"], Path(log["path"]).read_text().count("total=10")) for log in job.logs) == [
+        (0, 2),
+        (1, 2),
+    ]
+    assert {log["machine"] for log in job.logs} == {"m1", "m2"}
