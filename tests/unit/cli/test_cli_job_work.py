@@ -1,4 +1,4 @@
-"""The parts of `raftkv job work` that need no cluster: hardware, commands, variables, causes and the state directory."""
+"""The parts of `raftkv job work` that need no cluster: hardware, commands, variables, causes and its state."""
 
 import os
 import signal
