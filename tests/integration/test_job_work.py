@@ -71,15 +71,14 @@ def site(healthy, kv, tmp_path):
 def test_what_jobs_get_and_what_is_kept_of_them(site):
     line = (
         'echo "$PWD $A $B $RAFTKV_JOB_ID $RAFTKV_JOB_QUEUE $RAFTKV_JOB_ATTEMPT"'
-    line += ' "<$CUDA_VISIBLE_DEVICES$RAFTKV_PASSWORD>"'
+        ' "<$CUDA_VISIBLE_DEVICES$RAFTKV_PASSWORD>"'
     )
     options = ("--queue", site.queue, "--directory", str(site.folder), "--env", "A=1,2", "--env", "B=x=y")
     assert raftkv_(site.cluster, "job", "submit", line, "--id", "..", *options)[0] == 0
     with pytest.raises(NotAcquired):  # another kind of worker would run it in the wrong directory
         site.jobs.claim(0)
     meet = (
-        'touch $CUDA_VISIBLE_DEVICES; until [ -e GPU-a -a -e GPU-b ]; do sleep 0.02; done'
-    meet += '; echo "$CUDA_VISIBLE_DEVICES"'
+        'touch $CUDA_VISIBLE_DEVICES; until [ -e GPU-a -a -e GPU-b ]; do sleep 0.02; done; echo "$CUDA_VISIBLE_DEVICES"'
     )
     pair = [site.submit(f'{meet} > "$RAFTKV_JOB_RESULT_FILE"', resources={"gpu": 1}) for _ in range(2)]
     failures = {

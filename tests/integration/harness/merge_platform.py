@@ -14,7 +14,7 @@ from typing import Any
 
 from raftkv_cli import process_tree
 from raftkv_jepsen.machines.cluster import Cluster
-from raftkv_jepsen.machines.process import Process, log_tail, raftkv_environment, run_raftkv
+from raftkv_jepsen.machines.process import RAFTKV, Process, log_tail, raftkv_environment, run_raftkv
 from raftkv_jepsen.machines.waiting import wait_until
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "merge_platform"
@@ -44,10 +44,13 @@ exit 0
 class MergePlatform:
     """Two schedulers and a worker on each machine, which are started again when they end, as systemd does."""
 
-    def __init__(self, cluster: Cluster, folder: Path, merge_s: tuple[float, float], **platform: Any) -> None:
+    def __init__(
+        self, cluster: Cluster, folder: Path, merge_s: tuple[float, float], machines: dict[str, int], **platform: Any
+    ) -> None:
+        """`machines`: the GB of memory of each."""
         self._cluster = cluster
         self.folder = folder
-        self.platform = platform
+        self.machines = machines
         self.schedulers: list[Process] = []
         self.workers: dict[str, Process] = {}
         self.off: set[str] = set()
@@ -60,6 +63,8 @@ class MergePlatform:
         settings = {
             "command": f"cd {folder} && ./merge.sh {merge_s[0]} {merge_s[1]}",
             "folder": str(folder),
+            "attempts": 20,
+            "keep_s": 600,
             **platform,
         }
         tables = [(name, value) for name, value in settings.items() if isinstance(value, dict)]
@@ -81,7 +86,7 @@ class MergePlatform:
         finally:
             for scheduler in self.schedulers:
                 scheduler.kill()
-            for machine in self.platform["machines"]:
+            for machine in self.machines:
                 self.power_off(machine)
 
     def supervise(self) -> None:
@@ -91,16 +96,18 @@ class MergePlatform:
         for place, scheduler in enumerate(self.schedulers):
             if scheduler.exit_code is not None:
                 self.schedulers[place] = self._scheduler()
-        for machine in self.platform["machines"].keys() - self.workers.keys() - self.off:
-            self._marks[machine] = os.urandom(8).hex()
+        for machine in self.machines.keys() - self.workers.keys() - self.off:
+            self._marks.setdefault(machine, os.urandom(8).hex())
             marked = {"MACHINE": machine, process_tree.MARK_VARIABLE: self._marks[machine]}
-            words = ("sh", str(EXAMPLE / "worker.sh"), machine, "--ttl", str(WORKER_TTL_S))
+            words = [*RAFTKV, "job", "work", "--queue", "merge", "--name", machine, "--state-dir", f"state/{machine}"]
+            words += ["--resources", f"merges=1,gpu=0,mem_gb={self.machines[machine]}", "--logs", "logs"]
+            words += ["--ttl", str(WORKER_TTL_S), "--grace", "5", "--address", "127.0.0.1"]
             self.workers[machine] = Process(
                 words, self.folder / f"{machine}.log", environment=self._environment(marked)
             )
 
     def wait_for(self, count: int, kind: str, what: str, deadline_s: float) -> None:
-        """Wait for so many events. A scheduler ends when it loses its election, so it is started again meanwhile."""
+        """Wait for so many events. Processes that end meanwhile are started again."""
 
         def have_happened() -> bool:
             self.supervise()
@@ -119,24 +126,14 @@ class MergePlatform:
 
     # Faults.
 
-    def elected(self) -> Process:
-        """The scheduler that works now."""
-
-        def find() -> Process | None:
-            self.supervise()
-            running = (each for each in self.schedulers if each.exit_code is None)
-            return next((each for each in running if "elected" in each.log_text()), None)
-
-        return wait_until(find, "a scheduler to be elected", deadline_s=60)
-
     def power_off(self, machine: str) -> None:
         """Everything on the machine ends at once."""
         self.off.add(machine)
         worker = self.workers.pop(machine, None)
         if worker is not None:
             worker.kill()
-            while process_tree.send(0, self._marks[machine], signal.SIGKILL):
-                time.sleep(0.02)
+        while process_tree.send(0, self._marks[machine], signal.SIGKILL):
+            time.sleep(0.02)
 
     def power_on(self, machine: str) -> None:
         self.off.discard(machine)
@@ -144,12 +141,7 @@ class MergePlatform:
 
     def kill_worker(self, machine: str) -> None:
         """The worker's process ends, and leaves its merge behind."""
-        for pid in process_tree.find(0, self._marks[machine]):
-            try:
-                if b"\0claim\0" in Path(f"/proc/{pid}/cmdline").read_bytes():
-                    os.kill(pid, signal.SIGKILL)
-            except (FileNotFoundError, ProcessLookupError):
-                pass  # it has just ended
+        self.workers.pop(machine).kill()
 
     # What happened.
 
@@ -164,14 +156,13 @@ class MergePlatform:
         assert self.events("twice") == [], "a model that was merged twice"
 
     def report(self) -> str:
-        """The state of the pool, the jobs and the processes, and all logs, for a test that has failed."""
+        """The state of the workers, the jobs and the processes, and all logs, for a test that has failed."""
         parts = {
             "exit codes of the schedulers": str([each.exit_code for each in self.schedulers]),
             "exit codes of the workers": str({machine: each.exit_code for machine, each in self.workers.items()}),
             "machines without power": str(sorted(self.off)),
         }
-        questions = ["pool queue merge", *(f"job list --queue merge/on/{each}" for each in self.platform["machines"])]
-        for question in questions:
+        for question in ("job workers --queue merge", "job list --queue merge"):
             answer = run_raftkv(*question.split(), "--endpoints", self._cluster.endpoints)
             parts[question] = (answer.stdout + answer.stderr).decode(errors="replace")
         for path in [self.folder / "events", *sorted(self.folder.glob("*.log"))]:
