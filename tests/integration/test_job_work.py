@@ -9,6 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.errors import NotAcquired
+from raftkv_cli.job_work.state import Held, Record
 from raftkv_jepsen.machines.process import RAFTKV, Process, raftkv_environment
 from raftkv_jepsen.machines.waiting import wait_until
 
@@ -104,6 +105,7 @@ def test_what_jobs_get_and_what_is_kept_of_them(site):
     assert "  | 100\n  | <b>\\x07\n" in shown
 
 
+@pytest.mark.long
 def test_the_devices_of_a_cancelled_job_are_free_when_all_its_processes_have_ended(site):
     first = site.submit(WITH_DAEMON, resources={"gpu": 2})
     site.worker()
@@ -132,6 +134,25 @@ def test_a_stopped_worker_gives_back_a_job_that_exits_with_0(site):
     job = site.jobs.show(job_id)
     assert (job.state, job.attempt, state_of(daemon)) == ("queued", 0, "")
     assert Path(job.logs[0]["path"]).read_text().endswith("saving\n")
+
+
+@pytest.mark.long
+def test_a_record_of_another_cluster_ends_no_lease(site, kv):
+    lease = kv.lease_grant(600).id
+    os.close(Record(site.folder / "state", "0123abcd").create(Held(site.queue, "m1:1", [lease])))
+    site.worker("--state-dir", "state")
+    site.ended(site.submit("true"))
+    assert lease in kv.leases()
+    assert not (site.folder / "state" / "0123abcd.job").exists()
+
+
+@pytest.mark.long
+def test_the_max_run_of_a_pool_fails_a_job_that_exits_with_0(site, kv):
+    kv.pool("limited").create({"gpu": 2}, max_run=3, grace=1)
+    site.worker("--pool", "limited")
+    job = site.ended(site.submit(WITH_DAEMON, resources={"gpu": 1}, attempts=1))
+    assert (job.state, job.logs[0]["last_lines"], state_of(site.pid("daemon"))) == ("failed", "saving", "")
+    assert "max_run" in job.error
 
 
 @pytest.mark.long

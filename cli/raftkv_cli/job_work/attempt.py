@@ -6,7 +6,7 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Callable, Final, Mapping, NamedTuple, Sequence
+from typing import Callable, Final, Mapping, NamedTuple
 
 import raftkv_cli
 from raftkv.client.recipes.jobs.fleet.machine import Interruption, Started
@@ -14,7 +14,7 @@ from raftkv.client.recipes.jobs.logs import store_log
 from raftkv.errors import RaftKVError
 from raftkv_cli.job_work import launch
 from raftkv_cli.job_work.causes import cause_of, last_lines
-from raftkv_cli.job_work.state import Record
+from raftkv_cli.job_work.state import Held, Record
 from raftkv_cli.job_work.supervisor import Ending, Order
 from raftkv_cli.process_tree import MARK_VARIABLE, with_mark
 
@@ -28,9 +28,9 @@ class Setup(NamedTuple):
     """What is the same for all jobs of a worker."""
 
     machine: str
+    worker: str
     logs: str
     state: Path
-    endpoints: Sequence[str]
     variables: Mapping[str, str]
     grace_seconds: float
     orphan_grace_seconds: float
@@ -79,8 +79,9 @@ class Attempt:
 
     async def _supervised(self, words: list[str]) -> Ending:
         setup, record = self._setup, self._record
+        held = Held(self._started.queue, setup.worker, self._started.leases)
         try:
-            descriptor = await asyncio.to_thread(record.create, setup.endpoints, self._started.leases)
+            descriptor = await asyncio.to_thread(record.create, held)
         except OSError as error:  # the supervisor ends the job of a killed worker all the same
             self._say(f"cannot write to {setup.state}: {error.strerror}; after a crash, the job waits for --ttl")
             descriptor = -1

@@ -1,7 +1,7 @@
 """The worker's state directory: a lock, and a record of each running job, by which the next worker cleans up.
 
-A record is named after the mark of the job's processes (process_tree.py). Its first line has the job's leases, and the
-second one the pid and the identity of the command. The job's supervisor holds a lock on it for as long as it runs.
+A record is named after the mark of the job's processes (process_tree.py). Its first line is what the job holds, and the
+second one has the pid and the identity of the command. The job's supervisor holds a lock on it while it runs.
 """
 
 import fcntl
@@ -11,13 +11,21 @@ import signal
 import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, Iterator, Sequence
+from typing import Final, Iterator, NamedTuple, Sequence
 
 from raftkv_cli import process_tree
 from raftkv_cli.exit_codes import Failed
 from raftkv_cli.job_work.supervisor import identity_of
 
 RESULT_BYTES_MAX: Final = 1024 * 1024
+
+
+class Held(NamedTuple):
+    """What a job holds in the cluster."""
+
+    queue: str
+    worker: str
+    leases: Sequence[int]
 
 
 @contextmanager
@@ -59,25 +67,22 @@ class Record:
         self._path = directory / f"{mark}.job"
         self.result_path = directory / f"{mark}.result"
 
-    def create(self, endpoints: Sequence[str], leases: Sequence[int]) -> int:
+    def create(self, held: Held) -> int:
         """Returns its descriptor, which has the lock. Raises OSError."""
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         try:
             try_lock(descriptor)
-            os.write(descriptor, json.dumps({"endpoints": endpoints, "leases": list(leases)}).encode() + b"\n")
+            os.write(descriptor, json.dumps(held).encode() + b"\n")
         except OSError:
             os.close(descriptor)
             raise
         return descriptor
 
-    def leases(self, endpoints: Sequence[str]) -> list[int]:
-        """The job's leases. There are none if it belonged to another cluster, where the ids mean something else."""
+    def held(self) -> Held | None:
         with suppress(OSError, ValueError, LookupError, TypeError):  # a power cut leaves any part of a file
-            found = json.loads(self._path.read_bytes().splitlines()[0])
-            if set(found["endpoints"]) & set(endpoints):
-                return [int(lease) for lease in found["leases"]]
-        return []
+            return Held(*json.loads(self._path.read_bytes().splitlines()[0]))
+        return None
 
     def is_supervised(self) -> bool:
         """Whether its supervisor still runs."""

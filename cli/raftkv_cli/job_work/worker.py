@@ -12,10 +12,12 @@ from pathlib import Path
 from typing import Any, Callable, Final, Iterator, Mapping
 
 import raftkv
-from raftkv.client.recipes.base.outages import is_temporary
+from raftkv.client.recipes.base.outages import through_outages
+from raftkv.client.recipes.base.waiting import Deadline
 from raftkv.client.recipes.jobs.fleet.machine import Machine
+from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX
 from raftkv.client.recipes.jobs.options import RUNS_COMMANDS
-from raftkv.errors import RaftKVError
+from raftkv.errors import LeaseNotFound, PermissionDenied
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
 from raftkv_cli.connect import client_arguments, is_etcd
@@ -40,6 +42,9 @@ def work(call: Call, given: Mapping[str, object]) -> None:
     if not call.text("--logs"):
         raise UsageError("work needs --logs DIR, the directory for the output of jobs")
     name = call.text(call.at_most_one("--name", "--worker")) or socket.gethostname()
+    worker = f"{name}:{os.getpid()}"
+    if not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX - 10:
+        raise UsageError(f"--name must be printable, and have at most {NAME_BYTES_MAX - 10} bytes")
     ttl, grace = call.seconds("--ttl", TTL_SECONDS), call.seconds("--grace", GRACE_SECONDS)
     resources, devices = hardware.find_resources(given, os.environ)
     arguments = client_arguments(call.settings)
@@ -48,7 +53,7 @@ def work(call: Call, given: Mapping[str, object]) -> None:
     if is_etcd(call.settings):
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # as in connect.py
     options = {
-        "name": f"{name}:{os.getpid()}",
+        "name": worker,
         "resources": {**resources, **RUNS_COMMANDS},
         "devices": devices,
         "address": call.text("--address") or hardware.own_address(call.settings.endpoints),
@@ -59,9 +64,9 @@ def work(call: Call, given: Mapping[str, object]) -> None:
     with state.locked(directory), messages() as say:
         setup = Setup(
             machine=name,
+            worker=worker,
             logs=log_directory(call.text("--logs")),
             state=directory,
-            endpoints=call.settings.endpoints,
             variables=launch.shared_variables(os.environ, call.settings, arguments["password"]),
             grace_seconds=grace,
             # The lease of a killed worker lasts for about two thirds of its time to live.
@@ -71,7 +76,7 @@ def work(call: Call, given: Mapping[str, object]) -> None:
             say=say,
         )
         has = ",".join(f"{each}={amount}" for each, amount in resources.items())
-        say(f"worker {options['name']} has {has} for the jobs of {','.join(queues)}")
+        say(f"worker {worker} has {has} for the jobs of {','.join(queues)}")
         asyncio.run(serve(setup, arguments, queues, options, call.options.get("--idle-timeout")))
 
 
@@ -97,7 +102,7 @@ async def serve(
 ) -> None:
     records = await end_old_jobs(setup)  # first, because it does not need the cluster
     async with raftkv.AsyncClient(**arguments, lease_process=False) as kv:
-        await free_old_jobs(kv, setup, records)
+        await through_outages(kv, Deadline(None), "the jobs of the last worker", lambda: free_old_jobs(kv, records))
         machine = Machine(kv, queues, **options)
 
         def stop(number: int) -> None:
@@ -125,21 +130,18 @@ async def end_old_jobs(setup: Setup) -> list[state.Record]:
     return records
 
 
-async def free_old_jobs(kv: raftkv.AsyncClient, setup: Setup, records: list[state.Record]) -> None:
-    """Revokes their leases, so that they need not wait for --ttl. It waits through an outage."""
-    is_said = False
-    for lease in {lease for record in records for lease in record.leases(setup.endpoints)}:
-        while True:
-            try:
-                await kv.lease_revoke(lease)
-            except RaftKVError as error:  # a lease that has ended, or is another user's, needs nothing
-                if is_temporary(error):
-                    if not is_said:
-                        setup.say(f"{error.code}: {error.message}; still trying to free the jobs of the last worker")
-                    is_said = True
-                    await asyncio.sleep(1.0)
-                    continue
-            break
+async def free_old_jobs(kv: raftkv.AsyncClient, records: list[state.Record]) -> None:
+    """Revokes their leases, so that they need not wait for --ttl, and removes the records. Raises RaftKVError."""
+    found = [held for record in records if (held := record.held()) is not None]
+    leases: set[int] = set()
+    for name in {held.queue for held in found}:
+        with suppress(PermissionDenied):  # the worker has another user now
+            # A cluster that was set up anew gives the same ids to other leases, but does not know that worker.
+            known = {worker.name for worker in await kv.jobs(name).workers()}
+            leases.update(*(held.leases for held in found if held.queue == name and held.worker in known))
+    for lease in leases:
+        with suppress(LeaseNotFound, PermissionDenied):
+            await kv.lease_revoke(lease)
     for record in records:
         record.remove()
 

@@ -166,14 +166,14 @@ def test_the_disk_of_the_log_holds_up_no_job(tmp_path, monkeypatch, kind):
 def test_a_process_that_only_has_the_pid_of_a_job_is_left_alone(tmp_path, is_same):
     with subprocess.Popen(["sleep", "60"], start_new_session=True) as process:
         record = state.Record(tmp_path, "0123abcd")
-        with open(record.create(["a:1"], [7, 8]), "w") as file:
+        with open(record.create(state.Held("jobs", "m:1", [7, 8])), "w") as file:
             assert record.is_supervised()
             file.write(f"{process.pid} {supervisor.identity_of(process.pid)}{'' if is_same else '0'}\n")
         assert not record.is_supervised()
         record.end_processes(1.0)
         process.kill()
     assert process.returncode == (-signal.SIGTERM if is_same else -signal.SIGKILL)
-    assert (record.leases(["b:1", "a:1"]), record.leases(["other:1"])) == ([7, 8], [])
+    assert record.held() == ("jobs", "m:1", [7, 8])
 
 
 @pytest.mark.parametrize("content", [b"", b'{"endpo', b"\0" * 50, b"[]\n\xff\n"])
@@ -181,7 +181,7 @@ def test_a_record_after_a_power_cut(tmp_path, content):
     (tmp_path / "0123abcd.job").write_bytes(content)
     [record] = state.records_in(tmp_path)
     record.end_processes(1.0)
-    assert record.leases(["a:1"]) == []
+    assert record.held() is None
 
 
 @pytest.mark.parametrize(
