@@ -16,7 +16,7 @@ from raftkv.errors import InvalidRequest
 
 Payload: TypeAlias = str | Mapping[str, Any] | list[Any] | tuple[Any, ...] | float
 
-RUNS_COMMANDS: Final = {"runs": "commands"}
+RUNS_COMMANDS: Final = {"raftkv.runs": "commands"}
 """The resource of the workers that use the directory and the variables of a job."""
 
 
@@ -28,6 +28,9 @@ class NewJob:
     `job_id`: submitting the same job with the same id again returns the existing one. `priority`: jobs with a larger
     one are claimed first. `attempts`: the most that it can have. `workers`: how many work on it at once. `labels`: to
     find it by.
+
+    Whose it is. `tenant`: its owner, for lists, for the usage, and for the quotas of a pool. With users it must be the
+    user, which is the default, or one of its roles. `priority_class`: its class in the pool of its worker.
 
     When it starts. `hold`: it waits for `release`. `after`: it waits for so long. `needs`: it waits until the jobs with
     these ids have succeeded. `follows`: it waits until these have ended, also without success. `every`: it does not run
@@ -41,7 +44,7 @@ class NewJob:
 
     For `raftkv job work`, whose payload is a line for the shell or a list of words. `directory`: where the command
     runs. `env`: its further variables, which all who can read the job see. Other workers would ignore these two, so a
-    job with one of them also asks for the resource `runs="commands"`, which that worker has.
+    job with one of them also asks for the resource `raftkv.runs`, which that worker has.
     """
 
     payload: str
@@ -63,6 +66,8 @@ class NewJob:
     retry_timed_out: bool = False
     progress_limit: float = 0.0
     resources: Mapping[str, object] | None = None
+    tenant: str = ""
+    priority_class: str = ""
     directory: str | os.PathLike[str] = ""
     env: Mapping[str, object] | None = None
 
@@ -89,6 +94,8 @@ class NewJob:
             retry_timed_out: bool = False,
             progress_limit: float = 0.0,
             resources: Mapping[str, object] | None = None,
+            tenant: str = "",
+            priority_class: str = "",
             directory: str | os.PathLike[str] = "",
             env: Mapping[str, object] | None = None,
         ) -> None: ...
@@ -119,6 +126,8 @@ class NewJob:
             keep_failed=float(self.keep_failed),
             retry_timed_out=bool(self.retry_timed_out),
             progress_limit=float(self.progress_limit),
+            tenant=_checked_name(self.tenant, "tenant"),
+            priority_class=_checked_name(self.priority_class, "priority_class"),
             resources=checked_resources(self.resources) | (RUNS_COMMANDS if self.directory or self.env else {}),
             directory=_checked_directory(self.directory),
             env=_checked_variables(self.env),
@@ -154,6 +163,15 @@ _DEFAULT_TYPES: Final = tuple(map(type, _DEFAULT_OPTIONS))
 def plain_job(job_id: str, payload: Payload) -> Job:
     """As `NewJob(payload).made(job_id)` with a valid id, without the time for checking the default options."""
     return _checked_size(Job(job_id, _payload_text(payload)))
+
+
+def _checked_name(name: object, what: str) -> str:
+    """Raises InvalidRequest."""
+    if not isinstance(name, str) or not name.isprintable() or len(name.encode()) > job_model.NAME_BYTES_MAX:
+        raise InvalidRequest(f"{what} must be printable text of at most {job_model.NAME_BYTES_MAX} bytes, not {name!r}")
+    if name == "*":
+        raise InvalidRequest(f"{what} cannot be '*', which stands for all others in the settings of a pool")
+    return name
 
 
 def _checked_directory(directory: object) -> str:
