@@ -333,6 +333,8 @@ class AsyncJobs(AsyncWorkQueue):
         resources: Mapping[str, object] | None = None,
         tenant: str = "",
         priority_class: str = "",
+        directory: str | os.PathLike[str] = "",
+        env: Mapping[str, object] | None = None,
     ) -> Job:
         """Submit a job. It is queued at once, unless it has to wait for something.
 
@@ -363,6 +365,8 @@ class AsyncJobs(AsyncWorkQueue):
             resources=resources,
             tenant=tenant,
             priority_class=priority_class,
+            directory=directory,
+            env=env,
         )
         return (await self.submit_all([job]))[0]
 
