@@ -23,7 +23,7 @@ for task in $tasks; do wait $task || exit 1; done
 """
 COPIES = {"An elastic job": 3, "Kubernetes": 2, "On an etcd cluster": 2}
 """In how many terminals or pods a command runs."""
-QUICK = {"A lock", "A job", "Training with torchrun"}
+QUICK = {"A lock", "A worker and a sweep", "Training with torchrun"}
 
 
 def blocks(language):
@@ -65,6 +65,7 @@ def environment(folder, shared_cluster):
     return {
         "PATH": f"{folder}/bin:{Path(sys.executable).parent}:/usr/bin:/bin",
         "RAFTKV_ENDPOINTS": shared_cluster.endpoints,
+        "XDG_STATE_HOME": str(folder),
         "EPOCHS": "2",
         "SLURM_JOB_ID": "4711",
         "SLURM_JOB_NUM_NODES": "2",
@@ -86,6 +87,7 @@ def test_a_command(name, text, start, folder, environment, shared_cluster, ports
         shells = [start("sh", "-ec", f"cd {folder}\n{text}", **environment) for _ in range(COPIES.get(name, 1))]
         said = "".join(finish(shell, 400) for shell in shells)
     assert "train.py" not in text or "epoch 1 with" in said
+    assert "sweep.txt" not in text or said.count("training with rate 0.") == 3
 
 
 def test_the_lock_in_python(start, folder, environment):

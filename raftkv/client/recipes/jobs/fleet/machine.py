@@ -35,6 +35,8 @@ __all__ = ["Interruption", "Machine", "Started"]
 
 TTL_S: Final = 300.0
 PRESENCE_S: Final = 10.0
+OFFER_S_MAX: Final = 2 * PRESENCE_S
+"""While jobs are queued, a shorter idle timeout is extended to this, because a new placer may have to be elected."""
 QUEUES_MAX: Final = 32
 """The records for all queues are written in one transaction."""
 GATHER_S: Final = 0.1
@@ -168,9 +170,20 @@ class Machine:
         if seconds is None:
             await asyncio.Future()
             return
-        await asyncio.sleep(max(seconds, 1.0))  # the first offers take a moment
-        while (left_s := max(seconds, 1.0) + self._busy_at - monotonic()) > 0 or self._starts:
-            await asyncio.sleep(max(left_s, 0.1))
+        while True:
+            busy_at = self._busy_at
+            await asyncio.sleep(max(busy_at + seconds - monotonic(), 0.1))
+            if not self._starts and (monotonic() >= busy_at + OFFER_S_MAX or not await self._may_get_offer()):
+                if not self._starts and busy_at == self._busy_at:
+                    return
+
+    async def _may_get_offer(self) -> bool:
+        """Whether one of the queues has queued jobs, or does not answer."""
+        firsts = [page(jobs._prefix + b"q/", limit=1, keys_only=True) for jobs in self._queues.values()]
+        try:
+            return any(found.kvs for found in await read(self._kv, *firsts))
+        except RaftKVError:
+            return True
 
     async def _leave(self) -> None:
         """Leave the jobs that have not started, and the pool."""

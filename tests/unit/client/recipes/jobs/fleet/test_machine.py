@@ -203,6 +203,15 @@ async def test_the_idle_timeout_counts_from_the_end_of_the_last_job(site):
 
 
 @in_virtual_time
+async def test_a_short_idle_timeout_outlasts_the_election_of_a_placer(site):
+    await with_machines(site, "a", resources={"cpu": 1})
+    await site.kill("a")
+    await site.jobs.submit_all([job("1", 1, gpu=1), job("too large", gpu=16)])
+    await site.add("b", GPUS, idle_timeout=0)
+    assert [run.id for run in site.runs] == ["1"]
+
+
+@in_virtual_time
 async def test_idle_machines_write_nothing(site):
     await with_machines(site, "a", "b", "c")
     await asyncio.sleep(10)
