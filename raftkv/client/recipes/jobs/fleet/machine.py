@@ -173,9 +173,10 @@ class Machine:
         while True:
             busy_at = self._busy_at
             await asyncio.sleep(max(busy_at + seconds - monotonic(), 0.1))
-            if not self._starts and (monotonic() >= busy_at + OFFER_S_MAX or not await self._may_get_offer()):
-                if not self._starts and busy_at == self._busy_at:
-                    return
+            if self._starts or (monotonic() < busy_at + OFFER_S_MAX and await self._may_get_offer()):
+                continue
+            if not self._starts and busy_at == self._busy_at:  # a job may have run meanwhile
+                return
 
     async def _may_get_offer(self) -> bool:
         """Whether one of the queues has queued jobs, or does not answer."""
