@@ -19,6 +19,7 @@ VERBS: dict[str, tuple[str, str]] = {
     "counter": ("counter", "increment and read a counter"),
     "pool": ("pool", "share machines, memory and licences, with priorities"),
     "job": ("job", "submit jobs, run them on workers, and track their state"),
+    "usage": ("usage", "show how much the jobs of each tenant have used"),
     "rendezvous": ("rendezvous", "list, show and close the runs of training jobs"),
     "compact": ("compact", "delete history older than a revision"),
     "limits": ("limits", "show the limits of the cluster, or change them while it runs"),

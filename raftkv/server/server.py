@@ -26,6 +26,7 @@ from raftkv.server.host.memory_limits import answer_bytes_max
 from raftkv.server.long_ranges import LongRanges
 from raftkv.server.member.member import Member
 from raftkv.server.metrics.metrics import Metrics
+from raftkv.server.metrics.work_metrics import QueueGauges
 from raftkv.server.protocols.budgets.answers import AnswerBudget
 from raftkv.server.protocols.client_port import ClientPort, build_health_port
 from raftkv.server.protocols.http.auth import make_authorizer
@@ -79,9 +80,9 @@ class Server:
         self.client_port = self._build_client_port(etcd_server, answer_budget)
         self._health_port = build_health_port(self.view, self.metrics_text, config.limits)
 
-        self._metrics = Metrics(
-            member, self.view, self._usage, self.client_port, None if etcd_server is None else etcd_server.calls
-        )
+        self._queue_gauges = QueueGauges(self.api, self._is_leading)
+        calls = None if etcd_server is None else etcd_server.calls
+        self._metrics = Metrics(member, self.view, self._usage, self.client_port, calls, self._queue_gauges)
         self._compared_limits: LimitsInForce | None = None
         self._upkeep = JobUpkeep(self.api, self._is_leading)
         self._long_ranges = LongRanges(self.api, self._reports.long_ranges_of_others)
@@ -119,6 +120,7 @@ class Server:
         self.view.closing.set()
         member.stop_cluster_search()
         self._upkeep.stop()
+        self._queue_gauges.stop()
         self._long_ranges.stop()
         member.peers.announce_stop()
         member.raft.begin_shutdown()

@@ -120,11 +120,21 @@ def recorded(trouble: str, cluster: Cluster) -> Iterator[Recorder]:
     files = ["prometheus/alerts.yaml"] + ["grafana/raftkv.json"] * (trouble == DASHBOARD_TROUBLE)
     with cluster:
         cluster.start()
+        if trouble == DASHBOARD_TROUBLE:
+            add_work(cluster)
         recorder = Recorder(cluster, used_metrics(*files))
         recorder.scrape(CALM_SCRAPES)
         recorder.mark()
         yield recorder
         recorder.save(RECORDINGS / f"{trouble}.json")
+
+
+def add_work(cluster: Cluster) -> None:
+    """A queued job and a grant of a pool, which stay after the client has ended."""
+    with raftkv.Client(cluster.endpoints) as kv:
+        kv.jobs("train").submit("x")
+    for words in ("create gpus gpu=8", "request gpus gpu=2 --tenant vision --ttl 600"):
+        run_raftkv("--endpoints", ",".join(cluster.endpoints), "pool", *words.split())
 
 
 def cluster_with(**environment: str) -> Cluster:

@@ -2,6 +2,7 @@
 
 import builtins
 import threading
+from datetime import date
 from typing import Callable, Iterable, Iterator, Mapping, Sequence, cast
 
 from raftkv.client.blocking.claims import Hold, WorkQueue
@@ -10,6 +11,7 @@ from raftkv.client.recipes.jobs.bulk import Action
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.jobs.model import Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
+from raftkv.client.recipes.jobs.usage import Usage
 from raftkv.client.recipes.jobs.work_call import StopEvent
 from raftkv.client.recipes.jobs.work_loop import HandlerResult, work
 from raftkv.client.recipes.jobs.workers import Worker
@@ -269,6 +271,14 @@ class Jobs(WorkQueue):
     def reinstate(self, worker: str) -> None:
         """Let the machine of a worker that was set aside claim jobs again, as after its repair."""
         run(self._async.reinstate(worker))
+
+    def usage(self, *, since: date | str | None = None, until: date | str | None = None) -> Sequence[Usage]:
+        """What the ended attempts of this queue have used: rows of `day`, `tenant`, `resource` and `seconds`, sorted.
+
+        `seconds` is amount times seconds times workers. `since` and `until` are the first and the last day in UTC, as
+        dates or as texts such as "2026-01-31"; by default there is no limit. Raises InvalidRequest for other values.
+        """
+        return run(self._async.usage(since=since, until=until))
 
     def is_paused(self) -> bool:
         """Whether the queue is paused."""

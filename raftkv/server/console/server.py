@@ -11,7 +11,7 @@ from aiohttp import web
 from raftkv.errors import InvalidRequest, NoQuorum, RaftKVError
 from raftkv.server.api.local import LocalApi
 from raftkv.server.api.reports import MemberReports
-from raftkv.server.console import cluster, events, jobs, keys, locks, pools, runs
+from raftkv.server.console import cluster, events, job_usage, jobs, keys, locks, pools, runs
 from raftkv.server.console.call import Json, RouteCall
 from raftkv.server.console.files import file_response
 from raftkv.server.console.responses import (
@@ -51,6 +51,7 @@ ROUTES: Final[dict[str, Mapping[str, Route]]] = {
     "queues/*": {"GET": jobs.show_queue},
     "queues/*/jobs": {"GET": jobs.list_},
     "queues/*/jobs/*": {"GET": jobs.show, "POST": jobs.change},
+    "job-usage": {"GET": job_usage.show},
     "pools": {"GET": pools.list_},
     "pools/*": {"GET": pools.show},
     "runs": {"GET": runs.list_},

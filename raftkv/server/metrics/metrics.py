@@ -20,6 +20,7 @@ from raftkv.server.api.usage import ROWS_MAX, Usage
 from raftkv.server.member.member import Member
 from raftkv.server.metrics.etcd_metrics import ETCD_NAMES, add_etcd_metrics, text_of_counters
 from raftkv.server.metrics.scrape import Scrape
+from raftkv.server.metrics.work_metrics import QueueGauges, add_pools
 from raftkv.server.protocols.client_port import ClientPort
 from raftkv.server.protocols.etcd.rpc_stats import CallCounts
 from raftkv.server.raft.state import LEARNER
@@ -31,7 +32,13 @@ class Metrics(Collector):
     """The metrics registry of one member."""
 
     def __init__(
-        self, member: Member, view: MemberStatusView, usage: Usage, port: ClientPort, calls: CallCounts | None
+        self,
+        member: Member,
+        view: MemberStatusView,
+        usage: Usage,
+        port: ClientPort,
+        calls: CallCounts | None,
+        queues: QueueGauges,
     ) -> None:
         """`calls`: those of etcd's API; None if it is not served."""
         self._member = member
@@ -39,6 +46,7 @@ class Metrics(Collector):
         self._usage = usage
         self._port = port
         self._calls = calls
+        self._queues = queues
         self._round_trips: dict[NodeId, Histogram] = {}
         self._registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._registry)
@@ -53,6 +61,7 @@ class Metrics(Collector):
         _add_consensus(scrape, member, view)
         _add_store(scrape, member)
         _add_usage(scrape, member, self._usage)
+        _add_work(scrape, member, self._queues)
         _add_snapshots(scrape, member)
         _add_disk(scrape, member, view)
         _add_clients(scrape, member, self._port)
@@ -178,8 +187,7 @@ def _add_usage(scrape: Scrape, member: Member, usage: Usage) -> None:
     scrape.counter("raftkv_writes_slowed_seconds", text, service.space.slowed_ms / 1000)
     if service.no_store is not None:
         return
-    # /metrics needs no login, and may have a port without TLS. So names are shown only where anybody can read all keys.
-    shows_names = not service.access.is_on and "client" not in member.tls
+    shows_names = _shows_names(member)
     sizes: Counter[tuple[str, str]] = Counter()
     for rank, row in enumerate(usage.prefixes_for_metrics(), 1):
         if row.prefix is None:
@@ -197,6 +205,18 @@ def _add_usage(scrape: Scrape, member: Member, usage: Usage) -> None:
     text = "Writes that the largest writers sent to this member in the last minutes; by rank with users or TLS"
     scrape.gauge("raftkv_writer_bytes_per_second", text, rates, "writer")
     _add_limits(scrape, member, shows_names)
+
+
+def _shows_names(member: Member) -> bool:
+    """/metrics needs no login, and may have a port without TLS. So it has names only if anybody can read all keys."""
+    return not member.service.access.is_on and "client" not in member.tls
+
+
+def _add_work(scrape: Scrape, member: Member, queues: QueueGauges) -> None:
+    if member.service.no_store is None:
+        lines = member.storage.store.pools.requests.lines
+        queues.add_to(scrape, shows_names=_shows_names(member))
+        add_pools(scrape, list(lines.values()) if queues.is_leading() else [], shows_names=_shows_names(member))
 
 
 def _add_limits(scrape: Scrape, member: Member, shows_names: bool) -> None:

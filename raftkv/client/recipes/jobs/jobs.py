@@ -11,6 +11,7 @@ submitting.py writes new jobs, bulk.py changes many at once, and watching.py fol
 import builtins
 import os
 from contextlib import aclosing, suppress
+from datetime import date
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -45,6 +46,7 @@ from raftkv.client.recipes.jobs.reporting import Report, Reporter
 from raftkv.client.recipes.jobs.submitting import Submitter
 from raftkv.client.recipes.jobs.table import Attempt, JobTable
 from raftkv.client.recipes.jobs.upkeep import Upkeep
+from raftkv.client.recipes.jobs.usage import Usage, read_usage
 from raftkv.client.recipes.jobs.watching import changes_of, changes_of_all, wait_for_end
 from raftkv.client.recipes.jobs.work_call import StopEvent, WorkCall, handling_for
 from raftkv.client.recipes.jobs.work_loop import HandlerResult, work_async
@@ -484,6 +486,14 @@ class AsyncJobs(AsyncWorkQueue):
     async def reinstate(self, worker: str) -> None:
         """Let the machine of a worker that was set aside claim jobs again, as after its repair."""
         await self._workers.reinstate(as_text(worker))
+
+    async def usage(self, *, since: date | str | None = None, until: date | str | None = None) -> Sequence[Usage]:
+        """What the ended attempts of this queue have used: rows of `day`, `tenant`, `resource` and `seconds`, sorted.
+
+        `seconds` is amount times seconds times workers. `since` and `until` are the first and the last day in UTC, as
+        dates or as texts such as "2026-01-31"; by default there is no limit. Raises InvalidRequest for other values.
+        """
+        return await read_usage(self.kv, self._prefix, since, until)
 
     async def is_paused(self) -> bool:
         """Whether the queue is paused."""

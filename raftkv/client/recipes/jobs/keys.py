@@ -17,6 +17,7 @@
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 | `back/`, `counted/` | see workers.py and failures.py |
+| `raftkv.usage/` | what the attempts have used, by day and tenant: see usage.py |
 | `raftkv.drained/MACHINE` | the machine starts no job of this queue |
 | `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see fleet/records.py |
 

@@ -12,6 +12,7 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs import usage
 from raftkv.client.recipes.jobs.delays import Placement, entry_name
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
@@ -117,6 +118,7 @@ class _Plan(NamedTuple):
     has_expiry: bool
     timers: _Timers
     afterwards: Sequence[Operation]
+    folds_usage: bool
 
 
 class JobTable(JobReader):
@@ -249,6 +251,10 @@ class JobTable(JobReader):
         timers = _NO_TIMERS
         if _has_times(new) or (old is not None and _has_times(old)):
             timers = await self._plan_timers(old, new, placement, ends_work=ends_work)
+        used: Sequence[Operation] = ()
+        folds_usage = False
+        if old is not None and RUNNING == old.state != new.state and usage.may_count(old):
+            used, folds_usage = usage.record_of(self.prefix, old, new)
         kept_s = new.kept_s
         expiry = await self.expiry_leases.get(kept_s, ends_work=ends_work, order=new.order) if kept_s else 0
         operations = [
@@ -256,6 +262,7 @@ class JobTable(JobReader):
             *self.index(old, new, timers.new, expiry),
             *timers.delay_entries,
             *ends_of_claims,
+            *used,
             *added[:WAITS_AT_ONCE],
             *dropped[:WAITS_AT_ONCE],
             *change.also,
@@ -265,7 +272,8 @@ class JobTable(JobReader):
         elif new.has_ended:
             operations.append(page(self.need_prefix(new.id), limit=1, keys_only=True))
         wakes = new.state == QUEUED or timers.is_delayed or (new.workers > 1 and new.state == RUNNING)
-        return _Plan(new, conditions, operations, ends_work, wakes, bool(expiry), timers, dropped[WAITS_AT_ONCE:])
+        afterwards = dropped[WAITS_AT_ONCE:]
+        return _Plan(new, conditions, operations, ends_work, wakes, bool(expiry), timers, afterwards, folds_usage)
 
     async def _plan_timers(self, old: Job | None, new: Job, placement: Placement, *, ends_work: bool) -> _Timers:
         ended = await self._timers_of(old, new)
@@ -301,6 +309,8 @@ class JobTable(JobReader):
                 await self.tell_waiting(new.id, new.state)
         except RaftKVError:
             pass  # any worker does it later
+        if plan.folds_usage:
+            await usage.fold(self.kv, self.prefix)
         return new.at_revision(revision)
 
     async def confirm_end(self, job_id: str, token: Revision) -> None:

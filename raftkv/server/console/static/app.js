@@ -10,6 +10,7 @@ import { Locks } from "./pages/locks.js";
 import { Login } from "./pages/login.js";
 import { Pools } from "./pages/pools.js";
 import { Queues } from "./pages/queues.js";
+import { Tenants } from "./pages/tenants.js";
 import { Training } from "./pages/training.js";
 
 const CLUSTER_MS = 3000;
@@ -24,6 +25,7 @@ const PAGES = {
   locks: ["Locks", "locks", Locks],
   queues: ["Jobs", "queues", Queues],
   pools: ["Pools", "pools", Pools],
+  usage: ["Usage", "usage", Tenants],
   training: ["Training", "training", Training],
 };
 

@@ -1,0 +1,95 @@
+"""`raftkv usage`: who has used how much of each resource, by tenant or by day."""
+
+import time
+from datetime import date
+from typing import Any, Mapping, Sequence
+
+from raftkv.client.recipes.base.adapter import blocking, run
+from raftkv.client.recipes.base.names import prefix_of
+from raftkv.client.recipes.jobs.usage import day_of
+from raftkv.client.recipes.jobs.usage_report import queues_with_usage, report
+from raftkv_cli.call import Call
+from raftkv_cli.output import readable, write_message
+from raftkv_cli.spec import OneOf, Option, UsageError, Verb, age
+
+HOUR_S = 3600
+DEFAULT_SINCE = "7d"
+NO_TENANT = "(none)"
+
+
+def day(text: str) -> str:
+    """Converts a date, or a duration before now, to its day in UTC."""
+    try:
+        if text.count("-") == 2:
+            return date.fromisoformat(text).isoformat()
+        return day_of(time.time() - age(text)).isoformat()
+    except ValueError:
+        raise ValueError("is not a duration such as 7d, or a date such as 2026-01-31") from None
+
+
+def show(call: Call) -> None:
+    since = date.fromisoformat(call.text("--since", day(DEFAULT_SINCE)))
+    until = date.fromisoformat(call.text("--until")) if "--until" in call.options else None
+    if until is not None and until < since:
+        raise UsageError(f"--until {until} is before the first day, {since}: give an earlier --since")
+    names = call.key("--queue").split(b",") if "--queue" in call.options else []
+    if not all(name.strip() for name in names):
+        raise UsageError("--queue has an empty name: write A,B")
+    kv = blocking(call.client)
+    prefixes = sorted({prefix_of(name.strip()) for name in names}) or run(queues_with_usage(kv))
+    found = run(report(kv, prefixes, since, until, call.text("--resource")))
+    found |= {"until": until and until.isoformat(), "queues": [readable(prefix[:-1]) for prefix in prefixes]}
+    call.show(found, table=by_day(found) if call.text("--by") == "day" else ranking(found))
+    if not found["tenants"] and call.output != "json":
+        write_message("usage", f"nothing was counted since {since}: only ended attempts of jobs with resources count")
+
+
+def ranking(found: Mapping[str, Any]) -> tuple[list[str], list[list[object]]]:
+    resources, tenants = found["resources"], found["tenants"]
+    if not resources:
+        return ["rank", "tenant"], []
+    first = resources[0]
+    total = sum(row["seconds"].get(first, 0) for row in tenants) or 1
+    rows = [
+        [rank, row["tenant"] or NO_TENANT, f"{row['seconds'].get(first, 0) / total:.0%}", *hours(row, resources)]
+        for rank, row in enumerate(tenants, 1)
+    ]
+    return ["rank", "tenant", f"{first} share", *headings(resources)], rows
+
+
+def by_day(found: Mapping[str, Any]) -> tuple[list[str], list[list[object]]]:
+    rows = [[row["day"], row["tenant"] or NO_TENANT, *hours(row, found["resources"])] for row in found["days"]]
+    return ["day", "tenant", *headings(found["resources"])], rows
+
+
+def headings(resources: Sequence[str]) -> list[str]:
+    return [f"{resource} hours" for resource in resources]
+
+
+def hours(row: Mapping[str, Any], resources: Sequence[str]) -> list[str]:
+    """Small amounts keep two digits, so that a short job does not look like none."""
+    values = (row["seconds"].get(resource, 0) / HOUR_S for resource in resources)
+    return [f"{value:.1f}" if value >= 1 else f"{value:.2g}" for value in values]
+
+
+VERB = Verb(
+    description=(
+        "Ranks the tenants by what their jobs have used: amount times hours times workers, for each resource. "
+        "An attempt counts when it has ended. Days are whole days in UTC. JSON has the ranking and the days, in "
+        "seconds.\nFor the space and the writers of the store, see `raftkv doctor --usage`."
+    ),
+    run=show,
+    options=(
+        Option("--since", "the first day: a date, or a duration before now (default: 7d)", "WHEN", convert=day),
+        Option("--until", "the last day, in the same form (default: no limit)", "WHEN", convert=day),
+        Option("--queue", "these job queues (default: all that you may read)", "A,B"),
+        Option("--resource", "show only this resource, and rank by it (default: all; by gpu, or else cpu)", "NAME"),
+        Option("--by", "rows by tenant or by day (default: tenant)", "WHAT", convert=OneOf("tenant", "day")),
+    ),
+    examples=(
+        ("raftkv usage --since 7d", "ranks the tenants of all queues"),
+        ("raftkv usage --queue train --by day", "shows each day of one queue"),
+        ("raftkv usage --since 2026-01-01 --until 2026-01-31 -o json", "prints a month for a script"),
+    ),
+    default_output="table",
+)

@@ -1,0 +1,233 @@
+"""Who used how much: the sums of a queue by day, tenant and resource. They outlive its jobs.
+
+| key below `NAME/raftkv.usage/` | is |
+|---|---|
+| `new/REVISION-HASH` | an attempt that has ended and is not in the sums yet. HASH stands for the id of its job |
+| `day/DATE/HASH` | the sums of one tenant on one day in UTC. HASH stands for the tenant |
+
+The transaction that ends an attempt also writes its record, so each attempt has exactly one. It cannot add to the sums
+itself, because the ends of different jobs would conflict. Now and then, the client that has written a record folds the
+records into the sums: one conditional transaction adds them and deletes them. A reader adds sums and records at one
+revision, so its result does not depend on whether a fold has happened.
+"""
+
+import json
+import math
+from collections import defaultdict
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
+from typing import Any, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
+
+from raftkv.client.recipes.base.adapter import ClientOperations
+from raftkv.client.recipes.base.paging import after, page, read
+from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, RUNNING, Job, shortened
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Delete, Get, ModRevision, Operation, Put
+from raftkv.errors import InvalidRequest, RaftKVError
+from raftkv.wire.commands import prefix_range_end
+
+TABLE: Final = b"raftkv.usage/"
+DAY_S: Final = 86_400
+ATTEMPT_DAYS_MAX: Final = 366
+"""Only the last so many days of an attempt count. That limits the effect of a clock that was never set."""
+RESOURCES_MAX: Final = 32
+"""So many resources of a job count. Its record has to fit into the request that ends the attempt."""
+AMOUNT_MAX: Final = 1e30
+"""A larger amount counts as this one, so that no sum becomes infinite."""
+FOLDED_RECORDS_MAX: Final = 32
+FOLDED_SUMS_MAX: Final = 32
+FOLD_STEPS_MAX: Final = 4
+"""One of 16 records starts a fold of up to so many transactions. So a backlog shrinks faster than it can grow."""
+
+_RECORDS: Final = TABLE + b"new/"
+_SUMS: Final = TABLE + b"day/"
+_EPOCH: Final = date(1970, 1, 1)
+_TIME_MAX_S: Final = (date.max - _EPOCH).days * DAY_S
+_UNDECODABLE: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
+
+
+class Usage(NamedTuple):
+    """How much of one resource the jobs of one tenant have used on one day, as `jobs.usage()` lists it."""
+
+    day: date
+    """In UTC."""
+    tenant: str
+    """The `owner` of the jobs. Empty for jobs without one."""
+    resource: str
+    seconds: float
+    """Amount times seconds times workers: 8 GPUs for a minute are 480."""
+
+
+class _Record(NamedTuple):
+    """An attempt. Its times are seconds since 1970, and its amounts are those of all its workers together."""
+
+    tenant: str
+    begin_s: float
+    end_s: float
+    amounts: Mapping[str, float]
+
+    def days(self) -> Iterator[tuple[date, float, float]]:
+        """Each of its days, with the times at which it begins and ends on that day."""
+        begin_s = self.begin_s
+        while begin_s < self.end_s:
+            number = int(begin_s // DAY_S)
+            end_s = min(self.end_s, (number + 1) * DAY_S)
+            yield _EPOCH + timedelta(number), begin_s, end_s
+            begin_s = end_s
+
+    def used_between(self, begin_s: float, end_s: float) -> dict[str, float]:
+        seconds = round(end_s - begin_s, 3)  # the times of a history have milliseconds
+        return {resource: amount * seconds for resource, amount in self.amounts.items()}
+
+    def pack(self) -> str:
+        return json.dumps(self._asdict())
+
+
+def may_count(job: Job) -> bool:
+    """Whether the current attempt of a running job can have a record. It is false for a plain job, at little cost."""
+    return bool(job.resources or (job.history and "amounts" in job.history[-1]))
+
+
+def record_of(prefix: bytes, old: Job, new: Job) -> tuple[Sequence[Operation], bool]:
+    """What records the attempt that ends with this change, and whether `fold` is due after that."""
+    try:
+        begin = old.history[-1]
+        wanted = begin.get("amounts", old.resources)
+        numbers = [(name, amount) for name, amount in wanted.items() if type(amount) is not str and amount > 0]
+        amounts: dict[str, float] = defaultdict(float)
+        for name, amount in numbers[:RESOURCES_MAX]:
+            amounts[shortened(name, NAME_BYTES_MAX)] += min(amount, AMOUNT_MAX) * old.workers
+        record = _checked(shortened(old.owner, 4 * NAME_BYTES_MAX), begin["when"], new.history[-1]["when"], amounts)
+    except _UNDECODABLE:
+        return (), False  # another program has written the document, and the attempt has to end all the same
+    if begin.get("state") != RUNNING or not amounts or record.begin_s >= record.end_s:
+        return (), False
+    # A job has each revision only once, but the jobs of a batch share it.
+    name = _hash(f"{old.revision}/{old.id}")
+    return [Put(prefix + _RECORDS + b"%d-%s" % (old.revision, name), record.pack())], name.startswith(b"0")
+
+
+async def fold(kv: ClientOperations, prefix: bytes) -> None:
+    """Move some records into the sums. It stops at an error, such as a full cluster: the next fold continues."""
+    start = b""
+    with suppress(RaftKVError):
+        for _ in range(FOLD_STEPS_MAX):
+            (found,) = await read(kv, page(prefix + _RECORDS, start=start, limit=FOLDED_RECORDS_MAX))
+            records = [(entry, record) for entry in found.kvs if (record := _unpack_record(entry)) is not None]
+            if not records and found.more:
+                start = after(found.kvs[-1])
+            elif not records or not await _fold_some(kv, prefix, records):
+                return
+
+
+async def _fold_some(kv: ClientOperations, prefix: bytes, records: Sequence[tuple[KeyValue, _Record]]) -> bool:
+    """Fold as much of these records as one transaction can. False if another client was faster."""
+    added: dict[tuple[date, str], list[dict[str, float]]] = {}
+    operations: list[Operation] = []
+    for entry, record in records:
+        rest = record
+        for day, begin_s, end_s in record.days():
+            if (day, record.tenant) not in added and len(added) == FOLDED_SUMS_MAX:
+                break
+            added.setdefault((day, record.tenant), []).append(record.used_between(begin_s, end_s))
+            rest = record._replace(begin_s=end_s)
+        if rest.begin_s >= rest.end_s:
+            operations.append(Delete(entry.key))
+        elif rest is not record:
+            operations.append(Put(entry.key, rest.pack()))
+    keys = [_sums_key(prefix, day, tenant) for day, tenant in added]
+    conditions = [ModRevision(entry.key) == entry.mod_revision for entry, _ in records]
+    stored = await read(kv, *map(Get, keys)) if keys else []
+    for key, found, ((day, tenant), parts) in zip(keys, stored, added.items(), strict=True):
+        before = [{row.resource: row.seconds for entry in found.kvs for row in _unpack_sums(entry)}]
+        seconds = {
+            resource: math.fsum(part.get(resource, 0.0) for part in before + parts)
+            for resource in sorted({resource for part in before + parts for resource in part})
+        }
+        conditions.append(ModRevision(key) == (found.kvs[0].mod_revision if found.kvs else 0))
+        operations.append(Put(key, json.dumps({"day": day.isoformat(), "tenant": tenant, "seconds": seconds})))
+    return (await kv.txn().if_(*conditions).then(*operations).commit()).succeeded
+
+
+async def read_usage(
+    kv: ClientOperations, prefix: bytes, since: date | str | None = None, until: date | str | None = None
+) -> list[Usage]:
+    """The sums of a queue from the day `since` to the day `until`, sorted. Raises InvalidRequest."""
+    first, last = _as_day("since", since, date.min), _as_day("until", until, date.max)
+    # The records sort behind the sums, so one range has both at one revision.
+    found = await kv.range(prefix + _SUMS + first.isoformat().encode(), prefix_range_end(prefix + _RECORDS))
+    rows: list[Usage] = []
+    for entry in found.kvs:
+        if entry.key.startswith(prefix + _SUMS):
+            rows += _unpack_sums(entry)
+        elif entry.key.startswith(prefix + _RECORDS) and (record := _unpack_record(entry)) is not None:
+            for day, begin_s, end_s in record.days():
+                rows += (Usage(day, record.tenant, *used) for used in record.used_between(begin_s, end_s).items())
+    return summed(row for row in rows if first <= row.day <= last)
+
+
+def summed(rows: Iterable[Usage]) -> list[Usage]:
+    """One row for each day, tenant and resource, sorted."""
+    parts: dict[tuple[date, str, str], list[float]] = defaultdict(list)
+    for row in rows:
+        parts[row.day, row.tenant, row.resource].append(row.seconds)
+    return [Usage(*key, round(math.fsum(seconds), 6)) for key, seconds in sorted(parts.items())]
+
+
+def day_of(time_s: float) -> date:
+    """The day in UTC of a time in seconds since 1970. An earlier time has the first day."""
+    return _EPOCH + timedelta(max(time_s, 0.0) // DAY_S)
+
+
+def _as_day(name: str, day: date | str | None, default: date) -> date:
+    if isinstance(day, datetime):
+        return day.astimezone(UTC).date()
+    if day is None or isinstance(day, date):
+        return day or default
+    try:
+        return date.fromisoformat(day)
+    except (ValueError, TypeError):
+        raise InvalidRequest(f"{name} must be a date, or a text such as '2026-01-31', not {day!r}") from None
+
+
+def _sums_key(prefix: bytes, day: date, tenant: str) -> bytes:
+    return prefix + _SUMS + day.isoformat().encode() + b"/" + _hash(tenant)
+
+
+def _hash(text: str) -> bytes:
+    """A name of a fixed length, so that no id and no tenant makes a key too long, or look like that of a recipe."""
+    from hashlib import blake2b
+
+    return blake2b(text.encode(errors="backslashreplace"), digest_size=10).hexdigest().encode()
+
+
+def _checked(tenant: Any, begin_s: Any, end_s: Any, amounts: Any) -> _Record:
+    """Raises one of _UNDECODABLE."""
+    if not (isinstance(tenant, str) and begin_s >= 0 and 0 <= end_s < _TIME_MAX_S):
+        raise ValueError("not the record of an attempt")
+    return _Record(tenant, max(begin_s, end_s - ATTEMPT_DAYS_MAX * DAY_S), end_s, _numbers(amounts))
+
+
+def _numbers(amounts: Any) -> dict[str, float]:
+    """Raises one of _UNDECODABLE."""
+    if not all(0 <= amount < AMOUNT_MAX**3 for amount in amounts.values()):
+        raise ValueError("not amounts")
+    return {name: float(amount) for name, amount in amounts.items()}
+
+
+def _unpack_record(entry: KeyValue) -> _Record | None:
+    """None if the key holds something else."""
+    try:
+        return _checked(**json.loads(entry.value))
+    except _UNDECODABLE:
+        return None
+
+
+def _unpack_sums(entry: KeyValue) -> list[Usage]:
+    """Nothing if the key holds something else."""
+    try:
+        sums = json.loads(entry.value)
+        day = date.fromisoformat(sums["day"])
+        return [Usage(day, str(sums["tenant"]), *used) for used in _numbers(sums["seconds"]).items()]
+    except _UNDECODABLE:
+        return []

@@ -1,0 +1,27 @@
+"""Who has used how much: the sums of the job queues that the user may read."""
+
+import time
+from typing import Final
+
+from raftkv.client.recipes.jobs.usage import DAY_S, day_of
+from raftkv.client.recipes.jobs.usage_report import report
+from raftkv.errors import InvalidRequest
+from raftkv.server.console.call import Json, RouteCall, may_read
+from raftkv.server.console.catalog import JOBS
+from raftkv.wire.commands import prefix_range_end
+
+DAYS: Final = 7
+DAYS_MAX: Final = 366
+
+
+async def show(call: RouteCall) -> Json:
+    """The ranking of the tenants and the sums of each day, since the day on which it was `days` days ago."""
+    text = call.query.get("days", str(DAYS))
+    if not (text.isascii() and text.isdigit() and len(text) < 10 and int(text) <= DAYS_MAX):
+        raise InvalidRequest(f"days must be a number from 0 to {DAYS_MAX}, not {text!r}")
+    catalog, service, now = call.console.catalog, call.console.api.service, time.time()
+    is_complete = await catalog.open(JOBS)
+    prefixes = (name.prefix for name in catalog.queues(None))
+    readable = (prefix for prefix in prefixes if may_read(service, call.caller, prefix, prefix_range_end(prefix)))
+    found = await report(call.kv, readable, day_of(now - int(text) * DAY_S), day_of(now))
+    return found | {"until": day_of(now).isoformat(), "complete": is_complete}

@@ -1,0 +1,89 @@
+// Who has used how much: a ranking of the tenants, and a chart of the days.
+
+import { html } from "../vendor/htm-preact.js";
+import { useData } from "../api.js";
+import { Empty, Failure, Loading, Meter, Table, raftkv } from "../parts.js";
+import { link } from "../router.js";
+
+const PERIODS = ["7", "30", "90"];
+const DAY_MS = 86_400_000;
+const HOUR_S = 3600;
+const NAMED = 4; // so many tenants have a colour of their own, and the next colour is that of all others
+const COLUMNS_MAX = 6;
+const CHART_HEIGHT = 100;
+
+const large = new Intl.NumberFormat([], { maximumFractionDigits: 1 });
+const small = new Intl.NumberFormat([], { maximumSignificantDigits: 2 });
+const hours = (seconds = 0) => (seconds >= HOUR_S ? large : small).format(seconds / HOUR_S);
+const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+const nameOf = (tenant) => tenant || "(none)";
+const used = (row, resource) => (Object.hasOwn(row.seconds, resource) ? row.seconds[resource] : 0);
+
+export function Tenants({ query }) {
+  const days = PERIODS.includes(query.days) ? query.days : PERIODS[0];
+  const { data, error } = useData(`job-usage?days=${days}`);
+  const resource = data?.resources.includes(query.resource) ? query.resource : data?.resources[0];
+  const tabs = (label, name, values, current, text) => html`<nav class="tabs" aria-label=${label}>${values.map((value) =>
+    html`<a href=${link(["usage"], { ...query, [name]: value })} aria-current=${value === current ? "true" : null}>${text(value)}</a>`)}</nav>`;
+  return html`
+    <h1>Usage</h1>
+    <div class="choices">
+      ${tabs("Period", "days", PERIODS, days, (value) => `${value} days`)}
+      ${resource && tabs("Resource", "resource", data.resources, resource, String)}
+    </div>
+    ${error && html`<${Failure} error=${error} />`}
+    ${resource ? html`<${Report} data=${data} resource=${resource} />`
+      : data?.complete ? html`<${Empty} title="Nothing was counted in these days." command=${raftkv("usage --since 365d")}>
+          An attempt counts when it has ended, if its job names resources or is run by <code>raftkv job work</code>.
+          This command looks further back:<//>`
+      : !error && html`<${Loading} />`}`;
+}
+
+function Report({ data, resource }) {
+  const ranking = data.tenants.toSorted((one, other) => used(other, resource) - used(one, resource))
+    .map((row, index) => ({ ...row, rank: index + 1 }));
+  const total = sum(ranking.map((row) => used(row, resource))) || 1;
+  const resources = [resource, ...data.resources.filter((name) => name !== resource)].slice(0, COLUMNS_MAX);
+  const share = (row) => html`<${Meter} used=${used(row, resource)} capacity=${total}
+    text=${`${Math.round((100 * used(row, resource)) / total)}%`} />`;
+  const columns = [
+    { title: "Tenant", long: true, cell: (row) => `${row.rank}. ${nameOf(row.tenant)}` },
+    { title: `Share of ${resource}`, cell: share },
+    ...resources.map((name) => ({ title: `${name} hours`, number: true, cell: (row) => hours(used(row, name)) })),
+  ];
+  return html`
+    <${Days} data=${data} resource=${resource} ranking=${ranking.filter((row) => used(row, resource))} />
+    <section class="list"><${Table} label="Ranking" columns=${columns} rows=${ranking} id=${(row) => `:${row.tenant}`} /></section>
+    <p class="quiet">Amount times hours times workers, of the attempts that have ended.
+      ${!data.complete && " The member is still looking for queues."}</p>`;
+}
+
+/** A bar for each day, with a part for each of the first tenants. */
+function Days({ data, resource, ranking }) {
+  const named = ranking.slice(0, NAMED).map((row) => row.tenant);
+  const names = [...named.map(nameOf), ...(ranking.length > NAMED ? ["all others"] : [])];
+  const days = new Map();
+  for (let time = Date.parse(data.since); time <= Date.parse(data.until); time += DAY_MS) {
+    days.set(new Date(time).toISOString().slice(0, 10), names.map(() => 0));
+  }
+  for (const row of data.days.filter((each) => used(each, resource))) {
+    days.get(row.day)[named.includes(row.tenant) ? named.indexOf(row.tenant) : NAMED] += used(row, resource);
+  }
+  const most = Math.max(...[...days.values()].map(sum)) || 1;
+  const height = (seconds) => (CHART_HEIGHT * seconds) / most;
+  const title = `${resource} hours by day (UTC)`;
+  const totals = [...days].map(([day, parts]) => `${day} ${hours(sum(parts))}`);
+  return html`<section class="charts days"><figure>
+    <figcaption>${title}<span>highest: ${hours(most)}</span></figcaption>
+    <ul class="legend">${names.map((name, number) => html`<li>
+      <svg viewBox="0 0 18 4" aria-hidden="true" class="part-${number}"><rect width="18" height="4" /></svg>${name}</li>`)}</ul>
+    <svg class="plot" viewBox="0 0 ${days.size} ${CHART_HEIGHT}" preserveAspectRatio="none" role="img"
+      aria-label=${`${title}: ${totals.join(", ")}`}>
+      ${[...days].flatMap(([day, parts], place) => parts.map((seconds, number) => seconds > 0 && html`
+        <rect class="part-${number}" x=${place + 0.1} width="0.8" height=${height(seconds)}
+          y=${CHART_HEIGHT - height(sum(parts.slice(0, number + 1)))}>
+          <title>${day}, ${names[number]}: ${hours(seconds)}</title></rect>`))}
+    </svg>
+    <p class="ends"><span>${data.since}</span><span>${data.until}</span></p>
+  </figure></section>`;
+}
