@@ -44,6 +44,7 @@ ROWS: dict[str, tuple[Needs, str]] = {
     "queue claim": (KEYS, "a/queue"),
     "queue failed": (KEYS, "a/queue"),
     "queue retry": (KEYS, "a/queue 0000000000/00000000000000009999"),
+    "usage": (KEYS, "--queue a/jobs"),
     "counter": (KEYS, "a/counter 1"),
     "pool create": (KEYS, "mine gpu=1"),
     "pool set": (KEYS, "mine gpu=2"),

@@ -118,10 +118,10 @@ class Recorder:
 def recorded(trouble: str, cluster: Cluster) -> Iterator[Recorder]:
     """The calm part, then the trouble, which the caller makes; saved in the end."""
     files = ["prometheus/alerts.yaml"] + ["grafana/raftkv.json"] * (trouble == DASHBOARD_TROUBLE)
-    with cluster:
+    with cluster, ExitStack() as stack:
         cluster.start()
         if trouble == DASHBOARD_TROUBLE:
-            add_work(cluster)
+            stack.enter_context(with_work(cluster))
         recorder = Recorder(cluster, used_metrics(*files))
         recorder.scrape(CALM_SCRAPES)
         recorder.mark()
@@ -129,12 +129,14 @@ def recorded(trouble: str, cluster: Cluster) -> Iterator[Recorder]:
         recorder.save(RECORDINGS / f"{trouble}.json")
 
 
-def add_work(cluster: Cluster) -> None:
-    """A queued job and a grant of a pool, which stay after the client has ended."""
+@contextmanager
+def with_work(cluster: Cluster) -> Iterator[None]:
+    """A queued job and a grant of a pool, for the panels of the dashboard."""
     with raftkv.Client(cluster.endpoints) as kv:
         kv.jobs("train").submit("x")
-    for words in ("create gpus gpu=8", "request gpus gpu=2 --tenant vision --ttl 600"):
-        run_raftkv("--endpoints", ",".join(cluster.endpoints), "pool", *words.split())
+        kv.pool("gpus").create({"gpu": 8})
+        with kv.pool("gpus").acquire({"gpu": 2}, tenant="vision", ttl=600):
+            yield
 
 
 def cluster_with(**environment: str) -> Cluster:

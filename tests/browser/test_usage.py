@@ -1,0 +1,40 @@
+"""Who used how much, on the console's page and on the command line, from one real cluster."""
+
+import json
+import re
+from dataclasses import replace
+
+import pytest
+from playwright.sync_api import expect
+
+import raftkv
+from raftkv.client.recipes.base.adapter import run
+from raftkv_jepsen.machines.process import run_raftkv
+from tests.browser.test_console import HOSTILE
+
+pytestmark = pytest.mark.browser
+
+HOURS = {"vision": 120, "speech": 60, "search": 30, HOSTILE[0]: 20, "": 10, "ads": 5}
+
+
+def test_the_ranking_and_the_chart(cluster, open_page):
+    with raftkv.Client(cluster.endpoints) as kv:
+        for number, (tenant, hours) in enumerate(HOURS.items()):
+            jobs = kv.jobs(f"queue{number % 2}")
+            job = jobs.submit("x", resources={"gpu": 2, "cpu": 1 + 20 * number})
+            begun = replace(job, tenant=tenant).begun(["w"], "w")
+            ended = begun.succeeded("w", "")
+            begun.history[-1]["when"] = ended.history[-1]["when"] - hours * 3600
+            table = jobs._async._table
+            run(table.write(run(table.write(job, begun)), ended))
+    printed = run_raftkv("usage", "--since", "7d", "-o", "json", "--endpoints", cluster.endpoints)
+    ranking = [(row["tenant"], round(row["seconds"]["gpu"] / 7200)) for row in json.loads(printed.stdout)["tenants"]]
+    assert ranking == list(HOURS.items())
+
+    page = open_page(cluster.nodes[0], "#/usage")
+    rows = page.get_by_role("table", name="Ranking").locator("tbody tr")
+    expect(rows.first).to_contain_text(re.compile(r"1\. vision\s*49%\s*240\s*120"))
+    expect(rows.nth(3)).to_contain_text(HOSTILE[0])
+    expect(page.get_by_role("img", name=re.compile("^gpu hours by day"))).to_be_visible()
+    page.get_by_role("link", name="cpu", exact=True).click()
+    expect(rows.first).to_contain_text("1. speech")
