@@ -7,14 +7,13 @@ import pytest
 
 import raftkv
 from raftkv.client.recipes.jobs.usage_report import queues_with_usage
-from tests.unit.server.metrics.test_metrics import server  # noqa: F401
-from tests.unit.server.metrics.test_work_metrics import endpoint_of
+from raftkv_jepsen.testbed import LOGINS
 
 pytestmark = pytest.mark.integration
 
 
-async def test_the_rights_of_one_prefix_are_enough(server):  # noqa: F811
-    endpoint = endpoint_of(server)
+async def test_the_rights_of_one_prefix_are_enough(make_cluster):
+    endpoint = make_cluster(size=1, environment=LOGINS).start().endpoints
     async with raftkv.AsyncClient(endpoint) as kv:
         for user in ("root", "ann"):
             await kv.user_add(user, "secret")

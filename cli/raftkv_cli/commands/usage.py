@@ -84,7 +84,7 @@ VERB = Verb(
         Option("--until", "the last day, in the same form (default: no limit)", "WHEN", convert=day),
         Option("--queue", "these job queues (default: all that you may read)", "A,B"),
         Option("--resource", "show only this resource, and rank by it (default: all; by gpu, or else cpu)", "NAME"),
-        Option("--by", "rows by tenant or by day (default: tenant)", "WHAT", convert=OneOf("tenant", "day")),
+        Option("--by", "rows by tenant or by day (default: tenant)", "tenant|day", convert=OneOf("tenant", "day")),
     ),
     examples=(
         ("raftkv usage --since 7d", "ranks the tenants of all queues"),
