@@ -12,6 +12,7 @@ import { Pools } from "./pages/pools.js";
 import { Queues } from "./pages/queues.js";
 import { Tenants } from "./pages/tenants.js";
 import { Training } from "./pages/training.js";
+import { Workers } from "./pages/workers.js";
 
 const CLUSTER_MS = 3000;
 const HIDDEN_CLUSTER_MS = 60_000;
@@ -24,6 +25,7 @@ const PAGES = {
   keys: ["Keys", "keys", Keys],
   locks: ["Locks", "locks", Locks],
   queues: ["Jobs", "queues", Queues],
+  workers: ["Workers", "workers", Workers],
   pools: ["Pools", "pools", Pools],
   usage: ["Usage", "usage", Tenants],
   training: ["Training", "training", Training],
