@@ -128,6 +128,7 @@ def jobs(kv: Client, name: str) -> None:
         work.drain("machine")
         work.wait_drained("machine", 5)
         work.reinstate("machine")
+        work.usage()
 
 
 def pool_settings(kv: Client, name: str) -> None:

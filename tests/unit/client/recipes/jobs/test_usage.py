@@ -15,6 +15,7 @@ from raftkv.errors import InvalidRequest, RaftKVError
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
 from tests.unit.client.recipes.faults import TTL_S, Fault, at_each_request
+from tests.unit.client.recipes.jobs.fleet.simulated import in_virtual_time
 
 DAY = date(2023, 11, 14)
 UNTIL_MIDNIGHT_S = 6400
@@ -161,3 +162,13 @@ async def test_the_report_ranks_the_tenants_of_all_queues(kv, cluster, monkeypat
         {"tenant": "bob", "seconds": {"gpu": pytest.approx(10, abs=0.1)}},
         {"tenant": "ann", "seconds": {"gpu": pytest.approx(6, abs=0.1)}},
     ]
+
+
+@in_virtual_time
+async def test_a_machine_counts_a_core_by_default_and_whole_gpus(site):
+    await site.jobs.submit("10", tenant="ann")
+    await site.jobs.submit("10", tenant="bob", resources={"gpu": 1.5})
+    site.add("m", {"cpu": 4, "gpu": 4})
+    await asyncio.sleep(15)
+    found = {(row.tenant, row.resource): row.seconds for row in await site.jobs.usage()}
+    assert found == pytest.approx({("ann", "cpu"): 10, ("bob", "gpu"): 20}, abs=0.5)
