@@ -118,13 +118,25 @@ class Recorder:
 def recorded(trouble: str, cluster: Cluster) -> Iterator[Recorder]:
     """The calm part, then the trouble, which the caller makes; saved in the end."""
     files = ["prometheus/alerts.yaml"] + ["grafana/raftkv.json"] * (trouble == DASHBOARD_TROUBLE)
-    with cluster:
+    with cluster, ExitStack() as stack:
         cluster.start()
+        if trouble == DASHBOARD_TROUBLE:
+            stack.enter_context(with_work(cluster))
         recorder = Recorder(cluster, used_metrics(*files))
         recorder.scrape(CALM_SCRAPES)
         recorder.mark()
         yield recorder
         recorder.save(RECORDINGS / f"{trouble}.json")
+
+
+@contextmanager
+def with_work(cluster: Cluster) -> Iterator[None]:
+    """A queued job and a grant of a pool, for the panels of the dashboard."""
+    with raftkv.Client(cluster.endpoints) as kv:
+        kv.jobs("train").submit("x")
+        kv.pool("gpus").create({"gpu": 8})
+        with kv.pool("gpus").acquire({"gpu": 2}, tenant="vision", ttl=600):
+            yield
 
 
 def cluster_with(**environment: str) -> Cluster:
