@@ -15,7 +15,7 @@ from typing import Any
 from raftkv import Client, NewJob
 from raftkv.client.blocking.jobs import JobClaim, Jobs
 from raftkv.client.recipes.base.outages import is_temporary
-from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.jobs.model import NAME_BYTES_MAX, Job
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, RaftKVError
 from raftkv_cli import exit_codes
 from raftkv_cli.call import Call
@@ -124,10 +124,10 @@ def duration(text: str) -> float:
     return seconds
 
 
-def not_empty(text: str) -> str:
-    """An empty name is usually an unset variable."""
-    if not text:
-        raise ValueError("is empty")
+def short_name(text: str) -> str:
+    """Converts the name of an owner or a class. An empty one is usually an unset variable."""
+    if not text.isprintable() or not 0 < len(text.encode()) <= NAME_BYTES_MAX:
+        raise ValueError(f"is not a name of 1 to {NAME_BYTES_MAX} bytes of printable text")
     return text
 
 
@@ -567,10 +567,10 @@ VERB = Verb(
             "--tenant",
             "submit: the owner of the job; with users, the user (default) or one of its roles",
             "NAME",
-            convert=not_empty,
+            convert=short_name,
         ),
-        Option("--class", "submit: the job's priority class in the pool of its worker", "NAME", convert=not_empty),
-        Option("--owner", "list, cancel, release, retry, remove: all jobs of this owner", "NAME", convert=not_empty),
+        Option("--class", "submit: the job's priority class in the pool of its worker", "NAME", convert=short_name),
+        Option("--owner", "list, cancel, release, retry, remove: all jobs of this owner", "NAME", convert=short_name),
         Option("--reason", "drain: why; `workers` and the console show it", "TEXT"),
         Option("--hold", "submit: keep the job on hold until `release ID`"),
         duration_option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d"),
