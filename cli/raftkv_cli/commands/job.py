@@ -54,6 +54,7 @@ DURATIONS = ("--run-limit", "--progress-limit", "--pause", "--every", "--keep", 
 PRIORITY = integer_at_least(-(10**9), 10**9)
 TTL = ttl_option("the claim expires without a heartbeat, or after this process fails").of("claim")
 GRACE = grace_option("the claim is lost").of("claim")
+PATH_BYTES_MAX = 4096
 RESULT_BYTES_MAX = 1024 * 1024
 STATES = ("submitted", "queued", "running", "succeeded", "failed", "cancelled", "timed_out")
 
@@ -108,8 +109,8 @@ def variable(text: str) -> tuple[str, str]:
 
 def directory(text: str) -> str:
     """A relative path begins where the job is submitted, and ~ is the home directory of the worker."""
-    if not text:
-        raise ValueError("is empty")
+    if not text.isprintable() or not 0 < len(text.encode()) <= PATH_BYTES_MAX:
+        raise ValueError(f"is not a path of 1 to {PATH_BYTES_MAX} bytes of printable text")
     return text if text.startswith("~") else os.path.abspath(text)
 
 

@@ -42,7 +42,9 @@ def test_an_argument_too_few(bad_usage, name):
 
 NONSENSE = ["", "-1e999", "nan", "two\nlines", "\udcff", "1" * 5000]
 FINE = {("put", "--lease", "-1e999"), ("dev", "--cluster-name", "nan")}  # a hexadecimal number, a name
-FINE |= {("job", option, name) for option in ("--tenant", "--class", "--owner") for name in ("-1e999", "nan")}
+FINE |= {
+    ("job", option, name) for option in ("--tenant", "--class", "--owner", "--directory") for name in ("-1e999", "nan")
+}
 
 
 @pytest.mark.parametrize("name", sorted({name for name, _ in VALUED}))
