@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from raftkv.client.recipes.jobs.jobs import AsyncJobs as AsyncJobs
     from raftkv.client.recipes.jobs.model import Job as Job
     from raftkv.client.recipes.jobs.options import NewJob as NewJob
+    from raftkv.client.recipes.jobs.progress import JobSummary as JobSummary
     from raftkv.client.recipes.lock import AsyncLock as AsyncLock
     from raftkv.client.recipes.lock import Holder as Holder
     from raftkv.client.recipes.pool import AsyncGrant as AsyncGrant
@@ -109,6 +110,7 @@ _NAMES = {
     "client.recipes.jobs.jobs": "AsyncJobClaim AsyncJobs",
     "client.recipes.jobs.model": "Job",
     "client.recipes.jobs.options": "NewJob",
+    "client.recipes.jobs.progress": "JobSummary",
     "client.recipes.lock": "AsyncLock Holder",
     "client.recipes.pool": "AsyncGrant AsyncPool",
     "client.recipes.queue": "AsyncClaim AsyncQueue Item",
@@ -154,6 +156,7 @@ __all__ = [
     "connect",
     "Client",
     "AsyncClient",
+    "JobSummary",
     "NewJob",
     "KeyValue",
     "PutResult",

@@ -17,7 +17,7 @@ from raftkv.client.blocking.jobs import JobClaim, Jobs
 from raftkv.client.recipes.base.outages import is_temporary
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, RaftKVError
-from raftkv_cli import exit_codes
+from raftkv_cli import exit_codes, sweep
 from raftkv_cli.call import Call
 from raftkv_cli.client_log import warnings_on_stderr
 from raftkv_cli.held_command import Outcome, data_variables, is_runnable
@@ -32,7 +32,16 @@ from raftkv_cli.holding import (
 )
 from raftkv_cli.input import read_text
 from raftkv_cli.local_time import local_time
-from raftkv_cli.output import at_once, clock, shortened, write_json, write_line, write_message, write_table
+from raftkv_cli.output import (
+    at_once,
+    clock,
+    shortened,
+    terminal_width,
+    write_json,
+    write_line,
+    write_message,
+    write_table,
+)
 from raftkv_cli.signals import while_output_is_read
 from raftkv_cli.spec import (
     Action,
@@ -72,7 +81,17 @@ def jobs_of(call: Call, lease: BareLease | None = None) -> Jobs:
 
 
 def labels(call: Call) -> dict[str, str] | None:
-    return named_values(call, "--label") if "--label" in call.options else None
+    found = labels_in(call, "--label")
+    if "--sweep" not in call.options:
+        return found
+    name = call.text("--sweep")
+    if not name or "/" in name or "," in name or (found or {}).get("sweep", name) != name:
+        raise UsageError("--sweep needs a name without / and comma, and sets the label sweep itself")
+    return {**(found or {}), "sweep": name}
+
+
+def labels_in(call: Call, option: str) -> dict[str, str] | None:
+    return named_values(call, option) if option in call.options else None
 
 
 def resources(call: Call) -> dict[str, object]:
@@ -121,8 +140,14 @@ def bytes_of(text: str) -> bytes:
 
 
 def payloads_of(call: Call) -> list[str]:
-    """PAYLOAD, the words after -- as a line for the shell, or each line of standard input. Raises UsageError."""
+    """PAYLOAD, the words after -- as a line for the shell, or each line of a file. Raises UsageError."""
     words = [call.arguments["PAYLOAD"], *call.rest] if "PAYLOAD" in call.arguments else [*call.rest]
+    if "--sweep" in call.options:
+        if call.rest:
+            raise UsageError("--sweep reads the payloads from a file or from standard input, and takes no COMMAND")
+        if not (commands := sweep.commands_in(read_text(words[0] if words else "-"))):
+            raise Failed("the sweep has no job: all lines are empty or begin with #")
+        return commands
     if call.flag("--lines"):
         if words not in ([], ["-"]):
             raise UsageError("--lines reads the payloads from standard input, and takes no PAYLOAD")
@@ -136,7 +161,9 @@ def payloads_of(call: Call) -> list[str]:
 
 def submit(call: Call) -> None:
     call.at_most_one("--after", "--at")
-    payloads, job_id = payloads_of(call), call.text("--id")
+    call.at_most_one("--sweep", "--id")
+    call.at_most_one("--sweep", "--lines")
+    payloads, job_id, name = payloads_of(call), call.text("--id"), call.text("--sweep")
     options: dict[str, Any] = {
         "priority": call.number("--priority"),
         "attempts": call.number("--attempts", 3),
@@ -147,39 +174,53 @@ def submit(call: Call) -> None:
         "retry_timed_out": call.flag("--retry-timed-out"),
         "needs": call.parts("--needs"),
         "follows": call.parts("--follows"),
+        "needs_labels": labels_in(call, "--needs-label"),
+        "follows_labels": labels_in(call, "--follows-label"),
+        "max_failures": call.number("--max-failures"),
         "after": max(call.seconds("--at") - time(), 0.0) or call.seconds("--after"),
         **{name.strip("-").replace("-", "_"): call.seconds(name) for name in DURATIONS},
     }
-    new = [
-        NewJob(payload, job_id=f"{job_id}.{number}" if job_id and call.flag("--lines") else job_id, **options)
-        for number, payload in enumerate(payloads, 1)
-    ]
+    numbered = [f"{job_id}.{n}" if job_id and call.flag("--lines") else job_id for n in range(1, len(payloads) + 1)]
+    ids = sweep.job_ids(name, payloads) if name else numbered
+    new = [NewJob(payload, job_id=each, **options) for payload, each in zip(payloads, ids, strict=True)]
     try:
         found = jobs_of(call).submit_all(new)
     except RaftKVError as error:
         if call.output != "json":  # a script has to know which lines need not be submitted again
             for submitted in error.details.get("submitted", ()):
                 write_line(submitted)
-        if error.may_have_happened and not job_id and len(new) > 1:
+        if error.may_have_happened and not (job_id or name) and len(new) > 1:
             write_message("job", "further lines may have been submitted; with --id, a repetition doubles none")
         raise
+    if name and (ended := [job.state for job in found if job.has_ended]):
+        again = "" if {*ended} == {"succeeded"} else f"; {run_again(call, '--sweep', name)}"
+        write_message("job", f"{len(ended)} of the {len(found)} jobs have already ended, and stay so{again}")
     for job in found:
-        if job.has_ended:
+        if job.has_ended and not name:
             again = "" if job.state == "succeeded" else f"; {run_again(call, job.id)}"
             write_message("job", f"job {job.id} has already ended ({job.state}): nothing was submitted{again}")
         if call.output != "json":
             write_line(job.id)
     if call.output == "json":
-        write_json([asdict(job) for job in found] if call.flag("--lines") else asdict(found[0]))
+        write_json([asdict(job) for job in found] if call.flag("--lines") or name else asdict(found[0]))
 
 
-def run_again(call: Call, job_id: str) -> str:
+def run_again(call: Call, *which: str) -> str:
     """The command line for that, for messages."""
     queue = ["--queue", call.text("--queue")] if "--queue" in call.options else []
-    return f"`{shlex.join(['raftkv', 'job', 'retry', job_id, *queue])}` runs it again"
+    what = "it" if len(which) == 1 else "those without success"
+    return f"`{shlex.join(['raftkv', 'job', 'retry', *which, *queue])}` runs {what} again"
 
 
 def list_(call: Call) -> None:
+    if call.flag("--summary"):
+        call.at_most_one("--summary", "--state")
+        call.at_most_one("--summary", "--limit")
+        summary = jobs_of(call).summary(labels=labels(call))
+        call.show(
+            sweep.summary_document(summary), (sweep.with_bar if terminal_width() else sweep.summary_line)(summary)
+        )
+        return
     found = jobs_of(call).list(state=call.options.get("--state"), labels=labels(call), limit=call.number("--limit"))
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
     call.show(map(asdict, found), table=(headings, map(table_row, found)))
@@ -339,7 +380,7 @@ def nack(call: Call) -> None:
 
 def change(call: Call) -> int:
     """cancel, release, retry or remove: one job, or all with --state and --label. Exit code 3 if there is none."""
-    action, chosen_by = call.arguments["ACTION"], {"--state", "--label"} & call.options.keys()
+    action, chosen_by = call.arguments["ACTION"], {"--state", "--label", "--sweep"} & call.options.keys()
     if bool(chosen_by) == ("ID" in call.arguments):
         raise UsageError(f"{action} needs either ID, or --state or --label for all such jobs")
     if chosen_by:
@@ -402,6 +443,10 @@ def watch(call: Call) -> None:
 def wait(call: Call) -> None:
     """Waits for the end of a job. Raises Failed unless it has succeeded, and JobNotFound if it was removed before."""
     call.opened.enter_context(warnings_on_stderr(call.verb))
+    if bool(chosen := labels(call)) == ("ID" in call.arguments):
+        raise UsageError("wait needs either ID, or --sweep or --label for all such jobs")
+    if chosen:
+        return wait_all(call, chosen)
     try:
         job = jobs_of(call).wait(call.arguments["ID"])
     except JobState as error:
@@ -411,18 +456,36 @@ def wait(call: Call) -> None:
         raise Failed(f"job {job.id} is {job.state}" + (f": {job.error}" if job.error else ""))
 
 
+def wait_all(call: Call, chosen: dict[str, str]) -> None:
+    """Raises Failed unless all jobs with these labels have succeeded, and JobNotFound if there is none."""
+    with sweep.ProgressReport() as report:
+        summary = jobs_of(call).wait_all(labels=chosen, on_progress=report.show)
+    call.show(sweep.summary_document(summary), sweep.summary_line(summary))
+    if summary.has_succeeded:
+        return
+    why = [f"{summary.total - summary.succeeded} of {summary.total} jobs have not succeeded"]
+    if summary.blocked:
+        why.append(f"{summary.blocked} cannot start, because a job that they need has ended without success")
+    if summary.unknown:
+        why.append(f"{summary.unknown} were removed during an outage, so their end is not known")
+    if summary.failed or summary.timed_out or summary.cancelled:
+        why.append(run_again(call, "--label", ",".join(f"{name}={text}" for name, text in chosen.items())))
+    raise Failed("; ".join(why))
+
+
 ACTIONS = {
     "submit": Action(
         submit,
         (),
         ("PAYLOAD",),
         options=(
+            *("--sweep", "--needs-label", "--follows-label", "--max-failures"),
             *("--id", "--priority", "--attempts", "--workers", "--label", "--hold"),
             *("--after", "--at", "--needs", "--follows", "--lines", "--retry-timed-out", "--resources", *DURATIONS),
         ),
         command=True,
     ),
-    "list": Action(list_, options=("--state", "--label", "--limit")),
+    "list": Action(list_, options=("--state", "--label", "--sweep", "--limit", "--summary")),
     "show": Action(show, ("ID",)),
     "claim": Action(
         claim, options=("--wait", CONFLICT.name, "--ttl", "--grace", LEFTOVERS.name, "--resources"), command=True
@@ -432,7 +495,7 @@ ACTIONS = {
     "fail": Action(fail, ("ID", "TOKEN"), ("ERROR",), options=("--no-retry",)),
     "nack": Action(nack, ("ID", "TOKEN"), options=("--delay",)),
     **{
-        name: Action(change, (), ("ID",), options=("--state", "--label"))
+        name: Action(change, (), ("ID",), options=("--state", "--label", "--sweep"))
         for name in ("cancel", "release", "retry", "remove")
     },
     "prioritize": Action(prioritize, ("ID", "PRIORITY")),
@@ -441,7 +504,7 @@ ACTIONS = {
     "workers": Action(workers),
     "reinstate": Action(reinstate, ("WORKER",)),
     "watch": Action(watch, (), ("ID",)),
-    "wait": Action(wait, ("ID",)),
+    "wait": Action(wait, (), ("ID",), options=("--label", "--sweep")),
 }
 
 VERB = Verb(
@@ -457,7 +520,8 @@ VERB = Verb(
         "claim without COMMAND prints ID TOKEN PAYLOAD. "
         "Then run heartbeat ID TOKEN at least once per --ttl, and finally complete ID TOKEN or fail ID TOKEN. "
         "An outdated token is refused. wait ID waits for the end of a job, and prints its result; exit code 1: "
-        "it has not succeeded. pause starts no more jobs of the queue until resume. workers lists the workers, and "
+        "it has not succeeded. wait --sweep and wait --label do so for all such jobs, and show the progress. "
+        "pause starts no more jobs of the queue until resume. workers lists the workers, and "
         "which machines are set aside because jobs have failed there and then succeeded elsewhere; "
         "reinstate WORKER gives one jobs again."
     ),
@@ -509,9 +573,28 @@ VERB = Verb(
         Option("--lines", "submit: submit a job for each line of standard input; --id ID names them ID.1, ID.2 ..."),
         Option(
             "--label",
-            "submit: labels of the job; list, cancel, release, retry, remove: all jobs with these labels",
+            "submit: labels of the job; list, cancel, release, retry, remove, wait: all jobs with these labels",
             "NAME=VALUE,...",
         ),
+        Option(
+            "--sweep",
+            "submit: a job with the label sweep=NAME for each line of the file PAYLOAD or of standard input, unless "
+            "it exists; others: as --label sweep=NAME",
+            "NAME",
+        ),
+        Option("--summary", "list: print only how many jobs are in each state"),
+        Option(
+            "--max-failures",
+            "submit: when so many jobs with the same labels have failed, cancel those that wait (default: no limit)",
+            "NUMBER",
+            convert=integer_at_least(1),
+        ),
+        Option(
+            "--needs-label",
+            "submit: queue the job when all jobs that have these labels now have succeeded",
+            "NAME=VALUE,...",
+        ),
+        Option("--follows-label", "submit: as --needs-label, but they may also end without success", "NAME=VALUE,..."),
         Option("--hold", "submit: keep the job on hold until `release ID`"),
         duration_option("--after", "submit: queue the job after this time, as 90, 10m, 2h or 7d"),
         Option(
@@ -557,7 +640,8 @@ VERB = Verb(
         ("raftkv job claim -- sh -c '. \"$RAFTKV_JOB_FILE\"'", "runs the next job, a line for the shell"),
         ("raftkv job submit merge --needs a,b,c --pause 1m", "runs when a, b and c have succeeded"),
         ("raftkv job submit train --resources gpu=a100 --run-limit 2h --retry-timed-out", "for workers that have one"),
-        ("raftkv job submit --lines --label run=7 < commands.txt", "a job for each line"),
+        ("raftkv job submit --sweep lr commands.txt --max-failures 10", "a job for each line"),
+        ("raftkv job wait --sweep lr", "shows the progress; exit code 0 if all have succeeded"),
         ("raftkv job retry --state failed --label run=7", "runs all of them again that have failed"),
         ("raftkv job watch 1f00c0de", "prints each change until the job has ended"),
         ("raftkv job wait merge && ./deploy.sh", "only if the job has succeeded"),

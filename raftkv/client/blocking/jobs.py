@@ -10,6 +10,7 @@ from raftkv.client.recipes.jobs.bulk import Action
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.jobs.model import Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
+from raftkv.client.recipes.jobs.progress import JobSummary
 from raftkv.client.recipes.jobs.work_call import StopEvent
 from raftkv.client.recipes.jobs.work_loop import HandlerResult, work
 from raftkv.client.recipes.jobs.workers import Worker
@@ -128,6 +129,9 @@ class Jobs(WorkQueue):
         every: float = 0.0,
         needs: Sequence[str] = (),
         follows: Sequence[str] = (),
+        needs_labels: Mapping[str, str] | None = None,
+        follows_labels: Mapping[str, str] | None = None,
+        max_failures: int = 0,
         pause: float = 0.0,
         keep: float = 0.0,
         keep_failed: float = 0.0,
@@ -140,7 +144,7 @@ class Jobs(WorkQueue):
         `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.json()`.
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
         options. Raises InvalidRequest, also when another job has that id or `needs` names a recurring job, or
-        JobNotFound when there is no job with an id in `needs` or `follows`.
+        JobNotFound when there is no job with an id in `needs` or `follows`, or with the labels to wait for.
         """
         return run(
             self._async.submit(
@@ -156,6 +160,9 @@ class Jobs(WorkQueue):
                 every=every,
                 needs=needs,
                 follows=follows,
+                needs_labels=needs_labels,
+                follows_labels=follows_labels,
+                max_failures=max_failures,
                 pause=pause,
                 keep=keep,
                 keep_failed=keep_failed,
@@ -237,6 +244,7 @@ class Jobs(WorkQueue):
         """Cancel, release, retry or remove all jobs in `state` and with all of `labels` for which that is possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
+        A retry starts the count for `max_failures` again.
         Returns their ids, in the order of submission. Raises InvalidRequest, also without `state` and `labels`.
         """
         return run(self._async.change_all(action, state=state, labels=labels))
@@ -289,6 +297,21 @@ class Jobs(WorkQueue):
         without success. `details["needed"]` is the id of that job.
         """
         return run(self._async.wait(job_id))
+
+    def summary(self, *, labels: Mapping[str, str] | None = None) -> JobSummary:
+        """How many jobs are in each state, of those with all of `labels` or of the whole queue. It reads all jobs."""
+        return run(self._async.summary(labels=labels))
+
+    def wait_all(
+        self, *, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None = None
+    ) -> JobSummary:
+        """Wait through any outage until each job with all of `labels` has ended or cannot start, and count them.
+
+        `has_succeeded` of the result says whether all have succeeded. Jobs that are submitted or removed meanwhile
+        count, too. `on_progress`, a plain function, is called with the summary at the start and after each change.
+        Raises JobNotFound when no job has these labels, or InvalidRequest without labels.
+        """
+        return run(self._async.wait_all(labels=labels, on_progress=on_progress))
 
     def claim(self, timeout: float | None = None) -> JobClaim:
         """Claim the next job and wait until it starts, for `timeout` seconds at most (None: no limit; 0: do not wait).

@@ -43,7 +43,9 @@ _WORKER: Final = re.compile(rb"(.+?)/(?:c/[^/]+|idle)", re.DOTALL)
 _QUEUE_KEYS: Final = (b"/bell", b"/n")
 # The tables of a queue that can have a key for each job or item, by the shape of these keys (client/recipes/queue.py
 # and jobs/keys.py).
-_LARGE_TABLE: Final = re.compile(rb"/[dj]/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)|/e/raftkv\.")
+_LARGE_TABLE: Final = re.compile(
+    rb"/[dj]/(?=[^/]+\Z)|/[iqs]/(?=\d+/)|/is/(?=[a-z_]+/\d+/)|/e/raftkv\.|/raftkv\.(?:awaited|failed)/"
+)
 _TRAINING_PREFIXES: Final = (b"rdzv/", b"rdzv-state/", b"rdzv-closed/")
 _NO_NAMES: Final = (POOLS_PREFIX, *_TRAINING_PREFIXES)
 

@@ -5,9 +5,11 @@ from typing import AsyncIterator, Callable, Final, Literal, Mapping, Sequence
 
 from raftkv.client.recipes.base.paging import page, ranges_of
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, retried
+from raftkv.client.recipes.jobs.failure_count import counted_prefix, sweep_name
 from raftkv.client.recipes.jobs.model import QUEUED, RETRIED, RUNNING, SUBMITTED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.table import BATCH_JOBS_MAX, Change, JobTable, batches
 from raftkv.client.results import TxnResult
+from raftkv.client.sansio.txn import Compare
 from raftkv.errors import JobNotFound, RequestTooLarge, TooManyOperations
 
 Action = Literal["cancel", "release", "retry", "remove"]
@@ -23,10 +25,21 @@ A recurring one was cancelled on purpose, so only `retry` of its id starts it ag
 """
 
 
-class BulkChange:
-    """One call of `change_all`. `who` is the caller's name in the history."""
+class ConditionFailed(Exception):
+    """A condition of a BulkChange does not hold any more. The jobs that were changed before stay so."""
 
-    def __init__(self, table: JobTable, action: Action, who: str) -> None:
+
+class BulkChange:
+    """One call of `change_all`. `who` is the caller's name in the history.
+
+    `note`: why the jobs are cancelled, for their history. `conditions`: they have to hold for each batch.
+    """
+
+    def __init__(
+        self, table: JobTable, action: Action, who: str, note: str = "", conditions: Sequence[Compare] = ()
+    ) -> None:
+        self._note = note
+        self._conditions = conditions
         self._table = table
         self._action = action
         self._who = who
@@ -34,12 +47,21 @@ class BulkChange:
         self._changed: dict[str, int] = {}
         """The order of submission, by id."""
 
-    async def apply(self, jobs: AsyncIterator[Job]) -> list[str]:
+    async def apply(self, jobs: AsyncIterator[Job], *, spares_running: bool = False) -> list[str]:
         """Change those of the jobs for which it is possible. Returns their ids, in the order of submission."""
         # Only the ids are kept, because the documents of a large queue do not fit into memory.
-        found = sorted([(self._place(job), job.id) async for job in jobs if IS_POSSIBLE[self._action](job)])
-        running = await self._change([job_id for _, job_id in found], spares_running=self._action == "cancel")
-        await self._change(running, spares_running=False)
+        places, sweeps = {}, set()
+        async for job in jobs:
+            if IS_POSSIBLE[self._action](job):
+                places[job.id] = self._place(job)
+                if job.max_failures and self._action == "retry":
+                    sweeps.add(sweep_name(job))
+        for sweep in sorted(sweeps):  # first, or the next failure would cancel the retried jobs again
+            await self._table.kv.delete_prefix(counted_prefix(self._table.prefix, sweep))
+        ids = sorted(places, key=lambda job_id: (places[job_id], job_id))
+        running = await self._change(ids, spares_running=self._action == "cancel")
+        if not spares_running:
+            await self._change(running, spares_running=False)
         return sorted(self._changed, key=self._changed.__getitem__)
 
     def _place(self, job: Job) -> tuple[int, int]:
@@ -78,7 +100,11 @@ class BulkChange:
             # If a dependent job cannot be cancelled now, the jobs that it follows must not end either.
             dependent = [change.old for change in batch[:-1] if change.old and change.old.waits_for]
             guards = map(self._table.unchanged, dependent if self._action == "cancel" else ())
-            written = [job for job in (await self._table.write_batch(batch, *guards)).jobs if job is not None]
+            done = await self._table.write_batch(batch, *guards, *self._conditions)
+            if self._conditions and not done.succeeded:
+                if not (await self._table.kv.txn().if_(*self._conditions).commit()).succeeded:
+                    raise ConditionFailed
+            written = [job for job in done.jobs if job is not None]
             self._changed.update((job.id, job.order) for job in written)
             await recheck_dependencies(self._table, written)
             if len(written) < len(batch):
@@ -87,7 +113,7 @@ class BulkChange:
 
     async def _changes(self, jobs: Sequence[Job]) -> list[Change]:
         if self._action == "cancel":
-            return [Change(job, job.cancelled(self._who)) for job in jobs]
+            return [Change(job, job.cancelled(self._who, self._note)) for job in jobs]
         if self._action == "release":
             return [Change(job, job.released(self._who)) for job in jobs]
         known, changes = await read_dependencies(self._table, jobs), []

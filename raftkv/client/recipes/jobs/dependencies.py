@@ -2,6 +2,8 @@
 
 from typing import Container, Iterable, Mapping, Sequence
 
+from raftkv.client.recipes.jobs import label_waits
+from raftkv.client.recipes.jobs.label_waits import is_label_entry
 from raftkv.client.recipes.jobs.model import ENDED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.errors import JobNotFound
@@ -17,7 +19,9 @@ def unfinished(job: Job, known: Mapping[str, Job], done: Container[str] = ()) ->
     """The jobs for which this one has to wait. Raises JobNotFound when one is neither in `known` nor in `done`."""
     needs, waits_for = set(job.needs), []
     for other in sorted({*needs, *job.follows}):
-        if other not in known:
+        if is_label_entry(other):
+            waits_for += [other] * (other not in done)
+        elif other not in known:
             if other not in done:
                 raise JobNotFound(f"there is no job {other!r}, for which this job waits")
         elif known[other].state != SUCCEEDED if other in needs else not known[other].has_ended:
@@ -36,8 +40,12 @@ async def recheck_dependencies(table: JobTable, jobs: Sequence[Job]) -> list[Job
     states = await table.states(sorted({other for job in jobs for other in job.waits_for}))
     checked = []
     for job in jobs:
+        # No job has the id of an entry for labels, so these are among them.
         ended = [other for other in job.waits_for if states[other] is None or states[other] in ENDED]
         for other in ended:
-            await table.tell(job.id, other, states[other])
+            if is_label_entry(other):
+                await label_waits.check(table, label_waits.wait_of(job, other))
+            else:
+                await table.tell(job.id, other, states[other])
         checked.append((await table.find(job.id) or job) if ended else job)
     return checked

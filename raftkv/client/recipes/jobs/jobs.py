@@ -12,6 +12,7 @@ import builtins
 import os
 from contextlib import aclosing, suppress
 from functools import partial
+from inspect import iscoroutinefunction
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -40,6 +41,7 @@ from raftkv.client.recipes.jobs.claiming import Held, JobClaimer
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, retried
 from raftkv.client.recipes.jobs.model import SUCCEEDED, Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
+from raftkv.client.recipes.jobs.progress import JobSummary, summarize, wait_for_all
 from raftkv.client.recipes.jobs.reason import reason
 from raftkv.client.recipes.jobs.reporting import Report, Reporter
 from raftkv.client.recipes.jobs.submitting import Submitter
@@ -323,6 +325,9 @@ class AsyncJobs(AsyncWorkQueue):
         every: float = 0.0,
         needs: Sequence[str] = (),
         follows: Sequence[str] = (),
+        needs_labels: Mapping[str, str] | None = None,
+        follows_labels: Mapping[str, str] | None = None,
+        max_failures: int = 0,
         pause: float = 0.0,
         keep: float = 0.0,
         keep_failed: float = 0.0,
@@ -335,7 +340,7 @@ class AsyncJobs(AsyncWorkQueue):
         `payload` is text, or a JSON value such as a dict, which the worker reads by `claim.job.json()`.
         Submitting the same job with the same `job_id` again returns the existing one. raftkv.NewJob describes the
         options. Raises InvalidRequest, also when another job has that id or `needs` names a recurring job, or
-        JobNotFound when there is no job with an id in `needs` or `follows`.
+        JobNotFound when there is no job with an id in `needs` or `follows`, or with the labels to wait for.
         """
         job = NewJob(
             payload,
@@ -350,6 +355,9 @@ class AsyncJobs(AsyncWorkQueue):
             every=every,
             needs=needs,
             follows=follows,
+            needs_labels=needs_labels,
+            follows_labels=follows_labels,
+            max_failures=max_failures,
             pause=pause,
             keep=keep,
             keep_failed=keep_failed,
@@ -447,6 +455,7 @@ class AsyncJobs(AsyncWorkQueue):
         """Cancel, release, retry or remove all jobs in `state` and with all of `labels` for which that is possible.
 
         Waiting jobs are cancelled before running ones, so the workers that become free start none of them.
+        A retry starts the count for `max_failures` again.
         Returns their ids, in the order of submission. Raises InvalidRequest, also without `state` and `labels`.
         """
         if action not in IS_POSSIBLE:
@@ -507,6 +516,25 @@ class AsyncJobs(AsyncWorkQueue):
         without success. `details["needed"]` is the id of that job.
         """
         return await wait_for_end(self._table, job_id, self.reap)
+
+    async def summary(self, *, labels: Mapping[str, str] | None = None) -> JobSummary:
+        """How many jobs are in each state, of those with all of `labels` or of the whole queue. It reads all jobs."""
+        return await summarize(self._table, job_model.as_labels(labels))
+
+    async def wait_all(
+        self, *, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None = None
+    ) -> JobSummary:
+        """Wait through any outage until each job with all of `labels` has ended or cannot start, and count them.
+
+        `has_succeeded` of the result says whether all have succeeded. Jobs that are submitted or removed meanwhile
+        count, too. `on_progress`, a plain function, is called with the summary at the start and after each change.
+        Raises JobNotFound when no job has these labels, or InvalidRequest without labels.
+        """
+        if not labels:
+            raise InvalidRequest("wait_all needs at least one label")
+        if iscoroutinefunction(on_progress):
+            raise TypeError("on_progress must be a plain function, because it is not awaited")
+        return await wait_for_all(self._table, job_model.as_labels(labels), on_progress)
 
     # Working.
 

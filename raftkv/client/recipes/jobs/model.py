@@ -39,6 +39,8 @@ RETRIED: Final = frozenset({FAILED, CANCELLED, TIMED_OUT})
 NO_WORKER: Final = "-"
 """Stands in the history for changes that no client has asked for."""
 NEEDS_MAX: Final = 1_000
+COUNTS_FAILURES: Final = "raftkv_0.3.2_or_later"
+"""A resource in the document of a job with `max_failures`. Older workers would not count its failure, and lack this."""
 PAUSE_MAX_S: Final = 3600.0
 RETURNS_AT_ONCE: Final = 3
 """A job that was given back more often in a row waits before it is queued again."""
@@ -61,6 +63,7 @@ TEXTS: Final = ("progress", "result", "error")
 ARGUMENTS: Final = (
     *("payload", "attempts_max", "run_limit", "workers", "pause", "keep", "needs", "every"),
     *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
+    "max_failures",
 )
 """What a job is submitted with, but for its priority, which can change, and its labels."""
 TRACE: Final = frozenset({"traceparent", "tracestate"})
@@ -73,6 +76,7 @@ LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
         *("resources", "failed_on"),
     ),
     "raftkv++": (
+        "max_failures",
         "tenant",
         "priority_class",
     ),
@@ -133,6 +137,7 @@ class Job:
     priority_before: int | None = None
     resources: dict[str, Any] = field(default_factory=dict)
     failed_on: list[str] = field(default_factory=list)
+    max_failures: int = 0
     tenant: str = ""
     priority_class: str = ""
 
@@ -148,6 +153,11 @@ class Job:
     def owner(self) -> str:
         """Whom the job belongs to: its `tenant`, or else the user who has submitted it. Empty if it has neither."""
         return self.tenant or (self.history[0].get("user", "") if self.history else "")
+
+    @property
+    def is_recurring(self) -> bool:
+        """Whether it never runs itself, but jobs are made of it."""
+        return bool(self.every)
 
     @property
     def has_run(self) -> bool:
@@ -170,7 +180,11 @@ class Job:
     def index_workers(self) -> int:
         """The number of workers as it is stored, with what they must have (resources.py)."""
         is_new = self.retry_timed_out or self.progress_limit > 0
-        return self.workers + DEMAND * demand(self.resources, needs_new_worker=is_new)
+        return self.workers + DEMAND * demand(self._stored_resources, needs_new_worker=is_new)
+
+    @property
+    def _stored_resources(self) -> dict[str, Any]:
+        return {**self.resources, COUNTS_FAILURES: 1} if self.max_failures else self.resources
 
     def pack(self) -> bytes:
         """The document. If it is too large to be stored, it has a shorter history and error."""
@@ -185,9 +199,11 @@ class Job:
         document = dict(zip(_FIRST_FIELDS, _first_values(self), strict=True))
         labels = document["labels"] = dict(self.labels)
         for label, (values, defaults) in _LATER_VALUES.items():
-            if values(self) != defaults:
+            if values(self) != defaults or self.max_failures:
                 names = LATER_FIELDS[label]
                 later = {name: value for name in names if (value := getattr(self, name)) != _DEFAULTS[name]}
+                if self.max_failures and "resources" in names:
+                    later["resources"] = self._stored_resources
                 labels[label] = json.dumps(later, sort_keys=True)
         document["workers"] = self.index_workers
         # Bytes that are not UTF-8 are lone surrogates in Python's text; this makes them the \uXXXX of JSON.
@@ -267,9 +283,9 @@ class Job:
         changed = replace(self, **changes)
         return changed.moved(QUEUED, who, note) if changed.is_on_hold else changed
 
-    def cancelled(self, who: str) -> "Job":
+    def cancelled(self, who: str, note: str = "") -> "Job":
         """The job after `cancel`. Raises JobState when it has ended."""
-        return self.moved(CANCELLED, who, owners=[], starts=0.0, waits_for=[], unmet=self.waits_for)
+        return self.moved(CANCELLED, who, note, owners=[], starts=0.0, waits_for=[], unmet=self.waits_for)
 
     def without_need(self, needed: str, who: str) -> "Job":
         """The job after one that it needs was removed, so that it could never start."""
@@ -463,6 +479,8 @@ def unpack_job(kv: KeyValue) -> Job:
         if label in document["labels"]:
             found = json.loads(document["labels"].pop(label))
             later.update((name, found[name]) for name in names if name in found)
+    if "max_failures" in later:
+        later["resources"].pop(COUNTS_FAILURES, None)
     if not isinstance(document["labels"], dict):
         raise TypeError("the labels of a job are a JSON object")
     for name in TEXTS:  # earlier versions stored what a program had passed, such as a number

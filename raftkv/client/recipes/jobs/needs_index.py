@@ -52,7 +52,7 @@ def queue_entry_of(prefix: bytes, entry: KeyValue) -> KeyValue | None:
 
 def needs_changes(prefix: bytes, old: Job | None, new: Job) -> Sequence[Operation]:
     """What a change of a job does to this index."""
-    if not new.resources:
+    if not (new.resources or new.max_failures):
         return ()
     before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
     after = job_model.queue_name(new) if new.state == QUEUED else b""

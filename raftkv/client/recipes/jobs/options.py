@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Mapping, Sequence, TypeAlias
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.label_waits import entry_for, is_label_entry
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.client.recipes.jobs.resources import DEMAND, checked_resources
 from raftkv.client.sansio.requests import as_integer
@@ -30,6 +31,10 @@ class NewJob:
     itself, but so often a new job is made of it, unless the last one has not ended yet. `resources`: what its worker
     must have, such as `{"gpu": "a100", "mem_gb": 40}`: the same text, or at least the number.
 
+    Sweeps. `needs_labels`, `follows_labels`: as `needs` and `follows`, for all jobs that have these labels when this
+    one is submitted. `max_failures`: when so many jobs with this option and the same labels have failed or timed out,
+    those that wait are cancelled.
+
     When it ends. `run_limit`: the longest time of an attempt. `retry_timed_out`: another attempt follows one that took
     longer, if one is left. `progress_limit`: an attempt has failed when its worker reports no progress for so long.
     `pause`: the time between a failed attempt and the next one, doubled each time. `keep`: it is removed so long after
@@ -49,6 +54,9 @@ class NewJob:
     every: float = 0.0
     needs: Sequence[str] = ()
     follows: Sequence[str] = ()
+    needs_labels: Mapping[str, str] | None = None
+    follows_labels: Mapping[str, str] | None = None
+    max_failures: int = 0
     pause: float = 0.0
     keep: float = 0.0
     keep_failed: float = 0.0
@@ -73,6 +81,9 @@ class NewJob:
             every: float = 0.0,
             needs: Sequence[str] = (),
             follows: Sequence[str] = (),
+            needs_labels: Mapping[str, str] | None = None,
+            follows_labels: Mapping[str, str] | None = None,
+            max_failures: int = 0,
             pause: float = 0.0,
             keep: float = 0.0,
             keep_failed: float = 0.0,
@@ -89,6 +100,7 @@ class NewJob:
         job_model.check_id(job_id)
         self._check()
         starts_in = self.after or self.every
+        needs, follows = {*self.needs, *entry_for(self.needs_labels)}, {*self.follows, *entry_for(self.follows_labels)}
         job = Job(
             job_id,
             self.payload,
@@ -99,11 +111,12 @@ class NewJob:
             labels=job_model.as_labels(self.labels),
             pause=float(self.pause),
             keep=float(self.keep),
-            needs=sorted(set(self.needs)),
-            waits_for=sorted({*self.needs, *self.follows}),
+            needs=sorted(needs),
+            waits_for=sorted(needs | follows),
             starts=job_model.time_in(starts_in) if starts_in else 0.0,
             every=float(self.every),
-            follows=sorted(set(self.follows)),
+            follows=sorted(follows),
+            max_failures=as_integer(self.max_failures, "max_failures"),
             keep_failed=float(self.keep_failed),
             retry_timed_out=bool(self.retry_timed_out),
             progress_limit=float(self.progress_limit),
@@ -126,10 +139,25 @@ class NewJob:
                 raise InvalidRequest(f"{what} must be a list of at most {job_model.NEEDS_MAX} ids of jobs")
             if self.every and ids:
                 raise InvalidRequest(f"every and {what} cannot be combined")
+        self._check_sweep()
         if self.retry_timed_out and not self.run_limit:
             raise InvalidRequest("retry_timed_out needs a run_limit")
         if reserved := job_model.LATER_FIELDS.keys() & (self.labels or {}).keys():
             raise InvalidRequest(f"the label {min(reserved)!r} is reserved")
+
+    def _check_sweep(self) -> None:
+        for what in ("needs", "follows"):
+            labels = getattr(self, f"{what}_labels")
+            if labels is not None and not (isinstance(labels, Mapping) and labels):
+                raise InvalidRequest(f"{what}_labels must be a dict with at least one label, not {labels!r}")
+            if labels and self.every:
+                raise InvalidRequest(f"every and {what}_labels cannot be combined")
+            if any(is_label_entry(str(other)) for other in getattr(self, what)):
+                raise InvalidRequest(f"{what} takes the ids of jobs: pass labels as {what}_labels")
+        if as_integer(self.max_failures, "max_failures") < 0:
+            raise InvalidRequest(f"max_failures must be 0 (no limit) or more, not {self.max_failures}")
+        if self.max_failures and not (self.labels or {}).keys() - job_model.TRACE:
+            raise InvalidRequest("max_failures needs labels: it counts the failures of the jobs with the same labels")
 
 
 _options_of: Final = attrgetter(*(option.name for option in fields(NewJob) if option.kw_only))

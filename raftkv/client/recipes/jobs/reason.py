@@ -5,6 +5,7 @@ from typing import Final, NamedTuple, Sequence
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
+from raftkv.client.recipes.jobs import label_waits
 from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job, queue_name
 from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
@@ -58,6 +59,8 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         if is_left:
             why += f" Set aside, because jobs have failed there and then succeeded elsewhere: {', '.join(aside)}."
         return why
+    if entry := next(filter(label_waits.is_label_entry, job.waits_for), None):
+        return await _why_needing_labels(table, job, entry)
     if job.state == SUBMITTED and job.waits_for:
         return _why_needing(job, await table.find_all(job.waits_for[:NEEDED_READ]))
     if job.state == SUBMITTED:
@@ -121,7 +124,8 @@ def _have(count: int) -> str:
 
 def _why_ended(job: Job) -> str:
     if job.state == CANCELLED:
-        return "It was cancelled."
+        note = job.history[-1].get("note", "") if job.history else ""
+        return f"It was cancelled, because {note}." if note else "It was cancelled."
     if job.state == TIMED_OUT:
         return f"Its last attempt took longer than {job.run_limit:g} s."
     if job.state == FAILED and job.dead:
@@ -145,6 +149,17 @@ def _why_needing(job: Job, needed: Sequence[Job | None]) -> str:
             return f"{why} But {name} was removed."
         if other.has_ended and other.state != SUCCEEDED and name in job.needs:
             return f"{why} But {name} is {other.state}."
+    return why
+
+
+async def _why_needing_labels(table: JobTable, job: Job, entry: str) -> str:
+    wait = label_waits.wait_of(job, entry)
+    ids = await label_waits.awaited_ids(table, wait)
+    names, end = entry.removeprefix(label_waits.LABEL), "succeeded" if wait.needs_success else "ended"
+    why = f"It waits until the jobs with {names} have {end}: {len(ids)} {'is' if len(ids) == 1 else 'are'} left."
+    for name, state in (await table.states(ids[:NEEDED_READ])).items():
+        if wait.needs_success and state in (FAILED, CANCELLED, TIMED_OUT):
+            return f"{why} But {name} is {state}."
     return why
 
 

@@ -16,10 +16,14 @@ from typing import Final, Iterable, NamedTuple, Sequence
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import is_blocking, let_tasks_run
 from raftkv.client.recipes.base.idle_workers import wake_workers
+from raftkv.client.recipes.base.paging import pages
+from raftkv.client.recipes.jobs import label_waits
 from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.kinds import QueuedKinds
-from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, Job
+from raftkv.client.recipes.jobs.label_waits import is_label_entry
+from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, SUCCEEDED, Job, is_filtered
 from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job, text_without_options
+from raftkv.client.recipes.jobs.progress import no_job_has
 from raftkv.client.recipes.jobs.state_index import marked
 from raftkv.client.recipes.jobs.stencil import Draft, Stencil
 from raftkv.client.recipes.jobs.table import BATCH_BYTES_MAX, Change, JobTable, batches
@@ -81,8 +85,14 @@ class Submitter:
                 raise InvalidRequest(f"two different jobs of this call have the id {job.id!r}: nothing was submitted")
         jobs = await self._with_waits(list(new.values()))
         self._begin_histories(jobs, held, who)
+        awaited = await self._awaited_by_label(jobs)
         try:
-            await self._write(jobs, stored)
+            first = 0
+            for place, by_entry in awaited.items():
+                await self._write(jobs[first:place], stored)  # an awaited job that does not exist counts as removed
+                await self._write_waiting(jobs[place], by_entry, stored)
+                first = place + 1
+            await self._write(jobs[first:], stored)
         except RaftKVError as error:
             _name_jobs(error, [job.id for job in made], stored)
             raise
@@ -179,7 +189,7 @@ class Submitter:
         for job in jobs:
             waits_for = unfinished(job, known)
             for needed in job.needs:
-                if known[needed].every:
+                if not is_label_entry(needed) and known[needed].every:
                     raise InvalidRequest(
                         f"job {needed!r} is recurring and never succeeds, so no job can need it: "
                         f"name one of the jobs that it has made, such as {needed + '.1'!r}"
@@ -187,6 +197,39 @@ class Submitter:
             # A job can depend only on earlier ones of the call, so there is no cycle.
             known[job.id] = replace(job, waits_for=waits_for)
         return [known[job.id] for job in jobs]
+
+    async def _awaited_by_label(self, jobs: Sequence[Job]) -> dict[int, dict[str, list[str]]]:
+        """The ids that each entry for labels stands for, by the place of its job. Raises JobNotFound."""
+        table = self._table
+        labels = {each: label_waits.labels_of(each) for job in jobs for each in job.waits_for if is_label_entry(each)}
+        if not labels:
+            return {}
+        states: dict[str, dict[str, str]] = {entry: {} for entry in labels}
+
+        def add(job: Job | None) -> None:
+            for entry, wanted in labels.items():
+                if job is not None and not job.is_recurring and not is_filtered(job, None, wanted):
+                    states[entry][job.id] = job.state
+
+        async for documents in pages(table.kv, table.prefix + b"j/"):
+            for document in documents:
+                add(table.job_of(document))
+        awaited: dict[int, dict[str, list[str]]] = {}
+        for place, job in enumerate(jobs):
+            for entry in filter(is_label_entry, job.waits_for):
+                if not states[entry]:
+                    raise no_job_has(labels[entry])
+                ids = [other for other, state in states[entry].items() if state != SUCCEEDED and other != job.id]
+                awaited.setdefault(place, {})[entry] = ids
+            add(job)
+        return awaited
+
+    async def _write_waiting(self, job: Job, awaited: dict[str, list[str]], stored: dict[str, Job]) -> None:
+        """Write a job that waits for labels. The job comes last, so that it never has an incomplete list."""
+        _set(job, "order", await self._reserve(1))
+        for entry, ids in awaited.items():
+            await label_waits.register(self._table, label_waits.wait_of(job, entry), ids)
+        await self._write_each([job], stored)
 
     def _begin_histories(self, jobs: Sequence[Job], held: set[str], who: str) -> None:
         """Queue the jobs that wait for nothing. The history is the same for all in one state, so it is made once."""

@@ -4,15 +4,17 @@ A change writes the document and all its index entries at once, on the condition
 """
 
 from itertools import groupby
-from typing import Callable, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
+from typing import Awaitable, Callable, Final, Iterable, Iterator, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
+from raftkv.client.recipes.jobs import label_waits
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.delays import Placement, entry_name
+from raftkv.client.recipes.jobs.failure_count import FAILURES, count_changes
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.needs_index import needs_changes
@@ -125,6 +127,8 @@ class JobTable(JobReader):
     def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
         super().__init__(kv, prefix)
         self.expiry_leases = ExpiryLeases(kv, prefix)
+        self.check_failures: Callable[[], Awaitable[None]] | None = None
+        """Called after a job with `max_failures` has failed. Without it, the next upkeep does that."""
 
     async def read_attempt(self, job_id: str, token: Revision) -> Attempt:
         """The attempt that a claim belongs to. Raises JobNotFound, or FencingTokenStale when the claim is lost."""
@@ -297,6 +301,8 @@ class JobTable(JobReader):
         try:
             if plan.afterwards:
                 await self._commit_all(plan.afterwards)
+            if new.max_failures and new.state in FAILURES and self.check_failures is not None:
+                await self.check_failures()  # first, because telling the waiting jobs can queue some of the sweep
             if new.has_ended and _has_keys(result.responses[len(plan.operations) - 1]):
                 await self.tell_waiting(new.id, new.state)
         except RaftKVError:
@@ -334,6 +340,9 @@ class JobTable(JobReader):
         values = (b"", INDEXED, ANY_END) if state in (SUCCEEDED, None) else (ANY_END,)
         async for entries in pages(self.kv, self.need_prefix(needed)):
             for entry in entries:
+                if (wait := label_waits.wait_named(entry)) is not None:
+                    await label_waits.tell(self, wait, needed, state)
+                    continue
                 ids = self.wait_of(entry)
                 if ids is None or entry.value not in values or await self.tell(ids[1], needed, state):
                     continue
@@ -363,14 +372,18 @@ class JobTable(JobReader):
     def _waits(self, old: Job | None, new: Job) -> tuple[Sequence[Operation], Sequence[Operation]]:
         """The entries of the index by needed job that a change adds and deletes."""
         name, before = new.id.encode(), old.waits_for if old is not None else ()
-        return (
-            [
-                Put(self.need_prefix(needed) + name, INDEXED if needed in new.needs else ANY_END)
-                for needed in new.waits_for
-                if needed not in before
-            ],
-            [Delete(self.need_prefix(needed) + name) for needed in before if needed not in new.waits_for],
-        )
+        added: list[Operation] = []
+        for needed in new.waits_for:
+            if needed in before:
+                continue
+            if label_waits.is_label_entry(needed):  # first, because it must not be written before the document
+                added.insert(0, Put(label_waits.wait_of(new, needed).listed_key(self.prefix), label_waits.ENTRY_VALUE))
+            else:
+                added.append(Put(self.need_prefix(needed) + name, INDEXED if needed in new.needs else ANY_END))
+        dropped = [needed for needed in before if needed not in new.waits_for]
+        return added, [
+            Delete(self.need_prefix(each) + name) for each in dropped if not label_waits.is_label_entry(each)
+        ]
 
     async def _commit_all(self, operations: Sequence[Operation]) -> None:
         for first in range(0, len(operations), WAITS_AT_ONCE):
@@ -387,6 +400,8 @@ class JobTable(JobReader):
         if new.state in INDEXED_STATES or (old is not None and old.state in INDEXED_STATES):
             operations += entry_changes(self.prefix, old, new, expiry)
         operations += needs_changes(self.prefix, old, new)
+        if new.max_failures and old is not None:
+            operations += count_changes(self.prefix, old, new, expiry)
         was_running = old is not None and old.state == RUNNING
         before = job_model.queue_name(old) if old is not None and old.state == QUEUED else b""
         after = job_model.queue_name(new) if new.state == QUEUED else b""
@@ -425,7 +440,8 @@ class JobTable(JobReader):
 
     def removal(self, job: Job) -> Sequence[Operation]:
         """What deletes a job that has ended: its document and its entries. Commit it only if the job is `unchanged`."""
-        return [Delete(self.job_key(job.id)), *entry_changes(self.prefix, job, None)]
+        counted = count_changes(self.prefix, job, None) if job.max_failures else ()
+        return [Delete(self.job_key(job.id)), *entry_changes(self.prefix, job, None), *counted]
 
     async def _end_claims(
         self, job_id: str, claims: Sequence[KeyValue] | None

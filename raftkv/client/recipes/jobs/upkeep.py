@@ -26,6 +26,7 @@ from raftkv.client.recipes.jobs.leases import remaining_s
 from raftkv.client.recipes.jobs.listing import Listing
 from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, Job
 from raftkv.client.recipes.jobs.state_index import marked
+from raftkv.client.recipes.jobs.sweeps import SWEEPS, Sweeps
 from raftkv.client.recipes.jobs.table import INDEXED, Change, JobTable, batches, is_own_entry
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Get, ModRevision, Put, Range, exists, missing
@@ -75,6 +76,8 @@ class Upkeep:
     def __init__(self, table: JobTable) -> None:
         self._table = table
         self.listing = Listing(table)
+        self._sweeps = Sweeps(table, self.listing)
+        table.check_failures = self._sweeps.check_failures
         self._last = float("-inf")
         self._seen: Revision = 0
         """The revision of the last upkeep that this client has seen. `_seen_at` is when it first saw that revision."""
@@ -108,9 +111,9 @@ class Upkeep:
         """Do it, unless another client begins now. Returns whether a job has changed."""
         self._last = monotonic()
         table = self._table
-        firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/")]
-        running, delayed, waiting = (bool(found.kvs) for found in await read(table.kv, *firsts))
-        self.is_needed = running or delayed or waiting
+        firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/", SWEEPS)]
+        running, delayed, waiting, sweeps = (bool(found.kvs) for found in await read(table.kv, *firsts))
+        self.is_needed = running or delayed or waiting or sweeps
         await self.listing.keep_up(is_idle=not self.is_needed)
         if not self.is_needed:
             return False
@@ -124,6 +127,8 @@ class Upkeep:
                 return False
         ended = await self.end_lost() if running else []
         begun = await self._queue_indexed_for(WORKER_STEPS_MAX) + await self.queue_due() if delayed else 0
+        if sweeps:
+            await self._sweeps.keep_up(in_full=False)
         if waiting:
             self._cursor = await self.tell_some(self._cursor)
             if noted:
@@ -149,6 +154,7 @@ class Upkeep:
         """As `look_at_all`, but for the index of delays."""
         await self.queue_due()
         ended = await self.end_lost()
+        await self._sweeps.keep_up(in_full=True)
         cursor = await self.tell_some("")
         while cursor:
             cursor = await self.tell_some(cursor)

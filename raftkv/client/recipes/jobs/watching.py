@@ -4,12 +4,15 @@ Each reads the jobs, and then watches from the revision of that read. The last c
 because it may be older than the history. If the history is compacted during an outage, they read again.
 """
 
+import json
 from typing import AsyncIterator, Awaitable, Callable, Mapping
 
 from raftkv.client.recipes.base.outages import wait_out
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs.label_waits import is_label_entry
 from raftkv.client.recipes.jobs.model import SUCCEEDED, Job
+from raftkv.client.recipes.jobs.progress import Progress
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.sansio.txn import Get
 from raftkv.common.units import Revision
@@ -84,6 +87,8 @@ async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitabl
                 return job
             known = await _with_dependencies(table, job, revision)
             _check_can_start(job, known)
+            if any(is_label_entry(other) for each in known.values() for other in each.waits_for):
+                return await _wait_behind_labels(table, job_id)
             if any(other not in known for each in known.values() for other in each.waits_for):
                 await reap()  # a dependency was removed, and nobody has told the job that waits for it
             if (ended := await _follow(table, job_id, known, revision)) is not None:
@@ -92,6 +97,27 @@ async def wait_for_end(table: JobTable, job_id: str, reap: Callable[[], Awaitabl
             continue
         except RaftKVError as error:
             await wait_out(table.kv, deadline, f"job {job_id}", error)
+
+
+async def _wait_behind_labels(table: JobTable, job_id: str) -> Job:
+    """As `wait_for_end`, for a job that may wait for too many others to read them one by one."""
+    seen: dict[str, Job] = {}
+
+    def is_chosen(job: Job) -> bool:
+        if job.id == job_id:
+            seen[job_id] = job
+        return job.id == job_id
+
+    progress = Progress(table, is_chosen, b'"id": ' + json.dumps(job_id).encode() if job_id.isascii() else b"")
+    await progress.wait(lambda: None)
+    if job_id in seen and seen[job_id].has_ended:
+        return seen[job_id]
+    if job_id not in progress.causes:
+        raise JobNotFound(f"job {job_id!r} was removed")
+    needed, state = progress.causes[job_id]
+    raise JobState(
+        f"job {job_id} waits for {needed}, which is {state}", details={"state": seen[job_id].state, "needed": needed}
+    )
 
 
 async def _read(table: JobTable, job_id: str) -> tuple[Job, Revision]:

@@ -1,0 +1,178 @@
+"""A job that needs or follows all jobs with some labels, however many they are.
+
+Its document has one entry for all of them, such as `label/run=7`, which cannot be the id of a job. So the document
+stays small, and is written once when the last of them ends. Older clients find no such job, and leave it waiting.
+
+Each awaited job has two keys, which are written before the waiting job is. The entry in `w/` makes its end call
+`tell`. The key in `raftkv.awaited/` is the truth: the wait is over when none is left. Clients up to version 0.3.1 do
+not know these keys, so the upkeep checks the waits that `raftkv.sweeps/waiting/` lists (sweeps.py).
+"""
+
+import re
+from typing import TYPE_CHECKING, Final, Iterable, Mapping, NamedTuple, Sequence
+from urllib.parse import quote, unquote
+
+from raftkv.client.recipes.base.paging import after, page, pages, read
+from raftkv.client.recipes.jobs.keys import has_no_keys
+from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, SUCCEEDED, Job, as_id, as_labels
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import Compare, Delete, ModRevision, Operation, Put, exists
+from raftkv.wire.commands import COMPARE_CREATE, EQUAL, prefix_range_end
+
+if TYPE_CHECKING:
+    from raftkv.client.recipes.jobs.table import JobTable
+
+LABEL: Final = "label/"
+WAITING: Final = b"raftkv.sweeps/waiting/"
+ENTRY_VALUE: Final = b"raftkv label wait"
+REGISTERED_AT_ONCE: Final = 50
+CHECKED_AT_ONCE: Final = 128
+
+_NAME: Final = re.compile(rb"raftkv\.(\d{1,20})\.(needs|follows)\.([^/]+)")
+
+
+def entry_for(labels: Mapping[str, object] | None) -> list[str]:
+    """What stands in `needs` or `follows` for the jobs with these labels; nothing without labels."""
+    pairs = sorted(as_labels(labels).items())
+    text = ",".join("=".join(quote(part, errors="surrogatepass") for part in pair) for pair in pairs)
+    return [LABEL + text] if pairs else []
+
+
+def is_label_entry(entry: str) -> bool:
+    return entry.startswith(LABEL)
+
+
+def labels_of(entry: str) -> dict[str, str]:
+    pairs = (pair.partition("=") for pair in entry.removeprefix(LABEL).split(","))
+    return {unquote(name, errors="surrogatepass"): unquote(text, errors="surrogatepass") for name, _, text in pairs}
+
+
+class LabelWait(NamedTuple):
+    """The wait of one job. Its order number keeps it apart from an earlier job with the same id."""
+
+    job_id: str
+    order: int
+    needs_success: bool
+
+    @property
+    def name(self) -> bytes:
+        return b"raftkv.%d.%s.%s" % (self.order, b"needs" if self.needs_success else b"follows", self.job_id.encode())
+
+    def awaited_prefix(self, prefix: bytes) -> bytes:
+        return prefix + b"raftkv.awaited/" + self.name + b"/"
+
+    def listed_key(self, prefix: bytes) -> bytes:
+        return prefix + WAITING + self.name
+
+    def entry_in(self, job: Job | None, entries: Iterable[str]) -> str:
+        """The entry of this wait among those of a job; "" if there is none."""
+        if job is None:
+            return ""
+        return next((each for each in entries if is_label_entry(each) and wait_of(job, each) == self), "")
+
+
+def wait_of(job: Job, entry: str) -> LabelWait:
+    return LabelWait(job.id, job.order, entry in job.needs)
+
+
+def wait_named(key: KeyValue) -> LabelWait | None:
+    """The wait that a key in `w/` or `raftkv.sweeps/waiting/` stands for. None for any other key."""
+    found = _NAME.fullmatch(key.key.rpartition(b"/")[2]) if key.value == ENTRY_VALUE else None
+    if found is None or not (job_id := as_id(found[3])):
+        return None
+    return LabelWait(job_id, int(found[1]), found[2] == b"needs")
+
+
+async def register(table: "JobTable", wait: LabelWait, awaited: Sequence[str]) -> None:
+    """Write the keys of the awaited jobs. If the waiting job is never written, each goes when its job succeeds."""
+    prefix = wait.awaited_prefix(table.prefix)
+    for first in range(0, len(awaited), REGISTERED_AT_ONCE):
+        keys = [
+            key
+            for other in awaited[first : first + REGISTERED_AT_ONCE]
+            for key in (prefix + other.encode(), table.need_prefix(other) + wait.name)
+        ]
+        await table.kv.txn().then(*(Put(key, ENTRY_VALUE) for key in keys)).commit()
+
+
+async def awaited_ids(table: "JobTable", wait: LabelWait) -> list[str]:
+    """The jobs that are still awaited."""
+    prefix = wait.awaited_prefix(table.prefix)
+    return [as_id(kv.key[len(prefix) :]) async for kvs in pages(table.kv, prefix, keys_only=True) for kv in kvs]
+
+
+async def tell(table: "JobTable", wait: LabelWait, awaited: str, state: str | None) -> bool:
+    """Tell a wait the state of an awaited job (None: it was removed). Returns whether it is not awaited any more."""
+    prefix = wait.awaited_prefix(table.prefix)
+    key, trigger = prefix + awaited.encode(), table.need_prefix(awaited) + wait.name
+    if state is None and wait.needs_success:
+        # The key stays, so that the waiting job does not start after a retry either.
+        while await table.kv.get_kv(key) is not None and (found := await _waiting(table, wait)) is not None:
+            if await table.write(found[0], found[0].without_need(awaited, NO_WORKER), exists(key)) is not None:
+                break
+        await table.kv.delete(trigger)
+        return False
+    if state is not None and state not in ((SUCCEEDED,) if wait.needs_success else ENDED):
+        return False
+    # The keys of the last job go together with the change of the waiting one, so that no failure comes between them.
+    is_last = [_is_empty(prefix, key), _is_empty(key + b"\0", prefix_range_end(prefix))]
+    deletions = [Delete(key), Delete(trigger)]
+    if (await table.kv.txn().if_(*is_last).else_(*deletions).commit()).succeeded:
+        await _end(table, wait, is_last, deletions)
+    return True
+
+
+async def check(table: "JobTable", wait: LabelWait, start: bytes = b"", *, to_the_end: bool = True) -> bytes:
+    """Tell a wait of the jobs that have ended without telling it, from the key `start` on.
+
+    Unless `to_the_end`, it stops after a page without such a job. Returns the next `start`, or b"" at the end.
+    """
+    prefix = wait.awaited_prefix(table.prefix)
+    while True:
+        (found,) = await read(table.kv, page(prefix, start=start, limit=CHECKED_AT_ONCE, keys_only=True))
+        states = await table.states([other for kv in found.kvs if (other := as_id(kv.key[len(prefix) :]))])
+        told = [await tell(table, wait, other, state) for other, state in states.items()]
+        if not found.more:
+            if not found.kvs and not start:
+                await _end(table, wait, [has_no_keys(prefix)], [])
+            return b""
+        start = after(found.kvs[-1])
+        if not (to_the_end or any(told)):
+            return start
+
+
+async def keep_up(table: "JobTable", wait: LabelWait, start: bytes, *, to_the_end: bool) -> bytes:
+    """As `check`, for the upkeep. It also deletes the keys of a job that will never wait again."""
+    (job,) = await table.find_all([wait.job_id])
+    # A job that was cancelled waits again after a retry, so its keys are kept up to date.
+    if job is not None and wait.entry_in(job, (*job.waits_for, *job.unmet)):
+        return await check(table, wait, start, to_the_end=to_the_end)
+    prefix = wait.awaited_prefix(table.prefix)
+    is_same = ModRevision(table.job_key(wait.job_id)) == (job.revision if job else 0)
+    deletions = Delete(prefix, prefix_range_end(prefix)), Delete(wait.listed_key(table.prefix))
+    await table.kv.txn().if_(is_same).then(*deletions).commit()
+    return b""
+
+
+async def _waiting(table: "JobTable", wait: LabelWait) -> tuple[Job, str] | None:
+    """The job and the entry of this wait, if the job waits now."""
+    (job,) = await table.find_all([wait.job_id])
+    return (job, entry) if job is not None and (entry := wait.entry_in(job, job.waits_for)) else None
+
+
+async def _end(table: "JobTable", wait: LabelWait, is_over: Sequence[Compare], deletions: Sequence[Operation]) -> None:
+    """End the wait. A job that does not wait now, because it is being submitted or retried, calls `check` later."""
+    while (found := await _waiting(table, wait)) is not None:
+        job, entry = found
+        note = f"all jobs with {entry.removeprefix(LABEL)} have {'succeeded' if wait.needs_success else 'ended'}"
+        changed = job.without_wait(NO_WORKER, note, waits_for=[other for other in job.waits_for if other != entry])
+        if await table.write(job, changed, *is_over, also=[*deletions, Delete(wait.listed_key(table.prefix))]):
+            return
+        if not (await table.kv.txn().if_(*is_over).commit()).succeeded:
+            break  # the submitter has registered further jobs meanwhile
+    if deletions:
+        await table.kv.txn().then(*deletions).commit()
+
+
+def _is_empty(start: bytes, end: bytes) -> Compare:
+    return Compare([EQUAL, COMPARE_CREATE, start, 0, end])

@@ -1,0 +1,301 @@
+"""The summary of many jobs, and the wait for the end of all of them.
+
+The wait reads the jobs once and then follows their changes, so it knows how a job has ended after the job was removed.
+It also remembers which jobs of the queue wait and which have ended without success. That shows without a further read
+when the remaining jobs can never start.
+"""
+
+import re
+from collections import Counter
+from dataclasses import dataclass
+from typing import Callable, Final, Mapping, NamedTuple
+
+from raftkv.client.recipes.base.outages import wait_out
+from raftkv.client.recipes.base.paging import page, pages
+from raftkv.client.recipes.base.waiting import Deadline
+from raftkv.client.recipes.jobs import label_waits
+from raftkv.client.recipes.jobs.label_waits import LabelWait
+from raftkv.client.recipes.jobs.model import (
+    ENDED,
+    QUEUED,
+    RETRIED,
+    RUNNING,
+    SUBMITTED,
+    Job,
+    as_id,
+    is_filtered,
+)
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.results import KeyValue
+from raftkv.common.units import Revision
+from raftkv.errors import Compacted, JobNotFound, RaftKVError
+
+UNKNOWN: Final = "unknown"
+# Only the number of workers follows the state in a document.
+_HARMLESS: Final = re.compile(rb'"state": "(?:queued|running|succeeded)", "workers": \d+}\Z')
+
+
+@dataclass(frozen=True)
+class JobSummary:
+    """How many jobs are in each state. Recurring jobs are left out, but not the jobs that were made of them.
+
+    `blocked`: they are submitted, but cannot start, because a job that they need has ended without success. They are
+    not in `submitted`. `unknown`: they were removed while `wait_all` could not see how they had ended.
+    """
+
+    submitted: int = 0
+    queued: int = 0
+    running: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    timed_out: int = 0
+    cancelled: int = 0
+    blocked: int = 0
+    unknown: int = 0
+
+    @property
+    def total(self) -> int:
+        """The number of all jobs."""
+        return self.submitted + self.queued + self.running + self.blocked + self.ended
+
+    @property
+    def ended(self) -> int:
+        """How many have ended, with or without success."""
+        return self.succeeded + self.failed + self.timed_out + self.cancelled + self.unknown
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether there are jobs, and all have succeeded."""
+        return 0 < self.total == self.succeeded
+
+
+class _Waiting(NamedTuple):
+    """What a job waits for. Its document is not kept, because it can be large."""
+
+    awaited: frozenset[str]
+    needs: frozenset[str]
+    by_label: list[LabelWait]
+
+
+class Progress:
+    """The states of the chosen jobs of a queue."""
+
+    def __init__(self, table: JobTable, is_chosen: Callable[[Job], bool], hint: bytes = b"") -> None:
+        """`hint`: bytes that the document of each chosen job has, so that most others need not be decoded."""
+        self._table = table
+        self._documents = table.prefix + b"j/"
+        self._is_chosen = is_chosen
+        self._hint = hint
+        self._chosen: dict[str, str] = {}
+        """The state, by id."""
+        self._counts: Counter[str] = Counter()
+        self._waiting: dict[str, _Waiting] = {}
+        self._unsuccessful: dict[str, str] = {}
+        """The state, by id. This and `_waiting` are of all jobs of the queue."""
+        self._awaited: dict[LabelWait, frozenset[str]] = {}
+        self.causes: dict[str, tuple[str, str]] = {}
+        """The id and the state of the job because of which a job cannot start, by the id of the latter."""
+        self._may_start: dict[str, None] = {}
+        """The chosen jobs that are submitted, and not in `causes`."""
+        self._has_changed = True
+        """Whether a job may have become blocked since the last check."""
+
+    def summary(self, blocked: int = 0) -> JobSummary:
+        return JobSummary(**{**self._counts, SUBMITTED: self._counts[SUBMITTED] - blocked, "blocked": blocked})
+
+    async def read(self) -> Revision:
+        """Read all jobs, and return the revision. Raises Compacted."""
+        kv, gone = self._table.kv, {*self._chosen, *self._waiting, *self._unsuccessful}
+        revision = (await kv.txn().then(page(self._documents, limit=1, keys_only=True)).commit()).revision
+        async for documents in pages(kv, self._documents, revision=revision):
+            gone -= {self._note(document) for document in documents}
+        for job_id in gone:
+            self._note_removal(job_id)
+        return revision
+
+    async def count_blocked(self) -> int:
+        """How many of the chosen jobs can never start."""
+        free: set[str] = set()
+        submitted = [job_id for job_id, state in self._chosen.items() if state == SUBMITTED]
+        return sum([await self._is_blocked(job_id, free) for job_id in submitted])
+
+    async def wait(self, on_change: Callable[[], None]) -> None:
+        """Wait through any outage until each chosen job has ended or is blocked."""
+        kv, deadline = self._table.kv, Deadline(None)
+        seen: Revision = 0
+        while True:
+            try:
+                seen = seen or await self.read()
+                if await self._is_over():
+                    return
+                on_change()
+                async with kv.watch(prefix=self._documents, start_revision=seen + 1) as watch:
+                    async for batch in watch.batches():
+                        for event in batch.events:
+                            self._note(event.kv)
+                            seen = event.revision  # a watch delivers a revision in full or not at all
+                        if await self._is_over():
+                            return
+                        on_change()
+            except Compacted:
+                seen = 0
+            except RaftKVError as error:
+                await wait_out(kv, deadline, "the end of jobs", error)
+
+    def _note(self, document: KeyValue) -> str:
+        """Take in a document, which is empty if it was deleted. Returns the id."""
+        job_id = as_id(document.key[len(self._documents) :])
+        if self._hint not in document.value and job_id not in self._chosen and _HARMLESS.search(document.value[-80:]):
+            self._forget(job_id)
+            return job_id
+        job = self._table.job_of(document)
+        if job is None:
+            self._note_removal(job_id)
+            return job_id
+        self._forget(job_id)
+        if job.state in RETRIED:
+            self._unsuccessful[job_id], self._has_changed = job.state, True
+        elif job.waits_for:
+            by_label = [label_waits.wait_of(job, each) for each in job.waits_for if label_waits.is_label_entry(each)]
+            awaited = frozenset(job.waits_for)
+            self._waiting[job_id] = _Waiting(awaited, awaited.intersection(job.needs), by_label)
+            self._has_changed = True
+        if self._is_chosen(job):
+            self._set_state(job_id, job.state)
+        else:
+            self._note_end(job_id)  # another job may have got its id
+        return job_id
+
+    def _note_removal(self, job_id: str) -> None:
+        self._forget(job_id)
+        self._note_end(job_id)
+
+    def _note_end(self, job_id: str) -> None:
+        if job_id in self._chosen and self._chosen[job_id] not in ENDED:
+            self._set_state(job_id, UNKNOWN)
+
+    def _set_state(self, job_id: str, state: str) -> None:
+        if job_id in self._chosen:
+            self._counts[self._chosen[job_id]] -= 1
+        self._chosen[job_id] = state
+        self._counts[state] += 1
+        self._has_changed = True
+        if state == SUBMITTED:
+            self._may_start[job_id] = None
+        else:
+            self._may_start.pop(job_id, None)
+
+    def _forget(self, job_id: str) -> None:
+        self._waiting.pop(job_id, None)
+        was_unsuccessful = self._unsuccessful.pop(job_id, None) is not None
+        if self.causes and (was_unsuccessful or job_id in self.causes):  # as after a retry
+            self._forget_causes()
+
+    def _forget_causes(self) -> None:
+        self._may_start.update((job_id, None) for job_id in self.causes if self._chosen.get(job_id) == SUBMITTED)
+        self.causes.clear()
+        self._has_changed = True
+
+    async def _is_over(self) -> bool:
+        if self._counts[QUEUED] or self._counts[RUNNING]:
+            return False
+        if not self._counts[SUBMITTED]:
+            return True
+        if not (self._has_changed and self._unsuccessful):
+            return False
+        is_over = await self._are_all_blocked()
+        if is_over and self._awaited:  # a job may not be awaited any more
+            self._awaited.clear()
+            self._forget_causes()
+            is_over = await self._are_all_blocked()
+        self._has_changed = False
+        return is_over
+
+    async def _are_all_blocked(self) -> bool:
+        """It stops at the first job that can start, and does not look at a blocked one twice."""
+        while self._may_start:
+            job_id = next(iter(self._may_start))
+            if not await self._is_blocked(job_id, set()):
+                return False
+            del self._may_start[job_id]
+        return True
+
+    async def _is_blocked(self, job_id: str, free: set[str]) -> bool:
+        """Whether the job needs one that has ended without success, or waits for one that is blocked.
+
+        `free`: the jobs that are known not to be. A chain can be too long for recursion.
+        """
+        stack, opened = [job_id], set()
+        while stack:
+            each = stack[-1]
+            if each in self.causes or each in free or each not in self._waiting:
+                stack.pop()
+                continue
+            awaited, needs = await self._dependencies(self._waiting[each])
+            if failed := self._unsuccessful.keys() & needs:
+                self.causes[each] = min(failed), self._unsuccessful[min(failed)]
+            elif each not in opened:
+                opened.add(each)
+                stack += (self._waiting.keys() & awaited) - opened
+            elif blocked := self.causes.keys() & awaited:
+                self.causes[each] = self.causes[min(blocked)]
+            else:
+                free.add(each)
+        return job_id in self.causes
+
+    async def _dependencies(self, waiting: _Waiting) -> tuple[frozenset[str], frozenset[str]]:
+        """The ids of all jobs that a job waits for, and of those that have to succeed."""
+        awaited, needs = waiting.awaited, waiting.needs
+        for wait in waiting.by_label:
+            if wait not in self._awaited:
+                self._awaited[wait] = frozenset(await label_waits.awaited_ids(self._table, wait))
+            awaited |= self._awaited[wait]
+            if wait.needs_success:
+                needs |= self._awaited[wait]
+        return awaited, needs
+
+
+def _progress_of(table: JobTable, labels: Mapping[str, str]) -> Progress:
+    # The documents of all versions have a word of ASCII as it is.
+    words = [word for pair in labels.items() for word in pair if word.isascii() and word.isalnum()]
+    hint = b'"%s"' % max(words, key=len).encode() if words else b""
+    return Progress(table, lambda job: not job.is_recurring and not is_filtered(job, None, labels), hint)
+
+
+async def summarize(table: JobTable, labels: Mapping[str, str]) -> JobSummary:
+    """See `summary` of the queue."""
+    progress = _progress_of(table, labels)
+    while True:
+        try:
+            await progress.read()
+        except Compacted:
+            progress = _progress_of(table, labels)
+        else:
+            return progress.summary(await progress.count_blocked())
+
+
+async def wait_for_all(
+    table: JobTable, labels: Mapping[str, str], on_progress: Callable[[JobSummary], object] | None
+) -> JobSummary:
+    """See `wait_all` of the queue."""
+    progress, last = _progress_of(table, labels), JobSummary()
+
+    def report(blocked: int = 0) -> None:
+        nonlocal last
+        if on_progress is not None and (summary := progress.summary(blocked)) != last:
+            last = summary
+            on_progress(summary)
+
+    await progress.wait(report)
+    blocked = progress.summary().submitted
+    if not progress.summary().total:
+        raise no_job_has(labels)
+    report(blocked)
+    return progress.summary(blocked)
+
+
+def no_job_has(labels: Mapping[str, str]) -> JobNotFound:
+    names = ",".join(f"{name}={text}" for name, text in labels.items())
+    return JobNotFound(
+        f"no job of this queue has the labels {names}: check the queue and the labels, and whether the jobs are kept"
+    )

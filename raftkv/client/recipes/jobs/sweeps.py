@@ -1,0 +1,92 @@
+"""What has to be done for sweeps although no client asks for it: a sweep ends after `max_failures`, and the jobs that
+wait for labels learn of ends that nobody has told them.
+
+The client that records a failure checks the count at once. `raftkv.sweeps/` lists what is left for the upkeep.
+"""
+
+import os
+from typing import AsyncIterator, Final
+
+from raftkv.client.recipes.base.paging import pages
+from raftkv.client.recipes.jobs import label_waits
+from raftkv.client.recipes.jobs.bulk import BulkChange, ConditionFailed
+from raftkv.client.recipes.jobs.failure_count import FAILURES, UNCHECKED, counted_prefix, sweep_labels, sweep_name
+from raftkv.client.recipes.jobs.label_waits import LabelWait
+from raftkv.client.recipes.jobs.listing import Listing
+from raftkv.client.recipes.jobs.model import NO_WORKER, QUEUED, SUBMITTED, Job, as_id
+from raftkv.client.recipes.jobs.table import JobTable
+from raftkv.client.results import KeyValue
+from raftkv.client.sansio.txn import ModRevision
+
+SWEEPS: Final = b"raftkv.sweeps/"
+WAITS_MAX: Final = 4
+"""The upkeep of a worker checks a part of so many waits, because its own claim waits meanwhile."""
+
+
+class Sweeps:
+    """The upkeep of the sweeps of one queue by one client."""
+
+    def __init__(self, table: JobTable, listing: Listing) -> None:
+        self._table = table
+        self._listing = listing
+        self._starts: dict[LabelWait, bytes] = {}
+        """Where the next check of each wait begins."""
+
+    async def keep_up(self, *, in_full: bool) -> None:
+        """Check the counts of failures, and all waits for labels or a part of them."""
+        table = self._table
+        await self.check_failures()
+        listed = pages(table.kv, table.prefix + label_waits.WAITING)
+        waits = [wait async for keys in listed for key in keys if (wait := label_waits.wait_named(key))]
+        self._starts = {wait: self._starts.get(wait, b"") for wait in waits}
+        # By chance, because a worker may live for only one upkeep.
+        for wait in waits if in_full else sorted(waits, key=lambda _: os.urandom(4))[:WAITS_MAX]:
+            start = b"" if in_full else self._starts.get(wait, b"")
+            self._starts[wait] = await label_waits.keep_up(table, wait, start, to_the_end=in_full)
+
+    async def check_failures(self) -> None:
+        """End the sweeps in which too many jobs have failed."""
+        table, prefix = self._table, self._table.prefix + UNCHECKED
+        async for requests in pages(table.kv, prefix):
+            checked = set()
+            for request in requests:
+                if not request.value.isdigit():
+                    continue
+                wanted = request.key[len(prefix) :].partition(b"/")[0], int(request.value)
+                if wanted not in checked:
+                    checked.add(wanted)
+                    await self._check(*wanted)
+                await table.delete_unchanged(request)
+
+    async def _check(self, sweep: bytes, failures_max: int) -> None:
+        table, prefix = self._table, counted_prefix(self._table.prefix, sweep)
+        while (await table.kv.range(prefix=prefix, count_only=True)).count >= failures_max:
+            counted = (await table.kv.range(prefix=prefix, limit=failures_max, keys_only=True)).kvs
+            jobs = await table.find_all([as_id(key.key[len(prefix) :]) for key in counted])
+            failed = [job for job in jobs if job and job.state in FAILURES and sweep_name(job) == sweep]
+            if len(failed) == failures_max:
+                if await self._stop(failed[0], failures_max, counted[0]):
+                    return
+                continue
+            for key, job in zip(counted, jobs, strict=True):
+                if job not in failed:  # an older client has retried or removed it
+                    await table.delete_unchanged(key)
+
+    async def _stop(self, failed: Job, failures: int, counted: KeyValue) -> bool:
+        """Cancel the waiting jobs of a sweep. False if a retry has deleted the key `counted` meanwhile."""
+        labels = sweep_labels(failed)
+        names = ",".join(f"{name}={text}" for name, text in labels.items())
+        note = f"max_failures is reached: {failures} {'job has' if failures == 1 else 'jobs have'} failed with {names}"
+
+        async def waiting() -> AsyncIterator[Job]:
+            for state in (SUBMITTED, QUEUED):  # in this order, a job that is queued meanwhile is not missed
+                async for job in self._listing.scan(state, labels):
+                    if job.max_failures and sweep_labels(job) == labels:
+                        yield job
+
+        is_counted = ModRevision(counted.key) == counted.mod_revision
+        try:
+            await BulkChange(self._table, "cancel", NO_WORKER, note, [is_counted]).apply(waiting(), spares_running=True)
+        except ConditionFailed:
+            return False
+        return True

@@ -1,0 +1,277 @@
+"""A sweep as one thing: its summary, the wait for it, the jobs that need it, and its end after too many failures."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from raftkv import JobSummary, NewJob
+from raftkv.client.recipes.jobs import label_waits
+from raftkv.errors import InvalidRequest, JobNotFound, JobState, NotAcquired, Unreachable
+from raftkv.wire.alarms import NOSPACE
+from raftkv.wire.commands import ALARM
+from tests.unit.client.recipes.jobs.test_many_jobs import Requests, compact, settle
+
+RUN = {"run": "7"}
+
+
+@pytest.fixture
+def other(cluster):
+    return cluster.connect().jobs("jobs", worker="other")
+
+
+async def sweep(jobs, count, **options):
+    options = {"labels": RUN, "attempts": 1, **options}
+    return await jobs.submit_all(NewJob("x", job_id=f"s{number}", **options) for number in range(count))
+
+
+async def do(jobs, ends):
+    """Do the next jobs: + succeeds and - fails."""
+    for end in ends:
+        claim = await jobs.claim(0)
+        await (claim.complete() if end == "+" else claim.fail("no"))
+
+
+async def state(jobs, job_id="last"):
+    return (await jobs.show(job_id)).state
+
+
+async def own_keys(kv):
+    return [kv.key for prefix in ("jobs/raftkv.", "jobs/w/") for kv in (await kv.range(prefix=prefix)).kvs]
+
+
+async def waiting(jobs, **options):
+    task = asyncio.create_task(jobs.wait_all(labels=RUN, **options))
+    await settle()
+    return task
+
+
+async def test_the_summary_counts_the_jobs_with_the_labels(jobs):
+    await sweep(jobs, 5)
+    await jobs.submit("x", labels=RUN, needs=["s1"])
+    await jobs.submit("x", labels=RUN, hold=True)
+    await jobs.submit("x", labels=RUN, every=60)
+    await jobs.submit("x", labels={"run": "8"})
+    await do(jobs, "+-")
+    await jobs.claim(0)
+    summary = await jobs.summary(labels={"run": 7})
+    assert summary == JobSummary(succeeded=1, failed=1, running=1, queued=2, blocked=1, submitted=1)
+    assert (summary.total, summary.ended, summary.has_succeeded) == (7, 2, False)
+    assert (await jobs.summary()).total == 8
+    assert not (await jobs.summary(labels={"run": "9"})).has_succeeded
+
+
+async def test_the_wait_reads_once_and_remembers_jobs_that_were_removed(jobs, other, kv, monkeypatch):
+    await sweep(other, 3)
+    seen = []
+    task = await waiting(jobs, on_progress=seen.append)
+    requests = Requests(monkeypatch, kv)
+    await do(other, "++")
+    await other.remove("s0")
+    await other.submit("x", labels=RUN)
+    await do(other, "++")
+    assert await task == JobSummary(succeeded=4) == seen[-1]
+    assert seen[0] == JobSummary(queued=3)
+    assert requests.take() == []
+
+
+async def test_the_wait_needs_a_label_that_a_job_has(jobs):
+    await sweep(jobs, 1)
+    with pytest.raises(JobNotFound, match="run=8"):
+        await jobs.wait_all(labels={"run": "8"})
+    with pytest.raises(InvalidRequest):
+        await jobs.wait_all(labels={})
+
+
+async def test_a_job_that_is_removed_during_an_outage_is_no_success(jobs, other, cluster, kv):
+    await sweep(other, 3)
+    task = await waiting(jobs)
+    await do(other, "+")
+    await settle()
+    cluster.disconnect(kv)
+    await do(other, "-+")
+    for job_id in ("s0", "s1"):
+        await other.remove(job_id)
+    await compact(other.kv)
+    cluster.reconnect(kv)
+    assert await task == JobSummary(succeeded=2, unknown=1)
+
+
+async def test_the_wait_ends_when_the_rest_cannot_start(jobs, other):
+    await other.submit("x", job_id="outside", attempts=1)
+    await other.submit("x", job_id="between", needs=["outside"])
+    await other.submit("x", job_id="held", labels=RUN, hold=True)
+    await sweep(other, 2, follows=["between"])
+    await other.submit("x", labels=RUN, follows_labels=RUN)
+    task = await waiting(jobs)
+    await do(other, "-")
+    await settle()
+    await other.retry("outside")
+    await other.release("held")
+    await do(other, "-")
+    await settle()
+    assert not task.done()
+    await do(other, "+")
+    assert await task == JobSummary(succeeded=1, blocked=3)
+
+
+async def test_a_job_needs_those_that_have_the_label_at_its_submit(jobs, kv, monkeypatch):
+    monkeypatch.setattr(label_waits, "REGISTERED_AT_ONCE", 2)
+    await sweep(jobs, 4)
+    await do(jobs, "+")
+    last = NewJob("x", job_id="last", labels=RUN, needs_labels=RUN)
+    _, submitted, _ = await jobs.submit_all([NewJob("x", labels=RUN), last, NewJob("x", labels=RUN, hold=True)])
+    assert await jobs.explain("last") == "It waits until the jobs with run=7 have succeeded: 4 are left."
+    await do(jobs, "+++")
+    assert await jobs.submit_all([last]) == [submitted]  # it is not written for each end either
+    await do(jobs, "+")
+    assert await state(jobs) == "queued"
+    assert await own_keys(kv) == []
+
+
+async def test_a_failure_holds_up_the_job_that_needs_the_label_until_its_retry(jobs):
+    await sweep(jobs, 2)
+    await jobs.submit("x", job_id="last", needs_labels=RUN, priority=-1)
+    await jobs.submit("x", job_id="report", follows_labels=RUN, priority=-1)
+    task = asyncio.create_task(jobs.wait("last"))
+    await settle()
+    await do(jobs, "+-")
+    with pytest.raises(JobState) as raised:
+        await task
+    assert raised.value.details["needed"] == "s1"
+    assert (await state(jobs), await state(jobs, "report")) == ("submitted", "queued")
+    await jobs.cancel("last")
+    await jobs.change_all("retry", labels=RUN)
+    assert (await jobs.retry("last")).state == "submitted"
+    task = asyncio.create_task(jobs.wait("last"))
+    await settle()
+    await do(jobs, "+++")
+    assert (await task).state == "succeeded"
+
+
+async def test_a_job_fails_when_one_that_it_needs_by_label_is_removed(jobs, kv):
+    await sweep(jobs, 2)
+    await jobs.submit("x", job_id="last", needs_labels=RUN)
+    await do(jobs, "-+")
+    await jobs.remove("s0")
+    assert "s0" in (await jobs.show("last")).error
+    assert (await jobs.retry("last")).state == "failed"
+    await jobs.remove("last")
+    await jobs.reap()
+    assert await own_keys(kv) == []
+
+
+async def test_labels_whose_jobs_have_succeeded_hold_up_nothing_and_unknown_ones_are_refused(jobs):
+    labels = {"a,b": "c=d/é"}
+    await sweep(jobs, 1, labels=labels)
+    await do(jobs, "+")
+    assert (await jobs.submit("x", needs_labels=labels)).state == "queued"
+    with pytest.raises(JobNotFound, match="run=7"):
+        await jobs.submit_all([NewJob("x"), NewJob("x", needs_labels=RUN)])
+    assert (await jobs.summary()).total == 2
+
+
+async def test_the_upkeep_notices_ends_that_an_older_worker_has_reported(jobs, kv, monkeypatch):
+    monkeypatch.setattr(label_waits, "CHECKED_AT_ONCE", 2)
+    await sweep(jobs, 5)
+    await jobs.submit("x", job_id="last", needs_labels=RUN)
+    await kv.delete_prefix("jobs/w/")  # as version 0.3.0 does with entries that it does not know
+    await do(jobs, "+++++")
+    assert await state(jobs) == "submitted"
+    await jobs._upkeep.run(None)
+    assert await state(jobs) == "queued"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"max_failures": 1}, {"max_failures": -1, "labels": RUN}, {"needs_labels": {}}, {"needs_labels": RUN, "every": 1}],
+)
+async def test_options_that_could_have_no_effect_are_refused(jobs, options):
+    with pytest.raises(InvalidRequest):
+        await jobs.submit("x", **options)
+
+
+async def test_a_sweep_ends_after_so_many_failures_and_a_retry_starts_the_count_again(jobs, other, kv):
+    submitted = await sweep(other, 8, max_failures=2, resources={"gpu": 0})
+    assert await other.show("s0") == submitted[0] == replace(submitted[0], resources={"gpu": 0})
+    await other.submit("x", job_id="else", labels={**RUN, "team": "b"}, max_failures=2, hold=True)
+    await other.submit("x", job_id="last", follows_labels=RUN, labels=RUN)
+    running = await jobs.claim(0)
+    await do(jobs, "-+-")
+    assert await jobs.summary(labels=RUN) == JobSummary(running=1, succeeded=1, failed=2, cancelled=4, submitted=2)
+    assert "max_failures is reached: 2 jobs have failed with run=7" in await jobs.explain("s7")
+    await running.complete()
+    await jobs.change_all("retry", state="cancelled", labels=RUN)
+    await do(jobs, "-")
+    assert (await jobs.summary(labels=RUN)).queued == 3
+    await do(jobs, "-")
+    assert (await jobs.summary(labels=RUN)).cancelled == 2
+    for action in ("cancel", "remove"):
+        await jobs.change_all(action, labels=RUN)
+    await jobs.reap()
+    assert await own_keys(kv) == []
+
+
+async def test_only_the_last_attempt_counts_also_if_its_worker_is_lost(jobs, cluster, kv):
+    await sweep(jobs, 3, max_failures=1, attempts=2)
+    await do(jobs, "-")
+    await jobs.claim(0)
+    cluster.end_lease((await kv.range(prefix="jobs/c/")).kvs[0].lease)
+    await jobs.reap()
+    assert await jobs.summary() == JobSummary(failed=1, cancelled=2)
+
+
+async def test_a_sweep_ends_in_a_full_cluster(jobs, cluster):
+    await sweep(jobs, 3, max_failures=1)
+    await jobs.submit("x", job_id="last", follows_labels=RUN)
+    claim = await jobs.claim(0)
+    cluster.answer([ALARM, 0, NOSPACE, True])
+    await claim.fail("no")
+    assert await jobs.summary(labels=RUN) == JobSummary(failed=1, cancelled=2)
+
+
+@pytest.mark.parametrize("step", range(1, 18))
+async def test_the_upkeep_finishes_what_a_lost_worker_has_begun(jobs, other, kv, monkeypatch, step):
+    await sweep(other, 3, max_failures=1)
+    await other.submit("x", job_id="last", follows_labels=RUN)
+    claim, requests = await jobs.claim(0), Requests(monkeypatch, kv)
+
+    async def lose(_):
+        if len(requests.kinds) > step:
+            raise Unreachable("lost")
+
+    requests.before = lose
+    await claim.fail("no")
+    requests.before = None
+    await other.reap()
+    assert await other.summary(labels=RUN) == JobSummary(failed=1, cancelled=2)
+    assert (await other.claim(0)).id == "last"
+    assert await own_keys(kv) == []
+
+
+@pytest.mark.parametrize("step", range(2, 14))
+async def test_a_retry_during_the_end_of_a_sweep_is_not_cancelled(jobs, other, kv, monkeypatch, step):
+    await sweep(other, 3, max_failures=1)
+    claim, requests = await jobs.claim(0), Requests(monkeypatch, kv)
+
+    async def retry(_):
+        if len(requests.kinds) == step:
+            await other.change_all("retry", labels=RUN)
+
+    requests.before = retry
+    await claim.fail("no")
+    if len(requests.kinds) < step:
+        await other.change_all("retry", labels=RUN)
+    assert await other.summary() == JobSummary(queued=3)
+
+
+@pytest.mark.long
+async def test_a_job_needs_5000_others(jobs, other):
+    await sweep(other, 5000)
+    await other.submit("x", job_id="last", needs_labels=RUN, priority=1)
+    task = await waiting(other)
+    await do(jobs, "+" * 5000)
+    assert (await task).succeeded == 5000
+    assert (await jobs.claim(0)).id == "last"
+    with pytest.raises(NotAcquired):
+        await jobs.claim(0)
