@@ -83,3 +83,32 @@ def test_results_of_earlier_versions_need_not_be_text(healthy, job, result, show
         key = f"{job.queue}/j/a"
         kv.put(key, json.dumps(json.loads(kv.get(key)) | {"result": result}))
     assert job("wait", "a") == (0, shown, "")
+
+
+def test_a_sweep_from_a_file(job, tmp_path):
+    file = tmp_path / "commands.txt"
+    file.write_bytes(b"\xef\xbb\xbftrain 1\r\n# later\r\n\r\n  train 2\r\ntrain 2\r\n")
+    submit = ("submit", "--sweep", "lr", "--attempts", "1", "--max-failures", "1")
+    ids = job(*submit, str(file))[1].split()
+    again = job(*submit, stdin=b"train 0\ntrain 1\ntrain 2\ntrain 2")[1].split()
+    assert again[1:] == ids and len({*again}) == 4
+    job("submit", "best", "--id", "best", "--needs-label", "sweep=lr")
+    assert job("list", "--summary", "--sweep", "lr") == (0, "0 of 4 ended: 4 queued\n", "")
+
+    job_id, token, payload = job("claim")[1].split(maxsplit=2)
+    assert payload == "train 1\n"
+    job("fail", job_id, token)
+    code, out, error = job("wait", "--sweep", "lr")
+    assert (code, out) == (1, "4 of 4 ended: 1 failed, 3 cancelled\n")
+    assert "raftkv job retry --label sweep=lr" in error
+    assert "max_failures is reached" in job("show", ids[1])[1]
+    assert job("wait", "best")[0] == 1
+
+    assert len(job("retry", "--sweep", "lr")[1].split()) == 4
+    for _ in again:
+        job("complete", *job("claim")[1].split()[:2])
+    code, out, _ = job("wait", "--label", "sweep=lr", "-o", "json")
+    assert (code, json.loads(out)["succeeded"], json.loads(out)["total"]) == (0, 4, 4)
+    assert job("show", "best")[1].startswith("best queued")
+    assert job("wait", "--sweep", "other")[0] == 3
+    assert job("wait")[0] == job("wait", "best", "--sweep", "lr")[0] == 2

@@ -217,9 +217,8 @@ def list_(call: Call) -> None:
         call.at_most_one("--summary", "--state")
         call.at_most_one("--summary", "--limit")
         summary = jobs_of(call).summary(labels=labels(call))
-        call.show(
-            sweep.summary_document(summary), (sweep.with_bar if terminal_width() else sweep.summary_line)(summary)
-        )
+        line = sweep.with_bar(summary) if terminal_width() else sweep.summary_line(summary)
+        call.show(sweep.summary_document(summary), line)
         return
     found = jobs_of(call).list(state=call.options.get("--state"), labels=labels(call), limit=call.number("--limit"))
     headings = ("id", "state", "attempt", "worker", "progress", "payload")
@@ -446,7 +445,8 @@ def wait(call: Call) -> None:
     if bool(chosen := labels(call)) == ("ID" in call.arguments):
         raise UsageError("wait needs either ID, or --sweep or --label for all such jobs")
     if chosen:
-        return wait_all(call, chosen)
+        wait_all(call, chosen)
+        return
     try:
         job = jobs_of(call).wait(call.arguments["ID"])
     except JobState as error:

@@ -101,9 +101,9 @@ class BulkChange:
             dependent = [change.old for change in batch[:-1] if change.old and change.old.waits_for]
             guards = map(self._table.unchanged, dependent if self._action == "cancel" else ())
             done = await self._table.write_batch(batch, *guards, *self._conditions)
-            if self._conditions and not done.succeeded:
-                if not (await self._table.kv.txn().if_(*self._conditions).commit()).succeeded:
-                    raise ConditionFailed
+            is_in_doubt = self._conditions and not done.succeeded
+            if is_in_doubt and not (await self._table.kv.txn().if_(*self._conditions).commit()).succeeded:
+                raise ConditionFailed
             written = [job for job in done.jobs if job is not None]
             self._changed.update((job.id, job.order) for job in written)
             await recheck_dependencies(self._table, written)

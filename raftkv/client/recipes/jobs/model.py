@@ -199,7 +199,7 @@ class Job:
         document = dict(zip(_FIRST_FIELDS, _first_values(self), strict=True))
         labels = document["labels"] = dict(self.labels)
         for label, (values, defaults) in _LATER_VALUES.items():
-            if values(self) != defaults or self.max_failures:
+            if values(self) != defaults or (self.max_failures and "resources" in LATER_FIELDS[label]):
                 names = LATER_FIELDS[label]
                 later = {name: value for name in names if (value := getattr(self, name)) != _DEFAULTS[name]}
                 if self.max_failures and "resources" in names:

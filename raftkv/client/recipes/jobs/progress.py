@@ -257,8 +257,8 @@ class Progress:
 
 def _progress_of(table: JobTable, labels: Mapping[str, str]) -> Progress:
     # The documents of all versions have a word of ASCII as it is.
-    words = [word for pair in labels.items() for word in pair if word.isascii() and word.isalnum()]
-    hint = b'"%s"' % max(words, key=len).encode() if words else b""
+    words = [word for pair in labels.items() for word in pair if re.fullmatch(r"[\w.-]+", word, re.ASCII)]
+    hint = max(words, key=len, default="").encode()
     return Progress(table, lambda job: not job.is_recurring and not is_filtered(job, None, labels), hint)
 
 

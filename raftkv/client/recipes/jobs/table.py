@@ -127,8 +127,8 @@ class JobTable(JobReader):
     def __init__(self, kv: ClientOperations, prefix: bytes) -> None:
         super().__init__(kv, prefix)
         self.expiry_leases = ExpiryLeases(kv, prefix)
-        self.check_failures: Callable[[], Awaitable[None]] | None = None
-        """Called after a job with `max_failures` has failed. Without it, the next upkeep does that."""
+        self.on_failure: Callable[[Job], Awaitable[None]] | None = None
+        """Called after a job with `max_failures` has failed. Without it, the next upkeep checks the count."""
 
     async def read_attempt(self, job_id: str, token: Revision) -> Attempt:
         """The attempt that a claim belongs to. Raises JobNotFound, or FencingTokenStale when the claim is lost."""
@@ -301,8 +301,8 @@ class JobTable(JobReader):
         try:
             if plan.afterwards:
                 await self._commit_all(plan.afterwards)
-            if new.max_failures and new.state in FAILURES and self.check_failures is not None:
-                await self.check_failures()  # first, because telling the waiting jobs can queue some of the sweep
+            if new.max_failures and new.state in FAILURES and self.on_failure is not None:
+                await self.on_failure(new)  # first, because telling the waiting jobs can queue some of the sweep
             if new.has_ended and _has_keys(result.responses[len(plan.operations) - 1]):
                 await self.tell_waiting(new.id, new.state)
         except RaftKVError:

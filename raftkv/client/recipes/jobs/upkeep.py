@@ -77,7 +77,7 @@ class Upkeep:
         self._table = table
         self.listing = Listing(table)
         self._sweeps = Sweeps(table, self.listing)
-        table.check_failures = self._sweeps.check_failures
+        table.on_failure = self._sweeps.on_failure
         self._last = float("-inf")
         self._seen: Revision = 0
         """The revision of the last upkeep that this client has seen. `_seen_at` is when it first saw that revision."""

@@ -108,7 +108,7 @@ async def _wait_behind_labels(table: JobTable, job_id: str) -> Job:
             seen[job_id] = job
         return job.id == job_id
 
-    progress = Progress(table, is_chosen, b'"id": ' + json.dumps(job_id).encode() if job_id.isascii() else b"")
+    progress = Progress(table, is_chosen, json.dumps(job_id).encode() if job_id.isascii() else b"")
     await progress.wait(lambda: None)
     if job_id in seen and seen[job_id].has_ended:
         return seen[job_id]

@@ -108,7 +108,8 @@ const When = ({ time }) => html`${date(time)} (<${Ago} time=${time} />)`;
 
 /** Links to the jobs that a job waits for. `path`: the route of that job. */
 const JobLinks = ({ jobs, path }) =>
-  jobs.map((job, index) => html`${index > 0 && ", "}<a href=${link(["queues", path.split("/")[1], idOfText(job)])}>${job}</a>`);
+  jobs.map((job, index) => html`${index > 0 && ", "}${job.startsWith("label/") ? `the jobs with ${job.slice("label/".length)}`
+    : html`<a href=${link(["queues", path.split("/")[1], idOfText(job)])}>${job}</a>`}`);
 
 const Job = ({ data, path }) =>
   html`

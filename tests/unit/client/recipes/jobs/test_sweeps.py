@@ -37,7 +37,7 @@ async def state(jobs, job_id="last"):
 
 
 async def own_keys(kv):
-    return [kv.key for prefix in ("jobs/raftkv.", "jobs/w/") for kv in (await kv.range(prefix=prefix)).kvs]
+    return [each.key for prefix in ("jobs/raftkv.", "jobs/w/") for each in (await kv.range(prefix=prefix)).kvs]
 
 
 async def waiting(jobs, **options):
@@ -225,7 +225,7 @@ async def test_a_sweep_ends_in_a_full_cluster(jobs, cluster):
     await sweep(jobs, 3, max_failures=1)
     await jobs.submit("x", job_id="last", follows_labels=RUN)
     claim = await jobs.claim(0)
-    cluster.answer([ALARM, 0, NOSPACE, True])
+    cluster.answer([ALARM, 0, 1, NOSPACE, True])
     await claim.fail("no")
     assert await jobs.summary(labels=RUN) == JobSummary(failed=1, cancelled=2)
 
@@ -263,6 +263,19 @@ async def test_a_retry_during_the_end_of_a_sweep_is_not_cancelled(jobs, other, k
     if len(requests.kinds) < step:
         await other.change_all("retry", labels=RUN)
     assert await other.summary() == JobSummary(queued=3)
+
+
+async def test_of_workers_that_fail_together_one_cancels_the_jobs(jobs, cluster, monkeypatch):
+    await sweep(jobs, 200, max_failures=2)
+    workers = [cluster.connect().jobs("jobs") for _ in range(10)]
+    claims = [await worker.claim(0) for worker in workers]
+    requests = [Requests(monkeypatch, worker.kv) for worker in workers]
+    for each in requests:
+        each.before = lambda _: asyncio.sleep(0)
+    await asyncio.gather(*(claim.fail("no") for claim in claims))
+    assert await jobs.summary() == JobSummary(failed=10, cancelled=190)
+    counts = sorted(len(each.kinds) for each in requests)
+    assert sum(counts[:-1]) < 9 * counts[-1] / 3, counts
 
 
 @pytest.mark.long
