@@ -206,7 +206,7 @@ def test_the_job_of_an_old_worker_that_was_killed_goes_on(old, new):
 
 
 def test_old_workers_leave_max_failures_alone_and_start_no_job_before_its_sweep(old, new):
-    new.submit("x", job_id="counted", labels={"run": "6"}, max_failures=1, attempts=1)
+    new.submit("x", job_id="counted", labels={"run": "6"}, max_failures=1, priority=-1)
     new.submit_all(raftkv.NewJob("x", job_id=f"s{number}", labels={"run": "7"}) for number in range(3))
     new.submit("x", job_id="last", needs_labels={"run": "7"})
     assert old("work", 0.5) == ["s0", "s1", "s2"]

@@ -34,6 +34,12 @@ def test_every_recipe_has_a_snippet():
     assert [name for name in sorted(recipes) if f"kv.{name}(" not in "".join(str(s.values) for s in snippets())] == []
 
 
+def test_the_snippet_of_sweeps(healthy, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", healthy.endpoints)
+    (code,) = re.findall(r"```python\n(.*?)```", PAGE.with_name("sweeps.md").read_text(), flags=re.DOTALL)
+    exec(code, {})
+
+
 @pytest.mark.parametrize("code", snippets())
 async def test_snippet(healthy, code, capsys):
     compiled: CodeType = compile(

@@ -125,6 +125,10 @@ def jobs(kv: Client, name: str) -> None:
             claim.heartbeat("half")
             claim.complete("done")
         assert work.show("1").state == "succeeded"
+        work.submit_all([NewJob("b", labels={"run": "7"}, attempts=1, max_failures=1)] * 2)
+        work.submit("c", job_id="2", follows_labels={"run": "7"})
+        work.claim(5).fail("no")
+        assert work.wait_all(labels={"run": "7"}).cancelled == work.summary().queued == 1
 
 
 def pool_settings(kv: Client, name: str) -> None:

@@ -9,18 +9,16 @@ not know these keys, so the upkeep checks the waits that `raftkv.sweeps/waiting/
 """
 
 import re
-from typing import TYPE_CHECKING, Final, Iterable, Mapping, NamedTuple, Sequence
+from typing import Final, Iterable, Mapping, NamedTuple, Protocol, Sequence
 from urllib.parse import quote, unquote
 
+from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import after, page, pages, read
 from raftkv.client.recipes.jobs.keys import has_no_keys
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, SUCCEEDED, Job, as_id, as_labels
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Compare, Delete, ModRevision, Operation, Put, exists
 from raftkv.wire.commands import COMPARE_CREATE, EQUAL, prefix_range_end
-
-if TYPE_CHECKING:
-    from raftkv.client.recipes.jobs.table import JobTable
 
 LABEL: Final = "label/"
 WAITING: Final = b"raftkv.sweeps/waiting/"
@@ -29,6 +27,23 @@ REGISTERED_AT_ONCE: Final = 50
 CHECKED_AT_ONCE: Final = 128
 
 _NAME: Final = re.compile(rb"raftkv\.(\d{1,20})\.(needs|follows)\.([^/]+)")
+
+
+class Table(Protocol):
+    """What these waits need of JobTable, which calls `tell` itself."""
+
+    kv: ClientOperations
+    prefix: bytes
+
+    def job_key(self, job_id: str) -> bytes: ...
+
+    def need_prefix(self, needed: str) -> bytes: ...
+
+    async def find_all(self, job_ids: Sequence[str]) -> list[Job | None]: ...
+
+    async def states(self, job_ids: Sequence[str]) -> dict[str, str | None]: ...
+
+    async def write(self, old: Job, new: Job, *conditions: Compare, also: Sequence[Operation] = ()) -> Job | None: ...
 
 
 def entry_for(labels: Mapping[str, object] | None) -> list[str]:
@@ -83,7 +98,7 @@ def wait_named(key: KeyValue) -> LabelWait | None:
     return LabelWait(job_id, int(found[1]), found[2] == b"needs")
 
 
-async def register(table: "JobTable", wait: LabelWait, awaited: Sequence[str]) -> None:
+async def register(table: Table, wait: LabelWait, awaited: Sequence[str]) -> None:
     """Write the keys of the awaited jobs. If the waiting job is never written, each goes when its job succeeds."""
     prefix = wait.awaited_prefix(table.prefix)
     for first in range(0, len(awaited), REGISTERED_AT_ONCE):
@@ -95,13 +110,13 @@ async def register(table: "JobTable", wait: LabelWait, awaited: Sequence[str]) -
         await table.kv.txn().then(*(Put(key, ENTRY_VALUE) for key in keys)).commit()
 
 
-async def awaited_ids(table: "JobTable", wait: LabelWait) -> list[str]:
+async def awaited_ids(table: Table, wait: LabelWait) -> list[str]:
     """The jobs that are still awaited."""
     prefix = wait.awaited_prefix(table.prefix)
     return [as_id(kv.key[len(prefix) :]) async for kvs in pages(table.kv, prefix, keys_only=True) for kv in kvs]
 
 
-async def tell(table: "JobTable", wait: LabelWait, awaited: str, state: str | None) -> bool:
+async def tell(table: Table, wait: LabelWait, awaited: str, state: str | None) -> bool:
     """Tell a wait the state of an awaited job (None: it was removed). Returns whether it is not awaited any more."""
     prefix = wait.awaited_prefix(table.prefix)
     key, trigger = prefix + awaited.encode(), table.need_prefix(awaited) + wait.name
@@ -122,7 +137,7 @@ async def tell(table: "JobTable", wait: LabelWait, awaited: str, state: str | No
     return True
 
 
-async def check(table: "JobTable", wait: LabelWait, start: bytes = b"", *, to_the_end: bool = True) -> bytes:
+async def check(table: Table, wait: LabelWait, start: bytes = b"", *, to_the_end: bool = True) -> bytes:
     """Tell a wait of the jobs that have ended without telling it, from the key `start` on.
 
     Unless `to_the_end`, it stops after a page without such a job. Returns the next `start`, or b"" at the end.
@@ -141,7 +156,7 @@ async def check(table: "JobTable", wait: LabelWait, start: bytes = b"", *, to_th
             return start
 
 
-async def keep_up(table: "JobTable", wait: LabelWait, start: bytes, *, to_the_end: bool) -> bytes:
+async def keep_up(table: Table, wait: LabelWait, start: bytes, *, to_the_end: bool) -> bytes:
     """As `check`, for the upkeep. It also deletes the keys of a job that will never wait again."""
     (job,) = await table.find_all([wait.job_id])
     # A job that was cancelled waits again after a retry, so its keys are kept up to date.
@@ -154,13 +169,13 @@ async def keep_up(table: "JobTable", wait: LabelWait, start: bytes, *, to_the_en
     return b""
 
 
-async def _waiting(table: "JobTable", wait: LabelWait) -> tuple[Job, str] | None:
+async def _waiting(table: Table, wait: LabelWait) -> tuple[Job, str] | None:
     """The job and the entry of this wait, if the job waits now."""
     (job,) = await table.find_all([wait.job_id])
     return (job, entry) if job is not None and (entry := wait.entry_in(job, job.waits_for)) else None
 
 
-async def _end(table: "JobTable", wait: LabelWait, is_over: Sequence[Compare], deletions: Sequence[Operation]) -> None:
+async def _end(table: Table, wait: LabelWait, is_over: Sequence[Compare], deletions: Sequence[Operation]) -> None:
     """End the wait. A job that does not wait now, because it is being submitted or retried, calls `check` later."""
     while (found := await _waiting(table, wait)) is not None:
         job, entry = found
