@@ -12,19 +12,21 @@ and either confirms the end of its work or loses its lease.
 """
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final, Sequence
+from typing import Awaitable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.recipes.base import reserve
 from raftkv.client.recipes.base.adapter import LeaseHandle
 from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, WAKE_UP_KEY, IdleWorker, wake_workers, worker_counts
 from raftkv.client.recipes.base.names import process_name
-from raftkv.client.recipes.base.paging import page, ranges_of
+from raftkv.client.recipes.base.paging import page, ranges_of, read
 from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.batching import Batcher, StartedJob
 from raftkv.client.recipes.jobs.choice import JobChoice, QueueView, SkippedJobs
+from raftkv.client.recipes.jobs.drain import drained_among
 from raftkv.client.recipes.jobs.failures import FAILURES_MAX
 from raftkv.client.recipes.jobs.model import QUEUED, RUNNING, Job, unpack_job
 from raftkv.client.recipes.jobs.read_ahead import starts_in_batch
@@ -32,10 +34,10 @@ from raftkv.client.recipes.jobs.table import Attempt, Change, JobTable, is_claim
 from raftkv.client.recipes.jobs.upkeep import Upkeep
 from raftkv.client.recipes.jobs.work_call import WorkCall, claiming_for, is_claiming_stopped
 from raftkv.client.recipes.jobs.workers import Wanted, WorkerTable
-from raftkv.client.results import KeyValue
-from raftkv.client.sansio.txn import Compare, Delete, Get, Put, missing
+from raftkv.client.results import KeyValue, RangeResult, TxnResult
+from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, Operation, Put, Txn, missing
 from raftkv.common.units import Revision
-from raftkv.errors import Compacted, NotAcquired, RequestTooLarge, ValueTooLarge
+from raftkv.errors import Compacted, NoSpace, NotAcquired, RequestTooLarge, ValueTooLarge
 
 RACES_MAX: Final = 20
 """A claim with a timeout of 0 gives up after so many failed tries."""
@@ -45,6 +47,8 @@ COMPARED_MAX: Final = 100
 """A transaction has a limited number of comparisons. Each further worker also writes the compared document."""
 ASIDE_POLL_S: Final = 5.0
 """How often a worker whose machine is set aside checks whether that is still so."""
+DRAINED_POLL_S: Final = 2.0
+"""How often a worker whose machine is drained checks whether it was stopped."""
 PATIENCE_S: Final = 5.0
 """How long a worker waits for others although there seem to be too few: those between two jobs may not be counted."""
 
@@ -59,6 +63,15 @@ class Held:
     """That of the call of `work` which has claimed it."""
     has_returned: bool = False
     """Whether its handler has returned, so that its slot is free for the next job."""
+
+
+class Joined(NamedTuple):
+    """The state of a claim of a job for several workers. The claim is lost if it has neither job."""
+
+    waiting: Job | None = None
+    """The job, if it still waits for other workers."""
+    started: StartedJob | None = None
+    started_at: Revision = 0
 
 
 def _check_not_stopped() -> None:
@@ -79,7 +92,10 @@ class JobClaimer:
         self._worker_name = worker_name
         self._default_names: dict[int, str] = {}
         """By process id. Each claim needs the name three times, and that of the host costs a system call."""
-        self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker))
+        self._drained_key = table.drained_key(job_model.machine_of(self.worker))
+        self.is_not_drained = missing(self._drained_key)
+        """A condition of every claim."""
+        self.choice = JobChoice(table, workers.resources, workers.failures_key(self.worker), self._drained_key)
         self.has_failures = False
         """Whether failures were counted for this machine when the queue was last read. A success resets the count."""
         self.held: dict[tuple[str, Revision], Held] = {}
@@ -123,6 +139,11 @@ class JobClaimer:
             queued = [] if view.is_paused else view.queued
             self.has_failures = view.failures > 0
 
+            if view.is_drained:
+                await self._wait_while_drained(idle, view)
+                skipped.clear()
+                continue
+
             # A machine on which job after job fails claims only what no other machine can do, for a while.
             if view.failures >= FAILURES_MAX and await self._leave_if_set_aside(idle, view, skipped):
                 continue
@@ -134,7 +155,7 @@ class JobClaimer:
                 continue
 
             # A job waits until the worker of its last attempt has ended its work.
-            if view.job is not None and view.job.has_run and await self._is_still_worked_on(view.job):
+            if view.job is not None and view.job.has_run and await self.is_still_worked_on(view.job):
                 skipped.add_one(self.choice.entry_of(view.job))
                 continue
 
@@ -156,7 +177,7 @@ class JobClaimer:
                 if races % RACES_BEFORE_CHECK == 0:
                     await self.choice.skip_if_stale(queued[0], skipped)
                     # A new job can have the id of a removed one whose worker is still at work.
-                    if view.job is not None and await self._is_still_worked_on(view.job):
+                    if view.job is not None and await self.is_still_worked_on(view.job):
                         skipped.add_one(self.choice.entry_of(view.job))
                 # A timeout of 0 is over at once, yet one lost race does not prove that no job is free.
                 if deadline.has_passed and (deadline.timeout_s or races > RACES_MAX):
@@ -192,7 +213,7 @@ class JobClaimer:
 
     def claim_of(self, job: Job, lease: LeaseHandle) -> tuple[Change, bytes]:
         """The change by which this worker alone starts a job, and the key of its claim."""
-        key, worker = self._new_claim_key(job, lease), self.worker
+        key, worker = self.new_claim_key(job, lease), self.worker
         conditions = [self._table.is_nobody_at_work(job.id)]
         return Change(job, job.begun([worker], worker), conditions, self._claim_puts(job, key, lease)), key
 
@@ -209,11 +230,11 @@ class JobClaimer:
                 self.choice.forget()
                 return None
             # If a job was queued since the read, that one may come first, and the condition fails.
-            if (started := await self._start(job, [], lease, self.choice.is_unchanged)) is not None:
+            if (started := await self.start(job, [], lease, self.choice.is_unchanged)) is not None:
                 return started
         return None
 
-    async def _is_still_worked_on(self, job: Job, claims: Sequence[KeyValue] = ()) -> bool:
+    async def is_still_worked_on(self, job: Job, claims: Sequence[KeyValue] = ()) -> bool:
         """Whether a worker of an earlier attempt is at work. `claims` are those for the next attempt."""
         tokens, is_worked_on = {claim.create_revision for claim in claims}, False
         for entry in await self._table.at_work(job.id):
@@ -226,6 +247,19 @@ class JobClaimer:
             else:
                 is_worked_on = True
         return is_worked_on
+
+    async def _wait_while_drained(self, idle: IdleWorker, view: QueueView) -> None:
+        """Wait for a while, or until this machine is reinstated. Raises NotAcquired after the deadline."""
+        self.choice.forget()
+        was_idle = idle.is_counted
+        await idle.leave()  # otherwise it would be woken for jobs that it does not claim
+        if was_idle and view.queued:
+            with suppress(NoSpace):  # the coordinator also polls while jobs stay queued
+                await self._kv.txn().then(wake_workers(self._prefix)).commit()  # it may have been woken for one of them
+        if idle.deadline.has_passed:
+            raise NotAcquired(f"{job_model.machine_of(self.worker)} is drained: `reinstate` lets it claim jobs again")
+        until = idle.deadline.at_most(DRAINED_POLL_S)
+        await wait_keys(self._kv, [self._drained_key], until="deleted", deadline=until, lease=idle.lease)
 
     async def _leave_if_set_aside(self, idle: IdleWorker, view: QueueView, skipped: SkippedJobs) -> bool:
         """If this machine is set aside, skip the jobs that others can do, and wait for a while if none is left.
@@ -273,23 +307,37 @@ class JobClaimer:
         """
         if view.shared is not None:
             return await self._join(view.shared, view.revision, idle, skipped)
-        started = None if view.job is None else await self._start(view.job, [], idle.lease)
+        started = None if view.job is None else await self.start(view.job, [], idle.lease)
         if started is None:
             self.choice.on_lost()
         return started
 
-    async def _start(
-        self, job: Job, claims: Sequence[KeyValue], lease: LeaseHandle, *more_conditions: Compare
+    async def start(
+        self,
+        job: Job,
+        claims: Sequence[KeyValue],
+        lease: LeaseHandle,
+        *more_conditions: Compare,
+        key: bytes = b"",
+        also: Sequence[Operation] = (),
+        amounts: Mapping[str, float] | None = None,
     ) -> StartedJob | None:
-        """Claim a job as the last of its workers; `claims` are those of the others. None if the job has changed."""
-        key = self._new_claim_key(job, lease)
+        """Claim a job as the last of its workers; `claims` are those of the others. None if the job has changed.
+
+        `key`: that of the claim, if the caller has chosen it. `also` is written with the claim. `amounts`: what the
+        attempt uses of each of its machines, for its history.
+        """
+        key = key or self.new_claim_key(job, lease)
         owners = [claim.value.decode(errors="replace") for claim in claims]
         begun = job.begun([*owners, self.worker], self.worker)
-        conditions = [*more_conditions, missing(self._table.paused_key), *map(is_claim, claims[:COMPARED_MAX])]
+        if amounts is not None:
+            begun = replace(begun, history=[*begun.history[:-1], {**begun.history[-1], "amounts": dict(amounts)}])
+        conditions = [*more_conditions, missing(self._table.paused_key), self.is_not_drained]
+        conditions += map(is_claim, claims[:COMPARED_MAX])
         if not claims:  # otherwise `_join` has checked it, apart from these claims
             conditions.append(self._table.is_nobody_at_work(job.id))
         try:
-            written = await self._table.write(job, begun, *conditions, also=self._claim_puts(job, key, lease))
+            written = await self._table.write(job, begun, *conditions, also=[*self._claim_puts(job, key, lease), *also])
             if written is not None:
                 lease.check()  # it may have expired before the answer arrived
                 self.choice.on_claimed()
@@ -308,7 +356,7 @@ class JobClaimer:
         worker, lease_id = self.worker.encode(), lease.id
         return [Put(key, worker, lease=lease_id), Put(self._table.at_work_key(job.id, key), worker, lease=lease_id)]
 
-    def _new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
+    def new_claim_key(self, job: Job, lease: LeaseHandle) -> bytes:
         return self._table.claims_prefix(job.id) + lease.new_name().encode()
 
     def _started(
@@ -345,7 +393,7 @@ class JobClaimer:
                 if await self._table.write(job, back, is_claim(own), also=[Delete(at_work_key)]) is not None:
                     return None
             # This gives the job a new revision, so a write that arrives later fails.
-            elif await self._leave(job, key):
+            elif await self.leave(job, key):
                 return None
 
     # Jobs for several workers.
@@ -361,34 +409,39 @@ class JobClaimer:
         job_id = self.choice.id_of(entry.key)
         at_work_keys = page(self._table.at_work_prefix(job_id), keys_only=True)
         reads = [Get(self._table.job_key(job_id)), page(self._table.claims_prefix(job_id)), at_work_keys]
+        reads.append(page(self._table.drained_key(""), keys_only=True))
         done = await self._kv.txn().then(*presence, *worker_counts(self._prefix), *reads).commit()
         keys = sum(found.count for found in ranges_of(done)[: -len(reads)])
         workers: int | None = None
         while True:
-            documents, found, at_work = ranges_of(done)[-len(reads) :]
+            documents, found, at_work, drains = ranges_of(done)[-len(reads) :]
             job = unpack_job(documents.kvs[0]) if documents.kvs else None
             if job is None or job.state != QUEUED:
                 return None
             claims = await self._table.all_claims(job.id, found, done.revision)
             earlier = {entry.create_revision for entry in at_work.kvs} - {claim.create_revision for claim in claims}
-            if (earlier or at_work.more) and await self._is_still_worked_on(job, claims):
+            if (earlier or at_work.more) and await self.is_still_worked_on(job, claims):
                 skipped.add_one(entry.key)
                 return None
+            drained = drained_among(self._table, drains.kvs)
+            if job_model.machine_of(self.worker) in drained:
+                return None
             if len(claims) + 1 >= job.workers:  # this worker is the last one
-                return await self._start(job, claims, lease)
+                if any(job_model.machine_of(claim.value.decode(errors="replace")) in drained for claim in claims):
+                    skipped.add_one(entry.key)  # that worker is about to leave the job, and then wakes the others
+                    return None
+                # One condition covers the machines of all workers, however many they are.
+                no_new_drain = CreateRevision(self._table.drained_key(""), prefix=True) < done.revision + 1
+                return await self.start(job, claims, lease, no_new_drain)
             # Only a worker that would wait needs the census. The last one must not keep the others waiting for it.
             if workers is None:
                 workers = await self._workers.count(job.resources, job.workers, keys) + (not idle.is_counted)
             if deadline.has_passed or workers < job.workers:  # waiting could not start the job
                 skipped.add(entry.key, workers)
                 return None
-            key = self._new_claim_key(job, lease)
-            conditions = [self._table.unchanged(job), missing(key), *map(is_claim, claims[:COMPARED_MAX])]
-            # Write the document unchanged: its new revision shows the others that a claim was added.
-            same = Put(self._table.job_key(job.id), job.pack())
-            writes = *self._claim_puts(job, key, lease), same, wake_workers(self._prefix)
+            key = self.new_claim_key(job, lease)
             try:
-                done = await self._kv.txn().if_(*conditions).then(*writes).else_(*reads).commit()
+                done = await self._new_claim(job, claims, key, lease).else_(*reads).commit()
                 if done.succeeded:
                     skipped.clear()  # if this worker leaves the job, it considers all jobs again
                     await idle.leave()
@@ -397,47 +450,94 @@ class JobClaimer:
                 await self._withdraw_after(error, job, key, lease)
                 raise
 
+    def _new_claim(
+        self,
+        job: Job,
+        claims: Sequence[KeyValue],
+        key: bytes,
+        lease: LeaseHandle,
+        *more_conditions: Compare,
+        also: Sequence[Operation] = (),
+    ) -> Txn[Awaitable[TxnResult]]:
+        """The transaction that adds a claim to those of a job which needs further workers."""
+        conditions = [*more_conditions, self._table.unchanged(job), missing(key), self.is_not_drained]
+        conditions += map(is_claim, claims[:COMPARED_MAX])
+        # Write the document unchanged: its new revision shows the others that a claim was added.
+        same = Put(self._table.job_key(job.id), job.pack())
+        writes = *self._claim_puts(job, key, lease), same, wake_workers(self._prefix), *also
+        return self._kv.txn().if_(*conditions).then(*writes)
+
+    async def add_claim(
+        self,
+        job: Job,
+        claims: Sequence[KeyValue],
+        key: bytes,
+        lease: LeaseHandle,
+        *more_conditions: Compare,
+        also: Sequence[Operation],
+    ) -> bool:
+        """Claim a job that needs further workers, without waiting for them. False if the job has changed."""
+        try:
+            return (await self._new_claim(job, claims, key, lease, *more_conditions, also=also).commit()).succeeded
+        except BaseException as error:
+            await self._withdraw_after(error, job, key, lease)
+            raise
+
+    async def read_joined(self, job_id: str, key: bytes, lease: LeaseHandle) -> Joined:
+        """What has become of a job for several workers since this one has added its claim."""
+        return await self._joined(job_id, key, lease, await read(self._kv, *self._reads_of_joined(job_id, key)))
+
+    def _reads_of_joined(self, job_id: str, key: bytes) -> list[Operation]:
+        return [Get(self._table.job_key(job_id)), Get(key), Get(self._table.running_key(job_id))]
+
+    async def _joined(self, job_id: str, key: bytes, lease: LeaseHandle, found: Sequence[RangeResult]) -> Joined:
+        documents, own, running = found
+        if not documents.kvs or not own.kvs:
+            await self._table.end_work(self._table.at_work_key(job_id, key))
+            return Joined()
+        job = unpack_job(documents.kvs[0])
+        if job.state != RUNNING or not running.kvs:
+            return Joined(waiting=job)
+        started_at = running.kvs[0].create_revision
+        claims = await self.claims_at(job_id, started_at)
+        rank = next(rank for rank, claim in enumerate(claims) if claim.key == key)
+        lease.check()
+        return Joined(None, self._started(job, key, own.kvs[0].create_revision, rank, lease, started_at), started_at)
+
     async def _wait_for_others(
         self, job_id: str, key: bytes, lease: LeaseHandle, deadline: Deadline
     ) -> StartedJob | None:
         """Wait until the last worker starts the job. None if this worker has left the job, or has lost its claim."""
-        job_key, running_key = self._table.job_key(job_id), self._table.running_key(job_id)
+        job_key = self._table.job_key(job_id)
         patience = Deadline(PATIENCE_S)
         while True:
-            reads = [Get(job_key), Get(key), Get(running_key)]
-            done = await self._kv.txn().then(*reads, *worker_counts(self._prefix)).commit()
-            documents, own, running, claimed, *free = ranges_of(done)
-            if not documents.kvs or not own.kvs:
-                await self._table.end_work(self._table.at_work_key(job_id, key))
-                return None
-            job = unpack_job(documents.kvs[0])
-            if job.state == RUNNING and running.kvs:
-                started = running.kvs[0].create_revision
-                claims = await self._claims_at(job_id, started)
-                rank = next(rank for rank, claim in enumerate(claims) if claim.key == key)
-                lease.check()
-                return self._started(job, key, own.kvs[0].create_revision, rank, lease, started)
+            reads = self._reads_of_joined(job_id, key)
+            done = await self._kv.txn().then(*reads, Get(self._drained_key), *worker_counts(self._prefix)).commit()
+            job, started, _ = await self._joined(job_id, key, lease, ranges_of(done)[: len(reads)])
+            if job is None:
+                return started
+            drained, claimed, *free = ranges_of(done)[len(reads) :]
             idle = sum(found.count for found in free)
             workers = await self._workers.count(job.resources, job.workers, claimed.count + idle)
             if workers >= job.workers:  # enough workers exist, so the rest will join when their jobs have ended
                 patience = Deadline(PATIENCE_S)
             is_over = deadline.has_passed or patience.has_passed or is_claiming_stopped()
-            if is_over or await self._is_needed_before(job, workers, idle):
-                if await self._leave(job, key):
+            if is_over or drained.kvs or await self._is_needed_before(job, workers, idle):
+                if await self.leave(job, key):
                     return None
                 continue  # the job has changed, and may have started with this worker
             # The wake-up key announces new jobs, one of which may come before this one.
             keys, until = [job_key, self._prefix + WAKE_UP_KEY], deadline.at_most(UPKEEP_S)
             await wait_keys(self._kv, keys, until="differs", any=True, after=done.revision, deadline=until, lease=lease)
 
-    async def _leave(self, job: Job, key: bytes) -> bool:
+    async def leave(self, job: Job, key: bytes) -> bool:
         """Delete a claim of a job that has not started. False when the job has changed."""
         same = Put(self._table.job_key(job.id), job.pack())
         deletes = Delete(key), Delete(self._table.at_work_key(job.id, key))
         left = self._kv.txn().if_(self._table.unchanged(job)).then(*deletes, same, wake_workers(self._prefix))
         return (await reserve.commit(self._kv, left, ends_work=True)).succeeded
 
-    async def _claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
+    async def claims_at(self, job_id: str, revision: Revision) -> Sequence[KeyValue]:
         """The claims with which a job started: some may be lost since."""
         try:
             return await self._table.claims(job_id, revision)

@@ -255,21 +255,21 @@ class Progress:
         return awaited, needs
 
 
-def _progress_of(table: JobTable, labels: Mapping[str, str]) -> Progress:
+def _progress_of(table: JobTable, labels: Mapping[str, str], owner: str | None = None) -> Progress:
     # The documents of all versions have a word of ASCII as it is.
     words = [word for pair in labels.items() for word in pair if re.fullmatch(r"[\w.-]+", word, re.ASCII)]
     hint = max(words, key=len, default="").encode()
-    return Progress(table, lambda job: not job.is_recurring and not is_filtered(job, None, labels), hint)
+    return Progress(table, lambda job: not job.is_recurring and not is_filtered(job, None, labels, owner), hint)
 
 
-async def summarize(table: JobTable, labels: Mapping[str, str]) -> JobSummary:
+async def summarize(table: JobTable, labels: Mapping[str, str], owner: str | None) -> JobSummary:
     """See `summary` of the queue."""
-    progress = _progress_of(table, labels)
+    progress = _progress_of(table, labels, owner)
     while True:
         try:
             await progress.read()
         except Compacted:
-            progress = _progress_of(table, labels)
+            progress = _progress_of(table, labels, owner)
         else:
             return progress.summary(await progress.count_blocked())
 

@@ -10,9 +10,24 @@ from raftkv.client.recipes.jobs import label_waits
 from raftkv.errors import InvalidRequest, JobNotFound, JobState, NotAcquired, Unreachable
 from raftkv.wire.alarms import NOSPACE
 from raftkv.wire.commands import ALARM
-from tests.unit.client.recipes.jobs.test_many_jobs import Requests, compact, settle
+from tests.unit.client.recipes.jobs.test_many_jobs import compact, settle
 
 RUN = {"run": "7"}
+
+
+class Requests:
+    """The kinds of the further requests of a client that is in use. `before` is awaited before each of them."""
+
+    def __init__(self, monkeypatch, kv):
+        self.kinds, self.before, submit = [], None, kv._submit
+
+        async def send(command, *rest):
+            self.kinds.append(command[0])
+            if self.before is not None:
+                await self.before(command[0])
+            return await submit(command, *rest)
+
+        monkeypatch.setattr(kv, "_submit", send)
 
 
 @pytest.fixture
@@ -72,7 +87,7 @@ async def test_the_wait_reads_once_and_remembers_jobs_that_were_removed(jobs, ot
     await do(other, "++")
     assert await task == JobSummary(succeeded=4) == seen[-1]
     assert seen[0] == JobSummary(queued=3)
-    assert requests.take() == []
+    assert requests.kinds == []
 
 
 async def test_the_wait_needs_a_label_that_a_job_has(jobs):
