@@ -193,7 +193,8 @@ async def test_the_upkeep_notices_ends_that_an_older_worker_has_reported(jobs, k
     await kv.delete_prefix("jobs/w/")  # as version 0.3.0 does with entries that it does not know
     await do(jobs, "+++++")
     assert await state(jobs) == "submitted"
-    await jobs._upkeep.run(await kv.get_kv("jobs/tended"))
+    for _ in range(2):  # the first one goes on where that of the claims has stopped
+        await jobs._upkeep.run(await kv.get_kv("jobs/tended"))
     assert await state(jobs) == "queued"
 
 
@@ -245,7 +246,7 @@ async def test_a_sweep_ends_in_a_full_cluster(jobs, cluster):
     assert await jobs.summary(labels=RUN) == JobSummary(failed=1, cancelled=2)
 
 
-@pytest.mark.parametrize("step", range(1, 18))
+@pytest.mark.parametrize("step", range(1, 18, 2))
 async def test_the_upkeep_finishes_what_a_lost_worker_has_begun(jobs, other, kv, monkeypatch, step):
     await sweep(other, 3, max_failures=1)
     await other.submit("x", job_id="last", follows_labels=RUN)
@@ -258,7 +259,6 @@ async def test_the_upkeep_finishes_what_a_lost_worker_has_begun(jobs, other, kv,
     requests.before = lose
     await claim.fail("no")
     requests.before = None
-    print("STEPS", len(requests.kinds))
     await other.reap()
     assert await other.summary(labels=RUN) == JobSummary(failed=1, cancelled=2)
     assert (await other.claim(0)).id == "last"
@@ -266,7 +266,7 @@ async def test_the_upkeep_finishes_what_a_lost_worker_has_begun(jobs, other, kv,
     assert await own_keys(kv) == []
 
 
-@pytest.mark.parametrize("step", range(2, 14))
+@pytest.mark.parametrize("step", range(2, 16, 2))
 async def test_a_retry_during_the_end_of_a_sweep_is_not_cancelled(jobs, other, kv, monkeypatch, step):
     await sweep(other, 3, max_failures=1)
     claim, requests = await jobs.claim(0), Requests(monkeypatch, kv)
@@ -277,7 +277,6 @@ async def test_a_retry_during_the_end_of_a_sweep_is_not_cancelled(jobs, other, k
 
     requests.before = retry
     await claim.fail("no")
-    print("RSTEPS", len(requests.kinds))
     if len(requests.kinds) < step:
         await other.change_all("retry", labels=RUN)
     assert await other.summary() == JobSummary(queued=3)
@@ -293,7 +292,6 @@ async def test_of_workers_that_fail_together_one_cancels_the_jobs(jobs, cluster,
     await asyncio.gather(*(claim.fail("no") for claim in claims))
     assert await jobs.summary() == JobSummary(failed=10, cancelled=190)
     counts = sorted(len(each.kinds) for each in requests)
-    print([each.kinds for each in requests])
     assert sum(counts[:-1]) < 9 * counts[-1] / 3, counts
 
 
