@@ -36,6 +36,8 @@ class Option(NamedTuple):
     """Converts the text. Raises ValueError with the end of a sentence that starts with "--option VALUE"."""
     bare_in: tuple[str, ...] = ()
     """The actions after which its value can be left out. Then the value is None."""
+    repeats: bool = False
+    """It can be given several times, and its value is the list of all."""
 
     def of(self, actions: str) -> "Option":
         """The same option, with a help that names the actions that have it."""
