@@ -3,6 +3,7 @@
 import builtins
 import os
 import threading
+from datetime import date
 from typing import Callable, Iterable, Iterator, Mapping, Sequence, cast
 
 from raftkv.client.blocking.claims import Hold, WorkQueue
@@ -13,6 +14,7 @@ from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.jobs.model import Job, State
 from raftkv.client.recipes.jobs.options import NewJob, Payload
 from raftkv.client.recipes.jobs.progress import JobSummary
+from raftkv.client.recipes.jobs.usage import Usage
 from raftkv.client.recipes.jobs.work_call import StopEvent
 from raftkv.client.recipes.jobs.work_loop import HandlerResult, work
 from raftkv.client.recipes.jobs.workers import Worker
@@ -321,6 +323,14 @@ class Jobs(WorkQueue):
     def drained(self) -> Sequence[DrainedMachine]:
         """The drained machines by name, also those that have no worker now."""
         return run(self._async.drained())
+
+    def usage(self, *, since: date | str | None = None, until: date | str | None = None) -> Sequence[Usage]:
+        """What the ended attempts of this queue have used: rows of `day`, `tenant`, `resource` and `seconds`, sorted.
+
+        `seconds` is amount times seconds times workers. `since` and `until` are the first and the last day in UTC, as
+        dates or as texts such as "2026-01-31"; by default there is no limit. Raises InvalidRequest for other values.
+        """
+        return run(self._async.usage(since=since, until=until))
 
     def is_paused(self) -> bool:
         """Whether the queue is paused."""
