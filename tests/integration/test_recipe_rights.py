@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import raftkv
+from raftkv import NewJob
 from raftkv.client.blocking.base_client import Recipes
 from raftkv.errors import RaftKVError
 from raftkv_jepsen.machines.cluster import Cluster, ClusterOptions
@@ -125,6 +126,10 @@ def jobs(kv: Client, name: str) -> None:
             claim.heartbeat("half")
             claim.complete("done")
         assert work.show("1").state == "succeeded"
+        work.submit_all([NewJob("b", labels={"run": "7"}, attempts=1, max_failures=1)] * 2)
+        work.submit("c", job_id="2", follows_labels={"run": "7"})
+        work.claim(5).fail("no")
+        assert work.wait_all(labels={"run": "7"}).cancelled == work.summary().queued == 1
         work.drain("machine")
         work.wait_drained("machine", 5)
         work.reinstate("machine")
