@@ -9,8 +9,8 @@ from typing import Any, Final, Iterable
 
 from raftkv.client.recipes.jobs.drain import DrainedMachine, drain, end_drain, read_drained
 from raftkv.client.recipes.jobs.failures import FailureTable
-from raftkv.client.recipes.jobs.fleet.amounts import Amounts, numbers_of, without
-from raftkv.client.recipes.jobs.fleet.records import MachineRecord, read_machines
+from raftkv.client.recipes.jobs.placement.amounts import Amounts, numbers_of, without
+from raftkv.client.recipes.jobs.placement.records import MachineRecord, read_machines
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.workers import Worker, WorkerTable
 from raftkv.errors import InvalidRequest, KeyNotFound

@@ -20,7 +20,7 @@
 | `back/`, `counted/` | see workers.py and failures.py |
 | `raftkv.usage/` | what the attempts have used, by day and tenant: see usage.py |
 | `raftkv.drained/MACHINE` | the machine starts no job of this queue: see drain.py |
-| `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see fleet/records.py |
+| `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see placement/records.py |
 
 Version 0.1 has the same `j`, `q`, `r`, `c`, `t`, `n` and `bell`, so its clients work on the same jobs. Clients up to
 version 0.3.0 neither write nor read `u`: they hold up no job, and they do not wait for the worker before them.

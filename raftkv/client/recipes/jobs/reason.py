@@ -7,8 +7,8 @@ from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.jobs import label_waits
 from raftkv.client.recipes.jobs.drain import read_drained
-from raftkv.client.recipes.jobs.fleet.reason import why_not_placed
 from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job, queue_name
+from raftkv.client.recipes.jobs.placement.reason import why_not_placed
 from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.jobs.workers import ELSEWHERE_S, Census, WorkerTable

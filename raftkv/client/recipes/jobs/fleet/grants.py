@@ -21,9 +21,9 @@ from raftkv.client.recipes.base.adapter import ClientOperations, LeaseHandle
 from raftkv.client.recipes.base.outages import through_outages
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.fleet.amounts import used_by
 from raftkv.client.recipes.jobs.fleet.mirror import Mirror
-from raftkv.client.recipes.jobs.fleet.records import FleetKeys, GrantRecord, Kind, request_id
+from raftkv.client.recipes.jobs.placement.amounts import used_by
+from raftkv.client.recipes.jobs.placement.records import FleetKeys, GrantRecord, Kind, request_id
 from raftkv.client.recipes.pool import AsyncGrant, AsyncPool, PoolInfo
 from raftkv.client.sansio.requests import draw_lease_id
 from raftkv.client.sansio.txn import Compare, CreateRevision, Delete, Get, Put, Value, missing

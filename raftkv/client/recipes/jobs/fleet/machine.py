@@ -18,13 +18,20 @@ from raftkv.client.recipes.base.outages import through_outages, while_valid
 from raftkv.client.recipes.base.paging import page, read
 from raftkv.client.recipes.base.reports import warn
 from raftkv.client.recipes.base.waiting import Deadline
-from raftkv.client.recipes.jobs.fleet.amounts import CPU, GPU, Amounts, fits, numbers_of, without
 from raftkv.client.recipes.jobs.fleet.grants import withdraw_unused_requests
 from raftkv.client.recipes.jobs.fleet.loops import keep_trying, side_by_side, wait_for_event
 from raftkv.client.recipes.jobs.fleet.placer import serve_as_placer
-from raftkv.client.recipes.jobs.fleet.records import FleetKeys, MachineRecord, Offer, pack, read_machines, unpack_offer
 from raftkv.client.recipes.jobs.fleet.starting import Interruption, Start, Started
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.placement.amounts import CPU, GPU, Amounts, fits, numbers_of, without
+from raftkv.client.recipes.jobs.placement.records import (
+    FleetKeys,
+    MachineRecord,
+    Offer,
+    pack,
+    read_machines,
+    unpack_offer,
+)
 from raftkv.client.recipes.jobs.resources import checked_resources
 from raftkv.client.recipes.pool import AsyncPool
 from raftkv.client.results import KeyValue

@@ -12,7 +12,8 @@ from typing import Final, Iterator, NamedTuple
 from raftkv.client.recipes.base.paging import pages, ranges_of, read
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.failures import is_aside_key
-from raftkv.client.recipes.jobs.fleet.records import (
+from raftkv.client.recipes.jobs.model import QUEUED
+from raftkv.client.recipes.jobs.placement.records import (
     FLEET,
     FleetKeys,
     Kind,
@@ -21,7 +22,6 @@ from raftkv.client.recipes.jobs.fleet.records import (
     kind_of,
     unpack_machine,
 )
-from raftkv.client.recipes.jobs.model import QUEUED
 from raftkv.client.recipes.jobs.reading import DOCUMENTS_READ
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.results import KeyValue

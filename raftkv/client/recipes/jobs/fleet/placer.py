@@ -18,9 +18,9 @@ from raftkv.client.recipes.base.waiting import Deadline, wait_keys
 from raftkv.client.recipes.jobs.fleet.grants import KIND_AHEAD_MAX, Request, Requests, demand_of, wanted_requests
 from raftkv.client.recipes.jobs.fleet.loops import keep_trying, side_by_side, wait_for_event
 from raftkv.client.recipes.jobs.fleet.mirror import WITHOUT_GRANT, Mirror, Queued
-from raftkv.client.recipes.jobs.fleet.plan import Candidate, Fleet, Placement, plan
-from raftkv.client.recipes.jobs.fleet.records import FleetKeys, Kind, pack
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
+from raftkv.client.recipes.jobs.placement.plan import Candidate, Fleet, Placement, plan
+from raftkv.client.recipes.jobs.placement.records import FleetKeys, Kind, pack
 from raftkv.client.recipes.jobs.upkeep import LAST_UPKEEP_KEY
 from raftkv.client.recipes.jobs.workers import ELSEWHERE_S
 from raftkv.client.recipes.pool import AsyncPool, PoolInfo

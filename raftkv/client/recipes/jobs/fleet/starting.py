@@ -13,12 +13,12 @@ from raftkv.client.recipes.base.block import free_eventually
 from raftkv.client.recipes.base.outages import Expiring
 from raftkv.client.recipes.base.paging import ranges_of
 from raftkv.client.recipes.jobs.batching import StartedJob
-from raftkv.client.recipes.jobs.fleet.amounts import used_by
 from raftkv.client.recipes.jobs.fleet.grants import revoke, share_lease
 from raftkv.client.recipes.jobs.fleet.loops import side_by_side
-from raftkv.client.recipes.jobs.fleet.records import FleetKeys, Offer, Rank, pack, request_id, unpack_rank
 from raftkv.client.recipes.jobs.jobs import AsyncJobClaim, AsyncJobs
 from raftkv.client.recipes.jobs.model import QUEUED
+from raftkv.client.recipes.jobs.placement.amounts import used_by
+from raftkv.client.recipes.jobs.placement.records import FleetKeys, Offer, Rank, pack, request_id, unpack_rank
 from raftkv.client.recipes.pool import AsyncGrant
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import (

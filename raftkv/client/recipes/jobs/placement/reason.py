@@ -3,10 +3,10 @@
 from typing import Mapping
 
 from raftkv.client.recipes.base.paging import pages, read
-from raftkv.client.recipes.jobs.fleet.amounts import used_by
-from raftkv.client.recipes.jobs.fleet.plan import Fleet
-from raftkv.client.recipes.jobs.fleet.records import FleetKeys, MachineRecord, kind_of, read_machines, request_id
 from raftkv.client.recipes.jobs.model import Job
+from raftkv.client.recipes.jobs.placement.amounts import used_by
+from raftkv.client.recipes.jobs.placement.plan import Fleet
+from raftkv.client.recipes.jobs.placement.records import FleetKeys, MachineRecord, kind_of, read_machines, request_id
 from raftkv.client.recipes.jobs.table import JobTable
 from raftkv.client.recipes.pool import AsyncPool, describe_latest_start, describe_shares
 from raftkv.client.sansio.txn import Get, Range

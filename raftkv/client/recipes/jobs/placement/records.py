@@ -18,8 +18,8 @@ from hashlib import blake2b
 from typing import Any, Final, Mapping, NamedTuple, Sequence, TypeAlias
 
 from raftkv.client.recipes.base.adapter import ClientOperations
-from raftkv.client.recipes.jobs.fleet.amounts import Amounts
 from raftkv.client.recipes.jobs.model import Job, machine_of
+from raftkv.client.recipes.jobs.placement.amounts import Amounts
 from raftkv.client.results import KeyValue
 from raftkv.common.units import Revision
 
