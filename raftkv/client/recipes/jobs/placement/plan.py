@@ -22,6 +22,8 @@ from raftkv.client.recipes.jobs.resources import has_all
 RESERVED_FRACTION: Final = 0.25
 BLOCKED_KINDS_MAX: Final = 100
 """Behind so many kinds that do not fit on the same machines, no further one is tried. This bounds a plan's time."""
+COMPARISONS_MAX: Final = 20_000
+"""Of a job that fits with a machine. The next plan, which follows their starts, places the further jobs."""
 
 
 class Candidate(NamedTuple):
@@ -85,7 +87,8 @@ def plan(
     heapify(heads)
     placements: list[Placement] = []
     blocked: Counter[tuple[int, ...]] = Counter()
-    while heads:
+    starts_left = max(COMPARISONS_MAX // max(len(fleet.machines), 1), 1)
+    while heads and starts_left:
         job, number, kind, rest = heappop(heads)
         groups = fleet.groups_for(kind)
         if blocked[groups] >= BLOCKED_KINDS_MAX:
@@ -93,6 +96,7 @@ def plan(
         placement = room.place(kind, job, offered.get(job.job_id, ()))
         if placement is not None:
             placements.append(placement)
+            starts_left -= placement.fits_now
         if job.grant is None and (placement is None or not placement.fits_now):
             blocked[groups] += 1
         elif (following := next(rest, None)) is not None:

@@ -1,0 +1,82 @@
+"""What holds for every plan, on random machines and jobs."""
+
+from collections import Counter
+from random import Random
+
+from raftkv.client.recipes.jobs.placement.amounts import fits, numbers_of, used_by, without
+from raftkv.client.recipes.jobs.placement.plan import BLOCKED_KINDS_MAX, Candidate, Fleet, plan
+from raftkv.client.recipes.jobs.placement.records import Kind, MachineRecord
+from raftkv.client.recipes.jobs.resources import has_all
+
+SIZES = [{"cpu": 8}, {"cpu": 16, "gpu": 4, "model": "t4"}, {"cpu": 64, "gpu": 8, "model": "a100"}]
+WISHES = [{}, {"cpu": 6}, {"gpu": 1}, {"gpu": 4, "cpu": 8}, {"gpu": 8}, {"gpu": 2, "model": "t4"}, {"gpu": 16}]
+
+
+def kind(resources, workers=1):
+    return Kind("", "", workers, tuple(sorted(resources.items())), ())
+
+
+def machine(number, resources, free):
+    return MachineRecord(f"m{number}:1", resources, free, ["q"], "")
+
+
+def random_case(chance):
+    machines = {}
+    for number in range(chance.randint(1, 9)):
+        size = chance.choice(SIZES)
+        machines[number] = machine(number, size, {name: chance.randint(0, n) for name, n in numbers_of(size).items()})
+    candidates = {}
+    for turn in range(chance.randint(1, 30)):
+        wanted = kind(chance.choice(WISHES), chance.choice([1, 1, 1, 2, 3]))
+        candidates.setdefault(wanted, []).append(Candidate((turn,), str(turn)))
+    return Fleet(machines), candidates
+
+
+def test_machines_agree_with_the_plan_and_the_first_job_has_an_offer():
+    for seed in range(300):
+        fleet, candidates = random_case(Random(seed))
+        placements = plan(fleet, candidates, {})
+        free = {lease: record.free for lease, record in fleet.machines.items()}
+        for one in sorted(placements, key=lambda one: one.offer.turn):
+            assert len(set(one.machines)) == one.kind.workers
+            assert all(has_all(fleet.machines[lease].resources, dict(one.kind.resources)) for lease in one.machines)
+            assert one.fits_now == all(fits(one.offer.amounts, free[lease]) for lease in one.machines), seed
+            free |= {lease: without(free[lease], [one.offer.amounts]) for lease in one.machines}
+        possible = [jobs[0] for each, jobs in candidates.items() if len(fleet.able(each)) >= each.workers]
+        assert not possible or placements[0].offer.job_id == min(possible).job_id, seed
+
+
+def test_no_job_waits_beside_room_that_is_kept_for_nobody():
+    for seed in range(300):
+        fleet, candidates = random_case(Random(seed))
+        placements = plan(fleet, candidates, {})
+        left = {
+            lease: without(record.free, [one.offer.amounts for one in placements if lease in one.machines])
+            for lease, record in fleet.machines.items()
+        }
+        starting = Counter(one.kind for one in placements if one.fits_now)
+        for each, jobs in candidates.items():
+            room = [lease for lease in fleet.able(each) if fits(used_by(dict(each.resources)), left[lease])]
+            assert starting[each] == len(jobs) or len(room) < each.workers, seed
+
+
+def test_a_plan_keeps_its_offers_while_nothing_changes():
+    for seed in range(300):
+        fleet, candidates = random_case(Random(seed))
+        first = plan(fleet, candidates, {})
+        second = plan(fleet, candidates, {one.offer.job_id: one.machines for one in first})
+        assert [(one.offer, set(one.machines)) for one in second] == [(one.offer, set(one.machines)) for one in first]
+
+
+def test_many_kinds_that_wait_for_gpus_do_not_hold_up_a_job_for_other_machines():
+    fleet = Fleet({1: machine(1, SIZES[2], {"cpu": 0, "gpu": 0}), 2: machine(2, SIZES[0], {"cpu": 8})})
+    blocked = 2 * BLOCKED_KINDS_MAX
+    candidates = {kind({"gpu": 1, "cpu": 1 + n / 100}): [Candidate((n,), str(n))] for n in range(blocked)}
+    candidates[kind({})] = [Candidate((blocked,), "last")]
+    assert [(one.offer.job_id, one.fits_now) for one in plan(fleet, candidates, {})] == [("0", False), ("last", True)]
+
+
+def test_a_plan_for_a_thousand_idle_machines_places_only_the_first_jobs():
+    fleet = Fleet({number: machine(number, SIZES[2], {"cpu": 64, "gpu": 8}) for number in range(1000)})
+    placements = plan(fleet, {kind({"gpu": 1}): (Candidate((n,), str(n)) for n in range(10_000))}, {})
+    assert [one.offer.job_id for one in placements] == [str(n) for n in range(20)]
