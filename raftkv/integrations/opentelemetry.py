@@ -186,7 +186,7 @@ def _made(method: Any) -> Any:
         job: raftkv.Job = method(new, job_id)
         headers: dict[str, str] = {}
         _headers.inject(headers)
-        return job if job.every else replace(job, labels={**headers, **job.labels})
+        return job if job.every or job.cron else replace(job, labels={**headers, **job.labels})
 
     return made
 

@@ -4,6 +4,7 @@ Each claim of a job, each time limit and each delay or bucket of delays is a key
 (client/recipes/jobs/keys.py). So the leader's clock decides, and the end of a lease tells what to look at. Nothing is
 read periodically, and without jobs there is nothing to do. What has to be done is decided by the code that workers use,
 too (client/recipes/jobs/upkeep.py). Work for a whole queue is done in steps, which take turns with all other work.
+The exception is a queue with `cron` jobs: it has a timer of a few minutes, and the leader's wall clock decides.
 
 Keys of other programs can have the same names, and the member acts with all rights. So it changes nothing below a
 prefix that is not known to be a queue (client/recipes/queue_mark.py), and there only what it has decoded.
@@ -49,6 +50,9 @@ _KEY: Final = re.compile(rb".+/(?:(?:c/[^/]+|[tpdj])/|e/raftkv[-.])[^/]+", re.DO
 # Behind the prefix of a queue, these stand for a step through its index of delays, and through its waiting jobs.
 _DELAYS: Final = b"e/"
 _WAITING: Final = b"w/"
+_CRON: Final = b"raftkv.cron/"
+"""As those, for a check of its jobs with `cron`."""
+_CRON_KEY: Final = re.compile(rb"(.+/)raftkv\.cron/(?:timer|clock|beacon|new/[^/]+)", re.DOTALL)
 _LASTING: Final = (InvalidRequest, NotANumber, RequestTooLarge)
 
 
@@ -147,6 +151,7 @@ class JobUpkeep:
         """Note what has to be looked at: these keys, each with the user of its lease, and the delays that are due."""
         removed: dict[bytes, list[Lost]] = {}
         for key, user in lost_keys:
+            self._note_cron(key, now)
             if not _KEY.fullmatch(key):
                 continue
             *others, (prefix, _) = jobs_of(key)  # a key that can be a claim has two readings
@@ -164,6 +169,13 @@ class JobUpkeep:
         for prefix in [prefix for prefix, due_s in self._due.items() if due_s <= now]:
             del self._due[prefix]
             self._lost.add(Lost(prefix + _DELAYS, prefix, now))
+
+    def _note_cron(self, key: bytes, now: float) -> None:
+        if _CRON in key and (found := _CRON_KEY.fullmatch(key)):
+            self._lost.add(Lost(found[1] + _CRON, found[1], now))
+
+    async def _pause(self) -> None:
+        await asyncio.sleep(0)
 
     def _now(self) -> float:
         return asyncio.get_running_loop().time()
@@ -224,8 +236,12 @@ class JobUpkeep:
 
     async def _take_step(self, lost: Lost) -> None:
         """One step through the delays or the waiting jobs of a queue. The next step waits for its turn."""
-        prefix, table = lost.key[:-2], lost.key[-2:]
+        table = _CRON if lost.key.endswith(_CRON) else lost.key[-2:]
+        prefix = lost.key.removesuffix(table)
         if (upkeep := await self._upkeep_of(prefix, b"")) is None:
+            return
+        if table == _CRON:
+            await upkeep.check_cron_as_leader(self._pause)
             return
         if table == _WAITING:
             cursor = await upkeep.tell_some(lost.cursor)
@@ -267,6 +283,7 @@ class JobUpkeep:
             keys_seen += 1
             for key in islice(() if lease is None else lease.keys, KEYS_PER_STEP):
                 keys_seen += 1
+                self._note_cron(key, self._now())
                 jobs = list(jobs_of(key)) if _KEY.fullmatch(key) else []
                 found.update(jobs)
                 if len(jobs) == 1 and key.startswith(jobs[0][0] + b"j/"):

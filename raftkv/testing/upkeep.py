@@ -35,6 +35,9 @@ class MemoryUpkeep(JobUpkeep):
     def _now(self) -> float:
         return self._now_s
 
+    async def _pause(self) -> None:
+        """It runs without an event loop."""
+
     def look_at(self, lost_keys: list[tuple[bytes, str]], now_s: float) -> float:
         """Do what is due, also because these keys have ended with their leases. Returns when to call it again."""
         self._now_s = now_s

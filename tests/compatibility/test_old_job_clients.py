@@ -203,3 +203,16 @@ def test_the_job_of_an_old_worker_that_was_killed_goes_on(old, new):
     old.process.kill()
     wait_until(lambda: new.show("a").state == "queued", "the job to be queued again", deadline_s=20)
     assert new.show("a").attempt == 1
+
+
+def test_a_job_with_cron_is_left_alone(old, new, release):
+    new.submit("x", job_id="yearly", cron="0 0 29 2 *")
+    assert old("work", 0.0) == []
+    assert old("reap") == []
+    assert old("show", "yearly") == ["yearly", "submitted"]
+    if release != old_version.FIRST_RELEASE:
+        assert old("release", "yearly") == "JobState"
+    assert old("cancel", "yearly") == ["yearly", "cancelled"]
+    if release != old_version.FIRST_RELEASE:
+        assert old("retry", "yearly") == "InvalidRequest"
+    assert new.retry("yearly").follows_cron

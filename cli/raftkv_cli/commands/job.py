@@ -15,6 +15,7 @@ from typing import Any
 from raftkv import Client, NewJob
 from raftkv.client.blocking.jobs import JobClaim, Jobs
 from raftkv.client.recipes.base.outages import is_temporary
+from raftkv.client.recipes.jobs.cron import next_run_text
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.errors import FencingTokenStale, JobNotFound, JobState, RaftKVError
 from raftkv_cli import exit_codes
@@ -145,6 +146,7 @@ def submit(call: Call) -> None:
         "resources": resources(call),
         "hold": call.flag("--hold"),
         "retry_timed_out": call.flag("--retry-timed-out"),
+        **{name: call.text(f"--{name}") for name in ("cron", "zone", "missed")},
         "needs": call.parts("--needs"),
         "follows": call.parts("--follows"),
         "after": max(call.seconds("--at") - time(), 0.0) or call.seconds("--after"),
@@ -196,6 +198,8 @@ def situation(job: Job) -> str:
         return " ".join(filter(None, (job.progress, job.link)))
     if job.waits_for:
         return f"{'needs' if {*job.waits_for} <= {*job.needs} else 'waits for'} {shortened(', '.join(job.waits_for))}"
+    if job.cron:
+        return f"repeats {next_run_text(job) or job.cron}"
     if not job.starts:
         return "on hold"
     return f"{'repeats' if job.every else 'starts'} {clock(job.starts)}"
@@ -209,7 +213,7 @@ def show(call: Call) -> None:
         write_json(asdict(job) | {"why": why})
         return
     write_line(f"{job.id} {job.state}, attempt {job.attempt} of {job.attempts_max}")
-    if why and job.has_ended and job.state != "succeeded" and not job.every:
+    if why and job.has_ended and job.state != "succeeded" and not job.is_recurring:
         why = f"{why} {run_again(call, job.id)}."
     waits = situation(job) if job.state == "submitted" else ""
     rows = {"waits": waits, "why": why, "progress": job.progress, "link": job.link}
@@ -418,6 +422,7 @@ ACTIONS = {
         ("PAYLOAD",),
         options=(
             *("--id", "--priority", "--attempts", "--workers", "--label", "--hold"),
+            *("--cron", "--zone", "--missed"),
             *("--after", "--at", "--needs", "--follows", "--lines", "--retry-timed-out", "--resources", *DURATIONS),
         ),
         command=True,
@@ -523,6 +528,14 @@ VERB = Verb(
         duration_option(
             "--every",
             "submit: make a new job with this payload each time so much time has passed, and the last one has ended",
+        ),
+        Option("--cron", "submit: make a new job with this payload at these times, as '0 6 * * mon-fri'", "TIMES"),
+        Option("--zone", "submit: time zone of --cron, as Europe/Berlin (default UTC)", "ZONE"),
+        Option(
+            "--missed",
+            "submit: after times of --cron were missed, make one run (once, the default) or none (skip)",
+            "WHAT",
+            convert=OneOf("once", "skip"),
         ),
         Option("--needs", "submit: queue the job when these jobs have succeeded", "ID,..."),
         Option("--follows", "submit: queue the job when these jobs have ended, also without success", "ID,..."),

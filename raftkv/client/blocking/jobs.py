@@ -126,6 +126,9 @@ class Jobs(WorkQueue):
         hold: bool = False,
         after: float = 0.0,
         every: float = 0.0,
+        cron: str = "",
+        zone: str = "",
+        missed: str = "",
         needs: Sequence[str] = (),
         follows: Sequence[str] = (),
         pause: float = 0.0,
@@ -154,6 +157,9 @@ class Jobs(WorkQueue):
                 hold=hold,
                 after=after,
                 every=every,
+                cron=cron,
+                zone=zone,
+                missed=missed,
                 needs=needs,
                 follows=follows,
                 pause=pause,
@@ -187,7 +193,7 @@ class Jobs(WorkQueue):
     def retry(self, job_id: str) -> Job:
         """Queue a job again that has failed, has timed out or was cancelled. It has all its attempts again.
 
-        It waits for the jobs that it needs, unless they have succeeded. One with `every` makes new jobs again. Raises
+        It waits for the jobs that it needs, unless they have succeeded. A recurring one makes new jobs again. Raises
         JobNotFound, also when a job that it still needs was removed, or JobState in any other state.
         """
         return run(self._async.retry(job_id))

@@ -26,7 +26,7 @@ from raftkv.client.sansio.txn import CreateRevision, Get, Put, missing
 from raftkv.common.units import Revision
 from raftkv.errors import Compacted, InvalidRequest, LeaseNotFound, RaftKVError
 
-_QUEUE_TABLES: Final = frozenset(b"a back c counted d e f idle is j k lookout p t u v".split())
+_QUEUE_TABLES: Final = frozenset(b"a back c counted d e f idle is j k lookout p raftkv.cron t u v".split())
 """Below which names jobs and queues have keys with a lease (jobs/keys.py, jobs/workers.py, queue.py, idle_workers.py).
 """
 

@@ -11,6 +11,7 @@ from typing import Final, Sequence
 
 from raftkv.client.recipes.base.key_queue import newest
 from raftkv.client.recipes.base.paging import ranges_of
+from raftkv.client.recipes.jobs.cron import next_run_text
 from raftkv.client.recipes.jobs.jobs import AsyncJobs
 from raftkv.client.recipes.jobs.listing import Listing, Snapshot, order_of
 from raftkv.client.recipes.jobs.model import (
@@ -308,6 +309,7 @@ def _row(job: Job) -> Json:
         "error": job.error,
         "summary": job.payload[:PAYLOAD_LISTED],
         "link": job.link,
+        "next_run": next_run_text(job) or None,
     }
 
 
@@ -344,7 +346,7 @@ def _actions(job: Job) -> Sequence[str]:
     allowed = {
         "cancel": not job.has_ended,
         "retry": job.state in RETRIED,
-        "release": job.state == SUBMITTED and not job.every,
+        "release": job.state == SUBMITTED and not job.is_recurring,
     }
     return [action for action in ACTIONS if allowed[action]]
 

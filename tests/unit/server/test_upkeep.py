@@ -146,6 +146,17 @@ async def test_a_delay_and_an_interval(cluster, jobs):
     assert len(await jobs.list()) == 5
 
 
+async def test_a_new_leader_finds_cron_jobs_whose_timer_has_ended_long_ago(cluster):
+    jobs = AsyncJobs(cluster.connect(), "team/c/train")
+    await jobs.submit("x", job_id="a", cron="0 * * * *")
+    for run in (1, 2):
+        cluster.advance(3600)
+        cluster.store.leases.lost_keys.clear()
+        await quiet(leader(cluster))
+        await jobs.cancel(f"a.{run}")
+    assert len(await jobs.list()) == 3
+
+
 async def test_an_item_of_a_queue_is_announced_to_idle_workers(cluster, either_client):
     kv = cluster.connect()
     queue = AsyncQueue(kv, "items")

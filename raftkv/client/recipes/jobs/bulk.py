@@ -13,8 +13,8 @@ from raftkv.errors import JobNotFound, RequestTooLarge, TooManyOperations
 Action = Literal["cancel", "release", "retry", "remove"]
 IS_POSSIBLE: Final[Mapping[str, Callable[[Job], bool]]] = {
     "cancel": lambda job: not job.has_ended,
-    "release": lambda job: job.state == SUBMITTED and not job.every,
-    "retry": lambda job: job.state in RETRIED and not job.every,
+    "release": lambda job: job.state == SUBMITTED and not job.is_recurring,
+    "retry": lambda job: job.state in RETRIED and not job.is_recurring,
     "remove": lambda job: job.has_ended,
 }
 """Which jobs an action on all changes.

@@ -4,7 +4,7 @@ from typing import Container, Iterable, Mapping, Sequence
 
 from raftkv.client.recipes.jobs.model import ENDED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.table import JobTable
-from raftkv.errors import JobNotFound
+from raftkv.errors import InvalidRequest, JobNotFound
 
 
 async def read_dependencies(table: JobTable, jobs: Iterable[Job], *, but: Container[str] = ()) -> dict[str, Job]:
@@ -25,8 +25,19 @@ def unfinished(job: Job, known: Mapping[str, Job], done: Container[str] = ()) ->
     return waits_for
 
 
+def check_chain(job: Job, known: Mapping[str, Job]) -> None:
+    """Raises JobNotFound or InvalidRequest unless all that a job with `cron` needs are such jobs, too."""
+    for name in job.needs:
+        if name not in known:
+            raise JobNotFound(f"there is no job {name!r}, which this job needs")
+        if not known[name].cron:
+            raise InvalidRequest(f"a job with cron can need only jobs with cron, and {name!r} has none")
+
+
 def retried(job: Job, known: Mapping[str, Job], who: str) -> Job:
     """The job after `retry`. Raises JobState, or JobNotFound when a job that it still waited for was removed."""
+    if job.cron:  # its runs wait, and it does not
+        return job.retried(who)
     job.retried(who)  # raises JobState before JobNotFound
     return job.retried(who, unfinished(job, known, done={*job.needs, *job.follows} - {*job.unmet}))
 

@@ -17,6 +17,7 @@
 | `n`, `paused` | the last order number; no job starts |
 | `bell`, `tended`, `k/`, `v/`, `f/`, `a/` | see idle_workers.py, upkeep.py, leases.py and workers.py |
 | `back/`, `counted/` | see workers.py and failures.py |
+| `raftkv.cron/` | the jobs with `cron`, and when they are checked next: see cron.py |
 | `raftkv.drained/MACHINE` | the machine starts no job of this queue |
 | `raftkv.fleet/` | the machines of `job work`, and the jobs that are offered to them: see fleet/records.py |
 
@@ -32,6 +33,9 @@ from raftkv.client.recipes.jobs.model import Job
 from raftkv.client.results import KeyValue, RangeResult
 from raftkv.client.sansio.txn import Compare
 from raftkv.wire.commands import COMPARE_CREATE, COMPARE_MOD, EQUAL, prefix_range_end
+
+CRON_ENTRY: Final = b"raftkv cron job"
+CRON_LEASE_S: Final = 365 * 86_400.0
 
 _CLAIM_NAME: Final = re.compile(rb"[^/]+/(-?[0-9a-f]+)-[0-9a-f]{8}")
 
@@ -57,6 +61,9 @@ class JobKeys:
 
     def delay_key(self, job_id: str) -> bytes:
         return self.prefix + b"d/" + job_id.encode()
+
+    def cron_key(self, name: str) -> bytes:
+        return self.prefix + b"raftkv.cron/" + name.encode()
 
     def drained_key(self, machine: str) -> bytes:
         return self.prefix + b"raftkv.drained/" + machine.encode()

@@ -56,11 +56,16 @@ SHORT_HISTORY: Final = 4
 OWNERS_LISTED_MAX: Final = 100
 MACHINES_MAX: Final = 20
 KEYS_PER_JOB_MAX: Final = 16
+REMARKS_MAX: Final = 20
+_NEVER_S: Final = 1e12
+"""The stored `every` of a job with `cron`. Clients of version 0.3 then refuse to release it, and cannot retry it
+because no lease lasts so long. Either would run the job itself."""
 
 TEXTS: Final = ("progress", "result", "error")
 ARGUMENTS: Final = (
     *("payload", "attempts_max", "run_limit", "workers", "pause", "keep", "needs", "every"),
     *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
+    *("cron", "zone", "missed"),
 )
 """What a job is submitted with, but for its priority, which can change, and its labels."""
 TRACE: Final = frozenset({"traceparent", "tracestate"})
@@ -73,6 +78,7 @@ LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
         *("resources", "failed_on"),
     ),
     "raftkv++": (
+        *("cron", "zone", "missed", "next_run", "scheduled", "skipped", "gap"),
         "tenant",
         "priority_class",
     ),
@@ -97,6 +103,10 @@ class Job:
     `every`. `link`: where its worker says that more can be seen. `returns`: how often it was given back since its last
     attempt that counts. `unmet`: the jobs that it still waited for when it ended. `priority_before`: that with which it
     was submitted, if it was changed. `failed_on`: the machines of its failed attempts, by `machine_of`.
+
+    Of a job with `cron`: `next_run` is its next time, and `scheduled` its last one. `skipped` says why that one had no
+    run. `gap` has the start and the end of the last span in which it has missed times. Of one of its runs, `scheduled`
+    is the time that the run stands for.
     """
 
     id: str
@@ -135,6 +145,13 @@ class Job:
     failed_on: list[str] = field(default_factory=list)
     tenant: str = ""
     priority_class: str = ""
+    cron: str = ""
+    zone: str = ""
+    missed: str = ""
+    next_run: float = 0.0
+    scheduled: float = 0.0
+    skipped: str = ""
+    gap: list[float] = field(default_factory=list)
 
     def json(self) -> Any:
         """The payload, parsed as JSON, such as the dict that was submitted. Raises ValueError if it is not JSON."""
@@ -148,6 +165,16 @@ class Job:
     def owner(self) -> str:
         """Whom the job belongs to: its `tenant`, or else the user who has submitted it. Empty if it has neither."""
         return self.tenant or (self.history[0].get("user", "") if self.history else "")
+
+    @property
+    def is_recurring(self) -> bool:
+        """It does not run itself, but other jobs are made of it: it has `every` or `cron`."""
+        return bool(self.every or self.cron)
+
+    @property
+    def follows_cron(self) -> bool:
+        """It has `cron`, and was not cancelled."""
+        return bool(self.cron) and self.state == SUBMITTED
 
     @property
     def has_run(self) -> bool:
@@ -164,7 +191,7 @@ class Job:
     @property
     def is_on_hold(self) -> bool:
         """It waits for `release`, not for a time or for other jobs."""
-        return self.state == SUBMITTED and not self.starts and not self.waits_for
+        return self.state == SUBMITTED and not self.starts and not self.waits_for and not self.cron
 
     @property
     def index_workers(self) -> int:
@@ -182,6 +209,8 @@ class Job:
         )._encode()
 
     def _encode(self) -> bytes:
+        if self.cron and not self.every:
+            return _replace(self, every=_NEVER_S)._encode()
         document = dict(zip(_FIRST_FIELDS, _first_values(self), strict=True))
         labels = document["labels"] = dict(self.labels)
         for label, (values, defaults) in _LATER_VALUES.items():
@@ -247,6 +276,11 @@ class Job:
         """The new job with the first entry of its history."""
         return self._noted(self.state, who, "", {})
 
+    def remarked(self, note: str) -> "Job":
+        """A recurring job with a note in its history. The first entry stays, because it names the owner."""
+        history = self._noted(self.state, NO_WORKER, note, {}).history
+        return replace(self, history=[*self.history[:1], *history[1:][-REMARKS_MAX:]])
+
     def released(self, who: str) -> "Job":
         """The job, queued whatever it waited for.
 
@@ -256,7 +290,7 @@ class Job:
             raise JobState(
                 f"job {self.id!r} cannot be released: it is {self.state}, not on hold", details={"state": self.state}
             )
-        if self.every:
+        if self.is_recurring:
             raise JobState(
                 f"job {self.id!r} cannot be released: it only creates other jobs", details={"state": self.state}
             )
@@ -295,8 +329,9 @@ class Job:
             "unmet": [],
             "failed_on": [],
             "starts": starts,
+            "next_run": 0.0,
         }
-        state: State = SUBMITTED if starts or waits_for else QUEUED
+        state: State = SUBMITTED if starts or waits_for or self.cron else QUEUED
         return self._noted(state, who, "retried", {**changes, "waits_for": list(waits_for)})
 
     def prioritized(self, priority: int) -> "Job":
@@ -463,6 +498,8 @@ def unpack_job(kv: KeyValue) -> Job:
         if label in document["labels"]:
             found = json.loads(document["labels"].pop(label))
             later.update((name, found[name]) for name in names if name in found)
+            if "cron" in found:
+                later["every"] = 0.0
     if not isinstance(document["labels"], dict):
         raise TypeError("the labels of a job are a JSON object")
     for name in TEXTS:  # earlier versions stored what a program had passed, such as a number
@@ -508,16 +545,18 @@ def as_id(name: bytes) -> str:
 
 
 def run_id(job: Job) -> str:
-    """The id of the last job that was made of one with `every`."""
+    """The id of the last job that was made of a recurring one."""
     return f"{job.id}.{job.runs}"
 
 
 def run_of(job: Job, who: str) -> Job:
-    """The next job that is made of one with `every`."""
+    """The next job that is made of a recurring one. It has all fields of that one, but for those of the recurrence."""
+    if job.cron:
+        job = replace(job, cron="", zone="", missed="", next_run=0.0, scheduled=0.0, skipped="", gap=[])
     made = replace(
         job, id=run_id(replace(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
     )
-    return made.submitted(who).moved(QUEUED, who)
+    return made.submitted(who).without_wait(who, "")
 
 
 def pack_needs(workers: int, run_limit: float) -> bytes:

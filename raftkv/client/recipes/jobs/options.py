@@ -1,19 +1,23 @@
 """What a job is submitted with, and which of that is allowed."""
 
 import json
-from dataclasses import KW_ONLY, dataclass, fields
+from dataclasses import KW_ONLY, dataclass, fields, replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Mapping, Sequence, TypeAlias
 
+from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.client.recipes.jobs.resources import DEMAND, checked_resources
+from raftkv.client.recipes.jobs.timetable import Timetable
 from raftkv.client.sansio.requests import as_integer
 from raftkv.errors import InvalidRequest
 
 Payload: TypeAlias = str | Mapping[str, Any] | list[Any] | tuple[Any, ...] | float
+CRON_NEEDS_MAX: Final = 32
+"""A run and all its entries are written in one transaction."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +33,10 @@ class NewJob:
     these ids have succeeded. `follows`: it waits until these have ended, also without success. `every`: it does not run
     itself, but so often a new job is made of it, unless the last one has not ended yet. `resources`: what its worker
     must have, such as `{"gpu": "a100", "mem_gb": 40}`: the same text, or at least the number.
+
+    `cron`: as `every`, but at the times of an expression such as "0 6 * * mon-fri", in the time `zone` (default "UTC").
+    It needs the extra `cron`. `missed`: after times that were missed, as in an outage, one run is made ("once", the
+    default) or none ("skip"). Its `needs` are other jobs with `cron`: each of its runs needs their latest runs.
 
     When it ends. `run_limit`: the longest time of an attempt. `retry_timed_out`: another attempt follows one that took
     longer, if one is left. `progress_limit`: an attempt has failed when its worker reports no progress for so long.
@@ -47,6 +55,9 @@ class NewJob:
     hold: bool = False
     after: float = 0.0
     every: float = 0.0
+    cron: str = ""
+    zone: str = ""
+    missed: str = ""
     needs: Sequence[str] = ()
     follows: Sequence[str] = ()
     pause: float = 0.0
@@ -71,6 +82,9 @@ class NewJob:
             hold: bool = False,
             after: float = 0.0,
             every: float = 0.0,
+            cron: str = "",
+            zone: str = "",
+            missed: str = "",
             needs: Sequence[str] = (),
             follows: Sequence[str] = (),
             pause: float = 0.0,
@@ -109,9 +123,24 @@ class NewJob:
             progress_limit=float(self.progress_limit),
             resources=checked_resources(self.resources),
         )
+        if self.cron != "":
+            job = self._with_cron(job)
+        elif self.zone or self.missed:
+            raise InvalidRequest("zone and missed need a cron")
         if self.hold and not job.is_on_hold:
-            raise InvalidRequest("hold cannot be combined with after, every, needs or follows")
+            raise InvalidRequest("hold cannot be combined with after, every, cron, needs or follows")
         return _checked_size(job)
+
+    def _with_cron(self, job: Job) -> Job:
+        if self.after or self.every or self.follows:
+            raise InvalidRequest("cron cannot be combined with after, every or follows")
+        if len(job.needs) > CRON_NEEDS_MAX:
+            raise InvalidRequest(f"a job with cron can need at most {CRON_NEEDS_MAX} others, not {len(job.needs)}")
+        zone, missed = self.zone or "UTC", self.missed or "once"
+        if missed not in ("once", "skip"):
+            raise InvalidRequest(f"missed must be 'once' or 'skip', not {missed!r}")
+        next_run = Timetable(self.cron, zone).after(time())
+        return replace(job, cron=" ".join(self.cron.split()), zone=zone, missed=missed, next_run=next_run, waits_for=[])
 
     def _check(self) -> None:
         attempts, workers = as_integer(self.attempts, "attempts"), as_integer(self.workers, "workers")
@@ -125,7 +154,7 @@ class NewJob:
             if isinstance(ids, str) or len(ids) > job_model.NEEDS_MAX:
                 raise InvalidRequest(f"{what} must be a list of at most {job_model.NEEDS_MAX} ids of jobs")
             if self.every and ids:
-                raise InvalidRequest(f"every and {what} cannot be combined")
+                raise InvalidRequest(f"every and {what} cannot be combined: a chain of recurring jobs needs cron")
         if self.retry_timed_out and not self.run_limit:
             raise InvalidRequest("retry_timed_out needs a run_limit")
         if reserved := job_model.LATER_FIELDS.keys() & (self.labels or {}).keys():

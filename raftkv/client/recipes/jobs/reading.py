@@ -4,7 +4,7 @@ from typing import Final, Sequence
 
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.names import printable
-from raftkv.client.recipes.base.paging import read
+from raftkv.client.recipes.base.paging import pages, read
 from raftkv.client.recipes.jobs.keys import JobKeys
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.client.results import KeyValue, RangeResult
@@ -56,6 +56,15 @@ class JobReader(JobKeys):
         if job is None:
             raise JobNotFound(f"there is no job {job_id!r}")
         return job
+
+    async def last_run(self, job: Job) -> int:
+        """The number of the last run of a recurring job. An earlier job with the same id may have made more runs."""
+        prefix = self.job_key(job.id + ".")
+        numbers = [job.runs]
+        if await self.kv.get_kv(prefix + b"%d" % (job.runs + 1)) is not None:
+            async for found in pages(self.kv, prefix, keys_only=True):
+                numbers += [int(kv.key[len(prefix) :]) for kv in found if kv.key[len(prefix) :].isdigit()]
+        return max(numbers)
 
     async def claims(self, job_id: str, revision: Revision = 0) -> list[KeyValue]:
         """The claims of a job, oldest first: the index in the list is the worker's rank."""

@@ -5,6 +5,7 @@ from typing import Final, NamedTuple, Sequence
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import ClientOperations
 from raftkv.client.recipes.base.paging import page, read
+from raftkv.client.recipes.jobs.cron import why_waiting
 from raftkv.client.recipes.jobs.model import CANCELLED, FAILED, QUEUED, SUBMITTED, SUCCEEDED, TIMED_OUT, Job, queue_name
 from raftkv.client.recipes.jobs.resources import has_all
 from raftkv.client.recipes.jobs.table import JobTable
@@ -58,6 +59,8 @@ async def reason(kv: ClientOperations, prefix: bytes, job: Job) -> str:
         if is_left:
             why += f" Set aside, because jobs have failed there and then succeeded elsewhere: {', '.join(aside)}."
         return why
+    if job.follows_cron:
+        return await why_waiting(table, job)
     if job.state == SUBMITTED and job.waits_for:
         return _why_needing(job, await table.find_all(job.waits_for[:NEEDED_READ]))
     if job.state == SUBMITTED:
@@ -121,7 +124,7 @@ def _have(count: int) -> str:
 
 def _why_ended(job: Job) -> str:
     if job.state == CANCELLED:
-        return "It was cancelled."
+        return f"It was cancelled: {job.error}." if job.scheduled and job.unmet and job.error else "It was cancelled."
     if job.state == TIMED_OUT:
         return f"Its last attempt took longer than {job.run_limit:g} s."
     if job.state == FAILED and job.dead:

@@ -16,7 +16,7 @@ from typing import Final, Iterable, NamedTuple, Sequence
 from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.adapter import is_blocking, let_tasks_run
 from raftkv.client.recipes.base.idle_workers import wake_workers
-from raftkv.client.recipes.jobs.dependencies import read_dependencies, recheck_dependencies, unfinished
+from raftkv.client.recipes.jobs.dependencies import check_chain, read_dependencies, recheck_dependencies, unfinished
 from raftkv.client.recipes.jobs.kinds import QueuedKinds
 from raftkv.client.recipes.jobs.model import QUEUED, SUBMITTED, Job
 from raftkv.client.recipes.jobs.options import NewJob, Payload, plain_job, text_without_options
@@ -173,20 +173,35 @@ class Submitter:
         """The jobs, each waiting for those of its dependencies that have not ended. Raises JobNotFound and
         InvalidRequest.
         """
-        if not any(job.waits_for for job in jobs):
+        if not any(job.waits_for or job.needs for job in jobs):
             return jobs
         known = await read_dependencies(self._table, jobs, but={job.id for job in jobs})
         for job in jobs:
+            if job.cron:
+                check_chain(job, known)
+                await self._refuse_cycle(job, known)
+                known[job.id] = job
+                continue
             waits_for = unfinished(job, known)
             for needed in job.needs:
-                if known[needed].every:
+                if known[needed].is_recurring:
                     raise InvalidRequest(
                         f"job {needed!r} is recurring and never succeeds, so no job can need it: "
-                        f"name one of the jobs that it has made, such as {needed + '.1'!r}"
+                        f"name one of the jobs that it has made, such as {needed + '.1'!r}, or give both a cron"
                     )
             # A job can depend only on earlier ones of the call, so there is no cycle.
             known[job.id] = replace(job, waits_for=waits_for)
         return [known[job.id] for job in jobs]
+
+    async def _refuse_cycle(self, job: Job, known: dict[str, Job]) -> None:
+        """A job of a chain can be removed and submitted anew, so the jobs that it needs may need it."""
+        seen, level = {*job.needs}, [known[name] for name in job.needs]
+        while names := sorted({name for other in level for name in other.needs} - seen):
+            if job.id in names:
+                raise InvalidRequest(f"job {job.id!r} would need itself through the jobs that it needs")
+            seen.update(names)
+            stored = await self._table.find_all([name for name in names if name not in known])
+            level = [*(known[name] for name in names if name in known), *filter(None, stored)]
 
     def _begin_histories(self, jobs: Sequence[Job], held: set[str], who: str) -> None:
         """Queue the jobs that wait for nothing. The history is the same for all in one state, so it is made once."""

@@ -13,6 +13,7 @@ from raftkv.client.recipes.base.idle_workers import wake_workers
 from raftkv.client.recipes.base.paging import page, pages, ranges_of
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.delays import Placement, entry_name
+from raftkv.client.recipes.jobs.keys import CRON_ENTRY, CRON_LEASE_S
 from raftkv.client.recipes.jobs.leases import ExpiryLeases, OwnLease, grant_for, has_own_lease, revoke_all
 from raftkv.client.recipes.jobs.model import ENDED, NO_WORKER, QUEUED, RUNNING, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.needs_index import needs_changes
@@ -283,7 +284,7 @@ class JobTable(JobReader):
             granted=[timer.id for timer in timers.values()],
             superfluous=[timer.lease for timer in ended if has_own_lease(timer)],
             delay_entries=self._delay_entries(new.id, ended, entry),
-            is_delayed=is_delayed,
+            is_delayed=is_delayed or _begins_cron(old, new),
         )
 
     async def _finish(self, plan: _Plan, result: OperationResult, revision: Revision) -> Job | None:
@@ -412,6 +413,8 @@ class JobTable(JobReader):
                 operations.append(Delete(self.delay_key(new.id)))
         if new.starts and (old is None or old.starts != new.starts):
             operations.append(Put(self.prefix + b"s/" + job_model.delay_name(new), INDEXED))
+        if new.cron and _begins_cron(old, new):
+            operations.append(Put(self.cron_key(f"job/{new.id}"), CRON_ENTRY))
         return operations
 
     def _delay_entries(self, job_id: str, ended_timers: Sequence[KeyValue], entry: bytes) -> Sequence[Operation]:
@@ -452,6 +455,8 @@ class JobTable(JobReader):
             timers = {key: seconds for key, seconds in limits.items() if seconds}
         if new.starts and (old is None or old.starts != new.starts):
             timers[self.delay_key(new.id)] = max(new.starts - time(), 0.001)
+        if _begins_cron(old, new):
+            timers |= {self.cron_key(f"new/{new.id}"): CRON_LEASE_S, self.cron_key("timer"): 0.001}
         return timers
 
     async def _timers_of(self, old: Job | None, new: Job) -> list[KeyValue]:
@@ -465,12 +470,18 @@ class JobTable(JobReader):
             keys += [self.progress_key(old.id)] * bool(old.progress_limit)
         if old is not None and old.starts and old.starts != new.starts:
             keys.append(self.delay_key(old.id))
+        if old is not None and old.follows_cron and not new.follows_cron:
+            keys.append(self.cron_key(f"new/{old.id}"))
         found = [await self.kv.get_kv(key) for key in keys]
         return [kv for kv in found if kv is not None]
 
 
 def _has_times(job: Job) -> bool:
-    return bool(job.run_limit or job.progress_limit or job.starts)
+    return bool(job.run_limit or job.progress_limit or job.starts or job.cron)
+
+
+def _begins_cron(old: Job | None, new: Job) -> bool:
+    return new.follows_cron and (old is None or not old.follows_cron)
 
 
 def _ends_claims(old: Job, new: Job) -> bool:
@@ -502,7 +513,8 @@ def batches(changes: Iterable[Change], jobs_max: int = BATCH_JOBS_MAX) -> Iterat
         waits = len(job.waits_for) + (0 if change.old is None else len(change.old.waits_for))
         # A nested transaction may have only as many operations as the outer one leaves.
         is_wide = waits + len(change.conditions) + len(change.also) > NESTED_OPERATIONS_MAX or job.workers > 1
-        job_bytes = BATCH_BYTES_MAX if is_wide else job_model.size_bytes_max(job)
+        # Each new job with `cron` writes the queue's timer, and etcd refuses a transaction that writes a key twice.
+        job_bytes = BATCH_BYTES_MAX if is_wide or job.cron else job_model.size_bytes_max(job)
         if batch and (len(batch) == jobs_max or size_bytes + job_bytes > BATCH_BYTES_MAX):
             yield batch
             batch, size_bytes = [], 0

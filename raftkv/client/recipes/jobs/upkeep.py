@@ -4,7 +4,7 @@ time has come are queued.
 The leader does it (server/upkeep.py): the end of a lease tells it which job to `settle`, or when to `queue_indexed`.
 Workers do it beside their work, too, one of them every few seconds, because the cluster may be one of etcd, or have an
 older leader. `NAME/tended` has the time of the last upkeep by a worker. That is a wall-clock time: a wrong clock only
-causes an additional upkeep. What has to be done is decided by keys and leases alone.
+causes an additional upkeep. What has to be done is decided by keys and leases alone, but for cron.py.
 
 Other programs can have keys below the name of a queue. The upkeep changes only jobs that it has decoded, and the keys
 that belong to them (keys.py).
@@ -14,14 +14,18 @@ import json
 import math
 import os
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
-from typing import Final, NamedTuple, Sequence
+from functools import partial
+from typing import Awaitable, Callable, Final, NamedTuple, Sequence
 
 from raftkv.client.process.clock import monotonic, time
+from raftkv.client.recipes.base.adapter import let_tasks_run
 from raftkv.client.recipes.base.idle_workers import UPKEEP_S, wake_workers
 from raftkv.client.recipes.base.paging import after, page, pages, ranges_of, read
 from raftkv.client.recipes.jobs import delays
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.cron import CronCheck
 from raftkv.client.recipes.jobs.leases import remaining_s
 from raftkv.client.recipes.jobs.listing import Listing
 from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, Job
@@ -30,6 +34,7 @@ from raftkv.client.recipes.jobs.table import INDEXED, Change, JobTable, batches,
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Get, ModRevision, Put, Range, exists, missing
 from raftkv.common.units import Revision
+from raftkv.errors import RaftKVError
 
 LAST_UPKEEP_KEY: Final = b"tended"
 DUE_MAX: Final = 64
@@ -108,9 +113,11 @@ class Upkeep:
         """Do it, unless another client begins now. Returns whether a job has changed."""
         self._last = monotonic()
         table = self._table
-        firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/")]
-        running, delayed, waiting = (bool(found.kvs) for found in await read(table.kv, *firsts))
-        self.is_needed = running or delayed or waiting
+        firsts = [
+            page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/", b"raftkv.cron/job/")
+        ]
+        running, delayed, waiting, has_cron = (bool(found.kvs) for found in await read(table.kv, *firsts))
+        self.is_needed = running or delayed or waiting or has_cron
         await self.listing.keep_up(is_idle=not self.is_needed)
         if not self.is_needed:
             return False
@@ -124,6 +131,9 @@ class Upkeep:
                 return False
         ended = await self.end_lost() if running else []
         begun = await self._queue_indexed_for(WORKER_STEPS_MAX) + await self.queue_due() if delayed else 0
+        if has_cron:
+            with suppress(RaftKVError):  # a full cluster must not fail the claim, and the next upkeep tries again
+                begun += await self._check_cron()
         if waiting:
             self._cursor = await self.tell_some(self._cursor)
             if noted:
@@ -143,10 +153,19 @@ class Upkeep:
         Returns the ids of the jobs whose attempts ended.
         """
         await self._queue_indexed_for(math.inf)
+        await self._check_cron()
         return await self.look_at_leased()
 
+    async def _check_cron(self) -> int:
+        """Make the runs of the jobs with `cron` that are due, unless the leader does it. Returns their number."""
+        return await CronCheck(self._table, is_leader=False).run(partial(let_tasks_run, self._table.kv))
+
+    async def check_cron_as_leader(self, pause: Callable[[], Awaitable[None]]) -> None:
+        """Make those runs by this process's clock. `pause` lets other tasks run between two jobs."""
+        await CronCheck(self._table, is_leader=True).run(pause)
+
     async def look_at_leased(self) -> Sequence[str]:
-        """As `look_at_all`, but for the index of delays."""
+        """As `look_at_all`, but for the index of delays and the jobs with `cron`."""
         await self.queue_due()
         ended = await self.end_lost()
         cursor = await self.tell_some("")
@@ -351,22 +370,12 @@ class Upkeep:
         last = (await table.find_all([job_model.run_id(job)]))[0] if job.runs else None
         if last is not None and not last.has_ended:
             return await table.write(job, replace(job, starts=next_start(job)))
-        runs = job.runs
-        if await table.kv.get_kv(table.job_key(job_model.run_id(replace(job, runs=runs + 1)))) is not None:
-            runs = await self._last_run(job)  # an earlier job of the same id has made it
+        runs = await table.last_run(job)
         order = await table.kv.increment(table.prefix + b"n")
         made = replace(job_model.run_of(replace(job, runs=runs), NO_WORKER), order=order)
         key = table.job_key(made.id)
         also = [Put(key, marked(made.pack())), *table.index(None, made, {})]
         return await table.write(job, replace(job, starts=next_start(job), runs=runs + 1), missing(key), also=also)
-
-    async def _last_run(self, job: Job) -> int:
-        """The highest number of a job that was made of one with this id."""
-        prefix = self._table.job_key(job.id + ".")
-        numbers = [0]
-        async for found in pages(self._table.kv, prefix, keys_only=True):
-            numbers += [int(kv.key[len(prefix) :]) for kv in found if kv.key[len(prefix) :].isdigit()]
-        return max(numbers)
 
     async def tell_some(self, cursor: str) -> str:
         """Check some dependencies: a job can end or be removed without its waiters being told.

@@ -33,7 +33,7 @@ const JOBS = [
   { title: "Payload", long: true, cell: (row) => html`<${Cut} text=${row.summary} />` },
   { title: "State", cell: (row) => html`<${State} name=${row.state} />` },
   { title: "Worker", long: true, extra: true, cell: (row) => row.worker ?? "" },
-  { title: "Progress", long: true, extra: true, cell: (row) => html`<${Cut} text=${row.error || row.progress} />` },
+  { title: "Progress", long: true, extra: true, cell: (row) => html`<${Cut} text=${row.error || row.progress || (row.next_run && `next run: ${row.next_run}`)} />` },
   { title: "Attempts", number: true, extra: true, cell: (row) => count(row.attempts) },
   { title: "Submitted", number: true, cell: (row) => html`<${Ago} time=${row.submitted} />` },
 ];
@@ -123,6 +123,7 @@ const Job = ({ data, path }) =>
     ${data.error && html`<${Message} kind="critical" icon="cross" title="Error"><pre>${data.error}</pre><//>`}
     <${Facts} entries=${[
       ["Waits for", data.waits_for?.length > 0 && html`<${JobLinks} jobs=${data.waits_for} path=${path} />`],
+      ["Next run", data.next_run],
       ["Progress", data.progress],
       ["Worker", data.worker],
       ["Log", data.link && html`<${Address} text=${data.link} />`],

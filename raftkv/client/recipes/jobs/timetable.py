@@ -1,0 +1,75 @@
+"""The times of a cron expression in a time zone. cron.py makes the runs.
+
+The parser is cronsim, of the extra `cron`. It is imported at the first use, because most clients do without it.
+"""
+
+from functools import cache
+from importlib.util import find_spec
+from typing import Final
+
+from raftkv.errors import InvalidRequest
+
+EXPRESSION_LETTERS_MAX: Final = 500
+INSTALL: Final = "pip install 'raftkv[cron]'"
+_FORM: Final = "it has the five fields minute, hour, day, month and weekday, as in '0 6 * * mon-fri'"
+
+
+@cache
+def has_parser() -> bool:
+    return find_spec("cronsim") is not None
+
+
+class Timetable:
+    """All times are in seconds since 1970. Raises InvalidRequest if this process cannot tell them."""
+
+    def __init__(self, cron: str, zone: str) -> None:
+        from zoneinfo import ZoneInfo
+
+        if not isinstance(cron, str) or len(cron.split()) != 5 or len(cron) > EXPRESSION_LETTERS_MAX:
+            raise InvalidRequest(f"cron {cron!r} is not valid: {_FORM}, and at most {EXPRESSION_LETTERS_MAX} letters")
+        if not has_parser():
+            raise InvalidRequest(f"cron needs the package cronsim: {INSTALL}")
+        self._cron = cron
+        try:
+            if zone == "localtime":  # a file of some systems, which means another zone on each machine
+                raise LookupError(zone)
+            self._zone = ZoneInfo(zone)
+        except (LookupError, ValueError, TypeError, OSError):
+            raise InvalidRequest(f"zone {zone!r} is not known: use a name such as Europe/Berlin or UTC") from None
+
+    def after(self, moment: float) -> float:
+        """The first time that is later than `moment`. Raises InvalidRequest."""
+        from datetime import datetime
+
+        from cronsim import CronSim, CronSimError
+
+        try:
+            # In the second pass through an hour that daylight saving repeats, cronsim begins with times of the first.
+            for found in CronSim(self._cron, datetime.fromtimestamp(moment, self._zone)):
+                if found.timestamp() > moment:
+                    return found.timestamp()
+        except (CronSimError, ValueError, OverflowError) as error:
+            raise InvalidRequest(f"cron {self._cron!r} is not valid ({str(error).lower()}): {_FORM}") from None
+        raise InvalidRequest(f"cron {self._cron!r} names no day of the next 50 years")
+
+    def latest(self, first: float, moment: float) -> float:
+        """The last time up to `moment`, given an earlier one. It bisects, because a year has 500,000 minutes."""
+        while (following := self.after(first)) <= moment:
+            middle = (following + moment) / 2
+            if (later := self.after(middle)) <= moment:
+                first = later
+            else:
+                first, moment = following, middle
+        return first
+
+
+def in_zone(moment: float, zone: str) -> str:
+    """A time for people, as "Mon 2031-03-31 06:00 Europe/Berlin". It is in UTC if this machine lacks the zone."""
+    from datetime import UTC, datetime
+    from zoneinfo import ZoneInfo
+
+    try:
+        local = datetime.fromtimestamp(moment, ZoneInfo(zone))
+    except (LookupError, ValueError, OSError):
+        local, zone = datetime.fromtimestamp(moment, UTC), "UTC"
+    return f"{local:%a %Y-%m-%d %H:%M} {zone}"
