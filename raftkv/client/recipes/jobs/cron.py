@@ -20,7 +20,7 @@ from dataclasses import replace
 from typing import Awaitable, Callable, Final, Mapping, NamedTuple, Sequence
 
 from raftkv.client.process.clock import time
-from raftkv.client.recipes.base.paging import pages, read
+from raftkv.client.recipes.base.paging import page, pages, read
 from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.dependencies import recheck_dependencies
 from raftkv.client.recipes.jobs.keys import CRON_ENTRY, CRON_LEASE_S
@@ -71,9 +71,10 @@ class CronCheck:
         table = self._table
         if not has_parser():
             return 0
-        timer, clock, beacon = await read(
-            table.kv, *(Get(table.cron_key(name)) for name in ("timer", "clock", "beacon"))
-        )
+        keys = [Get(table.cron_key(name)) for name in ("timer", "clock", "beacon")]
+        timer, clock, beacon, first = await read(table.kv, *keys, page(table.cron_key("job/"), limit=1, keys_only=True))
+        if not (first.kvs or beacon.kvs):
+            return 0
         if not self._is_leader and not _is_turn_of_worker(timer.kvs, clock.kvs):
             return 0
         revision, self._now = timer.revision, time()

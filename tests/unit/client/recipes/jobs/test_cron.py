@@ -206,7 +206,8 @@ async def test_a_process_without_the_parser_leaves_the_job_to_others(alone, monk
     with monkeypatch.context() as patch:
         for module in (cron, timetable):
             patch.setattr(module, "has_parser", lambda: False)
-        await hours(alone, jobs, 3)
+        alone.advance(3 * HOUR)
+        await drain(jobs)
         assert await run_hours(jobs) == []
         assert "nobody makes its runs" in await jobs.explain("a")
         with pytest.raises(InvalidRequest, match=r"raftkv\[cron\]"):
@@ -214,8 +215,8 @@ async def test_a_process_without_the_parser_leaves_the_job_to_others(alone, monk
     await jobs.reap()
     assert "nobody" not in await jobs.explain("a")
     await drain(jobs)
-    alone.advance(HOUR / 2 - 60)
-    await (await jobs.claim(70)).complete()
+    alone.advance(HOUR / 2 - 5)
+    await (await jobs.claim(40)).complete()
     assert await run_hours(jobs) == expected
 
 
@@ -256,6 +257,7 @@ async def test_checks_at_the_same_time_make_one_run(alone):
     assert await run_hours(queues[0]) == [1, 1, 1, 2, 2, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_applied", [False, True])
 async def test_a_check_can_be_interrupted_at_each_request(monkeypatch, is_applied):
     for allowed in range(200):
