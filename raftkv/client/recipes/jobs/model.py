@@ -66,6 +66,7 @@ ARGUMENTS: Final = (
     *("payload", "attempts_max", "run_limit", "workers", "pause", "keep", "needs", "every"),
     *("follows", "retry_timed_out", "progress_limit", "keep_failed", "resources"),
     *("tenant", "priority_class"),
+    *("directory", "env"),
     *("cron", "zone", "missed"),
 )
 """What a job is submitted with, but for its priority, which can change, and its labels."""
@@ -82,6 +83,7 @@ LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
         *("cron", "zone", "missed", "next_run", "scheduled", "skipped", "gap"),
         "tenant",
         "priority_class",
+        *("directory", "env", "logs"),
     ),
 }
 
@@ -105,6 +107,9 @@ class Job:
     attempt that counts. `unmet`: the jobs that it still waited for when it ended. `priority_before`: that with which it
     was submitted, if it was changed. `failed_on`: the machines of its failed attempts, by `machine_of`.
     `tenant`, `priority_class`: as it was submitted. `owner` says whose job it is; `owners` are its present workers.
+
+    `logs`: where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
+    `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file.
 
     Of a job with `cron`: `next_run` is its next time, and `scheduled` its last one. `skipped` says why that one had no
     run. `gap` has the start and the end of the last span in which it has missed times. Of one of its runs, `scheduled`
@@ -147,6 +152,9 @@ class Job:
     failed_on: list[str] = field(default_factory=list)
     tenant: str = ""
     priority_class: str = ""
+    directory: str = ""
+    env: dict[str, str] = field(default_factory=dict)
+    logs: list[dict[str, Any]] = field(default_factory=list)
     cron: str = ""
     zone: str = ""
     missed: str = ""
@@ -207,12 +215,12 @@ class Job:
         return self.workers + DEMAND * demand(self.resources, needs_new_worker=is_new)
 
     def pack(self) -> bytes:
-        """The document. If it is too large to be stored, it has a shorter history and error."""
+        """The document. If it is too large to be stored, it has a shorter history and error, and no logs."""
         data = self._encode()
         if len(data) <= DOCUMENT_BYTES_MAX:
             return data
         return replace(
-            self, history=cut_history(self.history, SHORT_HISTORY), error=shortened(self.error, TEXT_BYTES_MAX)
+            self, history=cut_history(self.history, SHORT_HISTORY), error=shortened(self.error, TEXT_BYTES_MAX), logs=[]
         )._encode()
 
     def _encode(self) -> bytes:
@@ -479,6 +487,8 @@ def size_bytes_max(job: Job) -> int:
     texts += job.tenant, job.priority_class
     names = [*job.needs, *job.follows, *job.waits_for, *job.unmet, *job.owners, *job.failed_on]
     letters = sum(map(len, (*texts, *names))) + len(str(job.resources)) + KEYS_PER_JOB_MAX * len(job.id)
+    if job.directory or job.env or job.logs:
+        letters += len(job.directory) + len(str(job.env)) + len(str(job.logs))
     # JSON takes up to six bytes for a letter, and a label that holds JSON is escaped twice.
     return 7 * letters + 16 * (len(texts) + len(names)) + KIB * (len(job.history) + 2)
 
