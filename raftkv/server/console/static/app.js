@@ -10,6 +10,7 @@ import { Locks } from "./pages/locks.js";
 import { Login } from "./pages/login.js";
 import { Pools } from "./pages/pools.js";
 import { Queues } from "./pages/queues.js";
+import { Tenants } from "./pages/tenants.js";
 import { Training } from "./pages/training.js";
 import { Workers } from "./pages/workers.js";
 
@@ -26,6 +27,7 @@ const PAGES = {
   queues: ["Jobs", "queues", Queues],
   workers: ["Workers", "workers", Workers],
   pools: ["Pools", "pools", Pools],
+  usage: ["Usage", "usage", Tenants],
   training: ["Training", "training", Training],
 };
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import datetime
+from pathlib import Path
 
 import pytest
 
@@ -130,8 +131,8 @@ async def test_the_leader_makes_each_run_in_time(jobs, cluster):
 
 
 def test_a_run_inherits_all_other_fields():
-    job = NewJob("x", cron=HOURLY, attempts=7, keep=5, resources={"gpu": 2}).made("a")
-    plain = NewJob("x", attempts=7, keep=5, resources={"gpu": 2}).made("a.1")
+    options = {"attempts": 7, "keep": 5, "resources": {"gpu": 2}, "tenant": "speech", "env": {"A": "b"}}
+    job, plain = NewJob("x", cron=HOURLY, **options).made("a"), NewJob("x", **options).made("a.1")
     run = run_of(job, "-")
     assert [name for name in Job.__slots__ if getattr(run, name) != getattr(plain, name)] == ["state", "history"]
 
@@ -329,3 +330,9 @@ async def test_a_chain_has_no_cycle_and_no_unknown_job(jobs):
         await jobs.submit("x", job_id="a", cron=HOURLY, needs=["c"])
     with pytest.raises(JobNotFound):
         await jobs.submit("x", job_id="a", cron=HOURLY, needs=["a"])
+
+
+def test_the_example_of_the_manual(raftkv_cluster, capsys):
+    page = Path(__file__).resolve().parents[5] / "docs" / "recurring-jobs.md"
+    exec(page.read_text().split("```python\n")[1].split("```")[0], {})
+    assert "06:00 Europe/Berlin." in capsys.readouterr().out
