@@ -214,5 +214,5 @@ def test_a_job_with_cron_is_left_alone(old, new, release):
         assert old("release", "yearly") == "JobState"
     assert old("cancel", "yearly") == ["yearly", "cancelled"]
     if release != old_version.FIRST_RELEASE:
-        assert old("retry", "yearly") == "InvalidRequest"
+        assert old("retry", "yearly") == "LeaseTtlTooLarge"
     assert new.retry("yearly").follows_cron
