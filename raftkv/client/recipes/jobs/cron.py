@@ -25,7 +25,7 @@ from raftkv.client.recipes.jobs import model as job_model
 from raftkv.client.recipes.jobs.dependencies import recheck_dependencies
 from raftkv.client.recipes.jobs.keys import CRON_ENTRY, CRON_LEASE_S
 from raftkv.client.recipes.jobs.leases import grant_for, has_own_lease, remaining_s, revoke_all
-from raftkv.client.recipes.jobs.model import CANCELLED, NO_WORKER, SUBMITTED, SUCCEEDED, Job
+from raftkv.client.recipes.jobs.model import NO_WORKER, SUBMITTED, SUCCEEDED, Job
 from raftkv.client.recipes.jobs.table import Change, JobTable
 from raftkv.client.recipes.jobs.timetable import INSTALL, Timetable, has_parser, in_zone
 from raftkv.client.results import KeyValue
@@ -203,8 +203,8 @@ class CronCheck:
             failed = next((job for job in needed if job and job.has_ended and job.state != SUCCEEDED), None)
             if failed is None:
                 break
-            note = f"the next run is due, and {failed.id}, which it needs, is {failed.state}"
-            ended = run.moved(CANCELLED, NO_WORKER, note, error=note, waits_for=[], unmet=run.waits_for)
+            note = f"the next run was due, and {failed.id}, which it needs, had not succeeded"
+            ended = run.cancelled(NO_WORKER, note)
             await table.write(run, ended, table.unchanged(failed))
             (current,) = await table.find_all([run.id])
             run = current or ended

@@ -10,6 +10,7 @@ from raftkv.client.process.clock import time
 from raftkv.client.recipes.base.entry_choice import checked_priority
 from raftkv.client.recipes.base.waiting import check_duration
 from raftkv.client.recipes.jobs import model as job_model
+from raftkv.client.recipes.jobs.label_waits import entry_for, is_label_entry
 from raftkv.client.recipes.jobs.model import Job
 from raftkv.client.recipes.jobs.resources import DEMAND, checked_resources
 from raftkv.client.recipes.jobs.timetable import Timetable
@@ -45,6 +46,10 @@ class NewJob:
     It needs the extra `cron`. `missed`: after times that were missed, as in an outage, one run is made ("once", the
     default) or none ("skip"). Its `needs` are other jobs with `cron`: each of its runs needs their latest runs.
 
+    Sweeps. `needs_labels`, `follows_labels`: as `needs` and `follows`, for all jobs that have these labels when this
+    one is submitted. `max_failures`: when so many jobs with this option and the same labels have failed or timed out,
+    those that wait are cancelled.
+
     When it ends. `run_limit`: the longest time of an attempt. `retry_timed_out`: another attempt follows one that took
     longer, if one is left. `progress_limit`: an attempt has failed when its worker reports no progress for so long.
     `pause`: the time between a failed attempt and the next one, doubled each time. `keep`: it is removed so long after
@@ -71,6 +76,9 @@ class NewJob:
     missed: str = ""
     needs: Sequence[str] = ()
     follows: Sequence[str] = ()
+    needs_labels: Mapping[str, str] | None = None
+    follows_labels: Mapping[str, str] | None = None
+    max_failures: int = 0
     pause: float = 0.0
     keep: float = 0.0
     keep_failed: float = 0.0
@@ -102,6 +110,9 @@ class NewJob:
             missed: str = "",
             needs: Sequence[str] = (),
             follows: Sequence[str] = (),
+            needs_labels: Mapping[str, str] | None = None,
+            follows_labels: Mapping[str, str] | None = None,
+            max_failures: int = 0,
             pause: float = 0.0,
             keep: float = 0.0,
             keep_failed: float = 0.0,
@@ -122,6 +133,7 @@ class NewJob:
         job_model.check_id(job_id)
         self._check()
         starts_in = self.after or self.every
+        needs, follows = {*self.needs, *entry_for(self.needs_labels)}, {*self.follows, *entry_for(self.follows_labels)}
         job = Job(
             job_id,
             self.payload,
@@ -132,11 +144,12 @@ class NewJob:
             labels=job_model.as_labels(self.labels),
             pause=float(self.pause),
             keep=float(self.keep),
-            needs=sorted(set(self.needs)),
-            waits_for=sorted({*self.needs, *self.follows}),
+            needs=sorted(needs),
+            waits_for=sorted(needs | follows),
             starts=job_model.time_in(starts_in) if starts_in else 0.0,
             every=float(self.every),
-            follows=sorted(set(self.follows)),
+            follows=sorted(follows),
+            max_failures=as_integer(self.max_failures, "max_failures"),
             keep_failed=float(self.keep_failed),
             retry_timed_out=bool(self.retry_timed_out),
             progress_limit=float(self.progress_limit),
@@ -152,6 +165,8 @@ class NewJob:
             raise InvalidRequest("zone and missed need a cron")
         if self.hold and not job.is_on_hold:
             raise InvalidRequest("hold cannot be combined with after, every, cron, needs or follows")
+        if job.is_recurring and (self.needs_labels or self.follows_labels):
+            raise InvalidRequest("a recurring job cannot have needs_labels or follows_labels")
         return _checked_size(job)
 
     def _with_cron(self, job: Job) -> Job:
@@ -178,10 +193,23 @@ class NewJob:
                 raise InvalidRequest(f"{what} must be a list of at most {job_model.NEEDS_MAX} ids of jobs")
             if self.every and ids:
                 raise InvalidRequest(f"every and {what} cannot be combined: a chain of recurring jobs needs cron")
+        self._check_sweep()
         if self.retry_timed_out and not self.run_limit:
             raise InvalidRequest("retry_timed_out needs a run_limit")
         if reserved := job_model.LATER_FIELDS.keys() & (self.labels or {}).keys():
             raise InvalidRequest(f"the label {min(reserved)!r} is reserved")
+
+    def _check_sweep(self) -> None:
+        for what in ("needs", "follows"):
+            labels = getattr(self, f"{what}_labels")
+            if labels is not None and not (isinstance(labels, Mapping) and labels):
+                raise InvalidRequest(f"{what}_labels must be a dict with at least one label, not {labels!r}")
+            if any(is_label_entry(str(other)) for other in getattr(self, what)):
+                raise InvalidRequest(f"{what} takes the ids of jobs: pass labels as {what}_labels")
+        if as_integer(self.max_failures, "max_failures") < 0:
+            raise InvalidRequest(f"max_failures must be 0 (no limit) or more, not {self.max_failures}")
+        if self.max_failures and not (self.labels or {}).keys() - job_model.TRACE:
+            raise InvalidRequest("max_failures needs labels: it counts the failures of the jobs with the same labels")
 
 
 _options_of: Final = attrgetter(*(option.name for option in fields(NewJob) if option.kw_only))

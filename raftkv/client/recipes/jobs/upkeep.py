@@ -30,6 +30,7 @@ from raftkv.client.recipes.jobs.leases import remaining_s
 from raftkv.client.recipes.jobs.listing import Listing
 from raftkv.client.recipes.jobs.model import NO_WORKER, RUNNING, SUBMITTED, Job
 from raftkv.client.recipes.jobs.state_index import marked
+from raftkv.client.recipes.jobs.sweeps import SWEEPS, Sweeps
 from raftkv.client.recipes.jobs.table import INDEXED, Change, JobTable, batches, is_own_entry
 from raftkv.client.results import KeyValue
 from raftkv.client.sansio.txn import Delete, Get, ModRevision, Put, Range, exists, missing
@@ -80,6 +81,8 @@ class Upkeep:
     def __init__(self, table: JobTable) -> None:
         self._table = table
         self.listing = Listing(table)
+        self._sweeps = Sweeps(table, self.listing)
+        table.on_failure = self._sweeps.on_failure
         self._last = float("-inf")
         self._seen: Revision = 0
         """The revision of the last upkeep that this client has seen. `_seen_at` is when it first saw that revision."""
@@ -113,11 +116,10 @@ class Upkeep:
         """Do it, unless another client begins now. Returns whether a job has changed."""
         self._last = monotonic()
         table = self._table
-        firsts = [
-            page(table.prefix + part, limit=1, keys_only=True) for part in (b"r/", b"s/", b"w/", b"raftkv.cron/job/")
-        ]
-        running, delayed, waiting, has_cron = (bool(found.kvs) for found in await read(table.kv, *firsts))
-        self.is_needed = running or delayed or waiting or has_cron
+        parts = b"r/", b"s/", b"w/", SWEEPS, b"raftkv.cron/job/"
+        firsts = [page(table.prefix + part, limit=1, keys_only=True) for part in parts]
+        running, delayed, waiting, sweeps, has_cron = (bool(found.kvs) for found in await read(table.kv, *firsts))
+        self.is_needed = running or delayed or waiting or sweeps or has_cron
         await self.listing.keep_up(is_idle=not self.is_needed)
         if not self.is_needed:
             return False
@@ -134,6 +136,8 @@ class Upkeep:
         if has_cron:
             with suppress(RaftKVError):  # a full cluster must not fail the claim, and the next upkeep tries again
                 begun += await self._check_cron()
+        if sweeps:
+            await self._sweeps.keep_up(in_full=False)
         if waiting:
             self._cursor = await self.tell_some(self._cursor)
             if noted:
@@ -168,6 +172,7 @@ class Upkeep:
         """As `look_at_all`, but for the index of delays and the jobs with `cron`."""
         await self.queue_due()
         ended = await self.end_lost()
+        await self._sweeps.keep_up(in_full=True)
         cursor = await self.tell_some("")
         while cursor:
             cursor = await self.tell_some(cursor)

@@ -107,6 +107,7 @@ def test_the_latest_time_after_a_year():
         *({"cron": HOURLY, "zone": zone} for zone in ("Berlin", "../x", "Europe", "localtime", 1)),
         *({"cron": HOURLY, name: 1} for name in ("after", "every", "hold", "missed")),
         *({"cron": HOURLY, "follows": ["plain"]}, {"cron": HOURLY, "needs": ["plain"]}, {"needs": ["a"]}),
+        {"cron": HOURLY, "needs_labels": {"run": "7"}},
         *({"zone": BERLIN}, {"missed": "skip"}, {"job_id": "a", "cron": HOURLY, "zone": BERLIN}),
     ],
     ids=str,
@@ -297,7 +298,7 @@ async def test_a_chain_after_a_failure(jobs, cluster):
     cluster.advance(HOUR)
     assert await drain(jobs) == ["a.3", "b.3", "c.3"]
     assert [job.id for job in await jobs.list(state="cancelled")] == ["b.2", "c.2"]
-    assert "a.2, which it needs, is failed" in await jobs.explain("b.2")
+    assert "a.2, which it needs, had not succeeded" in await jobs.explain("b.2")
 
 
 async def test_a_chain_whose_run_is_late(jobs, cluster):
