@@ -205,6 +205,19 @@ def test_the_job_of_an_old_worker_that_was_killed_goes_on(old, new):
     assert new.show("a").attempt == 1
 
 
+def test_a_job_with_cron_is_left_alone(old, new, release):
+    new.submit("x", job_id="yearly", cron="0 0 29 2 *")
+    assert old("work", 0.0) == []
+    assert old("reap") == []
+    assert old("show", "yearly") == ["yearly", "submitted"]
+    if release != old_version.FIRST_RELEASE:
+        assert old("release", "yearly") == "JobState"
+    assert old("cancel", "yearly") == ["yearly", "cancelled"]
+    if release != old_version.FIRST_RELEASE:
+        assert old("retry", "yearly") == "LeaseTtlTooLarge"
+    assert new.retry("yearly").follows_cron
+
+
 def test_old_workers_leave_max_failures_alone_and_start_no_job_before_its_sweep(old, new):
     new.submit("x", job_id="counted", labels={"run": "6"}, max_failures=1, priority=-1)
     new.submit_all(raftkv.NewJob("x", job_id=f"s{number}", labels={"run": "7"}) for number in range(3))

@@ -58,6 +58,10 @@ SHORT_HISTORY: Final = 4
 OWNERS_LISTED_MAX: Final = 100
 MACHINES_MAX: Final = 20
 KEYS_PER_JOB_MAX: Final = 16
+REMARKS_MAX: Final = 20
+_NEVER_S: Final = 1e12
+"""The stored `every` of a job with `cron`. Clients of version 0.3 then refuse to release it, and cannot retry it
+because no lease lasts so long. Either would run the job itself."""
 
 TEXTS: Final = ("progress", "result", "error")
 ARGUMENTS: Final = (
@@ -66,6 +70,7 @@ ARGUMENTS: Final = (
     "max_failures",
     *("tenant", "priority_class"),
     *("directory", "env"),
+    *("cron", "zone", "missed"),
 )
 """What a job is submitted with, but for its priority, which can change, and its labels."""
 TRACE: Final = frozenset({"traceparent", "tracestate"})
@@ -78,6 +83,7 @@ LATER_FIELDS: Final[Mapping[str, Sequence[str]]] = {
         *("resources", "failed_on"),
     ),
     "raftkv++": (
+        *("cron", "zone", "missed", "next_run", "scheduled", "skipped", "gap"),
         "max_failures",
         "tenant",
         "priority_class",
@@ -108,6 +114,10 @@ class Job:
 
     `logs`: where `raftkv job work` has written the output of the latest attempts. Each entry has `attempt`, `rank`,
     `machine` and `path`, after a failure `last_lines`, and `problem` if output is missing in the file.
+
+    Of a job with `cron`: `next_run` is its next time, and `scheduled` its last one. `skipped` says why that one had no
+    run. `gap` has the start and the end of the last span in which it has missed times. Of one of its runs, `scheduled`
+    is the time that the run stands for.
     """
 
     id: str
@@ -150,6 +160,13 @@ class Job:
     directory: str = ""
     env: dict[str, str] = field(default_factory=dict)
     logs: list[dict[str, Any]] = field(default_factory=list)
+    cron: str = ""
+    zone: str = ""
+    missed: str = ""
+    next_run: float = 0.0
+    scheduled: float = 0.0
+    skipped: str = ""
+    gap: list[float] = field(default_factory=list)
 
     def json(self) -> Any:
         """The payload, parsed as JSON, such as the dict that was submitted. Raises ValueError if it is not JSON."""
@@ -171,8 +188,13 @@ class Job:
 
     @property
     def is_recurring(self) -> bool:
-        """Whether it never runs itself, but jobs are made of it."""
-        return bool(self.every)
+        """It does not run itself, but other jobs are made of it: it has `every` or `cron`."""
+        return bool(self.every or self.cron)
+
+    @property
+    def follows_cron(self) -> bool:
+        """It has `cron`, and was not cancelled."""
+        return bool(self.cron) and self.state == SUBMITTED
 
     @property
     def has_run(self) -> bool:
@@ -189,7 +211,7 @@ class Job:
     @property
     def is_on_hold(self) -> bool:
         """It waits for `release`, not for a time or for other jobs."""
-        return self.state == SUBMITTED and not self.starts and not self.waits_for
+        return self.state == SUBMITTED and not self.starts and not self.waits_for and not self.cron
 
     @property
     def index_workers(self) -> int:
@@ -211,6 +233,8 @@ class Job:
         )._encode()
 
     def _encode(self) -> bytes:
+        if self.cron and not self.every:
+            return _replace(self, every=_NEVER_S)._encode()
         document = dict(zip(_FIRST_FIELDS, _first_values(self), strict=True))
         labels = document["labels"] = dict(self.labels)
         for label, (values, defaults) in _LATER_VALUES.items():
@@ -280,6 +304,10 @@ class Job:
         """The new job with the first entry of its history."""
         return self._noted(self.state, who, "", {})
 
+    def remarked(self, note: str) -> "Job":
+        """A recurring job with a note in its history, which is kept short because each check reads it."""
+        return replace(self, history=cut_history(self._noted(self.state, NO_WORKER, note, {}).history, REMARKS_MAX))
+
     def released(self, who: str) -> "Job":
         """The job, queued whatever it waited for.
 
@@ -289,7 +317,7 @@ class Job:
             raise JobState(
                 f"job {self.id!r} cannot be released: it is {self.state}, not on hold", details={"state": self.state}
             )
-        if self.every:
+        if self.is_recurring:
             raise JobState(
                 f"job {self.id!r} cannot be released: it only creates other jobs", details={"state": self.state}
             )
@@ -328,8 +356,9 @@ class Job:
             "unmet": [],
             "failed_on": [],
             "starts": starts,
+            "next_run": 0.0,
         }
-        state: State = SUBMITTED if starts or waits_for else QUEUED
+        state: State = SUBMITTED if starts or waits_for or self.cron else QUEUED
         return self._noted(state, who, "retried", {**changes, "waits_for": list(waits_for)})
 
     def prioritized(self, priority: int) -> "Job":
@@ -511,6 +540,8 @@ def unpack_job(kv: KeyValue) -> Job:
         if label in document["labels"]:
             found = json.loads(document["labels"].pop(label))
             later.update((name, found[name]) for name in names if name in found)
+            if "cron" in found:
+                later["every"] = 0.0
     if "max_failures" in later:
         later["resources"].pop(COUNTS_FAILURES, None)
     if not isinstance(document["labels"], dict):
@@ -558,19 +589,21 @@ def as_id(name: bytes) -> str:
 
 
 def run_id(job: Job) -> str:
-    """The id of the last job that was made of one with `every`."""
+    """The id of the last job that was made of a recurring one."""
     return f"{job.id}.{job.runs}"
 
 
 def run_of(job: Job, who: str) -> Job:
-    """The next job that is made of one with `every`."""
+    """The next job that is made of a recurring one. It has all fields of that one, but for those of the recurrence."""
+    if job.cron:
+        job = replace(job, cron="", zone="", missed="", next_run=0.0, scheduled=0.0, skipped="", gap=[])
     made = replace(
         job, id=run_id(replace(job, runs=job.runs + 1)), every=0.0, runs=0, starts=0.0, history=[], revision=0
     )
     made = made.submitted(who)
     if job.submitter:  # the run belongs to the same user, whoever makes it
         made.history[0]["user"] = job.submitter
-    return made.moved(QUEUED, who)
+    return made.without_wait(who, "")
 
 
 def pack_needs(workers: int, run_limit: float) -> bytes:
